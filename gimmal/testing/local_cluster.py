@@ -215,7 +215,7 @@ class LocalCluster:
     # -- health ---------------------------------------------------------------------------------------------
 
     def wait_healthy(self, timeout: float = START_TIMEOUT_S) -> None:
-        """Wait until all running nodes serve, have the same cluster table, and see each other and no others as alive.
+        """Wait until all running nodes serve, have leases and the same cluster table, and see only each other alive.
 
         The meta group then has all its voters, so the cluster can lose a node again. `timeout` is in seconds.
 

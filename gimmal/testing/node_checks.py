@@ -91,7 +91,7 @@ class NodeChecks:
                 raise NotYet(name, "did not read the access file")
 
     def check_healthy(self, size: int) -> None:
-        """Check that all running nodes agree, and that the meta group has the voters of a cluster of `size` nodes."""
+        """Check that all running nodes agree and have leases, and that the meta group has the voters for `size`."""
         running = list(self._processes)
         for name in running:  # first, as the others wait for a node that has ended
             self.check_lives(name)
@@ -109,6 +109,9 @@ class NodeChecks:
         if running and (roles["leader"] != 1 or roles["leader"] + roles["voter"] < wanted):
             reason = ", ".join(f"{name} is {facts['meta_role']}" for name, facts in facts_by_name.items())
             raise NotYet(running[0], f"did not get a meta group of {wanted} voters", reason)
+        for name, facts in facts_by_name.items():
+            if not facts["has_lease"]:
+                raise NotYet(name, "did not get a lease")
 
     def drain_node(self, client: Client, address: str, name: str, *, is_failed: bool) -> None:
         """Set the weight of a node to 0, by a request to the node at `address`. A failed node may be removed already.

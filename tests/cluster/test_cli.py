@@ -313,8 +313,8 @@ def test_no_node_may_be_stopped_while_the_meta_group_has_no_majority(
     pair: LocalCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     gimmal = Shell(capsys)
-    with pair.connect() as client:
-        voter = client.cluster().voters[0]  # of one or two, which both have to run
+    # A new cluster of two nodes has two voters, then only the leader. Both need the leader for a majority.
+    (voter,) = (name for name, address in pair.addresses.items() if ask_status(address, 5.0)["meta_role"] == "leader")
     (other,) = {"n1", "n2"} - {voter}
     health = "health", "--in-sync", "--node", pair.addresses[other]
     assert gimmal(*health)[0] == 0

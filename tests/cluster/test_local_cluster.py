@@ -26,6 +26,10 @@ def test_it_has_started_when_the_constructor_returns(gimmal_cluster: LocalCluste
         assert f"node {name} started: client {address}" in gimmal_cluster.logs(name)
 
 
+def test_all_nodes_have_a_lease_when_the_constructor_returns(pair: LocalCluster) -> None:
+    assert [ask_status(address, 5.0)["has_lease"] for address in pair.addresses.values()] == [1, 1]
+
+
 def test_owner_of_is_the_node_that_leads_the_key(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
     def operations() -> Counter[str]:
         addresses = gimmal_cluster.addresses.items()
