@@ -386,6 +386,7 @@ class ControlPlane:
         if now < self.next_deadline():
             return False
         self.has_work = True
+        self.meta.disk_grace.tick(now)
         to_self, self._to_self = self._to_self, []
         for message in to_self:
             self.receive(message, now)

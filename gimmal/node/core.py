@@ -213,6 +213,10 @@ class NodeCore:
         """Process that the messages up to `DiskWrite.number` are stored. Return whether another turn has work."""
         return self.data.on_written(number, now)
 
+    def on_disk_time(self, took_s: float, now: Instant) -> None:
+        """Record how long a write or sync of the journal or the log took."""
+        self.control.meta.disk_grace.on_written(took_s, now.seconds)
+
     def on_disk_space(self, free_bytes: int, disk_bytes: int, now: Instant) -> None:
         """Process the free space and the size of the disk, if the node stores its replicas. Call it once a second."""
         self.data.on_disk_space(free_bytes, disk_bytes, now)

@@ -18,6 +18,7 @@ from gimmal.node.log_files import DiskFull
 from gimmal.node.log_schedule import LogCall, LogSchedule
 from gimmal.node.replica_log import ReplicaLog
 from gimmal.replication.disk_stream import DiskWrite
+from gimmal.types import Instant
 
 logger = logging.getLogger("gimmal.node")
 
@@ -25,12 +26,22 @@ RETRY_AFTER_S: Final = 1.0
 
 
 class LogWorker:
-    """Uses `log` from the running event loop. `on_stored` is called when the thread has stored all writes up to one."""
+    """Uses `log` from the running event loop.
 
-    def __init__(self, log: ReplicaLog, schedule: LogSchedule, on_stored: Callable[[int], None]) -> None:
+    `on_stored` is called when the thread has stored all writes up to one, and `on_timed` with the seconds of each call.
+    """
+
+    def __init__(
+        self,
+        log: ReplicaLog,
+        schedule: LogSchedule,
+        on_stored: Callable[[int], None],
+        on_timed: Callable[[float, Instant], None] = lambda took_s, now: None,
+    ) -> None:
         self._log = log
         self._schedule = schedule
         self._on_stored = on_stored
+        self._on_timed = on_timed
         self._thread = ThreadPoolExecutor(1, "log")
         self._timer: asyncio.TimerHandle | None = None
         self._cluster = b""
@@ -98,7 +109,7 @@ class LogWorker:
             except DiskFull as reason:
                 self._on_full(call, reason)
                 return stored
-            stored = self._schedule.on_done(took_s, read_clocks().seconds)
+            stored = self._on_done(took_s)
         at_s = self._schedule.next_deadline()
         if self._timer is None and at_s < math.inf:
             delay_s = max(0.0, at_s - read_clocks().seconds)
@@ -129,8 +140,13 @@ class LogWorker:
             return
         took_s = done.result()  # an error stops the node
         if not self._is_closed:
-            stored = self._schedule.on_done(took_s, read_clocks().seconds)
+            stored = self._on_done(took_s)
             self._report(max(stored, self._continue()))
+
+    def _on_done(self, took_s: float) -> int:
+        now = read_clocks()
+        self._on_timed(took_s, now)
+        return self._schedule.on_done(took_s, now.seconds)
 
     def _on_full(self, call: LogCall, reason: DiskFull) -> None:
         logger.error("writes wait for disk space: %s", reason)

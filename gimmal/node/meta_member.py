@@ -27,6 +27,7 @@ from gimmal.cluster.raft import (
     rewritten,
     save_of,
 )
+from gimmal.cluster.raft.disk_grace import DiskGrace
 from gimmal.cluster.table import ALIVE, NodeRow, Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.process_starts import ProcessStarts
@@ -67,8 +68,10 @@ class MetaMember:
         self.cluster = identity.cluster if identity.cluster != _NO_CLUSTER else b""
         self.voter = identity.voter
         self.starts = ProcessStarts.from_wire(identity.starts) if settings.stores_replicas else None
-        self.group = MetaGroup(self.voter, found.stored, RaftParameters(), rng, now)
-        self.autopilot = Autopilot(AutopilotParameters(lost_after_s=settings.lost_after_s))
+        self.disk_grace = DiskGrace()
+        self._parameters = RaftParameters(disk_grace=self.disk_grace)
+        self.group = MetaGroup(self.voter, found.stored, self._parameters, rng, now)
+        self.autopilot = Autopilot(AutopilotParameters(lost_after_s=settings.lost_after_s, disk_grace=self.disk_grace))
         self.replicas_max: dict[str, int] = {}
         self._grants = LeaseGrants()
         self._name = settings.name
@@ -133,7 +136,7 @@ class MetaMember:
         if self.voter in origin.configuration.voters and raft.last_index == 0:
             vote = raft.vote if raft.term >= origin.term else None
             stored = Stored(max(raft.term, origin.term), vote, origin, ())
-            self.group = MetaGroup(self.voter, stored, RaftParameters(), self._rng, now)
+            self.group = MetaGroup(self.voter, stored, self._parameters, self._rng, now)
             self._has_new_log = True
         return table
 

@@ -80,7 +80,7 @@ class Server:
     ) -> None:
         self._core = core
         schedule = LogSchedule(syncs_writes=config.fsync == ALWAYS)
-        self._log = LogWorker(log, schedule, self._on_stored) if log is not None else None
+        self._log = LogWorker(log, schedule, self._on_stored, core.on_disk_time) if log is not None else None
         self._journal = journal
         self._faults = faults
         self._addresses = config.client, config.peer, config.pubsub
@@ -363,8 +363,10 @@ class Server:
             if save is None:
                 return
             if self._journal is not None:
+                began_at_s = read_clocks().seconds
                 (self._journal.replace if save.replaces else self._journal.append)(save.data)
                 now = read_clocks()  # the disk may have taken long
+                self._core.on_disk_time(now.seconds - began_at_s, now)
             self._core.on_saved(now)
         raise AssertionError(f"the core had data to save {_SAVES_PER_TURN_MAX} times in one turn")
 

@@ -45,7 +45,8 @@ class PowerLosses:
     def limit(self, name: str, number: float, nodes: str = "*") -> None:
         """Limit the disks of nodes until the next call: `slow` in seconds for each sync, or `free` in bytes."""
         new = self._directory / "new"
-        new.write_text(f"{number}\t*/{nodes}.data/log/*")
+        files = "*" if name == "slow" else "/log/*"  # the journal has space in reserve
+        new.write_text(f"{number}\t*/{nodes}.data{files}")
         new.rename(self._directory / name)
 
     def lift(self, name: str) -> None:

@@ -1,6 +1,6 @@
 """Slow and full disks: the other nodes continue, and each node recovers without a restart.
 
-`tests/cluster/power/sitecustomize.py` limits the disks for the replicas, not for the journal.
+`tests/cluster/power/sitecustomize.py` limits the disks.
 """
 
 from collections.abc import Iterator
@@ -57,7 +57,7 @@ def accepts_data(cluster: LocalCluster) -> bool:
 
 
 def test_slow_disks_of_all_nodes_delay_only_writes(cluster: LocalCluster, power: PowerLosses) -> None:
-    reads = 0
+    reads, term = 0, fact(cluster, "n1", "meta_term")
     with Writes(cluster.connect).running() as writes, cluster.connect(timeout=30.0) as client:
         power.limit("slow", SLOW_S)
         wait_until(
@@ -69,8 +69,20 @@ def test_slow_disks_of_all_nodes_delay_only_writes(cluster: LocalCluster, power:
             client.get_many(COUNTERS)
             reads += 1
         power.lift("slow")
+    assert fact(cluster, "n1", "meta_term") == term
     assert reads >= READS_PER_WRITE * SLOW_WRITES
     assert not any("fenced" in cluster.logs(name) for name in cluster.names)
+
+
+def test_the_leader_of_the_meta_group_is_replaced_with_slow_disks(cluster: LocalCluster, power: PowerLosses) -> None:
+    (leader,) = (name for name, at in cluster.addresses.items() if ask_status(at, 30.0)["meta_role"] == "leader")
+    with cluster.connect(timeout=60.0) as client:
+        power.limit("slow", SLOW_S)
+        cluster.kill(leader)
+        client.set_many(dict.fromkeys(COUNTERS, 1))
+    power.lift("slow")
+    cluster.start(leader)
+    cluster.wait_healthy()
 
 
 def test_a_node_with_a_slow_disk_leads_nothing(cluster: LocalCluster, power: PowerLosses) -> None:

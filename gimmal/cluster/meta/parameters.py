@@ -1,7 +1,9 @@
 """The parameters of the autopilot: when the leader of the meta group acts."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
+
+from gimmal.cluster.raft.disk_grace import DiskGrace
 
 LOST_AFTER_S: Final = 60.0
 
@@ -27,6 +29,7 @@ class AutopilotParameters:
     - `lost_after_s`: replace the replicas of a node that has been fenced for this long.
     - `urgent_after_s`: the same if a partition with a replica on the node cannot commit.
     - `unsynced_after_s`: continue without writes that were not synced before a power loss, if enough replicas are back.
+    - `disk_grace`: extends `fence_after_s` and `doubt_after_s` while the disk is slow.
     """
 
     fence_after_s: float = 2.0
@@ -41,3 +44,4 @@ class AutopilotParameters:
     lost_after_s: float = LOST_AFTER_S
     urgent_after_s: float = 5.0
     unsynced_after_s: float = 30.0
+    disk_grace: DiskGrace = field(default_factory=DiskGrace)

@@ -24,7 +24,7 @@ from gimmal.wire.peer_messages import RAFT_BLANK, AppendEntries, AppendReply, In
 class Leadership:
     """The leadership of voter `me` in one term. Times are seconds of a monotonic clock.
 
-    `lost_at` is when this leader has to step down unless more followers reply.
+    `lost_at` is when this leader has to step down unless more followers reply, if its disk is fast.
     """
 
     def __init__(self, me: str, term: int, log: Log, parameters: RaftParameters, now: float) -> None:
@@ -68,7 +68,7 @@ class Leadership:
         """
         if now >= self.lost_at and self.followers and now > self._heartbeat_at + self._parameters.heartbeat_s:
             self.lost_at = now + self._parameters.heartbeat_s
-        return now >= self.lost_at
+        return now >= self._steps_down_at
 
     def tick(self, now: float) -> None:
         """Start a round if a heartbeat is due."""
@@ -77,7 +77,11 @@ class Leadership:
 
     def next_deadline(self) -> float:
         """Return when to call `tick`, or to check `lost_at`."""
-        return min(self._heartbeat_at, self.lost_at) if self.followers else self.lost_at
+        return min(self._heartbeat_at, self._steps_down_at) if self.followers else self._steps_down_at
+
+    @property
+    def _steps_down_at(self) -> float:
+        return self.lost_at + self._parameters.disk_grace.seconds
 
     def _update_lost_at(self) -> None:
         heard_at = self._reached(inf, lambda follower: follower.heard_at)

@@ -179,7 +179,7 @@ class Raft:
                 self._step_down(now)
             else:
                 self._leadership.tick(now)
-        elif now >= self._campaign_at and self._may_campaign():
+        elif now >= self.next_deadline():
             self._start_campaign(now, is_pre_vote=self._needs_pre_vote())
         return self._take_events()
 
@@ -187,7 +187,7 @@ class Raft:
         """Return when to call `tick` next, or infinity."""
         if self._leadership:
             return self._leadership.next_deadline()
-        return self._campaign_at if self._may_campaign() else inf
+        return self._campaign_at + self._parameters.disk_grace.seconds if self._may_campaign() else inf
 
     def campaign(self, now: float) -> list[Event]:
         """Start an election without waiting for the timeout, if this is a voter and not the leader."""

@@ -1,6 +1,8 @@
 """The parameters of Raft, and the cost of larger and smaller values."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from gimmal.cluster.raft.disk_grace import DiskGrace
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,6 +17,7 @@ class RaftParameters:
     - `entries_per_append_max`, `append_bytes_max`: limits for one AppendEntries. A single entry may be larger.
     - `in_flight_max`: unacknowledged messages with entries per follower. More take memory; fewer cause stalls.
     - `entries_kept`: entries kept before the snapshot, so that slow followers need no snapshot.
+    - `disk_grace`: extends the election timeout while the disk is slow.
     """
 
     heartbeat_s: float = 0.15
@@ -23,3 +26,4 @@ class RaftParameters:
     append_bytes_max: int = 128 * 1024
     in_flight_max: int = 16
     entries_kept: int = 64
+    disk_grace: DiskGrace = field(default_factory=DiskGrace)
