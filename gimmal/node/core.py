@@ -213,6 +213,11 @@ class NodeCore:
         """Process that the messages up to `DiskWrite.number` are stored. Return whether another turn has work."""
         return self.data.on_written(number, now)
 
+    def on_log_damaged(self) -> None:
+        """Write all replicas to the disk again."""
+        if self.data.disk is not None:
+            self.data.disk.rewrite.repair()
+
     def on_disk_time(self, took_s: float, now: Instant) -> None:
         """Record how long a write or sync of the journal or the log took."""
         self.control.meta.disk_grace.on_written(took_s, now.seconds)

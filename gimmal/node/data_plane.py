@@ -307,7 +307,7 @@ class DataPlane:
         self._begin_work(now)
         was_full = bool(self.disk.refusal)
         self.disk.on_space(free_bytes, disk_bytes, self.serving.replica_manager.footprint.size_bytes)
-        if self.disk.refusal and self.incarnation:
+        if self.disk.is_rewrite_urgent and self.incarnation:
             self.serving.on_written(0)  # this turn may shorten the log, although nothing has changed
         if was_full != bool(self.disk.refusal):
             text = f"new data is refused: {self.disk.refusal}" if self.disk.refusal else "new data is accepted again"
@@ -473,7 +473,7 @@ class DataPlane:
             "evicted": self.counters[commands.NAMES[commands.EVICT]],
             **replica_manager.facts(),
             **self._clients.memory.facts(),
-            **({"disk_refusal": self.disk.refusal} if self.disk is not None else {}),
+            **(self.disk.facts() if self.disk is not None else {}),
         }
 
 

@@ -10,6 +10,7 @@ of the first members, or has voted: the journal binds its later incarnations too
 its name, the node loses its registration and requests a new one.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
 
 _ABANDON_AFTER_S: Final = 10.0
 _INTRODUCE_AFTER_S: Final = 3.0
+_FENCED_WITHIN_S: Final = 5.0
+"""A restarted node is refused until its earlier process is fenced. Only a longer refusal is a warning."""
+
 _REPLACED: Final = "another process has registered under the same name. Give one of them another name"
 
 
@@ -98,7 +102,7 @@ class NodeLifecycle:
         self._bootstrapper: Bootstrapper | None = None
         self._table: Table | None = meta.group.table
         self._known_peers: tuple[str, ...] = ()
-        self._refusal = ""
+        self._refusal, self._refused_since = "", math.inf
         self._cluster_heard_at = now
         self._outbox: list[tuple[str, PeerMessage]] = []
         if meta.cluster:
@@ -379,10 +383,11 @@ class NodeLifecycle:
             return self._on_registered(result.value, now)
         if self.incarnation:  # a refusal means that another process is registered under this name
             return self._lose_registration(now, _REPLACED) if result.outcome == Outcome.REFUSED else []
-        self._refusal = result.text
-        self._event_log.log_limited(
-            "warning", "refused", f"registration of node {self.me.name} refused: {result.text}", now
-        )
+        self._refusal, self._refused_since = result.text, min(self._refused_since, now)
+        has_restarted = self._meta.starts is not None and len(self._meta.starts.states) > 1
+        if not has_restarted or now - self._refused_since >= _FENCED_WITHIN_S:
+            text = f"registration of node {self.me.name} refused: {result.text}"
+            self._event_log.log_limited("warning", "refused", text, now)
         return []
 
     def _on_registered(self, incarnation: int, now: float) -> list[Event]:

@@ -47,6 +47,10 @@ class LogFiles:
             names = os.listdir(self.directory) if self.directory.exists() else []
         return sorted(int(name) for name in names if _NAME.fullmatch(name))
 
+    def paths(self) -> dict[int, Path]:
+        """Return the files of `segments`, by number."""
+        return {first: self._path(first) for first in self.segments()}
+
     def read(self, first: int, size_bytes: int = -1) -> bytes:
         """Return the content of a segment, or its beginning.
 

@@ -2,7 +2,8 @@
 
 A process reads the page cache, which may have data that is not on the disk: `gimmal.node.journal_recovery`. So a node
 first writes and syncs all that it has read. The new segments replace the earlier ones when a later header says that
-those are not needed any more. Until then, a start that is interrupted leaves the earlier ones valid.
+those are not needed any more. Until then, a start that is interrupted leaves the earlier ones valid, and the next
+start deletes its incomplete copy.
 """
 
 import contextlib
@@ -15,7 +16,7 @@ from typing import Final, Protocol
 
 from gimmal.errors import ConfigError, GimmalError
 from gimmal.node.log_files import DiskFull
-from gimmal.replication.disk_frames import state_parts
+from gimmal.replication.disk_frames import append_frame, state_parts
 from gimmal.replication.disk_stream import DiskWrite
 from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
 from gimmal.storage.frames import HEADER_BYTES, MARK_BYTES, read_header
@@ -27,6 +28,9 @@ logger = logging.getLogger("gimmal.node")
 _WRITE_BYTES: Final = 4 * 1024 * 1024
 _READING_PERCENT: Final = 80
 """The part of `ReplicaLog.restore` that reads. The rest writes the log anew."""
+
+_COPY_BEGINS: Final = append_frame([])
+"""The first message of the copy that a start writes. No other Append is empty."""
 
 
 class SegmentStorage(Protocol):
@@ -101,6 +105,7 @@ class ReplicaLog:
         self._writer = LogWriter()
         self._rewritten_from = self._writer.next
         self._must_drop = False  # the segments before `_rewritten_from`
+        self._copies: list[int] = []  # the segments with which the copies of earlier starts begin
         self._appended = 0  # the number of the last write
 
     def restore(self, cluster: bytes) -> Iterator[int]:
@@ -114,6 +119,8 @@ class ReplicaLog:
         """
         for percent in self.read():
             yield percent * _READING_PERCENT // 100
+        if not (self.is_damaged or self.has_failed):  # else a start may have registered the replicas in its copy
+            self._delete_incomplete_copies()
         if self.replicas:
             for percent in self._write_replicas(cluster):
                 yield _READING_PERCENT + percent * (100 - _READING_PERCENT) // 100
@@ -129,6 +136,8 @@ class ReplicaLog:
             if first >= reader.oldest:
                 for payload in reader.payloads(first, files.read(first)):
                     stored.receive(payload)
+                    if payload == _COPY_BEGINS:
+                        self._copies.append(first)
                     before, read_bytes = read_bytes, read_bytes + len(payload)
                     if before * 100 // size_bytes < read_bytes * 100 // size_bytes:
                         yield read_bytes * 100 // size_bytes
@@ -208,7 +217,8 @@ class ReplicaLog:
             self.confirm()
         self._files.close()
 
-    def _write(self, cluster: bytes, payloads: Iterable[bytes]) -> None:
+    def _write(self, cluster: bytes, payloads: list[bytes]) -> None:
+        payloads = payloads or [b""]  # a segment without a frame would have the name of the next one
         writer = copy(self._writer)  # the disk may be full
         if writer.needs_segment:
             first, header = writer.next, writer.start_segment(cluster, secrets.token_bytes(MARK_BYTES))
@@ -228,10 +238,16 @@ class ReplicaLog:
         self._files.delete([first for first in self._files.segments() if first < writer.oldest])
         self._files.clear_failure()
 
+    def _delete_incomplete_copies(self) -> None:
+        """Delete what interrupted starts have written. The header after a complete copy says that it was synced."""
+        incomplete = [first for first in self._copies if first > self._reader.synced]
+        if incomplete:
+            self._files.delete([first for first in reversed(self._files.segments()) if first >= incomplete[0]])
+
     def _write_replicas(self, cluster: bytes) -> Iterator[int]:
         """Write and sync the state of all replicas. It repeats what was read. Yield the finished part in percent."""
         try:
-            waiting, waiting_bytes = list[bytes](), 0
+            waiting, waiting_bytes = [_COPY_BEGINS], 0
             for written, (partition, replica) in enumerate(self.replicas.items()):
                 yield written * 100 // len(self.replicas)
                 for frames in state_parts(partition, replica, is_repeated=True):

@@ -6,11 +6,13 @@ import logging
 import os
 import resource
 import secrets
+from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
-from typing import Final
+from typing import Final, TypeAlias
 
 from gimmal.cluster.raft import read_journal
 from gimmal.errors import ConfigError
@@ -22,6 +24,7 @@ from gimmal.node.fault_injection import FaultFile
 from gimmal.node.journal_file import JournalFile
 from gimmal.node.journal_recovery import confirm_sync, recover_journal
 from gimmal.node.log_files import LogFiles
+from gimmal.node.log_scrub import scrub
 from gimmal.node.replica_log import ReplicaLog
 from gimmal.node.server import Server
 
@@ -33,6 +36,8 @@ _DESCRIPTORS: Final = 65_536
 """A client takes one descriptor, a link to another node about five. The usual limit of a process is 1,024."""
 
 _COLLECT_EVERY_S: Final = 0.05
+
+_Service: TypeAlias = Callable[[], Coroutine[None, None, None]]
 
 
 def run_node(config: NodeConfig, faults_file: Path | None = None) -> None:
@@ -56,7 +61,10 @@ def run_node(config: NodeConfig, faults_file: Path | None = None) -> None:
     core = NodeCore(settings, content, SystemRandom(), read_clocks())
     server = Server(core, config, journal, faults, log, access)
     limit_collections()
-    asyncio.run(_serve(server))
+    services: list[_Service] = []
+    if config.stores_replicas and config.data_dir is not None:
+        services.append(partial(scrub, LogFiles(config.data_dir).paths, core.on_log_damaged))
+    asyncio.run(_serve(server, services))
     if log is not None and config.data_dir is not None and not settings.syncs_writes:
         with suppress(ConfigError), closing(JournalFile(config.data_dir)) as journal:  # the next process may have it
             confirm_sync(journal, settings.uuid)
@@ -70,9 +78,13 @@ def _read_boot_id() -> str:
         return ""
 
 
-async def _serve(server: Server) -> None:
+async def _serve(server: Server, services: list[_Service]) -> None:
+    """Run the server, and services that never return. The error of one of them stops the node."""
     collect_new_objects(asyncio.get_running_loop())
-    await server.run()
+    tasks = [asyncio.create_task(run()) for run in (server.run, *services)]
+    done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in done:
+        task.result()
 
 
 def _open_log(config: NodeConfig, journal: bytes) -> ReplicaLog | None:

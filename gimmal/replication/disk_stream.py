@@ -74,7 +74,7 @@ class DiskStream:
         self._write_s = 0.0  # the time of the last write
         self._slow_until_s = -inf
         self._replies: deque[tuple[int, Any]] = deque()  # with the write that they wait for
-        self._rewrite = LogRewrite(sum(replica.engine.keys.footprint.size_bytes for replica in stored.values()))
+        self.rewrite = LogRewrite(sum(replica.engine.keys.footprint.size_bytes for replica in stored.values()))
         self._free_bytes = limits.INTEGER_MAX
         self.is_short = False
         self.refusal = ""
@@ -106,6 +106,15 @@ class DiskStream:
                 "the log anew. Free disk space, or delete data"
             )
 
+    @property
+    def is_rewrite_urgent(self) -> bool:
+        """Whether a rewrite continues without new entries: the disk is full, or the log is damaged."""
+        return bool(self.refusal) or self.rewrite.is_repairing
+
+    def facts(self) -> dict[str, int | str]:
+        """Return the part of the node's status that describes this stream."""
+        return {"disk_refusal": self.refusal, "disk_writes": self._stored_number, "disk_rewrites": self.rewrite.count}
+
     def follow(self, replica: Replica, section: Section | None = None) -> None:
         """Write the new entries of a replica with the next `take`. `section` has those of a follower."""
         disk, last = replica.disk, replica.log.last
@@ -128,16 +137,16 @@ class DiskStream:
     def take(self, replicas: Mapping[int, Replica], now_s: float) -> DiskWrite | None:
         """Return the messages to write now, or None. `replicas` has all of the node."""
         changed, self._changed = self._changed, {}
-        if not changed and not self.refusal:  # a full disk does not wait for writes to shorten the log
+        if not changed and not self.is_rewrite_urgent:
             return None
         number = self._last_number + 1
-        part = self._rewrite.next_part(replicas, number, self._stored_number, self._free_bytes, self.refusal)
+        part = self.rewrite.next_part(replicas, number, self._stored_number, self._free_bytes, self.refusal)
         if not changed and not part.frames and not part.ends:
             return None
         self._last_number = number
         self._in_flight.append(_InFlight(number, now_s, []))
         frames = self._frames_of([item for item in changed.items() if replicas.get(item[0].partition) is item[0]])
-        self._rewrite.on_write(frames)
+        self.rewrite.on_write(frames)
         return DiskWrite(number, frames + part.frames, part.begins, part.ends)
 
     def _frames_of(self, changed: Iterable[tuple[Replica, Section | None]]) -> list[bytes]:

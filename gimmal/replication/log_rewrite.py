@@ -14,6 +14,8 @@ from gimmal.replication.replica import Replica
 
 REWRITE_BYTES: Final = 256 * 1024 * 1024
 _PACE: Final = 3
+_REPAIR_BYTES: Final = 1024 * 1024
+"""The least size of a part after damage: a node without clients writes one each second."""
 
 
 class RewritePart(NamedTuple):
@@ -25,14 +27,23 @@ class RewritePart(NamedTuple):
 
 
 class LogRewrite:
-    """Decides what to write again. `written_bytes` have been written since the last rewrite began."""
+    """Decides what to write again. `written_bytes` have been written since the last rewrite began.
+
+    `is_repairing` from `repair` until a rewrite that began after it has ended. `count` is the number of rewrites.
+    """
 
     def __init__(self, written_bytes: int) -> None:
         self._written_bytes = written_bytes
+        self.is_repairing = False
+        self.count = 0
         self._has_changed = False  # since the last rewrite began
         self._parts: Iterator[list[bytes]] | None = None  # of the rewrite in progress
         self._number = 0  # of the last write with a part
         self._due_bytes = 0  # of the next part
+
+    def repair(self) -> None:
+        """Begin a rewrite, also in place of one in progress: the log is damaged."""
+        self.is_repairing, self._parts = True, None
 
     def on_write(self, frames: list[bytes]) -> None:
         """Record the messages of a write that are not part of a rewrite."""
@@ -54,6 +65,7 @@ class LogRewrite:
         if self._parts is None:
             return RewritePart([])
         self._number = number
+        self._due_bytes += _REPAIR_BYTES * self.is_repairing
         frames = list[bytes]()
         for part in self._parts:
             frames += part
@@ -61,15 +73,17 @@ class LogRewrite:
             if self._due_bytes <= 0:
                 self._due_bytes = 0
                 return RewritePart(frames, begins)
-        self._parts = None
+        self._parts, self.is_repairing = None, False
+        self.count += 1
         return RewritePart(frames, begins, ends=True)
 
     def _is_due(self, replicas: Mapping[int, Replica], free_bytes: int, *, is_full: bool) -> bool:
         """Return whether a rewrite should begin. It does so much earlier if the disk is full."""
-        if not self._has_changed or self._written_bytes <= (REWRITE_BYTES // 64 if is_full else REWRITE_BYTES):
+        is_long = self._has_changed and self._written_bytes > (REWRITE_BYTES // 64 if is_full else REWRITE_BYTES)
+        if not (is_long or self.is_repairing):
             return False
         live_bytes = sum(replica.engine.keys.footprint.size_bytes for replica in replicas.values())
-        return self._written_bytes > 2 * live_bytes and free_bytes > live_bytes
+        return (self.is_repairing or self._written_bytes > 2 * live_bytes) and free_bytes > live_bytes
 
 
 def _parts_of(replicas: Mapping[int, Replica]) -> Iterator[list[bytes]]:

@@ -18,13 +18,18 @@ import pytest
 
 from gimmal.client.sync import Client
 from gimmal.errors import OperationTimeout
+from gimmal.hashing import key_slot, partition_of
+from gimmal.storage.frames import HEADER_BYTES, encode_frame
 from gimmal.testing import LocalCluster, QueueLedger
 from tests.cluster.power_loss import PowerLosses
+from tests.cluster.test_copies import has_all_in_sync
+from tests.cluster.waiting import wait_until
 
 COUNTERS = 16
 WRITERS = 4
 _UNSYNCED_S = 1.0
 _CALL_S = 60.0
+_EMPTY_FRAME_BYTES = len(encode_frame(bytes(4), 0, 0, b""))
 
 
 class Failure(NamedTuple):
@@ -118,6 +123,9 @@ class Load:
             lost = self.set_at_s.keys() - {*client.scan("key")}
             for key in lost:
                 assert any(first_s <= self.set_at_s[key] <= last_s for first_s, last_s in self.unsynced_s), key
+            rows = client.cluster().partitions
+            named = {number for number, row in enumerate(rows) if row.has_lost_writes}
+            assert {partition_of(key_slot(key.encode()), len(rows)) for key in lost} <= named
             if self._may_lose:
                 return len(lost)
             for at, (counted, unknown) in enumerate(zip(self.counted, self.unknown, strict=True)):
@@ -179,3 +187,55 @@ def test_nothing_acknowledged_is_lost_when_nodes_end_at_once(
         f"\n{tries} failures of {nodes} of 3 nodes in {took_s:.0f} s: {lost} of {len(load.set_at_s):,} keys lost, "
         f"{sum(load.counted):,} increments, {sum(load.unknown)} with an unknown result"
     )
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(7200)
+def test_a_node_with_a_flipped_bit_is_in_sync_again(
+    request: pytest.FixtureRequest, directories: Path, report: Callable[[str], None]
+) -> None:
+    seed = request.config.getoption("--fault-seed") or SystemRandom().randrange(1 << 32)
+    rng, tries = Random(seed), int(request.config.getoption("--tries"))
+    print(f"repeat with --fault-seed {seed}")
+    values: dict[str, bytes] = {}
+    with LocalCluster(3, data_dir=True, partitions=16) as cluster, cluster.connect(timeout=_CALL_S) as client:
+        for _ in range(tries):
+            written = {f"key{rng.randrange(500)}": rng.randbytes(100) for _ in range(100)}
+            client.set_many(written)
+            values |= written
+            cluster.stop("n3")
+            segment = rng.choice(sorted(directories.glob("gimmal-*/n3.data/log/*")))
+            content = bytearray(segment.read_bytes())
+            position = rng.randrange(len(content))
+            content[position] ^= 1 << rng.randrange(8)
+            segment.write_bytes(content)
+            found = cluster.logs("n3").count("damaged")
+            cluster.start("n3")
+            cluster.wait_healthy()
+            wait_until(lambda: has_all_in_sync(cluster), "n3 has caught up")
+            if HEADER_BYTES <= position < len(content) - _EMPTY_FRAME_BYTES:  # the last frame only confirms the others
+                assert cluster.logs("n3").count("damaged") > found
+            assert client.get_many(values) == values
+            assert cluster.compare_copies().is_good
+        report(f"\n{tries} flipped bits, {cluster.logs('n3').count(': damaged:')} in frames with data, 0 keys lost")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_many_keys_are_loaded(nodes: int, full: bool, report: Callable[[str], None]) -> None:
+    keys = 1_000_000 if full else 20_000
+    with LocalCluster(nodes, data_dir=True) as cluster, cluster.connect(timeout=_CALL_S) as client:
+        for first in range(0, keys, 5_000):
+            client.set_many({f"key:{number:012}": bytes(100) for number in range(first, first + 5_000)})
+        for source in ("entries", "snapshots"):  # a start writes snapshots
+            cluster.kill(*cluster.names)
+            started_s = time.monotonic()
+            for name in cluster.names:
+                cluster.start(name)
+            cluster.wait_healthy()
+            client.set("first", 0)
+            report(
+                f"\n{keys:,} keys from {source}, {nodes} nodes: {time.monotonic() - started_s:.1f} s to the first write"
+            )
+            assert client.count("key:") == keys
