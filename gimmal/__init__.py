@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from gimmal import errors
     from gimmal.client.aio import AsyncClient, connect_async
     from gimmal.client.aio_lock import AsyncLock
+    from gimmal.client.aio_shared import shared_async
     from gimmal.client.lock import Lock
     from gimmal.client.pubsub.aio_subscription import AsyncSubscription
     from gimmal.client.pubsub.events import ChannelMessage, Gap
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from gimmal.client.queues.aio_queue import AsyncQueue
     from gimmal.client.queues.consumer import Consumer
     from gimmal.client.queues.queue import Queue
+    from gimmal.client.shared import shared
     from gimmal.client.sync import Client, connect
     from gimmal.client.types import DeadLetter, Message, MessageStatus
     from gimmal.errors import (
@@ -105,6 +107,8 @@ __all__ = [
     "connect",
     "connect_async",
     "errors",
+    "shared",
+    "shared_async",
 ]
 
 _MODULE_BY_NAME = {
@@ -114,6 +118,8 @@ _MODULE_BY_NAME = {
     "Lock": "gimmal.client.lock",
     "Client": "gimmal.client.sync",
     "connect": "gimmal.client.sync",
+    "shared": "gimmal.client.shared",
+    "shared_async": "gimmal.client.aio_shared",
     "AsyncConsumer": "gimmal.client.queues.aio_consumer",
     "AsyncQueue": "gimmal.client.queues.aio_queue",
     "Consumer": "gimmal.client.queues.consumer",

@@ -17,7 +17,8 @@ from gimmal.client.cluster_info import Cluster
 from gimmal.client.commands import Commands, Key
 from gimmal.client.core import ClientCore
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.key_source import KeySource, find_key
+from gimmal.client.key_source import KeySource
+from gimmal.client.options import options_of
 from gimmal.client.plans import Plan, QueueClient, StepTimeout
 from gimmal.client.process_bound import ProcessBound
 from gimmal.client.pubsub.aio_subscription import AsyncSubscription
@@ -29,7 +30,6 @@ from gimmal.client.queues.aio_consumer import AsyncConsumer, stop_all
 from gimmal.client.queues.aio_queue import AsyncQueue
 from gimmal.client.queues.consume_any import consume_any
 from gimmal.client.queues.shards import QueueCache, QueueShards
-from gimmal.client.seeds import parse_seeds
 from gimmal.client.transport import check_timeout
 from gimmal.client.types import Message, QueueSummary
 from gimmal.client.values import Serializer, Values
@@ -50,15 +50,12 @@ class AsyncClient(AsyncKeys, ProcessBound):
         self,
         seeds: str | Iterable[str],
         *,
-        timeout: float = 5.0,
+        timeout: float | None = None,
         network: str | None = None,
         serializer: Serializer | None = None,
         key: KeySource = None,
     ) -> None:
-        self._seeds = parse_seeds(seeds)
-        self._key = find_key(key, seeds)
-        self._timeout = check_timeout(timeout)
-        self._network = network
+        self._seeds, self._timeout, self._network, self._key = options_of(seeds, timeout, network, key)
         self._values = Values(serializer)
         self._commands_of_cluster: Commands
         self._queue_cache = QueueCache(SystemRandom())
@@ -129,6 +126,11 @@ class AsyncClient(AsyncKeys, ProcessBound):
         if network_client is not None:
             warnings.warn(f"{self!r} was never closed", ResourceWarning, source=self, stacklevel=2)
             network_client.close_from_anywhere("this client was dropped without close()")
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._is_closed
 
     def _current_core(self) -> ClientCore:
         if self._network_client is None:
@@ -289,14 +291,15 @@ class AsyncClient(AsyncKeys, ProcessBound):
 def connect_async(
     seeds: str | Iterable[str],
     *,
-    timeout: float = 5.0,
+    timeout: float | None = None,
     network: str | None = None,
     serializer: Serializer | None = None,
     key: KeySource = None,
 ) -> AsyncClient:
     """Return a client for asyncio: `async with gimmal.connect_async("127.0.0.1:7700") as db`, or `await` it.
 
-    `seeds` are client addresses of any nodes. `timeout` is the default of every operation, in seconds (at most 60).
+    `seeds` are client addresses of any nodes, or a URL with the options below: `gimmal://a:7700,b:7700/?timeout=2`.
+    `timeout` is the default of every operation, in seconds: 5 unless it is given, and at most 60.
     `network` selects one of the nodes' named address sets; the default is the one that contains a seed. `serializer`
     has `dumps` to bytes and `loads`; the default is msgpack. `key` is the key file of this client, for a cluster that
     requires keys; the default is `?key=FILE` in a URL, GIMMAL_KEY_FILE, or the content of GIMMAL_KEY.

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from gimmal.client.seeds import key_file_in
+from gimmal.client.seeds import options_in
 from gimmal.errors import InvalidArgument
 from gimmal.security.key_files import parse_client_key, read_text
 from gimmal.security.key_pairs import SECRET_PREFIX, ClientKey
@@ -33,7 +33,7 @@ def find_key(
     if isinstance(given, ClientKey):
         return given
     if given is None:
-        given = key_file_in(seeds)
+        given = options_in(seeds).get("key")
     if given is None:
         for file, content in zip(_FILES, _CONTENTS, strict=True):
             if environment.get(file):

@@ -1,4 +1,4 @@
-"""Reads the addresses of seeds: `host:port,host:port`, optionally as a URL `gimmal://...?key=FILE`."""
+"""Reads the addresses of seeds: `host:port,host:port`, optionally as a URL `gimmal://...` with options."""
 
 import re
 from collections.abc import Iterable
@@ -9,7 +9,7 @@ from urllib.parse import unquote
 from gimmal.errors import InvalidArgument
 
 SCHEME: Final = "gimmal://"
-_KEY: Final = "?key="
+_OPTIONS: Final = ("timeout", "network", "key")
 _PORT: Final = 7700
 
 
@@ -32,17 +32,23 @@ def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(addresses))
 
 
-def key_file_in(seeds: str | Iterable[str]) -> str | None:
-    """Return the key file of a URL `gimmal://host:port?key=FILE`; None if there is none."""
-    for text in [seeds] if isinstance(seeds, str) else seeds:
-        if text.strip().startswith(SCHEME) and _KEY in text:
-            return unquote(text.strip().partition(_KEY)[2])
-    return None
+def options_in(seeds: str | Iterable[str]) -> dict[str, str]:
+    """Return the options of a URL such as `gimmal://host:port/?timeout=2&key=FILE`, by name.
+
+    Raises:
+        InvalidArgument: an option is unknown or empty. The error does not repeat it: it may be a password.
+    """
+    texts = [text.strip() for text in ([seeds] if isinstance(seeds, str) else seeds)]
+    queries = [text.partition("?")[2] for text in texts if text.startswith(SCHEME)]
+    fields = [field.partition("=") for query in queries for field in query.split("&") if field]
+    if not all(name in _OPTIONS and value for name, _, value in fields):
+        raise InvalidArgument(f"the URL has an unknown or empty option: the options are {', '.join(_OPTIONS)}")
+    return {name: unquote(value) for name, _, value in fields}
 
 
 def _split(text: str) -> list[str]:
     if text.startswith(SCHEME):
-        text = text.removeprefix(SCHEME).partition(_KEY)[0].removesuffix("/")
+        text = text.removeprefix(SCHEME).partition("?")[0].removesuffix("/")
     return [address.strip() for address in text.split(",")]
 
 

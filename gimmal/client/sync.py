@@ -14,10 +14,11 @@ from gimmal.client.cluster_info import Cluster
 from gimmal.client.commands import Commands, Key
 from gimmal.client.core import ClientCore
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.key_source import KeySource, find_key
+from gimmal.client.key_source import KeySource
 from gimmal.client.keys import Keys
 from gimmal.client.mapping import KeyMap
 from gimmal.client.network import NetworkClient
+from gimmal.client.options import options_of
 from gimmal.client.plans import CancelToken, Plan, QueueClient, StepTimeout
 from gimmal.client.process_bound import ProcessBound
 from gimmal.client.pubsub.events import Gap
@@ -28,7 +29,6 @@ from gimmal.client.queues.consume_any import consume_any
 from gimmal.client.queues.consumer import Consumer, stop_all
 from gimmal.client.queues.queue import Queue
 from gimmal.client.queues.shards import QueueCache, QueueShards
-from gimmal.client.seeds import parse_seeds
 from gimmal.client.transport import check_timeout
 from gimmal.client.types import Message, QueueSummary
 from gimmal.client.values import Serializer, Values
@@ -49,17 +49,14 @@ class Client(Keys, ProcessBound):
         self,
         seeds: str | Iterable[str],
         *,
-        timeout: float = 5.0,
+        timeout: float | None = None,
         network: str | None = None,
         serializer: Serializer | None = None,
         key: KeySource = None,
     ) -> None:
-        self._seeds = parse_seeds(seeds)
-        self._key = find_key(key, seeds)
-        self._timeout = check_timeout(timeout)
-        self._network = network
+        self._seeds, self._timeout, self._network, self._key = options_of(seeds, timeout, network, key)
         self._is_closed = False
-        self._network_client = NetworkClient(self._seeds, network, self._timeout, self._key)
+        self._network_client = NetworkClient(self._seeds, self._network, self._timeout, self._key)
         self._subscriptions = Subscriptions(self._network_client)
         self._pid = os.getpid()
         self._fork_locks: dict[int, threading.Lock] = {}  # by process: a child may inherit a locked lock
@@ -113,6 +110,11 @@ class Client(Keys, ProcessBound):
                     self._consumers.clear()  # their threads are the parent's
                     self._pid = pid
         return self._network_client
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._is_closed
 
     def _current_core(self) -> ClientCore:
         return self._current_network_client().core
@@ -259,14 +261,15 @@ class Client(Keys, ProcessBound):
 def connect(
     seeds: str | Iterable[str],
     *,
-    timeout: float = 5.0,
+    timeout: float | None = None,
     network: str | None = None,
     serializer: Serializer | None = None,
     key: KeySource = None,
 ) -> Client:
     """Connect to a cluster and return a thread-safe client: `gimmal.connect("127.0.0.1:7700,127.0.0.1:7710")`.
 
-    `seeds` are client addresses of any nodes. `timeout` is the default of every operation, in seconds (at most 60).
+    `seeds` are client addresses of any nodes, or a URL with the options below: `gimmal://a:7700,b:7700/?timeout=2`.
+    `timeout` is the default of every operation, in seconds: 5 unless it is given, and at most 60.
     `network` selects one of the nodes' named address sets; the default is the one that contains a seed. `serializer`
     has `dumps` to bytes and `loads`; the default is msgpack. `key` is the key file of this client, for a cluster that
     requires keys; the default is `?key=FILE` in a URL, GIMMAL_KEY_FILE, or the content of GIMMAL_KEY.

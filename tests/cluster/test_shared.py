@@ -1,0 +1,62 @@
+"""Options in URLs, and the clients that a process shares."""
+
+import asyncio
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import gimmal
+from gimmal.client.options import options_of
+from gimmal.testing import LocalCluster
+
+
+@pytest.fixture
+def url(gimmal_cluster: LocalCluster) -> str:
+    return f"gimmal://{gimmal_cluster.seeds}/?timeout=31"
+
+
+def test_arguments_take_precedence_over_the_url() -> None:
+    url = "gimmal://a:1,b:2/?timeout=2&network=in%20side"
+    assert options_of(iter([url]), None, None, "") == (("a:1", "b:2"), 2.0, "in side", None)
+    assert options_of(url, 3, "host", "") == (("a:1", "b:2"), 3.0, "host", None)
+
+
+@pytest.mark.parametrize(
+    "query", ["timeout=hunter2", "timeout=0", "timeout=nan", "password=hunter2", "hunter2", "key="]
+)
+def test_an_invalid_option_is_refused_without_its_value(query: str) -> None:
+    with pytest.raises(gimmal.InvalidArgument) as caught:
+        gimmal.connect(f"gimmal://127.0.0.1:1?{query}")
+    assert "hunter2" not in str(caught.value)
+
+
+def test_threads_share_a_client_until_it_is_closed(url: str) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        (client,) = set(pool.map(gimmal.shared, [url] * 8))
+    client.close()
+    with gimmal.shared(url) as other:
+        assert other.get("missing") is None
+
+
+def test_a_failed_attempt_is_repeated() -> None:
+    errors = [pytest.raises(gimmal.NoRoute, gimmal.shared, "gimmal://127.0.0.1:1?timeout=0.05") for _ in range(2)]
+    assert errors[0].value is not errors[1].value
+
+
+def test_a_child_process_uses_the_shared_client(url: str, key: str) -> None:
+    incr = f"gimmal.shared({url!r}).incr({key!r})"
+    program = f"import gimmal, os\n{incr}\nif os.fork(): os.wait()\nprint({incr})"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["2", "3"]
+
+
+def test_each_event_loop_has_a_client_that_ends_with_it(url: str) -> None:
+    async def use() -> gimmal.AsyncClient:
+        (client,) = set(await asyncio.gather(*(gimmal.shared_async(url) for _ in range(8))))
+        assert await client.get("missing") is None
+        return client
+
+    first, second = asyncio.run(use()), asyncio.run(use())
+    assert first is not second
+    assert first.is_closed
