@@ -12,7 +12,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # `make test` skips tests marked as slow; `make test-all` runs all.
 PURE_TESTS := tests/unit tests/properties tests/transcripts tests/small tests/leases tests/sim
 # These tests start processes and mostly wait for them, so three run in parallel. The longest are first.
-PROCESS_TESTS := tests/test_docs.py tests/cluster
+PROCESS_TESTS := tests/test_docs.py tests/cluster tests/contrib
 CONTAINER_TESTS := tests/docker/test_containers.py
 RULE_TESTS := tests/test_tidy.py tests/test_architecture.py tests/test_unasync.py
 
@@ -42,7 +42,7 @@ endef
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-all base-image check sim small leases ablations faults faults-docker channels rebalancing \
-    up down logs bench failover placement scale membership unasync clean
+    up down logs bench failover placement scale membership contrib unasync clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -125,6 +125,9 @@ faults-docker: $(VENV)/.dev ## inject faults into containers and their network (
 bench: $(VENV)/.bench ## compare gimmal with Redis and message queues (needs redis-server, nats-server, rabbitmq-server)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
+contrib: $(VENV)/.dev ## test the adapters, also with the suites of their frameworks (ARGS="-k django" selects one)
+	@$(BIN)/python -m pytest tests/contrib -v $(ARGS)
+
 failover: $(VENV)/.bench ## measure the time without writes after node failures, also for Redis (TRIES=30; needs redis-server)
 	@$(needs_redis)
 	@$(BIN)/python -m benchmarks.failover $(if $(TRIES),--tries $(TRIES)) $(ARGS)
@@ -150,7 +153,7 @@ clean: ## remove .venv, caches and build products
 
 $(VENV)/.runtime: pyproject.toml $(VENV)/.created
 	@echo "Installing gimmal into $(VENV) ..."
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[cli]'
 	@touch $@
 
 $(VENV)/.bench: pyproject.toml $(VENV)/.created

@@ -11,8 +11,8 @@ WORKDIR /source
 RUN python3 -m venv /opt/gimmal
 # The dependencies have a layer of their own, so that a change of the source does not install them again.
 COPY pyproject.toml .
-RUN /opt/gimmal/bin/python -c 'import tomllib; \
-    print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' > /tmp/dependencies \
+RUN /opt/gimmal/bin/python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
+    print(*project["dependencies"], *project["optional-dependencies"]["cli"], sep="\n")' > /tmp/dependencies \
     && /opt/gimmal/bin/pip install --quiet --no-cache-dir --requirement /tmp/dependencies
 COPY . .
 RUN /opt/gimmal/bin/pip install --quiet --no-cache-dir . \

@@ -4,11 +4,16 @@
 have the commands. They import the client, the node and rich only when a command runs, so that `--help` is fast.
 """
 
+import sys
 from collections.abc import Sequence
+from importlib.util import find_spec
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command line (default: that of this process) and return its exit status."""
+    if not all(map(find_spec, ("typer", "rich"))):
+        sys.stderr.write("cannot run the gimmal command: its packages are not installed. pip install 'gimmal[cli]'\n")
+        return 2
     from gimmal.cli import (  # noqa: PLC0415 - each adds its commands to the app
         app,
         backup,  # noqa: F401

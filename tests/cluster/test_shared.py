@@ -41,8 +41,12 @@ def test_threads_share_a_client_until_it_is_closed(url: str) -> None:
 
 
 def test_a_failed_attempt_is_repeated() -> None:
-    errors = [pytest.raises(gimmal.NoRoute, gimmal.shared, "gimmal://127.0.0.1:1?timeout=0.05") for _ in range(2)]
-    assert errors[0].value is not errors[1].value
+    errors = set()
+    for _ in range(2):
+        with pytest.raises(gimmal.NoRoute) as caught:
+            gimmal.shared("gimmal://127.0.0.1:1?timeout=0.05")
+        errors.add(caught.value)
+    assert len(errors) == 2
 
 
 def test_a_child_process_uses_the_shared_client(url: str, key: str) -> None:
