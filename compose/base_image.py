@@ -99,7 +99,8 @@ def _build(name: str, requirements: list[str]) -> None:
 def _requirements() -> list[str]:
     """Return the build and runtime requirements of gimmal."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    return [*project["build-system"]["requires"], *project["project"]["dependencies"]]
+    package = project["project"]
+    return [*project["build-system"]["requires"], *package["dependencies"], *package["optional-dependencies"]["cli"]]
 
 
 def _get_wheels(tree: Path, requirements: list[str]) -> None:
