@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from gimmal.client.aio import AsyncClient, connect_async
     from gimmal.client.aio_lock import AsyncLock
     from gimmal.client.aio_shared import shared_async
+    from gimmal.client.hooks import FinishedCall, add_call_hook, remove_call_hook
     from gimmal.client.lock import Lock
     from gimmal.client.pubsub.aio_subscription import AsyncSubscription
     from gimmal.client.pubsub.events import ChannelMessage, Gap
@@ -75,6 +76,7 @@ __all__ = [
     "Consumer",
     "DataLost",
     "DeadLetter",
+    "FinishedCall",
     "Gap",
     "GimmalError",
     "GroupNotFound",
@@ -104,9 +106,11 @@ __all__ = [
     "TooLarge",
     "Unavailable",
     "__version__",
+    "add_call_hook",
     "connect",
     "connect_async",
     "errors",
+    "remove_call_hook",
     "shared",
     "shared_async",
 ]
@@ -120,6 +124,9 @@ _MODULE_BY_NAME = {
     "connect": "gimmal.client.sync",
     "shared": "gimmal.client.shared",
     "shared_async": "gimmal.client.aio_shared",
+    "FinishedCall": "gimmal.client.hooks",
+    "add_call_hook": "gimmal.client.hooks",
+    "remove_call_hook": "gimmal.client.hooks",
     "AsyncConsumer": "gimmal.client.queues.aio_consumer",
     "AsyncQueue": "gimmal.client.queues.aio_queue",
     "Consumer": "gimmal.client.queues.consumer",

@@ -17,6 +17,7 @@ from gimmal.client.cluster_info import Cluster
 from gimmal.client.commands import Commands, Key
 from gimmal.client.core import ClientCore
 from gimmal.client.deliveries import Deliveries
+from gimmal.client.hooks import HOOKS, observe
 from gimmal.client.key_source import KeySource
 from gimmal.client.options import options_of
 from gimmal.client.plans import Plan, QueueClient, StepTimeout
@@ -147,7 +148,8 @@ class AsyncClient(AsyncKeys, ProcessBound):
     def _run(self, call: Call[T], timeout: float | None) -> Coroutine[Any, Any, T]:
         if self._network_client is None:
             raise ClientClosed(self._why_closed)
-        return self._network_client.run(call, self._timeout if timeout is None else check_timeout(timeout))
+        work = self._network_client.run(call, self._timeout if timeout is None else check_timeout(timeout))
+        return observe(work, self._network_client.core, lambda: call) if HOOKS else work
 
     async def _carry_out(
         self, make: Callable[[Deliveries], Plan[T]], timeout: float | None, *, is_waiting: bool = False
@@ -157,9 +159,9 @@ class AsyncClient(AsyncKeys, ProcessBound):
         if network_client is None:
             raise ClientClosed(self._why_closed)
         timeout = self._timeout if timeout is None else check_timeout(timeout)
-        return await network_client.carry_out(
-            make(network_client.deliveries), StepTimeout(timeout, is_for_each=is_waiting)
-        )
+        steps = StepTimeout(timeout, is_for_each=is_waiting)
+        work = network_client.carry_out(make(network_client.deliveries), steps)
+        return await (observe(work, network_client.core, lambda: steps.last_call) if HOOKS else work)
 
     # -- queues -----------------------------------------------------------------------------------------------
 

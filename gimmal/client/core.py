@@ -162,6 +162,11 @@ class ClientCore:
         """Return the addresses of all nodes that may lead partitions now or next. Any thread may call this."""
         return self._routes.addresses_of_replicas(partitions)
 
+    def addresses_of_leaders(self, partitions: "Iterable[int]") -> tuple[str, ...]:
+        """Return the addresses of the nodes that lead partitions. Any thread may call this."""
+        by_partition = self._routes.by_partition
+        return tuple(filter(None, dict.fromkeys(by_partition[partition][0].address for partition in partitions)))
+
     def first_of_each_leader(self, partitions: "Iterable[int]") -> list[int]:
         """Return the first of these partitions for each leader. Any thread may call this."""
         by_partition = self._routes.by_partition

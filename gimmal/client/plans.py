@@ -42,11 +42,13 @@ class StepTimeout:
     """The timeout of each call of a plan: `timeout` seconds for all together, or for each with `is_for_each`."""
 
     def __init__(self, timeout: float, *, is_for_each: bool) -> None:
+        self.last_call: Call[Any] | None = None
         self._timeout = timeout
         self._give_up_at = None if is_for_each else time.monotonic() + timeout
 
     def timeout_of(self, call: Call[Any]) -> float:
         """Return the timeout of the next call, in seconds."""
+        self.last_call = call
         if self._give_up_at is None:
             return min(call.patience_s, self._timeout + call.waits_s)
         return min(call.patience_s, max(_LEAST_TIMEOUT_S, self._give_up_at - time.monotonic()))

@@ -4,6 +4,7 @@ import math
 import os
 import threading
 from collections.abc import Callable, Iterable, MutableMapping
+from contextlib import nullcontext
 from random import SystemRandom
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -14,6 +15,7 @@ from gimmal.client.cluster_info import Cluster
 from gimmal.client.commands import Commands, Key
 from gimmal.client.core import ClientCore
 from gimmal.client.deliveries import Deliveries
+from gimmal.client.hooks import HOOKS, observed
 from gimmal.client.key_source import KeySource
 from gimmal.client.keys import Keys
 from gimmal.client.mapping import KeyMap
@@ -121,7 +123,11 @@ class Client(Keys, ProcessBound):
 
     def _run(self, call: Call[T], timeout: float | None) -> T:
         timeout = self._timeout if timeout is None else check_timeout(timeout)
-        return self._current_network_client(timeout).run(call, timeout)
+        network_client = self._current_network_client(timeout)
+        if not HOOKS:
+            return network_client.run(call, timeout)
+        with observed(network_client.core, lambda: call):
+            return network_client.run(call, timeout)
 
     def _carry_out(
         self,
@@ -134,9 +140,9 @@ class Client(Keys, ProcessBound):
         """Run a plan. `timeout` is for the whole plan, or for each of its steps with `is_waiting`."""
         timeout = self._timeout if timeout is None else check_timeout(timeout)
         network_client = self._current_network_client(timeout)
-        return network_client.carry_out(
-            make(network_client.deliveries), StepTimeout(timeout, is_for_each=is_waiting), stopper
-        )
+        steps = StepTimeout(timeout, is_for_each=is_waiting)
+        with observed(network_client.core, lambda: steps.last_call) if HOOKS else nullcontext():
+            return network_client.carry_out(make(network_client.deliveries), steps, stopper)
 
     def map(self, prefix: str = "") -> MutableMapping[str, Any]:
         """Return the keys under a prefix as a mutable mapping. Its keys do not include the prefix."""

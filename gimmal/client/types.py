@@ -49,6 +49,7 @@ class Message:
 
     `created_at` is the time of its production in Unix seconds. `attempts` counts its deliveries, this one included.
     `retry_count` counts those that failed: by a nack or an expired lease. Lost consumers do not count.
+    `headers` are those of `produce`.
     """
 
     id: str
@@ -57,6 +58,7 @@ class Message:
     attempts: int = field(compare=False)
     retry_count: int = field(compare=False)
     status: MessageStatus = field(default=MessageStatus.IN_PROGRESS, compare=False)
+    headers: dict[str, str] = field(default_factory=dict, compare=False, repr=False)
     _receipt: Receipt | None = field(default=None, compare=False, repr=False)
 
     @property
@@ -118,3 +120,4 @@ class DeadLetter:
     consumer: str = field(compare=False)
     history: tuple[Failure, ...] = field(compare=False)
     status: MessageStatus = field(default=MessageStatus.FAILED, compare=False)
+    headers: dict[str, str] = field(default_factory=dict, compare=False, repr=False)

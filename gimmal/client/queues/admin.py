@@ -8,6 +8,7 @@ from gimmal.client.arguments import name_text
 from gimmal.client.calls import GatherCall
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.plans import Plan
+from gimmal.client.queues.headers import split
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.types import DeadLetter, Failure, QueueSummary
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound
@@ -133,7 +134,9 @@ def dead_letters(
 
 def _letter(shard: int, row: Any, decode: Callable[[bytes], Any]) -> DeadLetter:
     number, data, created_ms, attempts, retries, failures = row
+    headers: dict[str, str] = {}
     try:
+        headers, data = split(data)
         payload = decode(data)
     except Exception:  # noqa: BLE001 - a user's serializer may raise anything
         payload = data
@@ -151,6 +154,7 @@ def _letter(shard: int, row: Any, decode: Callable[[bytes], Any]) -> DeadLetter:
         last_failure=last.at,
         consumer=last.consumer,
         history=history,
+        headers=headers,
     )
 
 

@@ -23,6 +23,7 @@ from gimmal.client.arguments import (
 from gimmal.client.calls import UNANSWERED, Call, GatherCall
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.plans import BackgroundStep, Plan
+from gimmal.client.queues.headers import split
 from gimmal.client.queues.shards import QueueInfo, QueueShards
 from gimmal.client.refusals import GroupDeleted, QueueDeleted
 from gimmal.client.types import Message, Receipt
@@ -261,7 +262,8 @@ class Consume:
         newest = {(shard, row[0]): row for shard, row in self._rows}  # a lease may expire between two requests
         for (shard, number), (_, token, attempts, retries, created_ms, data) in newest.items():
             try:
-                payload = decode(data)
+                headers, encoded = split(data)
+                payload = decode(encoded)
             except Exception as error:  # noqa: BLE001 - a user's serializer may raise anything
                 if isinstance(error, GimmalError):
                     error = unreadable(f"message {shard}-{number} of queue {self.shards.name!r}", error)
@@ -272,7 +274,15 @@ class Consume:
                 continue
             receipt = Receipt(queue, group, shard, number, token, client)
             messages.append(
-                Message(f"{shard}-{number}", payload, created_ms / 1000, attempts, retries, _receipt=receipt)
+                Message(
+                    f"{shard}-{number}",
+                    payload,
+                    created_ms / 1000,
+                    attempts,
+                    retries,
+                    headers=headers,
+                    _receipt=receipt,
+                )
             )
             if shard in receipts_by_shard:
                 receipts_by_shard[shard].append(receipt)

@@ -10,12 +10,14 @@ so its messages keep their order.
 import re
 from binascii import crc_hqx
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 from gimmal.client.arguments import count_of, delay_to_ms, key_bytes
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.numbers import milliseconds
 from gimmal.client.plans import Plan
+from gimmal.client.queues.headers import encode_headers, join
 from gimmal.client.queues.settle import check_queue
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
 from gimmal.client.types import Message
@@ -45,17 +47,25 @@ def terms_of(delay: float, expires: float | None, priority: int) -> Terms:
     return delay_ms, expires_ms, count_of("priority", priority, limits.PRIORITY_MAX, least=0)
 
 
-def encode_message(values: Values, payload: Any, group_key: Any, dedup_id: Any) -> EncodedMessage:
+def encode_message(
+    values: Values, payload: Any, group_key: Any, dedup_id: Any, headers: Mapping[str, str] | None = None
+) -> EncodedMessage:
     """Return the message for the arguments of `produce`."""
-    return values.encode(payload), key_bytes("group_key", group_key), key_bytes("dedup_id", dedup_id)
+    data = join(encode_headers(headers), values.encode(payload))
+    return data, key_bytes("group_key", group_key), key_bytes("dedup_id", dedup_id)
 
 
-def encode_messages(values: Values, payloads: Iterable[Any], group_key: Any) -> list[EncodedMessage]:
+def encode_messages(
+    values: Values, payloads: Iterable[Any], group_key: Any, headers: Mapping[str, str] | None = None
+) -> list[EncodedMessage]:
     """Return the messages for the arguments of `produce_many`."""
     if isinstance(payloads, str | bytes | dict):
         raise TypeError(f"expected several payloads, not the one payload {payloads!r}")
     key = key_bytes("group_key", group_key)
-    return [(values.encode(payload), key, b"") for payload in payloads]
+    encoded = map(values.encode, payloads)
+    if front := encode_headers(headers):
+        encoded = map(partial(join, front), encoded)
+    return [(data, key, b"") for data in encoded]
 
 
 def produce(shards: QueueShards, deliveries: Deliveries, terms: Terms, message: EncodedMessage) -> Plan[str]:

@@ -1,7 +1,7 @@
 # Generated from aio_queue.py by `make unasync`. Change that file, not this one.
 """A queue for threads. Each method makes a plan, and the client carries it out."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from gimmal.client.arguments import (
@@ -66,6 +66,7 @@ class Queue(ProcessBound):
         priority: int = 0,
         group_key: Key | None = None,
         dedup_id: Key | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> str:
         """Add a message to the queue and return its id.
@@ -74,13 +75,13 @@ class Queue(ProcessBound):
         after this call. Messages with a higher `priority` (0 to 9) are delivered first. Messages with the same
         `group_key` are delivered in order, one at a time, whatever their priorities. If the `dedup_id` was used within
         the last 5 minutes, no message is added, and the id of the first one is returned. The payload is any value that
-        a key can have.
+        a key can have. `headers` are texts that consumers get beside it, up to 16 KiB.
 
         Raises:
             QueueFull: the queue has `max_length` unsettled messages.
         """
         terms = produce.terms_of(delay, expires, priority)
-        message = produce.encode_message(self._client.values, payload, group_key, dedup_id)
+        message = produce.encode_message(self._client.values, payload, group_key, dedup_id, headers)
         return self._client.run(lambda deliveries: produce.produce(self._shards, deliveries, terms, message), timeout)
 
     def produce_many(
@@ -91,6 +92,7 @@ class Queue(ProcessBound):
         expires: float | None = None,
         priority: int = 0,
         group_key: Key | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> list[str]:
         """Add messages to the queue and return their ids in the same order; otherwise as `produce`.
@@ -99,7 +101,7 @@ class Queue(ProcessBound):
         failed ones again.
         """
         terms = produce.terms_of(delay, expires, priority)
-        messages = produce.encode_messages(self._client.values, payloads, group_key)
+        messages = produce.encode_messages(self._client.values, payloads, group_key, headers)
         return self._client.run(
             lambda deliveries: produce.produce_many(self._shards, deliveries, terms, messages), timeout
         )

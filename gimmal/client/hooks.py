@@ -1,0 +1,76 @@
+"""Reports each finished call of all clients in this process to hooks, for metrics and traces."""
+
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+
+from gimmal.client.calls import Call
+from gimmal.client.core import ClientCore
+
+T = TypeVar("T")
+
+logger = logging.getLogger("gimmal.client")
+
+
+class FinishedCall(NamedTuple):
+    """A call that has returned or raised `error`. It began at `started_at` in Unix seconds, and took `seconds`.
+
+    `name` is its command, such as `get` or `produce`; the last one if it had several. `nodes` are the addresses of the
+    leaders of its partitions when it ended.
+    """
+
+    name: str
+    nodes: tuple[str, ...]
+    started_at: float
+    seconds: float
+    error: BaseException | None
+
+
+CallHook: TypeAlias = Callable[[FinishedCall], object]
+
+HOOKS: Final[dict[CallHook, None]] = {}
+
+
+def add_call_hook(hook: CallHook) -> None:
+    """Call a function at the end of each call, in the thread or task of the caller. Its exceptions are logged.
+
+    The hook must not block, or use a client.
+    """
+    HOOKS[hook] = None
+
+
+def remove_call_hook(hook: CallHook) -> None:
+    """Stop calling a hook. Without effect if it was not added."""
+    HOOKS.pop(hook, None)
+
+
+@contextmanager
+def observed(core: ClientCore, last_call: Callable[[], Call[Any] | None]) -> Iterator[None]:
+    """Report the block to the hooks, unless it had nothing to send."""
+    started_at, began_s, failure = time.time(), time.perf_counter(), None
+    try:
+        yield
+    except BaseException as error:
+        failure = error
+        raise
+    finally:
+        call = last_call()
+        if call is not None and call.parts:
+            nodes = core.addresses_of_leaders(partition for partition, _ in call.parts)
+            _report(FinishedCall(call.name, nodes, started_at, time.perf_counter() - began_s, failure))
+
+
+async def observe(work: Awaitable[T], core: ClientCore, last_call: Callable[[], Call[Any] | None]) -> T:
+    """Return the result of asynchronous work, and report it as `observed` does."""
+    with observed(core, last_call):
+        return await work
+
+
+def _report(finished: FinishedCall) -> None:
+    for hook in list(HOOKS):
+        try:
+            hook(finished)
+        except Exception:
+            logger.exception("call hook failed: %r", hook)

@@ -1,0 +1,53 @@
+"""Stores the headers of a message in front of its payload. Nodes do not read either.
+
+    0xC1, length u16, headers as a msgpack map, payload
+
+No msgpack value begins with 0xC1. So a message without headers is only its payload.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from gimmal.client.values import Values
+from gimmal.errors import RemoteProtocolError, TooLarge
+from gimmal.wire import limits
+
+HEADERS_BYTES_MAX: Final = 16 * 1024
+_MARK: Final = b"\xc1"
+_START: Final = 3
+_MSGPACK: Final = Values()
+
+
+def encode_headers(headers: Mapping[str, str] | None) -> bytes:
+    """Return the bytes in front of a payload. Raises TypeError or TooLarge."""
+    if headers is None:
+        return b""
+    if not _are_headers(headers):
+        raise TypeError("headers are a mapping from str to str")
+    data = _MSGPACK.encode(dict(headers))
+    if len(data) > HEADERS_BYTES_MAX:
+        raise TooLarge(f"the headers take {len(data)} bytes; the limit is {HEADERS_BYTES_MAX}")
+    return _MARK + len(data).to_bytes(2) + data if headers else b""
+
+
+def join(headers: bytes, payload: bytes) -> bytes:
+    """Return a stored message. Raises TooLarge."""
+    data = headers + payload
+    if len(data) > limits.VALUE_BYTES_MAX:
+        raise TooLarge(f"headers and payload take {len(data)} bytes; the limit is {limits.VALUE_BYTES_MAX}")
+    return data
+
+
+def split(data: bytes) -> tuple[dict[str, str], bytes]:
+    """Return the headers and the encoded payload of a stored message. Raises RemoteProtocolError."""
+    if data[:1] != _MARK:
+        return {}, data
+    end = _START + int.from_bytes(data[1:_START])
+    headers = _MSGPACK.decode(data[_START:end])
+    if not _are_headers(headers):
+        raise RemoteProtocolError("the headers of the message are not a map of texts")
+    return headers, data[end:]
+
+
+def _are_headers(headers: object) -> bool:
+    return isinstance(headers, Mapping) and all(isinstance(text, str) for pair in headers.items() for text in pair)

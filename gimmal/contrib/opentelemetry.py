@@ -1,0 +1,56 @@
+"""OpenTelemetry: a span for each call of a client, and trace context in the headers of queue messages.
+
+Attributes follow the semantic conventions for databases and messaging. Spans contain no keys and no values.
+"""
+
+from contextlib import AbstractContextManager
+from typing import Final
+
+from opentelemetry import propagate, trace
+
+import gimmal
+
+_SYSTEM: Final = "gimmal"
+
+
+class Tracing:
+    """Creates spans for the calls of all clients until `close`. The default provider is the global one."""
+
+    def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
+        self._tracer = trace.get_tracer(__name__, gimmal.__version__, tracer_provider)
+        gimmal.add_call_hook(self._record)
+
+    def close(self) -> None:
+        """Stop creating spans for calls."""
+        gimmal.remove_call_hook(self._record)
+
+    def headers(self) -> dict[str, str]:
+        """Return the current trace context, for `produce(..., headers=)`."""
+        headers: dict[str, str] = {}
+        propagate.inject(headers)
+        return headers
+
+    def process(self, message: gimmal.Message) -> AbstractContextManager[trace.Span]:
+        """Return a span for the handling of a message, in the trace of its producer. Use it in a `with` statement."""
+        attributes = {
+            "messaging.system": _SYSTEM,
+            "messaging.operation.type": "process",
+            "messaging.destination.name": str(message.queue),
+            "messaging.message.id": message.id,
+        }
+        parent = propagate.extract(message.headers)
+        return self._tracer.start_as_current_span(
+            f"process {message.queue}", parent, trace.SpanKind.CONSUMER, attributes
+        )
+
+    def _record(self, call: gimmal.FinishedCall) -> None:
+        attributes: dict[str, str | int] = {"db.system.name": _SYSTEM, "db.operation.name": call.name}
+        if len(call.nodes) == 1:
+            host, _, port = call.nodes[0].rpartition(":")
+            attributes |= {"server.address": host.strip("[]"), "server.port": int(port)}
+        start_ns = int(call.started_at * 1e9)
+        span = self._tracer.start_span(call.name, None, trace.SpanKind.CLIENT, attributes, start_time=start_ns)
+        if call.error is not None:  # its text names the key
+            span.set_attribute("error.type", type(call.error).__name__)
+            span.set_status(trace.StatusCode.ERROR)
+        span.end(start_ns + int(call.seconds * 1e9))
