@@ -92,8 +92,9 @@ class Broadcaster:
             stream = self._add(topic, name)
         if not self.receivers:
             self._heartbeat_at_s = self.now_s + REPEAT_S
-        self.receivers += 1
-        stream.receivers.add(topics.token_of(receiver))
+        token = topics.token_of(receiver)
+        self.receivers += token not in stream.receivers  # with keys, repeated subscriptions are reported too
+        stream.receivers.add(token)
         self._unconfirmed[receiver] = stream
         return True
 

@@ -35,3 +35,11 @@ def test_remembered_patterns_do_not_displace_channels(monkeypatch: pytest.Monkey
         assert broadcaster.on_event(b"\1" + pattern)
         assert broadcaster.receivers == 1
         assert broadcaster.on_event(b"\0" + pattern)
+
+
+def test_a_repeated_subscription_counts_once() -> None:
+    node = Broadcaster()
+    receiver = topics.receiver_of(bytes(topics.TOKEN_BYTES), topics.topic_of(topics.CHANNEL, b"news"))
+    for change in (b"\1", b"\1", b"\0"):
+        node.on_event(change + receiver)
+    assert node.receivers == 0
