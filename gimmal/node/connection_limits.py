@@ -9,6 +9,8 @@ from collections.abc import Hashable
 from itertools import islice
 from typing import Final, Protocol
 
+from gimmal.node.connection_rates import ConnectionRates
+
 IDLE_S: Final = 3.0
 _CHECKED_MAX: Final = 16
 """Connections that are checked for each new one. The next one continues with others."""
@@ -36,16 +38,19 @@ class ConnectionLimits:
         self._most_per_address = most_per_address
         self._connections: dict[Connection, None] = {}
         self._by_network: dict[Hashable, dict[Connection, None]] = {}
+        self._rates = ConnectionRates(most_per_address)
         self.closed = 0
 
     def __len__(self) -> int:
         return len(self._connections)
 
-    def add(self, connection: Connection) -> None:
+    def add(self, connection: Connection, now_s: float) -> None:
         """Count a new connection. If a limit is reached, shut down an idle one or this one."""
         own = self._by_network.get(connection.network, {})
-        if (len(own) >= self._most_per_address and not self._close_idle(own)) or (
-            len(self._connections) >= self._most and not self._close_idle(self._connections)
+        if (
+            not self._rates.admit(connection.network, now_s)
+            or (len(own) >= self._most_per_address and not self._close_idle(own))
+            or (len(self._connections) >= self._most and not self._close_idle(self._connections))
         ):
             self.closed += 1
             connection.shut_down()

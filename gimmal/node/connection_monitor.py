@@ -15,6 +15,7 @@ import socket
 import struct
 import sys
 import termios
+import time
 from collections.abc import Callable, Hashable
 from itertools import count
 from math import inf
@@ -155,7 +156,7 @@ class ConnectionMonitor(ReceivingSocket):
             except OSError:
                 return  # it has ended
             self._connection_by_descriptor[descriptor] = connection
-            self._limits.add(connection)
+            self._limits.add(connection, time.monotonic())
             self._on_accepted(descriptor)
 
     @property

@@ -6,6 +6,7 @@ import pytest
 
 from gimmal.node.connection_limits import IDLE_S, ConnectionLimits
 from gimmal.node.connection_monitor import network_of, shares
+from gimmal.node.connection_rates import ADDRESSES_MAX, ConnectionRates
 
 
 class FakeConnection:
@@ -28,7 +29,7 @@ class FakeConnection:
 def added(limits: ConnectionLimits, network: str, count: int, idle_s: float = 0.0) -> list[FakeConnection]:
     connections = [FakeConnection(network, idle_s) for _ in range(count)]
     for connection in connections:
-        limits.add(connection)
+        limits.add(connection, 0.0)
     return connections
 
 
@@ -103,3 +104,30 @@ def test_connections_are_counted_for_a_network(first: str, second: str, *, is_sa
 )
 def test_clients_leave_descriptors_for_links_to_nodes(descriptors: int, expected: tuple[int, int]) -> None:
     assert shares(descriptors) == expected
+
+
+def test_an_address_opens_a_limited_number_of_connections_per_second() -> None:
+    limits = ConnectionLimits(10_000, 1_000)
+
+    def accepted(network: str, now_s: float) -> int:
+        connections = [FakeConnection(network) for _ in range(1_500)]
+        for connection in connections:
+            limits.add(connection, now_s)
+            limits.remove(connection)
+        return open_count(connections)
+
+    assert [accepted("a", now_s) for now_s in (0.0, 1.0, 3.0)] == [1_000, 100, 200]
+    assert accepted("b", 3.0) == 1_000
+    assert accepted("a", 1_000.0) == 1_000
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "::ffff:127.0.0.1", "::1"])
+def test_loopback_has_no_limit_of_connections_per_second(host: str) -> None:
+    rates = ConnectionRates(1_000)
+    assert all(rates.admit(network_of(host), 0.0) for _ in range(2_000))
+
+
+def test_the_rates_of_a_limited_number_of_addresses_are_stored() -> None:
+    rates = ConnectionRates(1_000)
+    assert all(rates.admit(number, 0.0) for number in range(ADDRESSES_MAX + 10))
+    assert len(rates._buckets) == ADDRESSES_MAX
