@@ -78,6 +78,15 @@ class Guard:
             return
         self._core.receive(peer, message, now)
 
+    def subscriber_name(self, descriptor: int) -> str | None:
+        """Return the `limited_name` of the client of a connection to the XPUB; None if it has lost the right.
+
+        `update` does not know the key of a connection before its first subscription.
+        """
+        key = self._subscribers.key_by_descriptor.get(descriptor, "")
+        client = self._access.client_of(key)
+        return client.limited_name if client is not None and self._access.admits(key, SUBSCRIBERS) else None
+
     def _permitted(self, peer: bytes, request: Request, client: Client, now: Instant) -> Request:
         """Refuse the operations that the client may not send; return a request with the others."""
         permitted = tuple([operation for operation in request.operations if client.may(operation[-1])])

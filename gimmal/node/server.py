@@ -34,6 +34,7 @@ from gimmal.node.log_worker import LogWorker
 from gimmal.node.peer_transport import PeerLinks
 from gimmal.node.replica_log import ReplicaLog
 from gimmal.node.subscriber_backlog import CHECK_AFTER_BYTES, SubscriberBacklog
+from gimmal.node.subscription_shares import SubscriptionShares
 from gimmal.node.topic_memory import TopicMemory
 from gimmal.node.transport import ReceivingSocket
 from gimmal.types import Instant
@@ -97,6 +98,7 @@ class Server:
         self._guard = Guard(access, listeners, self._connections, core) if access is not None else None
         self._receive = core.receive if self._guard is None else self._guard.receive
         self._topics = TopicMemory()
+        self._shares = SubscriptionShares()
         self._backlog = SubscriberBacklog(config.subscriber_backlog)
         self._published_bytes = 0
         self._ended_subscribers = 0
@@ -251,7 +253,7 @@ class Server:
         received, has_more, now = drained(self._subscribers.receive, read_clocks)
         exceeding = dict[int, None]()
         for event, descriptor in received:
-            self._core.on_subscription(event)
+            self._on_subscription(event, descriptor, now)
             if self._topics.on_event(event, descriptor):
                 exceeding[descriptor] = None
         for descriptor in exceeding:
@@ -259,6 +261,15 @@ class Server:
         if has_more:
             self._loop.call_soon(self._on_subscribers)
         self._end_turn(now)
+
+    def _on_subscription(self, event: bytes, descriptor: int, now: Instant) -> None:
+        name = self._guard.subscriber_name(descriptor) if self._guard is not None and event[:1] == b"\1" else ""
+        if name is None:
+            self._end_subscriber(descriptor, "its right was withdrawn", now)
+        elif reason := self._shares.on_event(event, descriptor, name):
+            self._publish([(event[1:], Problem(*self._core.data.header(), int(Fault.TOO_MANY), reason))], now)
+        else:
+            self._core.on_subscription(event)
 
     def _on_connections(self, monitor: ConnectionMonitor) -> None:
         if self._stopped.is_set():

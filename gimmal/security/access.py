@@ -68,6 +68,11 @@ class Client:
     may_subscribe: bool = False
     is_admin: bool = False
 
+    @property
+    def limited_name(self) -> str:
+        """The name by which limits count this client; empty for an administrator, which has no limits by name."""
+        return "" if self.is_admin else self.name
+
     def may(self, command: Command) -> bool:
         """Return whether the client may send a command, which must be well-formed."""
         rights = RIGHTS_BY_CODE[command[0]]

@@ -96,6 +96,8 @@ RECEIVERS_MAX: Final = 100_000
 PATTERNS_MAX: Final = 1_000
 """Different patterns at one node, which compares each new channel with all of them: in up to 5 ms."""
 
+PATTERNS_PER_CONNECTION_MAX: Final = 100
+
 SHARD_KEY_BYTES_MAX: Final = QUEUE_NAME_BYTES_MAX + 8
 SHARDS_MAX: Final = 1_024
 RETRIES_MAX: Final = 1_000_000
