@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from gimmal.client.pubsub.inbox import Inbox
-from gimmal.client.pubsub.receiver import ReceiverThread
+from gimmal.client.pubsub.receiver_thread import ReceiverThread
 from gimmal.client.pubsub.subscription import Subscription
 from gimmal.client.values import Values
 from gimmal.errors import NoRoute

@@ -15,7 +15,8 @@ from gimmal.client.numbers import patience
 from gimmal.client.process_bound import ProcessBound
 from gimmal.client.pubsub.events import ChannelMessage, Gap
 from gimmal.client.pubsub.inbox import Inbox, take_event
-from gimmal.client.pubsub.receiver import ReceiverThread, TableSource
+from gimmal.client.pubsub.receiver import TableSource
+from gimmal.client.pubsub.receiver_thread import ReceiverThread
 from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
 
