@@ -52,7 +52,7 @@ def new(
     produce: Annotated[list[str] | None, _granted("A queue that it may produce to")] = None,
     consume: Annotated[list[str] | None, _granted("A queue that it may consume from")] = None,
     publish: Annotated[list[str] | None, _granted("A channel that it may publish on")] = None,
-    subscribe: Annotated[bool, typer.Option("--subscribe", help="It may subscribe to all channels.")] = False,
+    subscribe: Annotated[list[str] | None, _granted("A channel that it may subscribe to")] = None,
     admin: Annotated[bool, typer.Option("--admin", help="It has all rights.")] = False,
     kubernetes: Annotated[
         bool, typer.Option("--kubernetes", help="Also print the cluster's key as a Kubernetes Secret.")
@@ -70,7 +70,7 @@ def new(
     from gimmal.security.key_pairs import CLUSTER, ClientKey, ClusterKey, KeyPair, check_name  # noqa: PLC0415
 
     grants = {"read": read, "write": write, "produce": produce, "consume": consume, "publish": publish}
-    given = {right: names or [] for right, names in grants.items()} | {"subscribe": subscribe, "admin": admin}
+    given = {right: names or [] for right, names in (grants | {"subscribe": subscribe}).items()} | {"admin": admin}
     if name == CLUSTER:
         if any(given.values()):
             raise InvalidArgument("the key of the cluster has all rights: give rights to clients")
@@ -191,10 +191,10 @@ def check(
 
 def _decide(access: "Access", name: str, right: str, target: str) -> tuple[bool, str]:
     from gimmal.security.access import Patterns  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.wire.rights import ADMIN, FOR_NAMES, SUBSCRIBE  # noqa: PLC0415
+    from gimmal.wire.rights import ADMIN, FOR_NAMES  # noqa: PLC0415
 
-    if right not in (*FOR_NAMES, SUBSCRIBE, ADMIN):
-        raise InvalidArgument(f"unknown right {right!r}: the rights are {', '.join((*FOR_NAMES, SUBSCRIBE, ADMIN))}")
+    if right not in (*FOR_NAMES, ADMIN):
+        raise InvalidArgument(f"unknown right {right!r}: the rights are {', '.join((*FOR_NAMES, ADMIN))}")
     if (right in FOR_NAMES) != bool(target):
         raise InvalidArgument(f"{right} {'needs a name, or *' if right in FOR_NAMES else 'is for everything: no name'}")
     client = access.clients.get(name)
@@ -202,8 +202,6 @@ def _decide(access: "Access", name: str, right: str, target: str) -> tuple[bool,
         return False, f"there is no client {name!r}"
     if client.is_admin:
         return True, f"client {name!r} has admin = true"
-    if right == SUBSCRIBE:
-        return client.may_subscribe, f"client {name!r} has subscribe = {str(client.may_subscribe).lower()}"
     encoded = os.fsencode(target)
     for text in client.patterns.get(right, Patterns()).texts:
         one = Patterns.parse([text])

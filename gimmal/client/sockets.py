@@ -177,6 +177,11 @@ class NodeSockets:
             socket.disable_monitor()
             return int.from_bytes(event[:2], sys.byteorder)
 
+    def expect_same_key(self, address: str, others: "NodeSockets", other_address: str) -> None:
+        """Let the next socket for an address expect the same key of the cluster as another socket to this node."""
+        self._openings[address] = others._openings[other_address] - 1
+        others._openings[other_address] -= 1  # and its successor too
+
     def close(self, address: str) -> None:
         """Close a socket, if there is one for this address."""
         self.endpoint_by_name.pop(address, None)

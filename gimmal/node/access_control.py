@@ -78,7 +78,7 @@ class AccessControl:
             return False
         if domain == NODES:
             return client is CLUSTER_CLIENT
-        return domain != SUBSCRIBERS or client.is_admin or client.may_subscribe
+        return domain != SUBSCRIBERS or client.may_subscribe_to_all
 
     def facts(self) -> dict[str, int | str]:
         """Return the part of the node's status that describes its access file."""

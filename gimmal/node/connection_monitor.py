@@ -16,7 +16,7 @@ import struct
 import sys
 import termios
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 from itertools import count
 from math import inf
 from typing import Any, Final
@@ -217,9 +217,10 @@ class Connections:
             ConnectionMonitor(context, for_nodes, self._nodes, self._view, lambda descriptor: None),
         )
 
-    def slow_subscribers(self) -> list[int]:
+    def slow_subscribers(self, relayed: Iterable[int]) -> list[int]:
         """Return the descriptors of the subscribers for which messages wait in the operating system."""
-        return [descriptor for descriptor in self._subscribers.descriptors if _unsent_bytes(descriptor) > _SLOW_BYTES]
+        descriptors = *self._subscribers.descriptors, *relayed
+        return [descriptor for descriptor in descriptors if _unsent_bytes(descriptor) > _SLOW_BYTES]
 
     def end_client(self, descriptor: int) -> None:
         """End the connection of a client for requests."""

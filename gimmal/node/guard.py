@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from gimmal.node.access_control import AccessControl
 from gimmal.node.connection_monitor import Connections
 from gimmal.node.listeners import Listeners
+from gimmal.node.relay import Relay
 from gimmal.node.transport import KeyedClientSocket
 from gimmal.security.access import Client
 from gimmal.security.curve import CLIENTS, SUBSCRIBERS
@@ -24,6 +25,7 @@ from gimmal.wire.messages import (
     Message,
     Problem,
     Request,
+    Subscribe,
 )
 from gimmal.wire.rights import ADMIN, RIGHTS_BY_CODE
 
@@ -38,7 +40,9 @@ _FOR_ALL: Final = frozenset([FetchTable, FetchStatus, KeepAlive, Disconnect])
 class Guard:
     """Checks the rights of clients by the key of each message. The `gate` has to be read when it is signalled."""
 
-    def __init__(self, access: AccessControl, listeners: Listeners, connections: Connections, core: "NodeCore") -> None:
+    def __init__(
+        self, access: AccessControl, listeners: Listeners, connections: Connections, core: "NodeCore", relay: Relay
+    ) -> None:
         assert isinstance(listeners.clients, KeyedClientSocket), "a node with keys reads them"
         assert listeners.gate is not None, "and has a gate"
         self.gate = listeners.gate
@@ -47,6 +51,7 @@ class Guard:
         self._subscribers = listeners.subscribers
         self._connections = connections
         self._core = core
+        self._relay = relay
 
     def facts(self) -> dict[str, int | str]:
         """Return the part of the node's status about keys and rights."""
@@ -56,6 +61,7 @@ class Guard:
         """Use the access file if it has changed, and end the connections whose keys were withdrawn."""
         if not self._access.reload():
             return
+        self._relay.update(self._access)
         for socket, domain, end in (
             (self._clients, CLIENTS, self._connections.end_client),
             (self._subscribers, SUBSCRIBERS, self._connections.end_subscriber),
@@ -72,6 +78,9 @@ class Guard:
             return  # its key was withdrawn, and its connection is ending
         if isinstance(message, Request):
             message = self._permitted(peer, message, client, now)
+        elif isinstance(message, Subscribe):
+            self._relay.receive(peer, message, self._clients.key_by_peer[peer], client)
+            return
         elif type(message) not in _FOR_ALL and not client.is_admin:
             text = self._explain(client, [ADMIN])
             self._clients.send(peer, encode(Problem(b"", 0, 0, 0, int(Fault.FORBIDDEN), text)))

@@ -32,6 +32,7 @@ from gimmal.node.listeners import open_listeners
 from gimmal.node.log_schedule import LogSchedule
 from gimmal.node.log_worker import LogWorker
 from gimmal.node.peer_transport import PeerLinks
+from gimmal.node.relay import Relay
 from gimmal.node.replica_log import ReplicaLog
 from gimmal.node.subscriber_backlog import CHECK_AFTER_BYTES, SubscriberBacklog
 from gimmal.node.subscription_shares import SubscriptionShares
@@ -95,10 +96,11 @@ class Server:
         served = self._clients, self._subscribers
         most = config.connections_max, config.connections_per_address
         self._connections = Connections(self._context, served, self._nodes, *most)
-        self._guard = Guard(access, listeners, self._connections, core) if access is not None else None
+        self._shares = SubscriptionShares()
+        self._relay = Relay(self._clients, core, self._shares, self._connections.end_client, self._wake_relay)
+        self._guard = Guard(access, listeners, self._connections, core, self._relay) if access is not None else None
         self._receive = core.receive if self._guard is None else self._guard.receive
         self._topics = TopicMemory()
-        self._shares = SubscriptionShares()
         self._backlog = SubscriberBacklog(config.subscriber_backlog)
         self._published_bytes = 0
         self._ended_subscribers = 0
@@ -271,6 +273,14 @@ class Server:
         else:
             self._core.on_subscription(event)
 
+    def _wake_relay(self) -> None:
+        self._loop.call_soon(self._on_relay)
+
+    def _on_relay(self) -> None:
+        if not self._stopped.is_set():
+            self._relay.turn()
+            self._end_turn(read_clocks(), clients_have_more=self._clients.has_more())
+
     def _on_connections(self, monitor: ConnectionMonitor) -> None:
         if self._stopped.is_set():
             return
@@ -298,6 +308,7 @@ class Server:
         now = read_clocks()
         for peer in self._ended_peers:
             self._core.on_connection_ended(peer, now)
+            self._relay.on_connection_ended(peer)
         self._ended_peers.clear()
         self._end_turn(now)
 
@@ -351,10 +362,13 @@ class Server:
             for part in self._frames_of(publication, now):
                 if not self._subscribers.send(topic, part):
                     self._core.on_slow_subscriber()
+                if self._guard is not None:
+                    self._relay.publish(topic, part)
                 self._published_bytes += len(part)
         if self._published_bytes >= CHECK_AFTER_BYTES:
-            slow = self._connections.slow_subscribers()
+            slow = self._connections.slow_subscribers(self._relay.descriptors)
             for descriptor in self._backlog.check(slow, self._published_bytes, now.seconds):
+                self._connections.end_client(descriptor)  # a relayed subscriber
                 self._end_subscriber(descriptor, "too many messages wait for it", now)
             self._published_bytes = 0
         if self._subscribers.has_more():

@@ -25,7 +25,7 @@ _RECEIVE_FRAMES_MAX: Final = 256
 _RECEIVE_BYTES_MAX: Final = 128 * 1024
 """To process 128 KiB of small values takes up to 10 ms. Replies and heartbeats leave at the end of the turn."""
 
-_EFFORT_MAX: Final = 4_096
+EFFORT_MAX: Final = 4_096
 NO_CONNECTION: Final = -1
 _USER_ID: Final = "User-Id"
 _EVENT_BYTES_MAX: Final = topics.TOPIC_BYTES_MAX + 256  # the ZeroMQ handshake has to fit too
@@ -185,8 +185,8 @@ class ClientSocket(ListeningSocket):
         super().__init__(context, address, keys)
         self.dropped = 0
 
-    def send(self, peer: bytes, frame: bytes) -> None:
-        """Send a frame; drop and count it if the client has disconnected or its queue is full."""
+    def send(self, peer: bytes, frame: bytes | zmq.Frame) -> bool:
+        """Send a frame; drop it, count it and return False if the client has disconnected or its queue is full."""
         try:
             self._socket.send(peer, _NOBLOCK_SNDMORE)
             self._socket.send(frame, _NOBLOCK)
@@ -194,6 +194,8 @@ class ClientSocket(ListeningSocket):
             if error.errno not in (zmq.EAGAIN, zmq.EHOSTUNREACH):
                 raise
             self.dropped += 1
+            return False
+        return True
 
 
 class SubscriberSocket(BoundSocket):
@@ -216,7 +218,7 @@ class SubscriberSocket(BoundSocket):
         effort = 0
         self.progress.begin()
         try:
-            while effort < _EFFORT_MAX:
+            while effort < EFFORT_MAX:
                 frame = self._socket.recv(_NOBLOCK, copy=False)
                 event = frame.bytes
                 received.append((event, self._source_of(frame)))

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from gimmal.security.key_pairs import CLUSTER, check_name, decode_public
 from gimmal.types import Command
+from gimmal.wire import topics
 from gimmal.wire.rights import (
     ADMIN,
     FOR_NAMES,
@@ -22,7 +23,7 @@ from gimmal.wire.rights import (
 )
 
 KEYS: Final = "keys"
-_FIELDS: Final = (KEYS, *FOR_NAMES, SUBSCRIBE, ADMIN)
+_FIELDS: Final = (KEYS, *FOR_NAMES, ADMIN)
 _SHOWN_MAX: Final = 10
 _DIGEST_CHARACTERS: Final = 12
 
@@ -65,13 +66,24 @@ class Client:
     name: str
     keys: tuple[bytes, ...] = ()
     patterns: Mapping[str, Patterns] = field(default_factory=dict)
-    may_subscribe: bool = False
     is_admin: bool = False
 
     @property
     def limited_name(self) -> str:
         """The name by which limits count this client; empty for an administrator, which has no limits by name."""
         return "" if self.is_admin else self.name
+
+    @property
+    def may_subscribe_to_all(self) -> bool:
+        """Whether the client may subscribe to every channel and pattern."""
+        return self.is_admin or self.patterns.get(SUBSCRIBE, Patterns()).cover_prefix(b"")
+
+    def may_subscribe_to(self, topic: bytes) -> bool:
+        """Return whether the client may subscribe to a channel, or to a pattern: that needs a granted prefix."""
+        granted, name = self.patterns.get(SUBSCRIBE, Patterns()), topics.name_in(topic) or b""
+        if topic[:1] == topics.PATTERN:
+            return self.is_admin or granted.cover_prefix(topics.literal_prefix(name))
+        return self.is_admin or granted.cover([name])
 
     def may(self, command: Command) -> bool:
         """Return whether the client may send a command, which must be well-formed."""
@@ -97,7 +109,7 @@ class Client:
         return f"client {self.name!r} lacks the right {' or '.join(map(repr, rights))}"
 
 
-CLUSTER_CLIENT: Final = Client(CLUSTER, may_subscribe=True, is_admin=True)
+CLUSTER_CLIENT: Final = Client(CLUSTER, is_admin=True)
 """A client with the key of the cluster."""
 
 
@@ -149,7 +161,6 @@ def _client(name: str, table: Any) -> Client:
             name,
             tuple(map(decode_public, keys)),
             {right: Patterns.parse(_texts(table, right)) for right in FOR_NAMES if right in table},
-            _flag(table, SUBSCRIBE),
             _flag(table, ADMIN),
         )
     except ValueError as reason:
@@ -158,6 +169,8 @@ def _client(name: str, table: Any) -> Client:
 
 def _texts(table: Mapping[str, Any], name: str) -> list[str]:
     texts = table.get(name, [])
+    if name == SUBSCRIBE and isinstance(texts, bool):
+        return ["*"] if texts else []
     if not isinstance(texts, list) or not all(isinstance(text, str) for text in texts):
         raise ValueError(f"{name!r} is a list of texts")
     return texts

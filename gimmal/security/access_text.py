@@ -12,8 +12,8 @@ from gimmal.wire.rights import ADMIN, FOR_NAMES, SUBSCRIBE
 
 _HEADER: Final = (
     "# The clients of a gimmal cluster and their rights: the same file on all nodes. It has no secrets.\n"
-    "# read and write are for keys, produce and consume for queues, publish for channels: names, or prefixes such as\n"
-    '# "page:*". What is not granted is not allowed.\n'
+    "# read and write are for keys, produce and consume for queues, publish and subscribe for channels: names, or\n"
+    '# prefixes such as "page:*". What is not granted is not allowed.\n'
 )
 _BARE: Final = re.compile(r"[A-Za-z0-9_-]+")
 
@@ -51,10 +51,11 @@ def _entry(name: str, key: bytes, grants: Mapping[str, Sequence[str] | bool]) ->
     if grants.get(ADMIN):
         return "\n".join([*lines, f"{ADMIN} = true", ""])
     for right in FOR_NAMES:
-        names = grants.get(right) or ()
-        assert not isinstance(names, bool), "these rights are for names"
+        names = ["*"] if right == SUBSCRIBE and grants.get(right) is True else grants.get(right) or ()
+        if isinstance(names, bool | str):  # the characters of "news.*" would grant "*"
+            raise ValueError(f"{right!r} is a list of texts")
         lines.append(f"{right} = [{', '.join(map(_quoted, names))}]")
-    return "\n".join([*lines, f"{SUBSCRIBE} = {'true' if grants.get(SUBSCRIBE) else 'false'}", ""])
+    return "\n".join([*lines, ""])
 
 
 def _quoted(text: str) -> str:

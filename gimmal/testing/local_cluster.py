@@ -309,7 +309,7 @@ class LocalCluster:
     def new_key(self, name: str, **rights: Any) -> Path:
         """Make a key for a client, and return its file when all running nodes accept it. Needs `keys=True`.
 
-        `rights` are those of the access file: `read=["page:*"]`, `subscribe=True` or `admin=True`, for example.
+        `rights` are those of the access file: `read=["page:*"]`, `subscribe=["news.*"]` or `admin=True`, for example.
         """
         self._check_open()
         if self._keys is None:

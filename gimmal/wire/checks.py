@@ -6,7 +6,7 @@ A check may also raise ValueError or TypeError for a malformed value; the codec 
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
-from gimmal.wire import limits
+from gimmal.wire import limits, topics
 from gimmal.wire.commands import IS_WELL_FORMED, MAY_BE_LOGGED
 
 Check: TypeAlias = Callable[[Any], bool]
@@ -30,6 +30,11 @@ def is_index(value: object) -> bool:
 def is_flag(value: object) -> bool:
     """Check a boolean."""
     return type(value) is bool
+
+
+def is_bytes(value: object) -> bool:
+    """Check a byte string."""
+    return type(value) is bytes
 
 
 def is_cluster(value: object) -> bool:
@@ -172,6 +177,20 @@ def are_silences(silences: Any) -> bool:
         type(silences) is tuple
         and len(silences) <= limits.SILENCES_MAX
         and all(is_uuid(client) and is_natural(silent_ms) for client, silent_ms in silences)
+    )
+
+
+def are_subscription_events(events: Any) -> bool:
+    """Check byte strings of 1 or 0, and the topic of a receiver."""
+    return (
+        type(events) is tuple
+        and len(events) <= limits.SUBSCRIBE_MAX
+        and all(
+            type(event) is bytes
+            and event[:2] in (b"\1" + topics.RECEIVER, b"\0" + topics.RECEIVER)
+            and topics.name_in(topics.topic_received(event[1:])) is not None
+            for event in events
+        )
     )
 
 

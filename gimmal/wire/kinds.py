@@ -1,6 +1,6 @@
 """The kinds of messages: for each number on the wire, the class and the checks of its fields, in their order.
 
-1 to 14 are messages of clients, 32 and above messages between nodes. Numbers are never reused.
+1 to 17 are messages of clients, 32 and above messages between nodes. Numbers are never reused.
 """
 
 from typing import Final
@@ -76,6 +76,9 @@ KINDS: Final[dict[int, tuple[type[Message], dict[str, Check]]]] = {
             "last_sent": checks.are_last_sent,
         },
     ),
+    15: (messages.Subscribe, {**_HEADER, "events": checks.are_subscription_events}),
+    16: (messages.SubscribeReply, {**_HEADER, "may_use_pubsub": checks.is_flag}),
+    17: (messages.Relayed, {**_HEADER, "topic": checks.is_bytes, "frame": checks.is_bytes}),
     8: (messages.AdminRequest, {**_HEADER, "command": checks.is_tree}),
     9: (
         messages.AdminReply,
@@ -223,7 +226,7 @@ KINDS: Final[dict[int, tuple[type[Message], dict[str, Check]]]] = {
     ),
 }
 
-FROM_CLIENTS: Final = frozenset([1, 3, 5, 8, 10, 12, 13])
+FROM_CLIENTS: Final = frozenset([1, 3, 5, 8, 10, 12, 13, 15])
 """Kinds that a node accepts from clients. It refuses others before it decodes them."""
 
 TO_CLIENTS: Final = frozenset([2, 4, 6, 7, 9, 11])
@@ -231,6 +234,9 @@ TO_CLIENTS: Final = frozenset([2, 4, 6, 7, 9, 11])
 
 TO_SUBSCRIBERS: Final = frozenset([7, 14])
 """Kinds that a client accepts on its sockets for subscriptions."""
+
+FROM_RELAYS: Final = frozenset([16, 17])
+"""Kinds that a client accepts on a connection on which it sends Subscribe."""
 
 FROM_NODES: Final = frozenset(kind for kind in KINDS if kind >= 32)
 """Kinds that a node accepts from other nodes."""

@@ -98,6 +98,15 @@ PATTERNS_MAX: Final = 1_000
 
 PATTERNS_PER_CONNECTION_MAX: Final = 100
 
+SUBSCRIBE_MAX: Final = 256
+"""Events in one Subscribe."""
+
+RELAYED_RECEIVERS_MAX: Final = 10_000
+"""Subscriptions of one connection to the client address. A node ends all of them in one turn."""
+
+RELAYED_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Publications for all such connections that wait for a later turn."""
+
 SHARD_KEY_BYTES_MAX: Final = QUEUE_NAME_BYTES_MAX + 8
 SHARDS_MAX: Final = 1_024
 RETRIES_MAX: Final = 1_000_000

@@ -161,6 +161,28 @@ class Publication(Message):
 
 
 @dataclass(slots=True)
+class Subscribe(Message):
+    """Client to node with keys: each event is byte 1 (subscribe) or 0 (unsubscribe), then the topic of a receiver."""
+
+    events: tuple[bytes, ...]
+
+
+@dataclass(slots=True)
+class SubscribeReply(Message):
+    """Node to client: the reply to the first Subscribe of a connection. The pub/sub address may admit the client."""
+
+    may_use_pubsub: bool
+
+
+@dataclass(slots=True)
+class Relayed(Message):
+    """Node to client: the topic and the frame of a message to subscribers. The header is empty."""
+
+    topic: bytes
+    frame: bytes
+
+
+@dataclass(slots=True)
 class FetchDigests(Message):
     """Client to node: request digests of the node's replicas, from partition `first` on. The reply may have a part."""
 

@@ -18,8 +18,8 @@ PUBLISH: Final = "publish"
 SUBSCRIBE: Final = "subscribe"
 ADMIN: Final = "admin"
 
-FOR_NAMES: Final = (READ, WRITE, PRODUCE, CONSUME, PUBLISH)
-"""The rights that are granted for names of keys, queues or channels. The others are granted or not."""
+FOR_NAMES: Final = (READ, WRITE, PRODUCE, CONSUME, PUBLISH, SUBSCRIBE)
+"""The rights that are granted for names of keys, queues or channels. `ADMIN` is granted or not."""
 
 _QUEUE_USER: Final = (PRODUCE, CONSUME)
 

@@ -9,6 +9,7 @@ A client subscribes to `c` or `p` first, then to `r`. The confirmation proves th
 After a reconnect ZeroMQ repeats all subscriptions in sorted order, which is why `r` sorts last.
 """
 
+import re
 from typing import Final
 
 from gimmal.wire import limits
@@ -22,6 +23,8 @@ TOKEN_BYTES: Final = 8
 TOPIC_BYTES_MAX: Final = 1 + TOKEN_BYTES + 3 + limits.CHANNEL_BYTES_MAX
 
 _EFFORT_PER_BYTE: Final = 10
+_LITERAL: Final = re.compile(rb"(?:[^*?\[\\]|\\.)*", re.DOTALL)
+_ESCAPED: Final = re.compile(rb"\\(.)", re.DOTALL)
 
 
 def topic_of(kind: bytes, name: bytes) -> bytes:
@@ -34,6 +37,12 @@ def name_in(topic: bytes) -> bytes | None:
     name = topic[3:]
     is_one = topic[:1] in (CHANNEL, PATTERN) and 0 < len(name) <= limits.CHANNEL_BYTES_MAX
     return name if is_one and topic[1:3] == len(name).to_bytes(2, "big") else None
+
+
+def literal_prefix(pattern: bytes) -> bytes:
+    """Return the bytes before the first wildcard of a pattern. All matching channels begin with them."""
+    found = _LITERAL.match(pattern)
+    return _ESCAPED.sub(rb"\1", found[0]) if found else b""
 
 
 def effort_of(event: bytes) -> int:

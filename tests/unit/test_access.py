@@ -1,14 +1,16 @@
 """Rights: what `access.toml` grants, for each command."""
 
 import re
+from itertools import product
 
 import pytest
 
+from gimmal.pubsub.patterns import Patterns as Matcher
 from gimmal.security.access import CLUSTER_CLIENT, Access, Client
 from gimmal.security.access_text import with_key
 from gimmal.security.key_pairs import SECRET_PREFIX, KeyPair, encode
 from gimmal.types import Command
-from gimmal.wire import commands, queue_commands, rights
+from gimmal.wire import commands, queue_commands, rights, topics
 
 SHARD = b"{emails/3}"
 CLIENT = bytes(16)
@@ -66,16 +68,14 @@ def test_a_command_needs_one_of_its_rights_for_all_of_its_names(code: int) -> No
         assert not granting(f'{right} = ["page:70*", "page:", "email", "emails:*", "{{emails*"]').may(command)
         assert not granting(f"{right} = []").may(command)
     others = [f'{right} = ["*"]' for right in rights.FOR_NAMES if right not in needed]
-    assert not granting("\n".join([*others, "subscribe = true"])).may(command)
+    assert not granting("\n".join(others)).may(command)
     assert granting("admin = true").may(command)
 
 
 @pytest.mark.parametrize("code", [code for code, needed in rights.RIGHTS_BY_CODE.items() if needed == (rights.ADMIN,)])
 def test_administration_needs_the_right_to_it(code: int) -> None:
     command = (code, SHARD, b"g", 1)
-    assert not granting("\n".join([*(f'{right} = ["*"]' for right in rights.FOR_NAMES), "subscribe = true"])).may(
-        command
-    )
+    assert not granting("\n".join(f'{right} = ["*"]' for right in rights.FOR_NAMES)).may(command)
     assert granting("admin = true").may(command)
     assert CLUSTER_CLIENT.may(command)
 
@@ -145,7 +145,7 @@ def test_a_new_client_gets_an_entry_and_comments_are_kept() -> None:
     assert text.startswith("# mine\n")
     access = Access.parse(text)
     web, ops = access.clients["web.1"], access.clients["ops"]
-    assert (web.keys, web.patterns["read"].texts, web.may_subscribe) == ((first,), ("page:*", 'a"b'), True)
+    assert (web.keys, web.patterns["read"].texts, web.may_subscribe_to_all) == ((first,), ("page:*", 'a"b'), True)
     assert ops.is_admin
     assert access.name_by_key == {first: "web.1", second: "ops"}
 
@@ -167,3 +167,34 @@ def test_a_form_that_cannot_be_changed_is_an_error_with_the_key() -> None:
     new = KeyPair.create().public
     with pytest.raises(Exception, match=encode(new)):
         with_key(text, "web", new, {})
+
+
+@pytest.mark.parametrize(
+    ("kind", "permitted", "refused"),
+    [
+        (topics.CHANNEL, b"news. news.eu motd a?b", b"news newsy motd2 ab *"),
+        (topics.PATTERN, rb"news.* news.[ab]? n\ews.* a\?*", b"* news* news?* n[e]ws.* motd* motd a?*"),
+    ],
+)
+def test_a_subscription_lies_within_the_granted_names(kind: bytes, permitted: bytes, refused: bytes) -> None:
+    client = granting('subscribe = ["news.*", "motd", "a?*"]')
+    names = permitted.split() + refused.split()
+    assert [name for name in names if client.may_subscribe_to(topics.topic_of(kind, name))] == permitted.split()
+
+
+def test_only_the_right_to_all_channels_opens_the_pubsub_address() -> None:
+    grants = "true", '["*"]', '["news.*"]', "[]", "false"
+    assert [one for one in grants if granting(f"subscribe = {one}").may_subscribe_to_all] == ["true", '["*"]']
+
+
+def test_all_channels_of_a_pattern_have_its_literal_prefix() -> None:
+    names = [bytes(name) for length in range(1, 4) for name in product(b"a\n*?[]\\", repeat=length)]
+    matcher = Matcher[bytes]()
+    for name in names:
+        matcher.add(name, topics.literal_prefix(name))
+    assert all(name.startswith(prefix) for name in names for prefix in matcher.matching(name))
+
+
+def test_a_text_is_not_granted_as_its_characters() -> None:
+    with pytest.raises(ValueError, match="list of texts"):
+        with_key("", "web", bytes(32), {"subscribe": "news.*"})

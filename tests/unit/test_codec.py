@@ -25,9 +25,12 @@ from gimmal.wire.messages import (
     Message,
     Problem,
     Publication,
+    Relayed,
     Reply,
     Request,
     Status,
+    Subscribe,
+    SubscribeReply,
     TableRows,
 )
 from tests.unit.malformed_frames import JUNK, check_flips, check_truncations, peak_bytes_of_refusing, refusal_of
@@ -107,6 +110,12 @@ GOLDEN: dict[str, tuple[Message, str]] = {
         "030e9ac410000102030405060708090a0b0c0d0e0f0200090411000192940307c4046e65777391c402a176940508c40090"
         "919405010603",
     ),
+    "subscribe": (
+        Subscribe(b"", 0, 0, 0, (b"\1r12345678c\0\1a",)),
+        "030f95c40000000091c40e0172313233343536373863000161",
+    ),
+    "subscribe_reply": (SubscribeReply(b"", 2, 0, 9, True), "031095c400020009c3"),
+    "relayed": (Relayed(b"", 0, 0, 0, b"n", b"ab"), "031196c400000000c4016ec4026162"),
     "operate": (AdminRequest(b"", 0, 0, 0, (8, 3, "n2")), "030895c400000000930803a26e32"),
     "operated": (
         AdminReply(CLUSTER, 2, 0, 9, 1, 4, "n2 is not there"),
@@ -124,12 +133,12 @@ def test_golden_bytes(name: str) -> None:
 
 def test_every_kind_has_golden_bytes() -> None:
     """Those between nodes have theirs in `test_peer_codec.py`."""
-    assert sorted(encode(message)[1] for message, _ in GOLDEN.values()) == [1, 2, 3, 4, 4, *range(5, 15)]
+    assert sorted(encode(message)[1] for message, _ in GOLDEN.values()) == [1, 2, 3, 4, 4, *range(5, 18)]
     assert {encode(message)[1] for message, _ in GOLDEN.values()} == KINDS.keys() - FROM_NODES
 
 
 def test_clients_and_nodes_accept_only_their_kinds_of_messages() -> None:
-    assert sorted(FROM_CLIENTS) == [1, 3, 5, 8, 10, 12, 13]
+    assert sorted(FROM_CLIENTS) == [1, 3, 5, 8, 10, 12, 13, 15]
     assert sorted(TO_CLIENTS) == [2, 4, 6, 7, 9, 11]
     assert sorted(TO_SUBSCRIBERS) == [7, 14]
     for message, _ in GOLDEN.values():

@@ -44,7 +44,7 @@ def test_a_key_is_never_overwritten(directory: Path, capsys: pytest.CaptureFixtu
 
 def test_check_names_the_pattern_that_decides(capsys: pytest.CaptureFixture[str]) -> None:
     main(["keys", "new", "cluster"])
-    main(["keys", "new", "web", "--read", "page:*", "--subscribe"])
+    main(["keys", "new", "web", "--read", "page:*", "--subscribe", "news.*"])
     main(["keys", "new", "ops", "--admin"])
     capsys.readouterr()
     for words, status, answer in (
@@ -52,13 +52,14 @@ def test_check_names_the_pattern_that_decides(capsys: pytest.CaptureFixture[str]
         ("web read page:7*", 0, "yes: client 'web' may read 'page:*'"),
         ("web read pag*", 1, "no: client 'web' may read page:*, and nothing else"),
         ("web write page:7", 1, "no: client 'web' lacks the right 'write'"),
-        ("web subscribe", 0, "yes: client 'web' has subscribe = true"),
+        ("web subscribe news.eu", 0, "yes: client 'web' may subscribe 'news.*'"),
+        ("web subscribe *", 1, "no: client 'web' may subscribe news.*, and nothing else"),
         ("ops consume emails", 0, "yes: client 'ops' has admin = true"),
         ("nobody read x", 1, "no: there is no client 'nobody'"),
     ):
         assert main(["keys", "check", *words.split()]) == status
         assert capsys.readouterr().out == f"{answer}\n"
-    for words in ("web raed x", "web read", "web subscribe x"):
+    for words in ("web raed x", "web read", "web admin x"):
         assert main(["keys", "check", *words.split()]) == 2
 
 

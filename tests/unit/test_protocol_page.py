@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from gimmal.wire.codec import VERSION
-from gimmal.wire.kinds import FROM_CLIENTS, KINDS, TO_CLIENTS, TO_SUBSCRIBERS
+from gimmal.wire.kinds import FROM_CLIENTS, FROM_RELAYS, KINDS, TO_CLIENTS, TO_SUBSCRIBERS
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "protocol.md").read_text(encoding="utf-8")
 HEADER = ("cluster", "source", "destination", "table_version")
@@ -13,7 +13,7 @@ HEADER = ("cluster", "source", "destination", "table_version")
 def test_the_page_lists_every_client_message_with_its_fields() -> None:
     rows = re.findall(r"^\| (\d+) \| `(\w+)` \| [^|]+ \| ([^|]*)\|$", PAGE, re.MULTILINE)
     listed = {int(kind): (name, (*HEADER, *re.findall(r"`(\w+)`", fields))) for kind, name, fields in rows}
-    kinds = FROM_CLIENTS | TO_CLIENTS | TO_SUBSCRIBERS
+    kinds = FROM_CLIENTS | TO_CLIENTS | TO_SUBSCRIBERS | FROM_RELAYS
     assert listed == {kind: (KINDS[kind][0].__name__, tuple(KINDS[kind][1])) for kind in kinds}
 
 

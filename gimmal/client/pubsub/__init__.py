@@ -4,5 +4,5 @@
 `Inbox` of each subscription. The user takes it from `subscription` (threads) or `aio_subscription`.
 
 A client subscribes at every node with a replica of the channel's partition, since each may be the next leader and then
-publishes at once. It subscribes to patterns at every node.
+publishes at once. It subscribes to patterns at every node. With the right to some channels only, it uses `relay_links`.
 """

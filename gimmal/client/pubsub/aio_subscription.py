@@ -93,6 +93,8 @@ class AsyncSubscription(ProcessBound):
             elif event is not None:
                 return event
             elif self._inbox.is_over:
+                if self._state is not None:
+                    self._state.raise_error()
                 return None
             else:
                 self._wakeups.clear()

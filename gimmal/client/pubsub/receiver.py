@@ -11,23 +11,24 @@ import math
 import os
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from random import SystemRandom
 from typing import Final, Protocol
 
 import zmq
 
-from gimmal.client.diagnosis import Diagnosis
 from gimmal.client.pubsub.inbox import Inbox
+from gimmal.client.pubsub.relay_links import RelayLink, RelayLinks
 from gimmal.client.pubsub.subscriber import Action, SocketAction, Subscriber, SubscriptionState
 from gimmal.client.sockets import NodeSockets
 from gimmal.cluster.table import Table
-from gimmal.errors import ClientClosed, NoRoute, PermissionDenied, RemoteProtocolError
+from gimmal.errors import ClientClosed, NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import decode
-from gimmal.wire.kinds import TO_SUBSCRIBERS
+from gimmal.wire.kinds import FROM_RELAYS, TO_SUBSCRIBERS
+from gimmal.wire.messages import Relayed, SubscribeReply
 
 logger = logging.getLogger("gimmal.client")
 
@@ -38,8 +39,6 @@ _MESSAGES_PER_TURN: Final = 500
 _WAITING_MAX: Final = 4_096
 _REFRESH_EVERY_S: Final = 1.0
 _REFRESH_WITHIN_S: Final = 0.05
-_EXAMINE_AFTER_S: Final = 0.5
-_CHECK_EVERY_S: Final = 0.1
 _WARN_EVERY_S: Final = 60.0
 _OPTIONS: Final = {
     zmq.SNDHWM: 0,  # subscriptions are messages: a limit would drop some after a reconnect
@@ -84,6 +83,7 @@ class Receiver:
         self._pid = os.getpid()
         self._subscriber = Subscriber(source.table, source.network, SystemRandom(), time.monotonic())
         self._sockets = NodeSockets(zmq.SUB, _OPTIONS, partial(_wake, weakref.ref(self)), source.key)
+        self._relays = RelayLinks(_OPTIONS, partial(_wake, weakref.ref(self)), source.key)
         self._key = source.key
         self._confirmations: dict[SubscriptionState, asyncio.Future[None]] = {}
         self._half_full: dict[Inbox, float] = {}  # until when each may pause the receiver
@@ -100,7 +100,7 @@ class Receiver:
         Raises:
             NoRoute: not all leaders replied within `timeout` seconds.
             Overloaded: a node accepts no more subscriptions.
-            PermissionDenied: the key of the client has no right to subscribe.
+            PermissionDenied: the key of the client has no right to this topic.
         """
         if self._is_closed:
             raise ClientClosed("this client was closed: connect a new one")
@@ -110,8 +110,6 @@ class Receiver:
         self._end_turn()
         try:
             async with asyncio.timeout(timeout):
-                if self._key is not None:
-                    await self._check_right(self._key, inbox, confirmation)
                 await confirmation
         except TimeoutError:
             if subscription.is_confirmed:
@@ -133,20 +131,6 @@ class Receiver:
         finally:
             self._confirmations.pop(subscription, None)
         return subscription
-
-    async def _check_right(self, key: ClientKey, inbox: Inbox, confirmation: asyncio.Future[None]) -> None:
-        """Wait for a confirmation; raise PermissionDenied if the nodes refuse the key, which ZeroMQ does not report.
-
-        A busy node may give no reason, so it is examined again.
-        """
-        await asyncio.wait([confirmation], timeout=_EXAMINE_AFTER_S)
-        while not confirmation.done():
-            diagnosis = Diagnosis(self._sockets.by_address, key)
-            while not confirmation.done() and not diagnosis.is_done:
-                await asyncio.wait([confirmation], timeout=_CHECK_EVERY_S)
-            if diagnosis.is_refused:
-                raise PermissionDenied(f"subscribe {inbox.name!r}: client {key.name!r} lacks the right 'subscribe'")
-            await asyncio.wait([confirmation], timeout=_EXAMINE_AFTER_S)
 
     def end(self, subscription: SubscriptionState) -> None:
         """End a subscription."""
@@ -170,9 +154,10 @@ class Receiver:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
-        for address in list(self._sockets.by_address):
+        for address in [*self._sockets.by_address, *self._relays.by_address]:
             self._disconnect(address)
         self._sockets.close_all()
+        self._relays.sockets.close_all()
         if self._loop.is_closed():
             return  # and with it all futures
         for inbox in self._subscriber.inboxes():
@@ -188,8 +173,7 @@ class Receiver:
         actions = self._subscriber.take_actions()
         for action in actions:
             self._apply(action)
-        for address in {action.address: None for action in actions}:
-            self._loop.call_soon(self._receive, address)  # an action may have consumed the signal of a message
+        self._flush({action.address: None for action in actions})
         at = self._subscriber.next_deadline()
         if self._subscriber.needs_table_refresh:
             at = min(at, time.monotonic() + _REFRESH_WITHIN_S)
@@ -200,6 +184,12 @@ class Receiver:
             self._timer = None
         if at < math.inf:
             self._timer = self._loop.call_at(at, self._tick)
+
+    def _flush(self, addresses: Iterable[str]) -> None:
+        for address in addresses:
+            if address in self._relays.by_address:
+                self._relays.by_address[address].flush()
+            self._loop.call_soon(self._receive, address)  # using a socket may consume the signal of a message
 
     def _tick(self) -> None:
         self._timer = None
@@ -217,20 +207,27 @@ class Receiver:
             self._refresh_at = now + _REFRESH_EVERY_S
             source.request_table_refresh()
         self._subscriber.tick(now)
+        self._flush(self._relays.by_address)
         self._end_turn()
 
     def _receive(self, address: str) -> None:
         """Handle the messages of a node, unless an inbox requires a pause."""
-        socket = self._sockets.by_address.get(address)
+        socket = self._socket_of(address)
         if socket is None:
             return
         now = time.monotonic()
         receive, get = socket.recv, socket.getsockopt
+        link = self._relays.by_address.get(address)
         try:
             for _ in range(_MESSAGES_PER_TURN):
                 if self._half_full and self._must_pause(now):
                     self._pause_reading(address, socket)
                     return
+                if link is not None:
+                    self._take_relayed(address, link, receive(_NOBLOCK), now)
+                    if socket.closed:
+                        break
+                    continue
                 topic = receive(_NOBLOCK)
                 frame = receive(_NOBLOCK) if get(_RCVMORE) else b""
                 while get(_RCVMORE):
@@ -241,13 +238,29 @@ class Receiver:
             return
         self._loop.call_soon(self._receive, address)
 
+    def _take_relayed(self, address: str, link: RelayLink, frame: bytes, now: float) -> None:
+        try:
+            message = decode(frame, FROM_RELAYS)
+        except RemoteProtocolError as error:
+            self._on_invalid(address, error, now)
+            return
+        if isinstance(message, Relayed):
+            self._take(address, message.topic, message.frame, now)
+        elif isinstance(message, SubscribeReply) and message.may_use_pubsub and not link.is_relaying:
+            self._use_pubsub(address, link)
+        else:
+            link.subscribe_all()
+
+    def _on_invalid(self, address: str, error: RemoteProtocolError, now: float) -> None:
+        if now >= self._warn_at:
+            self._warn_at = now + _WARN_EVERY_S
+            logger.warning("invalid publication from node at %s: %s", address, error)
+
     def _take(self, address: str, topic: bytes, frame: bytes, now: float) -> None:
         try:
             subscription = self._subscriber.receive(address, topic, decode(frame, TO_SUBSCRIBERS), now)
         except RemoteProtocolError as error:
-            if now >= self._warn_at:
-                self._warn_at = now + _WARN_EVERY_S
-                logger.warning("invalid publication from node at %s: %s", address, error)
+            self._on_invalid(address, error, now)
             return
         if subscription is not None:
             confirmation = self._confirmations.get(subscription)
@@ -256,6 +269,8 @@ class Receiver:
                     confirmation.set_exception(subscription.error)
                 else:
                     confirmation.set_result(None)
+            elif subscription.error is not None:
+                self.forget(subscription)
         if topic == topics.HEARTBEAT and self._subscriber.needs_table_refresh:
             self._end_turn()
 
@@ -280,7 +295,7 @@ class Receiver:
 
     def _resume_reading(self, address: str) -> None:
         self._paused.discard(address)
-        socket = self._sockets.by_address.get(address)
+        socket = self._socket_of(address)
         if socket is not None:
             self._loop.add_reader(_descriptor(socket), self._receive, address)
             self._receive(address)
@@ -292,22 +307,50 @@ class Receiver:
         if kind is Action.CONNECT:
             self._connect(address)
             return
-        socket = self._sockets.by_address.get(address)
+        socket = self._socket_of(address)
         if socket is None:
             return  # its address is invalid
-        if kind is Action.SUBSCRIBE:
+        if kind is not Action.DISCONNECT and address in self._relays.by_address:
+            self._relays.by_address[address].change(topic, is_subscribed=kind is Action.SUBSCRIBE)
+        elif kind is Action.SUBSCRIBE:
             socket.setsockopt(zmq.SUBSCRIBE, topic)
         elif kind is Action.UNSUBSCRIBE:
             socket.setsockopt(zmq.UNSUBSCRIBE, topic)
         else:
             self._disconnect(address)
 
+    def _socket_of(self, address: str) -> "zmq.Socket[bytes] | None":
+        link = self._relays.by_address.get(address)
+        return link.socket if link is not None else self._sockets.by_address.get(address)
+
     def _connect(self, address: str) -> None:
+        """Connect to a pub/sub address; with a key, first to the client address of its node."""
         try:
-            socket = self._sockets.open(address)
+            if self._key is None:
+                socket = self._sockets.open(address)
+            elif (client_address := self._subscriber.client_address_of(address)) is not None:
+                for previous in self._relays.addresses_at(client_address):
+                    self._disconnect(previous)
+                socket = self._relays.open(address, client_address)
+            else:
+                return
         except NoRoute as error:
             logger.warning("subscribe: %s", error)
             return
+        self._loop.add_reader(_descriptor(socket), self._receive, address)
+
+    def _use_pubsub(self, address: str, link: RelayLink) -> None:
+        """Replace a link by a socket to the pub/sub address, unless no descriptor is left."""
+        self._sockets.expect_same_key(address, self._relays.sockets, link.client_address)
+        try:
+            socket = self._sockets.open(address)
+        except NoRoute:
+            link.subscribe_all()
+            return
+        self._loop.remove_reader(_descriptor(link.socket))
+        self._relays.close(address)
+        for topic in sorted(link.subscribed):  # receivers come last
+            socket.setsockopt(zmq.SUBSCRIBE, topic)
         self._loop.add_reader(_descriptor(socket), self._receive, address)
 
     def wake(self) -> None:
@@ -316,15 +359,18 @@ class Receiver:
             self._loop.call_soon_threadsafe(self._connect_found)
 
     def _connect_found(self) -> None:
+        self._relays.sockets.connect_found()
+        self._flush(self._relays.by_address)
         self._sockets.connect_found()
         for address in self._sockets.by_address:
             self._receive(address)  # connecting may have consumed the signal of a message
 
     def _disconnect(self, address: str) -> None:
-        socket = self._sockets.by_address.get(address)
+        socket = self._socket_of(address)
         if socket is not None:
             self._loop.remove_reader(_descriptor(socket))
             self._sockets.close(address)
+            self._relays.close(address)
 
 
 def _wake(find: "weakref.ref[Receiver]") -> None:

@@ -14,12 +14,13 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from gimmal.backoff import backoff_s
+from gimmal.client.arguments import name_text
 from gimmal.client.pubsub.feed import Feed, MessageSink
 from gimmal.cluster.table import ALIVE, Table
-from gimmal.errors import GimmalError, Overloaded
+from gimmal.errors import GimmalError, Overloaded, PermissionDenied
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.wire import topics
-from gimmal.wire.messages import Message, Problem, Publication
+from gimmal.wire.messages import Fault, Message, Problem, Publication
 
 if TYPE_CHECKING:
     from random import Random
@@ -65,6 +66,12 @@ class SubscriptionState:
         self.retry_at = 0.0
         self.attempts = 0
         self.error: GimmalError | None = None
+
+    def raise_error(self) -> None:
+        """Raise the error that has ended the subscription, if there is one, and only once."""
+        error, self.error = self.error, None
+        if error is not None:
+            raise error
 
     @property
     def is_confirmed(self) -> bool:
@@ -189,6 +196,12 @@ class Subscriber:
                     self._add_actions(Action.SUBSCRIBE, [address for address in after if address not in before], name)
             self._release_nodes(removed)
 
+    def client_address_of(self, address: str) -> str | None:
+        """Return the client address of the node with a pub/sub address; None if the table has no such node."""
+        rows = sorted(self.table.nodes, key=lambda row: row.status != ALIVE)
+        found = (row.addresses(self._network) for row in rows)
+        return next((one.client for one in found if one is not None and one.pubsub == address), None)
+
     def _partition_of(self, topic: bytes) -> int | None:
         """Return the partition of a channel; None for a pattern."""
         if topic[:1] == topics.PATTERN:
@@ -242,6 +255,8 @@ class Subscriber:
         """Handle a message of a node; return the subscription that it confirms or ends."""
         if address not in self._links:
             return None
+        if type(message) is Problem and message.fault == Fault.FORBIDDEN:
+            return self._on_forbidden(topic, message.text)
         if message.cluster != self.table.cluster:
             self._is_cluster_replaced = True
             return None
@@ -261,6 +276,13 @@ class Subscriber:
             subscription.error = Overloaded(f"subscribe: {address} accepts no more subscriptions: {message.text}")
             return subscription
         return None
+
+    def _on_forbidden(self, receiver: bytes, reason: str) -> SubscriptionState | None:
+        subscription = self._subscription_by_token.get(topics.token_of(receiver))
+        if subscription is not None:
+            name = name_text(topics.name_in(subscription.topic) or b"")
+            subscription.error = PermissionDenied(f"subscribe {name!r}: {reason}")
+        return subscription
 
     def _pass(self, feed: Feed, address: str, publication: Publication) -> None:
         feed.receive(address, publication)

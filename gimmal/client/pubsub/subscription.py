@@ -119,6 +119,8 @@ class Subscription(ProcessBound):
             elif event is not None:
                 return event
             else:
+                if is_over and self._state is not None:
+                    self._state.raise_error()
                 left = None if until is None else until - time.monotonic()
                 if is_over or (left is not None and left <= 0):
                     return None
