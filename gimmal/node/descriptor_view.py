@@ -10,7 +10,8 @@ class DescriptorView:
     """Gives access to sockets of libzmq by their descriptors."""
 
     def __init__(self) -> None:
-        self._view = socket.socket()
+        # Python truncates addresses to the size of this family. The descriptor also exists on machines without IPv6.
+        self._view = socket.socket(socket.AF_INET6, fileno=socket.socket().detach())
         self._nothing = socket.socket()
 
     @contextmanager

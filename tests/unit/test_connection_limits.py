@@ -1,12 +1,15 @@
 """Limits for the number of connections."""
 
 import math
+import socket
+from contextlib import closing
 
 import pytest
 
 from gimmal.node.connection_limits import IDLE_S, ConnectionLimits
-from gimmal.node.connection_monitor import network_of, shares
+from gimmal.node.connection_monitor import AcceptedConnection, network_of, shares
 from gimmal.node.connection_rates import ADDRESSES_MAX, ConnectionRates
+from gimmal.node.descriptor_view import DescriptorView
 
 
 class FakeConnection:
@@ -131,3 +134,15 @@ def test_the_rates_of_a_limited_number_of_addresses_are_stored() -> None:
     rates = ConnectionRates(1_000)
     assert all(rates.admit(number, 0.0) for number in range(ADDRESSES_MAX + 10))
     assert len(rates._buckets) == ADDRESSES_MAX
+
+
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="the machine has no IPv6")
+def test_the_whole_address_of_a_peer_is_read_from_an_ipv6_socket() -> None:
+    """libzmq also accepts IPv4 connections with such a socket."""
+    with (
+        socket.create_server(("::ffff:127.0.0.1", 0), family=socket.AF_INET6, dualstack_ipv6=True) as server,
+        socket.create_connection(("127.0.0.1", server.getsockname()[1]), source_address=("127.0.0.9", 0)),
+        server.accept()[0] as accepted,
+        closing(DescriptorView()) as view,
+    ):
+        assert AcceptedConnection(view, accepted.fileno()).network == "127.0.0.9"
