@@ -1,7 +1,7 @@
 """Publishes messages, and delays those that would make a turn of the event loop too long.
 
-The first message on a channel is compared with all patterns, which takes up to 5 ms. While the limit of a turn is
-reached, this and all later messages wait for the next turn, so that their order is kept.
+The first message on a channel is compared with all patterns, which takes up to 5 ms. Each matching pattern needs
+its own publication. While the limit of a turn is reached, all further messages wait for the next turn, in their order.
 """
 
 from collections import deque
@@ -26,7 +26,7 @@ class Publisher:
     @property
     def must_delay(self) -> bool:
         """Whether the next message has to wait for a later turn."""
-        return self._budget <= 0 or bool(self.delayed)
+        return self._budget <= self._broadcaster.fan_out_cost or bool(self.delayed)
 
     def publish(self, partition: int, command: Command) -> int:
         """Execute a PUBLISH on a led partition; return the number of receivers."""
@@ -44,7 +44,7 @@ class Publisher:
 
     def take_delayed(self) -> Iterator[tuple[bytes, Operation]]:
         """Remove and yield the delayed operations, as long as the limit of this turn admits more."""
-        while self.delayed and self._budget > 0:
+        while self.delayed and self._budget > self._broadcaster.fan_out_cost:
             yield self._pop()
 
     def take_all(self) -> Iterator[tuple[bytes, Operation]]:
@@ -59,4 +59,5 @@ class Publisher:
 
     def end_turn(self) -> None:
         """Reset the limit of one turn."""
+        self._broadcaster.fan_out_cost = 0
         self._budget = limits.MATCHING_TURN_MAX

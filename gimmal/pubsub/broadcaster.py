@@ -34,6 +34,9 @@ _LEASE_CHECK_INTERVAL_S: Final = 0.1
 _GRAIN_S: Final = 0.1  # timers are rounded up to this, so that many streams share one wake-up
 _KNOWN_CHANNELS_MAX: Final = 65_536
 _LEADS_PER_MESSAGE: Final = 1_000
+_FEW_STREAMS: Final = limits.FAN_OUT_BYTES_MAX // limits.MESSAGE_BYTES_MAX
+_BYTES_PER_COST: Final = 16
+_COST_PER_PAYLOAD: Final = 50
 _SUBSCRIBED_OR_NOT: Final = (b"\1", b"\0")
 
 
@@ -44,6 +47,7 @@ class Broadcaster:
         self.now_s = 0.0
         self.slots_per_partition = SLOTS
         self.receivers = 0
+        self.fan_out_cost = 0  # of messages with many streams, in the unit of `matching_cost_of`; the caller resets it
         self._led: dict[int, int] = {}  # epochs by partition
         self._newly_led: dict[int, None] = {}
         self._last_led: dict[int, int] = {}  # the last epoch in which this node has led, by partition
@@ -220,6 +224,8 @@ class Broadcaster:
         streams = self._streams_by_channel.get(channel)
         if streams is None:
             streams = self._look_up(channel)
+        if len(streams) > _FEW_STREAMS:
+            streams = self._limit_fan_out(streams, payloads)
         receivers = 0
         for stream in streams:
             if stream.receivers:
@@ -230,6 +236,19 @@ class Broadcaster:
             else:
                 stream.number += len(payloads)  # a receiver that reconnects detects these as lost
         return receivers
+
+    def _limit_fan_out(self, streams: tuple[Stream, ...], payloads: tuple[bytes, ...]) -> tuple[Stream, ...]:
+        """Return the streams that get payloads, and count the cost. The others skip the numbers, which is a gap."""
+        size_bytes = max(1, sum(map(len, payloads)))
+        self.fan_out_cost += len(streams) * (_COST_PER_PAYLOAD * len(payloads) + size_bytes // _BYTES_PER_COST)
+        most = limits.FAN_OUT_BYTES_MAX // size_bytes
+        if len(streams) <= most:
+            return streams
+        self._send_busy()  # earlier messages get their numbers first
+        used_first = sorted(streams, key=lambda stream: not stream.receivers)
+        for stream in used_first[most:]:
+            stream.number += len(payloads)
+        return tuple(used_first[:most])
 
     def matching_cost_of(self, channel: bytes) -> int:
         """Return the relative cost of comparing a channel with all patterns; 0 if its streams are cached."""

@@ -90,6 +90,9 @@ PUBLICATION_BYTES_MAX: Final = 16 * 1024
 
 ZeroMQ limits the number of messages that wait for a slow subscriber, not their bytes, so messages must be short."""
 
+FAN_OUT_BYTES_MAX: Final = 128 * 1024 * 1024
+"""Bytes of one PUBLISH times the topics that get it: about 0.2 s. The subscribers of further patterns get a gap."""
+
 RECEIVERS_MAX: Final = 100_000
 """Subscriptions of all clients at one node. Each takes up to 3 KB."""
 
