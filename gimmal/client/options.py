@@ -28,7 +28,7 @@ def options_of(seeds: str | Iterable[str], timeout: float | None, network: str |
         InvalidArgument: a seed or an option is invalid.
         ConfigError: the key file cannot be read, or is invalid.
     """
-    if isinstance(seeds, Iterable) and not isinstance(seeds, str | bytes):
+    if isinstance(seeds, Iterable) and not isinstance(seeds, str | bytes):  # type: ignore[redundant-expr]
         seeds = list(seeds)  # an iterator can be read only once
     addresses, in_url = parse_seeds(seeds), options_in(seeds)
     if timeout is None:
