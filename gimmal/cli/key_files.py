@@ -125,7 +125,9 @@ def _replace(file: Path, text: str) -> None:
     """Replace a file at once: a node may read it now."""
     new_file = file.with_name(f"{file.name}.new")
     try:
-        new_file.touch(file.stat().st_mode if file.exists() else _PUBLIC_MODE)
+        mode = file.stat().st_mode if file.exists() else _PUBLIC_MODE
+        new_file.touch(mode)
+        new_file.chmod(mode)  # whatever the umask is: a node may run as another user
         new_file.write_text(text, encoding="utf-8")
         os.replace(new_file, file)
     except OSError as reason:

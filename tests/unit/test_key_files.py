@@ -1,5 +1,6 @@
 """Key files, and the commands that make them."""
 
+import os
 import stat
 from pathlib import Path
 
@@ -158,3 +159,15 @@ def test_the_key_of_the_cluster_is_replaced_in_three_steps(directory: Path) -> N
     assert main(["keys", "rotate", "drop"]) == 0
     assert publics() == (new,)
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
+
+
+def test_a_replaced_file_keeps_its_mode(directory: Path) -> None:
+    file = directory / "shared.key"
+    assert main(["keys", "new", "cluster", f"--cluster-key-file={file}"]) == 0
+    file.chmod(0o640)
+    umask = os.umask(0o077)
+    try:
+        assert main(["keys", "rotate", "add", f"--cluster-key-file={file}"]) == 0
+    finally:
+        os.umask(umask)
+    assert file.stat().st_mode & 0o777 == 0o640
