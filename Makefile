@@ -30,6 +30,8 @@ schedules = $(if $(SEED),--seed $(SEED),--first $(or $(FIRST),1) \
 COMPOSE = $(if $(shell docker compose version 2>/dev/null),docker compose,docker-compose) \
     --project-name gimmal --file compose/compose.yaml
 
+ADMIN_KEY = $(or $(CLUSTER_SECRETS_DIR),$(CURDIR)/compose/secrets)/admin.key
+
 define needs_compose
 docker compose version >/dev/null 2>&1 || command -v docker-compose >/dev/null || { \
     echo "docker-compose is not installed: apt-get install docker-compose"; exit 1; }
@@ -50,6 +52,7 @@ help: ## list the targets
 demo: $(VENV)/.runtime ## start three nodes on this machine and demonstrate their features
 	@$(BIN)/gimmal demo $(ARGS)
 
+up: export GIMMAL_KEY_FILE = $(ADMIN_KEY)
 up: $(VENV)/.runtime ## start a cluster of three containers (compose/README.md; needs Docker; ARGS="--scale extra=2" adds nodes)
 	@$(needs_compose)
 	@base=$$($(BIN)/python compose/base_image.py) && \
@@ -65,6 +68,7 @@ up: $(VENV)/.runtime ## start a cluster of three containers (compose/README.md; 
 	    done; \
 	done
 	@$(BIN)/gimmal status --seeds 127.0.0.1:$${NODE1_CLIENT_PORT:-7700}
+	@echo "Clients on this machine need a key: export GIMMAL_KEY_FILE='$(ADMIN_KEY)'"
 
 down: ## stop that cluster, and remove its containers, volumes and network
 	@$(COMPOSE) down --volumes --remove-orphans

@@ -20,7 +20,8 @@ RUN /opt/gimmal/bin/pip install --quiet --no-cache-dir . \
 
 FROM ${BASE_IMAGE}
 # A new volume at /data takes its owner from this directory. Only /data must be writable, so --read-only works.
-RUN useradd --uid 10001 --no-create-home --shell /usr/sbin/nologin gimmal \
+RUN groupadd --gid 10001 gimmal \
+    && useradd --uid 10001 --gid 10001 --no-create-home --shell /usr/sbin/nologin gimmal \
     && install --directory --owner=gimmal --group=gimmal /data
 ENV PATH=/opt/gimmal/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 USER 10001

@@ -1,20 +1,30 @@
 # A cluster of three nodes. To add more: docker compose up -d --scale extra=2. Before you remove them, drain them.
 #
-# Usage: README.md. Settings: .env. Works with `docker compose` and with the older `docker-compose`.
+# Usage: README.md. Settings: .env. Works with `docker compose` and with `docker-compose` 1.29.
 
-x-node: &node
+x-container: &container
   image: gimmal
   build:
     context: ..
     dockerfile: compose/Dockerfile
     args:
       BASE_IMAGE: ${BASE_IMAGE:-python:3.13-slim}
-  restart: unless-stopped
-  stop_grace_period: 10s
   # A node writes to its volume only, and needs no capabilities.
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+
+x-node: &node
+  <<: *container
+  restart: unless-stopped
+  stop_grace_period: 10s
+  mem_limit: ${NODE_MEMORY_LIMIT:-2g}
+  depends_on:
+    keys:
+      condition: service_completed_successfully
+
+# A directory, because a container does not see the replacement of a file that is mounted alone.
+x-keys: &keys ${CLUSTER_SECRETS_DIR:-./secrets}/nodes:/etc/gimmal:ro
 
 x-settings: &settings
   GIMMAL_CLIENT: 0.0.0.0:7700
@@ -22,13 +32,14 @@ x-settings: &settings
   GIMMAL_PUBSUB: 0.0.0.0:7702
   GIMMAL_JOIN: node1:7701,node2:7701,node3:7701
   GIMMAL_DATA_DIR: /data
-  # No keys: only these containers and programs on this machine reach the nodes. Before you open ports, use keys instead.
-  GIMMAL_INSECURE: "true"
+  GIMMAL_CLUSTER_KEY_FILE: /etc/gimmal/cluster.key
+  GIMMAL_ACCESS_FILE: /etc/gimmal/access.toml
+  # Half of mem_limit: a full node refuses writes before the kernel kills it.
+  GIMMAL_MAX_MEMORY: ${GIMMAL_MAX_MEMORY:-1gb}
   # Default seeds of the `gimmal` command inside a container.
   GIMMAL_SEEDS: node1:7700,node2:7700,node3:7700
   # Passed on from the shell or .env, if set there.
   GIMMAL_MAX_ENTRIES:
-  GIMMAL_MAX_MEMORY:
   GIMMAL_POLICY:
   GIMMAL_PARTITIONS:
   GIMMAL_REPLICAS:
@@ -40,6 +51,17 @@ x-initial: &initial
   GIMMAL_EXPECT: "3"
 
 services:
+  # Makes the keys before the first start, and exits. To add a client: docker compose run --rm keys new NAME ...
+  keys:
+    <<: *container
+    entrypoint: [sh, /keys.sh]
+    user: "0"
+    cap_add: [CHOWN, DAC_OVERRIDE, FOWNER, FSETID]
+    network_mode: none
+    healthcheck:
+      disable: true
+    volumes: ["./keys.sh:/keys.sh:ro", "${CLUSTER_SECRETS_DIR:-./secrets}:/secrets"]
+
   # Each node has addresses in two networks. A client uses the network in which its seed address appears.
   node1:
     <<: *node
@@ -52,7 +74,7 @@ services:
       GIMMAL_NETWORKS: "internal=node1:7700/node1:7702,\
         host=127.0.0.1:${NODE1_CLIENT_PORT:-7700}/127.0.0.1:${NODE1_PUBSUB_PORT:-7702}"
     ports: ["127.0.0.1:${NODE1_CLIENT_PORT:-7700}:7700", "127.0.0.1:${NODE1_PUBSUB_PORT:-7702}:7702"]
-    volumes: ["node1:/data"]
+    volumes: ["node1:/data", *keys]
 
   node2:
     <<: *node
@@ -65,7 +87,7 @@ services:
       GIMMAL_NETWORKS: "internal=node2:7700/node2:7702,\
         host=127.0.0.1:${NODE2_CLIENT_PORT:-7710}/127.0.0.1:${NODE2_PUBSUB_PORT:-7712}"
     ports: ["127.0.0.1:${NODE2_CLIENT_PORT:-7710}:7700", "127.0.0.1:${NODE2_PUBSUB_PORT:-7712}:7702"]
-    volumes: ["node2:/data"]
+    volumes: ["node2:/data", *keys]
 
   node3:
     <<: *node
@@ -78,7 +100,7 @@ services:
       GIMMAL_NETWORKS: "internal=node3:7700/node3:7702,\
         host=127.0.0.1:${NODE3_CLIENT_PORT:-7720}/127.0.0.1:${NODE3_PUBSUB_PORT:-7722}"
     ports: ["127.0.0.1:${NODE3_CLIENT_PORT:-7720}:7700", "127.0.0.1:${NODE3_PUBSUB_PORT:-7722}:7702"]
-    volumes: ["node3:/data"]
+    volumes: ["node3:/data", *keys]
 
   # Further nodes: extra-1, extra-2, ... They share a volume, with a directory each. Docker's name server has the number of
   # a container: PROJECT-extra-2.NETWORK.
@@ -97,7 +119,7 @@ services:
         --networks "internal=$$HOSTNAME:7700/$$HOSTNAME:7702,host=$$1:7700/$$1:7702"
     environment:
       <<: *settings
-    volumes: ["extra:/data"]
+    volumes: ["extra:/data", *keys]
 
 volumes:
   node1:

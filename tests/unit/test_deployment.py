@@ -34,7 +34,6 @@ def test_a_node_of_compose_is_reached_from_inside_and_from_the_host(name: str, p
     config = settings_of(service["environment"])
     assert (config.name, config.bootstrap, config.expect) == (name, True, 3)
     assert config.advertise_client == f"{name}:7700"
-    assert config.insecure
     assert dict(config.networks) == {
         "internal": (f"{name}:7700", f"{name}:7702"),
         "host": (f"127.0.0.1:{port}", f"127.0.0.1:{port + 2}"),
@@ -48,8 +47,19 @@ def test_additional_nodes_of_compose_join_the_first_three() -> None:
     addresses = {"GIMMAL_ADVERTISE_CLIENT": "a:1", "GIMMAL_ADVERTISE_PEER": "a:2", "GIMMAL_ADVERTISE_PUBSUB": "a:3"}
     config = settings_of(extra["environment"] | addresses)  # the command sets these
     assert config.bootstrap is None
-    assert config.insecure
     assert list(config.join) == seeds
+
+
+@pytest.mark.parametrize("name", ["node1", "node2", "node3", "extra"])
+def test_a_node_of_compose_has_keys_and_a_memory_limit(name: str) -> None:
+    service = services()[name]
+    addresses = {"GIMMAL_ADVERTISE_CLIENT": "a:1", "GIMMAL_ADVERTISE_PEER": "a:2", "GIMMAL_ADVERTISE_PUBSUB": "a:3"}
+    config = settings_of(addresses | service["environment"])
+    assert not config.insecure
+    for file in (config.cluster_key_file, config.access_file):
+        assert file is not None
+        assert f"./secrets/nodes:{file.parent}:ro" in service["volumes"]
+    assert (service["mem_limit"], config.max_memory) == ("2g", 2**30)
 
 
 def resources() -> list[dict[str, Any]]:

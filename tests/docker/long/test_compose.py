@@ -1,4 +1,4 @@
-"""The cluster of `make up`: access from the host and from a container, scaling, failover and removal."""
+"""The cluster of `make up`: access from the host and from a container, keys, scaling, failover and removal."""
 
 import os
 import re
@@ -8,12 +8,18 @@ import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import pytest
 
 import gimmal
+from gimmal.client.admin import ask_status
 from gimmal.client.balance import imbalance
+from gimmal.client.key_source import NO_KEY, find_key
+from gimmal.security.access import Access
+from gimmal.security.key_pairs import KeyPair, encode, shown
 from gimmal.testing.ports import free_ports
 from tests.cluster.writes import Writes
 from tests.docker.images import ROOT, Images
@@ -28,14 +34,15 @@ pytestmark = pytest.mark.timeout(600)
 
 
 class Project:
-    """The compose file as a separate project with its own ports."""
+    """The compose file as a separate project with its own ports and keys."""
 
-    def __init__(self, base_image: str) -> None:
+    def __init__(self, base_image: str, secrets: Path) -> None:
+        self.secrets = secrets
         self.name = f"gimmal-tests-{uuid.uuid4().hex[:8]}"
         self.ports = free_ports(6)
         names = [f"{node.upper()}_{what}_PORT" for node in NODES for what in ("CLIENT", "PUBSUB")]
         ports = dict(zip(names, map(str, self.ports), strict=True))
-        self._environment = {**os.environ, **ports, "BASE_IMAGE": base_image}
+        self._environment = {**os.environ, **ports, "BASE_IMAGE": base_image, "CLUSTER_SECRETS_DIR": str(secrets)}
         has_plugin = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False).returncode == 0
         if not has_plugin and shutil.which("docker-compose") is None:
             pytest.skip("neither `docker compose` nor `docker-compose` is installed")
@@ -71,8 +78,17 @@ def wait_until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.fixture(scope="module")
-def project(images: Images) -> Iterator[Project]:
-    three = Project(images.base)
+def secrets(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The directory in which Compose makes the keys. Clients of the tests use the admin key."""
+    directory = tmp_path_factory.mktemp("compose") / "secrets"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GIMMAL_KEY_FILE", str(directory / "admin.key"))
+        yield directory
+
+
+@pytest.fixture(scope="module")
+def project(images: Images, secrets: Path) -> Iterator[Project]:
+    three = Project(images.base, secrets)
     try:
         three.run("build", "node1")
         three.run("up", "-d")
@@ -105,6 +121,52 @@ def test_a_client_in_a_container_needs_no_redirects(project: Project) -> None:
         "    print(db.get('inside:499'), db.counters().get('redirects', 0))\n"
     )
     assert project.run("exec", "-T", "node1", "/opt/gimmal/bin/python3", "-c", program).split() == ["499", "0"]
+
+
+def test_a_stranger_is_refused(project: Project) -> None:
+    admin = find_key(None)
+    assert admin is not None
+    stranger = replace(admin, pair=KeyPair.create())
+    with pytest.raises(gimmal.AuthenticationFailed, match="it requires a key"):
+        gimmal.connect(project.seeds, key=NO_KEY)
+    with pytest.raises(gimmal.AuthenticationFailed, match="does not accept the key"):
+        gimmal.connect(project.seeds, key=stranger)
+    wait_until(lambda: shown(encode(stranger.pair.public)) in project.run("logs"))
+
+
+def test_a_client_is_added_and_removed_while_the_nodes_run(project: Project) -> None:
+    file, key = project.secrets / "nodes/access.toml", project.secrets / "web.key"
+
+    def is_adopted() -> bool:
+        digests = {ask_status(address, CALL_S)["access_digest"] for address in project.seeds.split(",")}
+        return digests == {Access.parse(file.read_text()).digest}
+
+    before = shutil.copy(file, file.with_suffix(".before"))
+    project.run("run", "--rm", "-T", "keys", "new", "web", "--write", "page:*")
+    wait_until(is_adopted)
+    with gimmal.connect(project.seeds, key=key) as web:
+        assert web.set("page:7", "x")
+        with pytest.raises(gimmal.PermissionDenied):
+            web.get("page:7")
+    os.replace(before, file)
+    wait_until(is_adopted)
+    with pytest.raises(gimmal.AuthenticationFailed):
+        gimmal.connect(project.seeds, key=key)
+
+
+def test_running_nodes_can_read_a_replaced_cluster_key(project: Project) -> None:
+    file = project.secrets / "nodes/cluster.key"
+    for step in ("add", "drop"):
+        assert gimmal_command("keys", "rotate", step, f"--cluster-key-file={file}").returncode == 0
+        assert project.run("exec", "-T", "node1", "cat", "/etc/gimmal/cluster.key") == file.read_text()
+
+
+def test_keys_are_made_once_and_closed_to_other_users(project: Project) -> None:
+    before = {file: file.read_text() for file in project.secrets.rglob("*.key")}
+    project.run("up", "-d")
+    assert {file: file.read_text() for file in before} == before
+    for path in (project.secrets, *before):
+        assert (path.stat().st_uid, path.stat().st_mode & 0o007) == ((ROOT / "compose/keys.sh").stat().st_uid, 0)
 
 
 def test_added_nodes_hold_data_until_they_are_drained(project: Project) -> None:
