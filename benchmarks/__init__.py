@@ -16,6 +16,7 @@ same run, in rounds that take turns, because absolute figures of a shared machin
 | `channels` and its `_rows`, `_rounds`, `_report` | the same about channels |
 | `channels_clients`; `channels_gimmal`, `_redis`, `_floor` | what a system offers to publishers; the three systems |
 | `channels_audience`, `channels_listener` | subscribers, each a process that checks what it gets |
+| `security` | keys, queues and channels with encryption and rights, beside the same without |
 | `failover` and its `_trial`, `_writers`, `_subjects`, `_report` | time without writes when a node dies |
 | `processes`, `machine` | child processes, CPU and memory from /proc; facts of the machine |
 """

@@ -31,6 +31,7 @@ from benchmarks.report import rich_tables, summarize
 from benchmarks.rest import Rest, measure_rest
 from benchmarks.rounds import Opener, Plan, Round, run_rows
 from benchmarks.rows import ROW_BY_NAME, SYSTEMS, Load, Row
+from benchmarks.security import SECURITY_ROW_BY_NAME, run_security
 from benchmarks.storage import STORAGE_ROW_BY_NAME, run_storage
 
 ROUNDS_MIN = 5
@@ -51,12 +52,14 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
         description=__doc__.partition("\n")[0],
-        epilog="Queue, channel and storage rows write to queues.json, channels.json and storage.json in "
-        "benchmarks/results, or to FILE with -queues, -channels or -storage in its name.",
+        epilog="Queue, channel, storage and security rows write to queues.json, channels.json, storage.json and "
+        "security.json in benchmarks/results, or to FILE with that word in its name. `--only security` selects all "
+        "security rows.",
     )
     parser.add_argument("--rounds", type=int, default=ROUNDS_MIN, help="counted rounds per row (at least 5)")
     parser.add_argument("--quick", action="store_true", help="short rounds: to see that it works, not to quote")
     names = (*ROW_BY_NAME, *QUEUE_ROW_BY_NAME, *CHANNEL_ROW_BY_NAME, *STORAGE_ROW_BY_NAME)
+    names += ("security", *SECURITY_ROW_BY_NAME)
     parser.add_argument("--only", nargs="+", metavar="ROW", choices=names, help=", ".join(names))
     systems = dict.fromkeys((*SYSTEMS, *QUEUE_OPENERS))
     parser.add_argument("--systems", nargs="+", choices=systems, help="leave the others out")
@@ -66,7 +69,7 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     if options.rounds < ROUNDS_MIN:
         parser.error(f"--rounds must be at least {ROUNDS_MIN}: a median of fewer says little")
     parts = [*(["part"] if options.only or options.systems else []), *(["quick"] if options.quick else [])]
-    for what in ("queues", "channels", "storage"):
+    for what in ("queues", "channels", "storage", "security"):
         given = options.json.with_stem(f"{options.json.stem}-{what}") if options.json else None
         setattr(options, f"{what}_json", given or results.RESULTS / ("-".join([what, *parts]) + ".json"))
     options.json = options.json or results.RESULTS / ("-".join(["keys", *parts]) + ".json")
@@ -76,7 +79,10 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
         "queue_rows": QUEUE_ROW_BY_NAME,
         "channel_rows": CHANNEL_ROW_BY_NAME,
         "storage_rows": STORAGE_ROW_BY_NAME,
+        "security_rows": SECURITY_ROW_BY_NAME if "gimmal" in (options.systems or SYSTEMS) else {},
     }
+    if "security" in (options.only or ()):
+        options.only += SECURITY_ROW_BY_NAME
     for attribute, rows in tables.items():
         chosen = [row for name, row in rows.items() if not options.only or name in options.only]
         setattr(options, attribute, chosen)
@@ -187,6 +193,8 @@ def main() -> int:
             written += channels.show_and_write(run_of_channels, options.channels_json, wide)
         if options.storage_rows:
             written += run_storage(options, console, wide)
+        if options.security_rows:
+            written += run_security(options, console, wide)
     except RedisMissingError as error:
         console.print(str(error), style="bold red")
         return 2

@@ -118,7 +118,7 @@ def main() -> None:
     """Listen until somebody ends this process."""
     system, address, channel = sys.argv[1:]
     checker = Checker(system, lambda line: print(line, flush=True))
-    if system == "gimmal":
+    if system.startswith("gimmal"):
         asyncio.run(hear_gimmal(address, channel, checker))
     else:
         {"redis": hear_redis, "floor": hear_floor}[system](address, channel, checker)

@@ -1,10 +1,12 @@
 """Writes one run to files: every raw figure as JSON, the tables as Markdown, the ratios as a picture."""
 
 import json
+import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 from benchmarks.memory import Memory
 from benchmarks.report import Line, markdown_report
@@ -69,3 +71,16 @@ def write_text(path: Path, text: str) -> None:
     """Write a file and the directories above it."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text)
+
+
+def write_rounds(
+    path: Path, machine: dict[str, object], rounds: Sequence[Any], texts: Sequence[str], notes: Sequence[str] = ()
+) -> list[Path]:
+    """Write rounds as JSON, and paragraphs as Markdown beside it; return both files."""
+    command = ["python", "-m", "benchmarks", *sys.argv[1:]]
+    document = {"command": command, "machine": machine, "notes": notes, "rounds": [asdict(each) for each in rounds]}
+    write_text(path, json.dumps(document, indent=1) + "\n")
+    facts = ", ".join(f"{name} {value}" for name, value in machine.items())
+    markdown = path.with_suffix(".md")
+    write_text(markdown, "\n\n".join([*texts, *notes, f"`{' '.join(command)}` on: {facts}."]) + "\n")
+    return [path, markdown]

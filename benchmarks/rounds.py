@@ -13,11 +13,14 @@ keys have one leader, its CPU time and that of its followers are kept too; they 
 import asyncio
 import gc
 import os
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from time import perf_counter
-from typing import Self
+from typing import Any, Self
+
+from rich.console import Console
+from rich.progress import Progress, TextColumn, TimeElapsedColumn
 
 from benchmarks.loads import preload, reread, reread_async, run_async, run_sync
 from benchmarks.processes import cpu_seconds
@@ -176,3 +179,13 @@ def preloaded(systems: Sequence[System], rows: Sequence[Row]) -> dict[tuple[str,
             preload(store, ledgers[system.name, is_tagged])
         store.close()
     return ledgers
+
+
+@contextmanager
+def announcing(part: str, console: Console) -> Iterator[Callable[[Any, str], None]]:
+    """Return a function that shows which row and system run now."""
+    # Drawn between rounds only: a bar that redraws itself would take CPU time from what is measured.
+    with Progress(TextColumn("{task.description:64}"), TimeElapsedColumn(), console=console, auto_refresh=False) as bar:
+        task = bar.add_task(f"{part}: starting", total=None)
+        bar.refresh()
+        yield lambda row, system: bar.update(task, description=f"{row.title}: {system}", refresh=True)

@@ -6,13 +6,11 @@ of disk to memory comes from one run, too. All files are in the directory for te
 
 import argparse
 import asyncio
-import json
 import os
-import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -21,7 +19,6 @@ from typing import Any, NamedTuple
 
 from nats.js.api import StorageType
 from rich.console import Console
-from rich.progress import Progress, TextColumn, TimeElapsedColumn
 
 from benchmarks import queues_rows
 from benchmarks.gimmal_cluster import open_gimmal
@@ -46,8 +43,8 @@ from benchmarks.report import (
     target_text,
     verdict_text,
 )
-from benchmarks.results import write_text
-from benchmarks.rounds import Announce, Plan, Round, run_rows
+from benchmarks.results import write_rounds
+from benchmarks.rounds import Announce, Plan, Round, announcing, run_rows
 from benchmarks.rows import Load, Row, Unit
 from benchmarks.stores import open_as
 
@@ -241,18 +238,9 @@ def cells_of(line: StorageLine) -> list[str]:
 def run_storage(options: argparse.Namespace, console: Console, wide: Console) -> list[Path]:
     """Measure the storage rows of the command line, print the table and write it to files; return which."""
     rows, names, plan = options.storage_rows, options.systems or SYSTEMS, options.plan
-    command = ["python", "-m", "benchmarks", *sys.argv[1:]]
     machine = {**machine_facts(), **queue_facts(), "sync of 4 KiB, ms": sync_ms()}
     notes: list[str] = []
-    # Drawn between rounds only: a bar that redraws itself would take CPU time from what is measured.
-    with Progress(TextColumn("{task.description:64}"), TimeElapsedColumn(), console=console, auto_refresh=False) as bar:
-        task = bar.add_task("storage: starting", total=None)
-        bar.refresh()
-
-        def announce(row: Row | QueueRow, system: str) -> None:
-            bar.update(task, description=f"{row.title}: {system}")
-            bar.refresh()
-
+    with announcing("storage", console) as announce:
         rounds: list[Round | QueueRound] = [
             *measure_keys([row for row in rows if isinstance(row, Row)], names, plan, announce),
             *measure_queues([row for row in rows if isinstance(row, QueueRow)], names, plan, announce, notes.append),
@@ -261,10 +249,5 @@ def run_storage(options: argparse.Namespace, console: Console, wide: Console) ->
     table = rich_table("Storage", COLUMNS, cells)
     table.caption = "\n".join((NOTE, *notes))
     wide.print(table)
-    path, markdown = options.storage_json, options.storage_json.with_suffix(".md")
-    document = {"command": command, "machine": machine, "notes": notes, "rounds": [asdict(each) for each in rounds]}
-    write_text(path, json.dumps(document, indent=1) + "\n")
-    facts = ", ".join(f"{name} {value}" for name, value in machine.items())
-    texts = [markdown_table(COLUMNS, map(marked, cells)), NOTE, *notes, f"`{' '.join(command)}` on: {facts}."]
-    write_text(markdown, "\n\n".join(texts) + "\n")
-    return [path, markdown]
+    texts = [markdown_table(COLUMNS, map(marked, cells)), NOTE]
+    return write_rounds(options.storage_json, machine, rounds, texts, notes)
