@@ -52,7 +52,10 @@ class Patterns(NamedTuple):
     def cover(self, names: Iterable[bytes]) -> bool:
         """Return whether the right is granted for each of these names."""
         granted, prefixes = self.names, self.prefixes
-        return all(name.startswith(prefixes) or name in granted for name in names)
+        for name in names:  # noqa: SIM110 - a generator costs more than the check of a name
+            if not name.startswith(prefixes) and name not in granted:
+                return False
+        return True
 
     def cover_prefix(self, prefix: bytes) -> bool:
         """Return whether the right is granted for all names with a prefix."""
@@ -90,12 +93,12 @@ class Client:
         rights = RIGHTS_BY_CODE[command[0]]
         if self.is_admin or not rights:
             return True
-        granted = [self.patterns[right] for right in rights if right in self.patterns]
         prefix = prefix_of(command)
-        if prefix is not None:
-            return any(patterns.cover_prefix(prefix) for patterns in granted)
-        names = names_of(command)
-        return any(patterns.cover(names) for patterns in granted)
+        for right in rights:
+            patterns = self.patterns.get(right)
+            if patterns and (patterns.cover(names_of(command)) if prefix is None else patterns.cover_prefix(prefix)):
+                return True
+        return False
 
     def explain(self, rights: Iterable[str]) -> str:
         """Return what the client may do instead of a refused command that needs one of these rights."""
