@@ -19,15 +19,18 @@ def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:
     """Return the cluster by the newest table of its nodes, with the status of each node.
 
     Raises:
+        ConfigError: the key in the environment cannot be used.
         NoRoute: no node replied.
     """
     from gimmal.client.diagnosis import explain, summary  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.client.key_source import find_key  # noqa: PLC0415
 
+    key = find_key(None)
     asked, status_by_address = set(seeds), _fetch_status(seeds, timeout)
     if not status_by_address:
         raise NoRoute(
             f"no cluster table from {', '.join(seeds)} within {timeout:g} s: no node replied. "
-            + summary({seed: explain(seed) for seed in seeds})
+            + summary({seed: explain(seed, key) for seed in seeds})
         )
     if not _newest(status_by_address):
         return ClusterReport(None, tuple(NodeReport(one, None, status_by_address.get(one, {})) for one in seeds))
