@@ -7,6 +7,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from gimmal.errors import InvalidArgument
+from gimmal.security.key_pairs import hide_secrets
 
 SCHEME: Final = "gimmal://"
 _OPTIONS: Final = ("timeout", "network", "key")
@@ -25,8 +26,8 @@ def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
     addresses = [address for text in given for address in _split(text.strip())]
     for address in addresses:
         if not _is_address(address):
-            shown = re.sub(r"[^/@]*@", "***@", address)  # it may have a password
-            raise InvalidArgument(f"a seed is host:port, such as 127.0.0.1:{_PORT}, not {shown!r}{_advice(address)}")
+            shown = re.sub(r"[^/@]*@", "***@", hide_secrets(address))  # it may have a password
+            raise InvalidArgument(f"a seed is host:port, such as 127.0.0.1:{_PORT}, not {shown!r}{_advice(shown)}")
     if not addresses:
         raise InvalidArgument("no seeds: pass the client address of at least one node")
     return tuple(dict.fromkeys(addresses))

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from gimmal.errors import ConfigError
-from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_support, decode_public, encode
+from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_support, decode_public, encode, hide_secrets
 
 _MODE: Final = 0o600
 _CLUSTER_FIELDS: Final = frozenset(["secrets"])
@@ -53,6 +53,8 @@ def write_new(file: Path, text: str) -> None:
 
 def read_text(file: Path, what: str) -> str:
     """Return the content of a file; raise ConfigError if it cannot be read. `what` names it in the error."""
+    if hide_secrets(str(file)) != str(file):
+        raise ConfigError(f"cannot read the {what}: a secret was given as its name; give the name of a file")
     try:
         return file.read_text(encoding="utf-8")
     except OSError as reason:

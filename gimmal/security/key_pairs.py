@@ -88,6 +88,11 @@ def shown(key: str) -> str:
     return f"{key[:_SHOWN]}..."
 
 
+def hide_secrets(text: str) -> str:
+    """Return a text without the secrets in it, for errors that repeat an argument."""
+    return re.sub(rf"{SECRET_PREFIX}[\w-]{{43}}", "***", text)
+
+
 def decode_public(text: str) -> bytes:
     """Return a public key; raise ValueError if the text is none."""
     if text.startswith(SECRET_PREFIX):
