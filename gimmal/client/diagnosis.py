@@ -30,6 +30,7 @@ _ANYTHING: Final = re.compile(b"")
 _CURVE: Final = b"CURVE"
 _NEEDS_KEY: Final = 'it requires a key: gimmal.connect(..., key="NAME.key"), or GIMMAL_KEY_FILE'
 _ATTEMPTS: Final = 2
+_VISIBLE_S: Final = 0.05
 _NO_REPLY: Final = "it accepts connections, but did not reply"
 _SERVERS: Final = (("an HTTP server", rb"HTTP/|\s*<(!doctype|html)"), ("a Redis server", rb"-[A-Z]+ "))
 
@@ -81,13 +82,20 @@ def explain(address: str, key: ClientKey | None = None) -> str:
     if endpoint is not None:
         with suppress(OSError):
             if _CURVE in _exchange(endpoint, _VERSION, until=_MECHANISM):
-                return _refusal_of(endpoint, key) if key is not None else WrongKey(_NEEDS_KEY)
+                return _refusal_of(endpoint, key) if key is not None else _refusal_without_key(endpoint)
             if b"XPUB" in _exchange(endpoint, _GREETING, until=_SOCKET_TYPE):
                 return "this is the pub/sub address of a node, not its client address"
             if key is not None:
                 return WrongKey(f"it uses no keys, but that of client {key.name!r} was given: connect without a key")
         return _NO_REPLY
     return summary({str(end): _server_at(end) if end and why == SILENT else why for end, why in reasons.items()})
+
+
+def _refusal_without_key(endpoint: Endpoint) -> str:
+    """Return the reason of a node that uses keys, after a handshake that is slow enough for it to log the address."""
+    with suppress(OSError):
+        _exchange(endpoint, _GREETING, until=_MECHANISM, after_s=_VISIBLE_S)
+    return WrongKey(_NEEDS_KEY)
 
 
 def _refusal_of(endpoint: Endpoint, key: ClientKey) -> str:
@@ -128,13 +136,14 @@ def _server_at(endpoint: Endpoint) -> str:
     return "a TLS server listens there, not a node" if _speaks_tls(endpoint) else SILENT
 
 
-def _exchange(endpoint: Endpoint, request: bytes, until: re.Pattern[bytes] = _ANYTHING) -> bytes:
+def _exchange(endpoint: Endpoint, request: bytes, until: re.Pattern[bytes] = _ANYTHING, after_s: float = 0.0) -> bytes:
     """Send a request; return what arrives within the timeout, until it matches `until`."""
     received = b""
     give_up_at = time.monotonic() + _TIMEOUT_S
     with socket.socket(endpoint.family) as one:
         one.settimeout(_TIMEOUT_S)
         one.connect(endpoint.address)
+        time.sleep(after_s)
         one.sendall(request)
         with suppress(OSError):
             while len(received) < _RECEIVED_MAX and (left_s := give_up_at - time.monotonic()) > 0:

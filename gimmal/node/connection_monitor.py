@@ -25,6 +25,7 @@ import zmq
 
 from gimmal.node.connection_limits import ConnectionLimits
 from gimmal.node.descriptor_view import DescriptorView
+from gimmal.node.handshake_log import FAILURES, HandshakeLog
 from gimmal.node.inflow import Inflow
 from gimmal.node.peer_transport import LINKS_MAX
 from gimmal.node.transport import BoundSocket, ReceivingSocket
@@ -65,6 +66,7 @@ class AcceptedConnection:
         if not isinstance(self._peer, tuple):  # another socket of the process has its descriptor now
             raise ConnectionError("the connection has ended")
         self.network = network_of(self._peer[0])
+        self.host: str = self._peer[0].removeprefix(_IPV4_IN_IPV6)
 
     def idle_s(self) -> float:
         """Return the seconds since data was sent or received; infinity if the connection has ended."""
@@ -114,7 +116,8 @@ class ConnectionMonitor(ReceivingSocket):
         on_accepted: Callable[[int], None],
     ) -> None:
         endpoint = f"inproc://connections-{next(self._numbers)}"
-        bound.monitor(endpoint, _ACCEPTED | _DISCONNECTED)
+        bound.monitor(endpoint, _ACCEPTED | _DISCONNECTED | (FAILURES if bound.domain else 0))
+        self._handshakes = HandshakeLog(bound.domain)
         events = context.socket(zmq.PAIR)
         events.setsockopt(zmq.LINGER, 0)
         events.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq would stop all connections until events are read
@@ -136,9 +139,13 @@ class ConnectionMonitor(ReceivingSocket):
         try:
             for _ in range(_EVENTS_PER_TURN):
                 event: Any = self._socket.recv_multipart(_NOBLOCK)[0]
-                kind, descriptor = struct.unpack("=HI", event)
-                self._process(kind, descriptor)
+                kind, value = struct.unpack("=HI", event)
+                if kind & FAILURES:
+                    self._handshakes.on_failure(kind, value)
+                else:
+                    self._process(kind, value)
         except zmq.Again:
+            self._handshakes.confirm()
             return False
         return True
 
@@ -147,6 +154,7 @@ class ConnectionMonitor(ReceivingSocket):
             self._open_connections.on_accepted(descriptor)
         else:
             self._open_connections.on_closed(descriptor)
+            self._handshakes.on_closed(descriptor, time.monotonic())
         before = self._connection_by_descriptor.pop(descriptor, None)
         if before is not None:  # also if libzmq has not reported its end
             self._limits.remove(before)
@@ -155,6 +163,7 @@ class ConnectionMonitor(ReceivingSocket):
                 connection = AcceptedConnection(self._view, descriptor)
             except OSError:
                 return  # it has ended
+            self._handshakes.on_accepted(descriptor, connection.host)
             self._connection_by_descriptor[descriptor] = connection
             self._limits.add(connection, time.monotonic())
             self._on_accepted(descriptor)

@@ -129,6 +129,11 @@ class BoundSocket(ReceivingSocket):
         except zmq.ZMQError:
             return NO_CONNECTION
 
+    @property
+    def domain(self) -> str:
+        """The ZAP domain; empty without keys."""
+        return self._socket.getsockopt_string(zmq.ZAP_DOMAIN)
+
     def monitor(self, endpoint: str, events: int) -> None:
         """Report events of the connections to an `inproc://` endpoint."""
         self._socket.monitor(endpoint, events)

@@ -1,0 +1,65 @@
+"""Logs the connections of a socket with keys that end before the gate sees a key.
+
+libzmq reports a failed handshake without its connection, and directly afterwards the end of that connection. It does
+not report addresses. The node reads an address from the descriptor, which fails if libzmq has closed it already.
+"""
+
+import logging
+from typing import Final
+
+import zmq
+
+logger = logging.getLogger("gimmal.node")
+
+_PROTOCOL: Final = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
+FAILURES: Final = _PROTOCOL | int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
+_REASONS: Final[dict[int, str]] = {
+    zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH: "no key",
+    zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC: "it expects another cluster key",
+}
+_LOG_EVERY_S: Final = 60.0
+_LOGGED_MAX: Final = 256
+
+
+class HandshakeLog:
+    """Logs each pair of address and reason once a minute, and at most 256 pairs in a minute."""
+
+    def __init__(self, domain: str) -> None:
+        self._domain = domain
+        self._failure: tuple[int, int] | None = None
+        self._hosts: dict[int, str] = {}
+        self._unconfirmed_hosts: dict[int, str] = {}
+        self._logged: set[tuple[str, str]] = set()
+        self._resets_at_s = 0.0
+
+    def on_accepted(self, descriptor: int, host: str) -> None:
+        """Record the address of a descriptor. If the connection has ended, it may be that of a later one."""
+        self._unconfirmed_hosts[descriptor] = host
+
+    def confirm(self) -> None:
+        """Confirm the addresses when no event waits: libzmq reports the end of a connection before it closes it."""
+        self._hosts |= self._unconfirmed_hosts
+        self._unconfirmed_hosts.clear()
+
+    def on_failure(self, kind: int, code: int) -> None:
+        """Record one of the events of `FAILURES`."""
+        self._failure = kind, code
+
+    def on_closed(self, descriptor: int, now_s: float) -> None:
+        """Log the end of a connection if its handshake has failed."""
+        self._unconfirmed_hosts.pop(descriptor, None)
+        host = self._hosts.pop(descriptor, "unknown address")
+        if self._failure is None:
+            return
+        (kind, code), self._failure = self._failure, None
+        reason = _REASONS.get(code, "invalid handshake") if kind == _PROTOCOL else ""
+        if now_s >= self._resets_at_s:
+            self._logged.clear()
+            self._resets_at_s = now_s + _LOG_EVERY_S
+        if (host, reason) in self._logged or len(self._logged) >= _LOGGED_MAX:
+            return
+        self._logged.add((host, reason))
+        if reason:
+            logger.warning("connection refused: %s, %s, domain %s", host, reason, self._domain)
+        else:  # a program without a key that disconnects first, or a probe of the port
+            logger.info("connection ended before authentication: %s, domain %s", host, self._domain)
