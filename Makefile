@@ -14,6 +14,9 @@ PURE_TESTS := tests/unit tests/properties tests/transcripts tests/small tests/le
 # These tests start processes and mostly wait for them, so three run in parallel. The longest are first.
 PROCESS_TESTS := tests/test_docs.py tests/cluster tests/contrib
 CONTAINER_TESTS := tests/docker/test_containers.py
+SECURITY_TESTS := \
+    $(patsubst %,tests/unit/test_%.py,access attacks descriptor_view gate handshake_log items key_files) \
+    $(patsubst %,tests/cluster/test_%.py,access_changes connections floods keys secrecy strangers)
 RULE_TESTS := tests/test_tidy.py tests/test_architecture.py tests/test_unasync.py
 
 # $(call group,name,tests and options) runs a group of tests and records its time. pytest exits with 5 if ARGS selects
@@ -44,7 +47,7 @@ endef
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-all base-image check sim small leases ablations faults faults-docker channels rebalancing \
-    up down logs bench failover placement scale membership contrib unasync clean
+    security up down logs bench failover placement scale membership contrib unasync clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -121,6 +124,9 @@ channels: $(VENV)/.dev ## test channels on real nodes at full size, with time li
 
 rebalancing: $(VENV)/.dev ## test clusters that grow, heal and shrink at full size (ARGS="-k drained" selects tests)
 	@$(BIN)/python -m pytest tests/cluster/test_rebalancing.py --full --timeout 1800 -v $(ARGS)
+
+security: $(VENV)/.dev ## test keys, rights and attacks at full size, and print the measured times (ARGS="-k strangers" selects tests)
+	@$(BIN)/python -m pytest $(SECURITY_TESTS) -v $(ARGS)
 
 faults-docker: $(VENV)/.dev ## inject faults into containers and their network (TRIES=10, MINUTES=5 each; SEED=7 repeats a plan)
 	@$(BIN)/python -m pytest tests/docker --tries $(or $(TRIES),10) --minutes $(or $(MINUTES),5) \

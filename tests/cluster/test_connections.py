@@ -1,13 +1,16 @@
 """Connections that are only there to harm a node."""
 
 import os
+import resource
 import socket
 import struct
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 import pytest
 
+import gimmal
 from gimmal.client.admin import ask_status
 from gimmal.node.config import NodeConfig
 from gimmal.testing import LocalCluster
@@ -66,3 +69,32 @@ def test_idle_connections_keep_neither_clients_nor_nodes_out() -> None:
         assert int(status["connections"]) <= most
         assert len(os.listdir(f"/proc/{cluster.pids['n1']}/fd")) < 2 * most, "the others are closed"
         assert int(status["connections_refused"]) >= most
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("port", ["client", "peer"])
+@pytest.mark.parametrize("has_keys", [True, False], ids=["keys", "no keys"])
+def test_5000_idle_connections_of_another_address(port: str, report: Callable[[str], None], *, has_keys: bool) -> None:
+    """With keys they cannot complete a handshake, so they begin none."""
+
+    def measure() -> tuple[float, float]:
+        began_at = time.monotonic()
+        gimmal.connect(cluster.addresses["n1"], key=cluster._key, timeout=60).close()
+        connected_at = time.monotonic()
+        cluster.restart("n2")
+        cluster.wait_healthy()
+        return connected_at - began_at, time.monotonic() - connected_at
+
+    with LocalCluster(partitions=16, keys=has_keys) as cluster, ExitStack() as stack:
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
+        _, usual_s = measure()
+        host, _, number = getattr(cluster._places["n1"], port).rpartition(":")
+        for _ in range(5_000):
+            idle = stack.enter_context(socket.create_connection((host, int(number)), 60, ("127.0.0.9", 0)))
+            idle.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # frees its port at the end
+            idle.sendall(b"" if has_keys else GREETING + ready(b""))
+        ask_status(cluster.addresses["n1"], 60, cluster._key)  # it waits behind the new connections
+        connect_s, restart_s = measure()
+        report(f" connect: {connect_s:.2f} s (target: 1 s); restart: {restart_s:.2f} s (target: {usual_s:.2f} s + 1 s)")

@@ -1,7 +1,7 @@
 """Clients that make a node keep as much as they can: its memory stays within `max_memory` and 150 MB."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import count
 
 import pytest
@@ -24,11 +24,14 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def cluster() -> Iterator[LocalCluster]:
+def cluster(report: Callable[[str], None]) -> Iterator[LocalCluster]:
     """One node. After the test it still serves, and has never taken more memory than it may."""
     with LocalCluster(nodes=1, partitions=PARTITIONS, max_memory=MEMORY) as one:
+        before = memory_bytes(one)
         with normal_use(one):
             yield one
+        added = memory_bytes(one, "VmHWM") - before
+        report(f" the node grew by {added // MB} MB (target: max_memory of {MEMORY // MB} MB and 100 MB)")
         assert memory_bytes(one, "VmHWM") < MEMORY + 150 * MB
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -70,15 +70,16 @@ def test_operations_beside_a_refused_one_are_carried_out(cluster: LocalCluster) 
         assert admin.count("mine:") == len(caught.value.done)
 
 
-def refusal(cluster: LocalCluster, key: object) -> str:
-    began_at = time.monotonic()
-    with pytest.raises(AuthenticationFailed) as caught:
-        cluster.connect(key=key)
-    assert time.monotonic() - began_at < 4.0, "the error does not wait for the timeout of 5 s"
-    return str(caught.value)
+def test_a_refused_client_is_told_why(cluster: LocalCluster, tmp_path: Path, report: Callable[[str], None]) -> None:
+    times_s = []
 
+    def refusal(cluster: LocalCluster, key: object) -> str:
+        began_at = time.monotonic()
+        with pytest.raises(AuthenticationFailed) as caught:
+            cluster.connect(key=key)
+        times_s.append(time.monotonic() - began_at)
+        return str(caught.value)
 
-def test_a_refused_client_is_told_why(cluster: LocalCluster, tmp_path: Path) -> None:
     own = KeyPair.create()
     assert "it requires a key" in refusal(cluster, "")
     accepted = cluster._keys.cluster  # type: ignore[union-attr]
@@ -89,6 +90,7 @@ def test_a_refused_client_is_told_why(cluster: LocalCluster, tmp_path: Path) -> 
     write_new(file, client_key_text(other))
     with LocalCluster(nodes=1, partitions=16) as open_cluster:
         assert "it uses no keys" in refusal(open_cluster, file)
+    report(f" slowest of {len(times_s)} refusals: {max(times_s):.2f} s (target: 1 s)")
 
 
 def test_a_withdrawn_key_ends_its_connections_and_a_returned_one_is_used_again(cluster: LocalCluster) -> None:

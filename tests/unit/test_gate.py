@@ -16,6 +16,7 @@ from gimmal.security.key_files import cluster_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, encode
 from gimmal.testing.ports import free_places
 from gimmal.wire import limits
+from tests.slow import slow_after
 
 Context = zmq.Context[zmq.Socket[bytes]]
 Options = dict[zmq.SocketOption, int | bytes]
@@ -31,8 +32,6 @@ subscribe = true
 """
 SUCCEEDED = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 ENDED = SUCCEEDED | int(zmq.EVENT_DISCONNECTED)
-UNKNOWN = 30
-"""Unknown keys that try to connect to each socket."""
 
 
 def key_of(pair: KeyPair, cluster: ClusterKey = CLUSTER) -> Options:
@@ -92,8 +91,10 @@ def test_each_key_opens_only_its_sockets(listeners: Listeners, config: NodeConfi
     assert admitted(listeners, config, key_of(LISTENER)) == ["client", "pubsub"]
 
 
-def test_unknown_keys_and_other_mechanisms_get_in_nowhere(listeners: Listeners, config: NodeConfig) -> None:
-    for _ in range(UNKNOWN):
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("count", slow_after(1, [30, 1_000]))
+def test_unknown_keys_and_other_mechanisms_get_in_nowhere(listeners: Listeners, config: NodeConfig, count: int) -> None:
+    for _ in range(count):
         assert not admitted(listeners, config, key_of(KeyPair.create()))
     assert not admitted(listeners, config, {})
     assert not admitted(listeners, config, {zmq.PLAIN_USERNAME: b"web", zmq.PLAIN_PASSWORD: WEB.secret})
