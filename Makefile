@@ -16,7 +16,7 @@ PROCESS_TESTS := tests/test_docs.py tests/cluster tests/contrib
 CONTAINER_TESTS := tests/docker/test_containers.py
 SECURITY_TESTS := \
     $(patsubst %,tests/unit/test_%.py,access attacks descriptor_view gate handshake_log items key_files) \
-    $(patsubst %,tests/cluster/test_%.py,access_changes connections floods keys secrecy strangers)
+    $(patsubst %,tests/cluster/test_%.py,access_changes connections floods key_rotation keys secrecy strangers)
 RULE_TESTS := tests/test_tidy.py tests/test_architecture.py tests/test_unasync.py
 
 # $(call group,name,tests and options) runs a group of tests and records its time. pytest exits with 5 if ARGS selects
@@ -126,7 +126,7 @@ rebalancing: $(VENV)/.dev ## test clusters that grow, heal and shrink at full si
 	@$(BIN)/python -m pytest tests/cluster/test_rebalancing.py --full --timeout 1800 -v $(ARGS)
 
 security: $(VENV)/.dev ## test keys, rights and attacks at full size, and print the measured times (ARGS="-k strangers" selects tests)
-	@$(BIN)/python -m pytest $(SECURITY_TESTS) -v $(ARGS)
+	@$(BIN)/python -m pytest $(SECURITY_TESTS) --full -v $(ARGS)
 
 faults-docker: $(VENV)/.dev ## inject faults into containers and their network (TRIES=10, MINUTES=5 each; SEED=7 repeats a plan)
 	@$(BIN)/python -m pytest tests/docker --tries $(or $(TRIES),10) --minutes $(or $(MINUTES),5) \

@@ -143,7 +143,7 @@ def rotate(
 ) -> None:
     """Replace the key of the cluster in three steps.
 
-    After each step, copy the file to all nodes, and restart them one after the other. `add` adds a second secret, which
+    After each step, copy the file to all nodes, which use it within a second. `add` adds a second secret, which
     nodes and clients accept. `use` lets nodes use it. `drop` removes the old one.
     """
     from gimmal.security.key_files import cluster_key_text, parse_cluster_key, read_text  # noqa: PLC0415 - see gimmal.cli
@@ -159,7 +159,7 @@ def rotate(
     if as_json:
         print_json({"key_file": str(cluster_key_file), "secrets": len(changed)})
     else:
-        print_text(f"{cluster_key_file}: changed. Copy it to all nodes, and restart them one after the other")
+        print_text(f"{cluster_key_file}: changed. Copy it to all nodes before the next step")
 
 
 @keys.command()

@@ -149,6 +149,8 @@ def notes(report: "ClusterReport") -> list[str]:
         found.append(f"rebalancing is {state}: to continue, run gimmal rebalance --resume")
     if len({node.status["access_digest"] for node in report.nodes if "access_digest" in node.status}) > 1:
         found.append("the access files of the nodes differ: copy the newest one to all nodes")
+    if len({node.status["cluster_keys"] for node in report.nodes if "cluster_keys" in node.status}) > 1:
+        found.append("the cluster keys of the nodes differ: copy the newest file to all nodes")
     if len(usable) < factor:
         found.append(f"the replication factor is {factor}: it needs {counted(factor - len(usable), 'more node')}")
     return found

@@ -86,16 +86,13 @@ def send_admin_command(address: str, command: tuple[Any, ...], timeout: float, k
 
 def _ask(address: str, request: Message, timeout: float, key: KeySource = None) -> Message:
     client_key = find_key(key)
-    attempts = len(client_key.cluster) if client_key is not None else 1  # the node uses one of the cluster's keys
     options = {zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES}
     is_found = threading.Event()
     sockets = NodeSockets(zmq.DEALER, options, is_found.set, client_key)
     try:
-        for _ in range(attempts):
-            frame = _exchange(sockets, address, encode(request), time.monotonic() + timeout / attempts, is_found)
-            if frame is not None:
-                return _checked(address, decode(frame, TO_CLIENTS))
-            sockets.close(address)
+        frame = _exchange(sockets, address, encode(request), time.monotonic() + timeout, is_found)
+        if frame is not None:
+            return _checked(address, decode(frame, TO_CLIENTS))
     finally:
         sockets.close_all()
     raise NoRoute(f"no reply from {address} within {timeout:g} s: check that the node runs")
@@ -106,7 +103,7 @@ def _exchange(
 ) -> bytes | None:
     """Send a frame over a new socket, and return the reply; None if there is none in time."""
     socket = sockets.open(address)
-    if address in sockets.endpoint_by_name and is_found.wait(_left_ms(give_up_at) / 1000):
+    if address in sockets.found_by_address and is_found.wait(_left_ms(give_up_at) / 1000):
         sockets.connect_found()
     if socket.poll(_left_ms(give_up_at), zmq.POLLOUT):
         socket.send(frame)

@@ -260,6 +260,8 @@ class AsyncNetworkClient:
     def _connect_found(self) -> None:
         if self._why_closed is None:
             self._update_sockets()
+            for address in self._watched.values():  # connecting may have consumed a signal
+                self._loop.call_soon(self._look, address)
 
     def _settle(self, finished: list[Call[Any]]) -> None:
         if self.core.table is not None and not self._table_arrived.done():

@@ -237,6 +237,13 @@ class ClientCore:
             if link.is_watched:
                 self._pending_operations.on_disconnected(link, self._now)
 
+    def on_connection_replaced(self, address: str, now: float) -> None:
+        """Send the operations in flight again without waiting for their timeout: no reply can arrive."""
+        link = self._routes.links.get(address)
+        if link is not None:
+            self._pending_operations.on_disconnected(link, now, is_certain=True)
+            self._check_at = min(self._check_at, now)
+
     def on_blocked(self, address: str, message: Message) -> None:
         """Take back a message that the socket did not accept."""
         link = self._routes.links.get(address)

@@ -103,7 +103,8 @@ def _refusal_of(endpoint: Endpoint, key: ClientKey) -> str:
     sockets = NodeSockets(zmq.DEALER, {}, lambda: None, key)
     try:
         events = {
-            sockets.try_handshake(endpoint, int(_TIMEOUT_S * 1000)) for _ in range(max(_ATTEMPTS, len(key.cluster)))
+            sockets.try_handshake(endpoint, number, int(_TIMEOUT_S * 1000))
+            for number in range(max(_ATTEMPTS, len(key.cluster)))
         }
     except NoRoute as error:
         return str(error)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 EVERY_S: Final = 1.0
 _FRAMES_KEPT: Final = 2
-_FAILURES_MAX: Final = 5
+_REPLACE_AFTER_S: Final = 5.0
 _OPTIONS: Final = {
     zmq.SNDHWM: _FRAMES_KEPT,
     zmq.RCVHWM: _FRAMES_KEPT,
@@ -87,7 +87,10 @@ def _run(
     find_deliveries: "weakref.ref[Deliveries]",
     find_core: "weakref.ref[ClientCore]",
 ) -> None:
-    sockets = NodeSockets(zmq.DEALER, _OPTIONS, lambda: None, key)
+    # When a node changes its key, the next connection must exist before the node reports this client as lost.
+    has_two_keys = key is not None and len(key.cluster) > 1
+    every_s = EVERY_S / 5 if has_two_keys else EVERY_S
+    sockets = NodeSockets(zmq.DEALER, {**_OPTIONS, zmq.IMMEDIATE: int(has_two_keys)}, lambda: None, key)
     keepalive = disconnect = b""
     failures: Counter[str] = Counter()
     try:
@@ -102,14 +105,14 @@ def _run(
             for address in list(sockets.by_address):
                 is_sent = _send(sockets, address, disconnect if has_ended else keepalive)
                 failures[address] = 0 if is_sent else failures[address] + 1
-                if key is not None and failures[address] == _FAILURES_MAX:
+                if key is not None and failures[address] * every_s >= _REPLACE_AFTER_S:
                     failures[address] = 0
                     sockets.close(address)  # the node may have refused the key, then ZeroMQ does not connect again
             del deliveries, core
             if has_ended:
                 sockets.linger(_LINGER_MS)
                 return
-            stopped.wait(EVERY_S)
+            stopped.wait(every_s)
     finally:
         sockets.close_all()
 
@@ -134,7 +137,7 @@ def _send(sockets: NodeSockets, address: str, frame: bytes) -> bool:
     try:
         socket.send(frame, zmq.NOBLOCK)
     except zmq.Again:  # not connected
-        if address in sockets.endpoint_by_name:
+        if address in sockets.found_by_address:
             sockets.search(address)
         return False
     return True

@@ -158,11 +158,14 @@ class PendingOperations:
         self.requeue(number, now)
         return []
 
-    def on_disconnected(self, link: Link, now: float) -> None:
-        """Queue again the waiting requests that were sent over a lost connection."""
+    def on_disconnected(self, link: Link, now: float, *, is_certain: bool = False) -> None:
+        """Queue again the waiting requests of a link. If its connection is certainly lost, the others are late now."""
         for number, call in self.in_flight():
-            if call.waits_s and self._routes.by_partition[call.parts[number - call.first][0]][0] is link:
+            is_here = self._routes.by_partition[call.parts[number - call.first][0]][0] is link
+            if is_here and call.waits_s:
                 self.resend(call, number, now)
+            elif is_here and is_certain:
+                call.resend_at, call.late_count = now, max(1, call.late_count)
 
     # -- sessions ---------------------------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """Finds the nodes whose sockets have to be replaced, because they may have refused the key of this client.
 
 After a refusal, ZeroMQ does not connect again. With a new socket, the client continues when its key has been added to
-the access file, or when the nodes have another key. Meanwhile its errors have the reason.
+the access file. Meanwhile its errors have the reason.
 """
 
 from collections import Counter
@@ -12,7 +12,6 @@ from gimmal.client.diagnosis import Diagnosis, WrongKey
 from gimmal.security.key_pairs import ClientKey
 
 _REPLACE_AFTER_S: Final = 2.0
-_TRY_NEXT_AFTER_S: Final = 0.5
 _PAUSE_MAX_S: Final = 5.0
 """Longer than the ZeroMQ handshake may take: otherwise a client would never connect to a very busy node."""
 
@@ -22,13 +21,11 @@ _CHECK_EVERY_S: Final = 0.25
 class RefusedLinks:
     """The links that are not ready, with the time since when. Times are monotonic seconds.
 
-    While the key of the cluster is being replaced, each new socket expects the other one, so the first ones follow
-    faster. The pauses grow, unless the node has refused the key.
+    The pauses grow, unless the node has refused the key.
     """
 
     def __init__(self, key: ClientKey) -> None:
         self._key = key
-        self._first_pause_s = _REPLACE_AFTER_S if len(key.cluster) == 1 else _TRY_NEXT_AFTER_S
         self._checks_at = 0.0
         self._unready_since: dict[str, float] = {}
         self._replaced_count: Counter[str] = Counter()
@@ -60,4 +57,4 @@ class RefusedLinks:
         diagnosis = self._diagnoses.get(address)
         if diagnosis is not None and isinstance(diagnosis.reason(address), WrongKey):
             return _REPLACE_AFTER_S
-        return min(self._first_pause_s * 2 ** self._replaced_count[address], _PAUSE_MAX_S)
+        return min(_REPLACE_AFTER_S * 2.0 ** min(self._replaced_count[address], 2), _PAUSE_MAX_S)

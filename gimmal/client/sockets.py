@@ -5,6 +5,8 @@ All clients of a process share one ZeroMQ context, because a context takes sever
 libzmq gets numeric addresses only. For a name, a thread searches an endpoint that accepts connections, and the owner of
 the sockets connects it in its next turn. So a slow name server delays no other connection. If a connection is lost, the
 owner calls `search` again: the name may have another address now. Reasons: `docs/client.md`.
+
+A key file may name two keys of the cluster. Then every address is searched, to find the one that its node uses.
 """
 
 import atexit
@@ -15,11 +17,11 @@ import resource
 import sys
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 from weakref import ReferenceType, WeakSet, ref
 
 import zmq
@@ -115,11 +117,18 @@ class _SharedContext:
 _shared_context: Final = _SharedContext()
 
 
+class Found(NamedTuple):
+    """An endpoint that accepts connections, and the position of its key among those of the cluster."""
+
+    endpoint: Endpoint
+    key_number: int = 0
+
+
 class NodeSockets:
     """The sockets of one owner, `by_address`. They are not thread-safe.
 
     `on_found` is called from another thread when `connect_found` has to be called. With a `key`, all connections are
-    encrypted. While the key of the cluster is being replaced, each new socket for an address expects the other one.
+    encrypted. `found_by_address` has the addresses that need a search, with the result of the last one.
     """
 
     def __init__(
@@ -131,14 +140,14 @@ class NodeSockets:
     ) -> None:
         self._kind = kind
         self._key = key
-        self._openings: Counter[str] = Counter()
+        self.searches_keys = key is not None and len(key.cluster) > 1
         self._options = {**_OPTIONS, **options}
         self.by_address: dict[str, Socket] = {}
-        self.endpoint_by_name: dict[str, Endpoint | None] = {}
+        self.found_by_address: dict[str, Found | None] = {}
         self.is_closed = False
         self._on_found = on_found
         self._searched: set[str] = set()
-        self._found: SimpleQueue[tuple[str, Endpoint]] = SimpleQueue()
+        self._found: SimpleQueue[tuple[str, Found]] = SimpleQueue()
 
     def open(self, address: str) -> Socket:
         """Return a socket that connects to `host:port` and stays connected until it is closed.
@@ -146,13 +155,13 @@ class NodeSockets:
         Raises:
             NoRoute: no descriptor is left.
         """
-        endpoint = numeric(address)
+        endpoint = None if self.searches_keys else numeric(address)
         socket = self._create(address)
         if endpoint is not None:
             socket.connect(endpoint.url)
         self.by_address[address] = socket
         if endpoint is None:
-            self.endpoint_by_name[address] = None
+            self.found_by_address[address] = None
             self.search(address)
         return socket
 
@@ -163,28 +172,27 @@ class NodeSockets:
             raise NoRoute(f"cannot connect to {address}: {error.strerror}") from None
         for option, value in self._options.items():
             socket.setsockopt(option, value)
-        if self._key is not None:
-            for option, content in connecting_options(self._key, self._openings[address]).items():
-                socket.setsockopt(option, content)
-            self._openings[address] += 1
+        self._expect(socket, 0)
         return socket
 
-    def try_handshake(self, endpoint: Endpoint, timeout_ms: int) -> int:
+    def _expect(self, socket: Socket, key_number: int) -> None:
+        """Let the next connection of a socket expect one of the keys of the cluster."""
+        if self._key is not None:
+            for option, content in connecting_options(self._key, key_number).items():
+                socket.setsockopt(option, content)
+
+    def try_handshake(self, endpoint: Endpoint, key_number: int, timeout_ms: int) -> int:
         """Connect once; return the ZeroMQ event with which the handshake ends, or 0 if there is none in time."""
         with self._create(str(endpoint)) as socket, socket.get_monitor_socket(_HANDSHAKE_EVENTS) as monitor:
+            self._expect(socket, key_number)
             socket.connect(endpoint.url)
             event = monitor.recv_multipart()[0] if monitor.poll(timeout_ms) else b""
             socket.disable_monitor()
             return int.from_bytes(event[:2], sys.byteorder)
 
-    def expect_same_key(self, address: str, others: "NodeSockets", other_address: str) -> None:
-        """Let the next socket for an address expect the same key of the cluster as another socket to this node."""
-        self._openings[address] = others._openings[other_address] - 1
-        others._openings[other_address] -= 1  # and its successor too
-
     def close(self, address: str) -> None:
         """Close a socket, if there is one for this address."""
-        self.endpoint_by_name.pop(address, None)
+        self.found_by_address.pop(address, None)
         socket = self.by_address.pop(address, None)
         if socket is not None:
             socket.close()
@@ -195,7 +203,7 @@ class NodeSockets:
         Raises:
             NoRoute: no descriptor is left. Then the address has no socket.
         """
-        self.endpoint_by_name.pop(address, None)
+        self.found_by_address.pop(address, None)
         socket = self.by_address.pop(address, None)
         try:
             self.open(address)
@@ -216,35 +224,41 @@ class NodeSockets:
         _shared_context.release(self)
         self.is_closed = True
 
-    # -- names ----------------------------------------------------------------------------------------------------
+    # -- searches -------------------------------------------------------------------------------------------------
 
     def search(self, address: str) -> None:
-        """Search an endpoint for a name until one accepts connections, unless a search is running."""
+        """Search an endpoint for an address until one accepts connections, unless a search is running."""
         if address not in self._searched:
             self._searched.add(address)
-            preferred = self.endpoint_by_name.get(address)
-            if not start_thread(partial(_search, ref(self), address, preferred), "gimmal-search"):
+            preferred = self.found_by_address.get(address)
+            if not start_thread(
+                partial(_search, ref(self), address, preferred, self._kind, self._key), "gimmal-search"
+            ):
                 self._searched.discard(address)
 
-    def connect_found(self) -> None:
-        """Connect the sockets for whose names an endpoint was found."""
+    def connect_found(self) -> list[str]:
+        """Connect the sockets for which a search has ended. Return the addresses whose connection was replaced."""
+        replaced = []
         while self._searched:
             try:
-                address, endpoint = self._found.get_nowait()
+                address, found = self._found.get_nowait()
             except Empty:
-                return
+                break
             self._searched.discard(address)
-            before, socket = self.endpoint_by_name.get(address), self.by_address.get(address)
-            if socket is not None and endpoint != before:
+            before, socket = self.found_by_address.get(address), self.by_address.get(address)
+            if socket is not None and found != before:
                 if before is not None:
-                    socket.disconnect(before.url)
-                socket.connect(endpoint.url)
-                self.endpoint_by_name[address] = endpoint
+                    socket.disconnect(before.endpoint.url)
+                    replaced.append(address)
+                self._expect(socket, found.key_number)
+                socket.connect(found.endpoint.url)
+                self.found_by_address[address] = found
+        return replaced
 
-    def end_search(self, address: str, endpoint: Endpoint | None) -> bool:
+    def end_search(self, address: str, found: Found | None) -> bool:
         """Handle the result of an attempt in the thread of a search; return whether the search ends with it."""
-        if endpoint is not None:
-            self._found.put((address, endpoint))
+        if found is not None:
+            self._found.put((address, found))
             self._on_found()
         elif address in self.by_address:
             return False
@@ -253,11 +267,32 @@ class NodeSockets:
         return True
 
 
-def _search(find_sockets: "ReferenceType[NodeSockets]", address: str, preferred: Endpoint | None) -> None:
+def _search(
+    find_sockets: "ReferenceType[NodeSockets]", address: str, preferred: Found | None, kind: int, key: ClientKey | None
+) -> None:
     while True:
-        endpoint = find_endpoint(address, preferred).endpoint
+        endpoint = find_endpoint(address, preferred.endpoint if preferred is not None else None).endpoint
+        found = _find_key(endpoint, kind, key) if endpoint is not None else None
         sockets = find_sockets()
-        if sockets is None or sockets.end_search(address, endpoint):
+        if sockets is None or sockets.end_search(address, found):
             return
         del sockets
         time.sleep(random.uniform(*_SEARCH_PAUSE_S))  # noqa: S311 - many clients shall not come at once
+
+
+def _find_key(endpoint: Endpoint, kind: int, key: ClientKey | None) -> Found | None:
+    """Return which key of the cluster an endpoint uses; None if that is unknown. The newest one is tried first."""
+    if key is None or len(key.cluster) == 1:
+        return Found(endpoint)
+    sockets = NodeSockets(kind, {}, lambda: None, key)
+    try:
+        for number in reversed(range(len(key.cluster))):
+            with suppress(NoRoute, zmq.ZMQError):  # no descriptor is left
+                if (
+                    sockets.try_handshake(endpoint, number, _OPTIONS[zmq.HANDSHAKE_IVL])
+                    == zmq.EVENT_HANDSHAKE_SUCCEEDED
+                ):
+                    return Found(endpoint, number)
+    finally:
+        sockets.close_all()
+    return None

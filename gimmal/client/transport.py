@@ -78,7 +78,7 @@ class Transport:
         self._links: object = None
         self.address_by_descriptor: dict[int, str] = {}  # replaced when sockets change, never modified
         self._warned_at_s = -math.inf
-        self._searches_at_s = -math.inf
+        self._searched_at_s: dict[str, float] = {}
 
     def _on_new_cluster(self) -> None:
         logger.warning("the cluster has ended: this client continues in a new one, without the previous data")
@@ -90,8 +90,8 @@ class Transport:
     def update_sockets(self) -> None:
         """Open and close sockets until they match the core's links. After an interrupt, the next call continues."""
         links = self.core.links
-        if self._sockets.endpoint_by_name:
-            self._connect_names(links)
+        if self._sockets.found_by_address:
+            self._connect_found(links)
         if self._refused_links is not None:
             for address in self._refused_links.check(self.core, time.monotonic()):
                 self._links = None
@@ -117,15 +117,18 @@ class Transport:
         self.address_by_descriptor = {_descriptor(socket): at for at, socket in self._socket_by_address.items()}
         self._links = links if is_complete else None
 
-    def _connect_names(self, links: dict[str, Link]) -> None:
-        """Connect to the endpoints that were found for names. Search again for names without a connection."""
-        self._sockets.connect_found()
+    def _connect_found(self, links: dict[str, Link]) -> None:
+        """Connect to the endpoints that were found. Search again for addresses without a connection."""
         now = time.monotonic()
-        if now >= self._searches_at_s:
-            self._searches_at_s = now + _SEARCH_EVERY_S
-            for address in self._sockets.endpoint_by_name:
-                if address in links and not links[address].is_ready:
-                    self._sockets.search(address)
+        for address in self._sockets.connect_found():
+            self.core.on_connection_replaced(address, now)
+        for address in self._sockets.found_by_address:
+            link = links.get(address)
+            if link is None or link.is_ready:
+                self._searched_at_s.pop(address, None)
+            elif now >= self._searched_at_s.get(address, -math.inf) + _SEARCH_EVERY_S:
+                self._searched_at_s[address] = now
+                self._sockets.search(address)
 
     def abort(self, why: str) -> list[Call[Any]]:
         """End all calls with `ClientClosed`; send `Disconnect` to nodes where this client waits or holds messages."""
@@ -168,7 +171,7 @@ class Transport:
                 continue  # it could not be opened
             events = _events(socket)
             link = links.get(address)
-            if events & _POLLIN or (link is not None and _has_changed(link, events)):
+            if events & _POLLIN or (link is not None and self._has_changed(link, events)):
                 found.append(address)
         return found
 
@@ -194,10 +197,10 @@ class Transport:
         except zmq.Again:
             has_more = False
         link = self.core.links.get(address)
-        if link is not None and (link.is_watched or not link.is_ready):
+        if link is not None and (link.is_watched or not link.is_ready or self._sockets.searches_keys):
             events = _events(socket)
             has_more = has_more or bool(events & _POLLIN)  # `_events` has consumed the signal of a new frame
-            if _has_changed(link, events):
+            if self._has_changed(link, events):
                 on_change = self.core.on_unready if link.is_ready else self.core.on_ready
                 on_change(address)
         return self._take(address), has_more
@@ -235,10 +238,11 @@ class Transport:
             self._warned_at_s = now
             logger.warning("%s", why)
 
-
-def _has_changed(link: Link, events: int) -> bool:
-    """Return whether a socket has become writable, or a watched link has lost its connection."""
-    return bool(events & _POLLOUT) if not link.is_ready else link.is_watched and not events & _POLLOUT
+    def _has_changed(self, link: Link, events: int) -> bool:
+        """Return whether a socket has become writable, or has lost its connection where that must be noticed."""
+        if not link.is_ready:
+            return bool(events & _POLLOUT)
+        return (link.is_watched or self._sockets.searches_keys) and not events & _POLLOUT
 
 
 def _events(socket: zmq.Socket[bytes]) -> int:

@@ -1,7 +1,7 @@
 """The keys that a node accepts, and the rights of their owners.
 
-With the key of the cluster, a client has all rights. Other clients have those of the access file. The node reads the
-file again when its content has changed. A file that cannot be used changes nothing.
+With the key of the cluster, a client has all rights. Other clients have those of the access file. The node reads both
+files again when their content has changed. A file that cannot be used changes nothing.
 """
 
 import logging
@@ -16,7 +16,7 @@ from gimmal.node.config import CLUSTER_KEY, NodeConfig
 from gimmal.security.access import CLUSTER_CLIENT, Access, Client
 from gimmal.security.curve import NODES, SUBSCRIBERS
 from gimmal.security.key_files import parse_cluster_key, read_text
-from gimmal.security.key_pairs import ClusterKey, encode
+from gimmal.security.key_pairs import ClientKey, ClusterKey, encode, shown
 
 logger = logging.getLogger("gimmal.node")
 
@@ -24,14 +24,15 @@ _TEXT_MAX: Final = 300
 
 
 class AccessControl:
-    """The key of the cluster, and the access file if there is one.
+    """The key of the cluster, and the access file if there is one. `key_file` has later versions of the key.
 
     Raises:
         ConfigError: the access file cannot be read, or is invalid.
     """
 
-    def __init__(self, key: ClusterKey, file: Path | None = None) -> None:
+    def __init__(self, key: ClusterKey, file: Path | None = None, key_file: Path | None = None) -> None:
         self.key = key
+        self._key_file = key_file
         self._file = file
         self._text = ""
         self._problem = ""
@@ -49,23 +50,43 @@ class AccessControl:
         self._client_by_key = owners | dict.fromkeys(map(encode, self.key.publics), CLUSTER_CLIENT)
 
     def reload(self) -> bool:
-        """Read the access file again; return whether the rights have changed. Log an error once."""
-        if self._file is None:
-            return False
-        try:
-            text = read_text(self._file, "access file")
-            if text == self._text:
-                self._problem = ""
-                return False
+        """Read the files again; return whether the key or the rights have changed. Log an error once."""
+        before, problems = (self.key, self._text), []
+        for reload in (self._reload_key, self._reload_rights):
+            try:
+                reload()
+            except ConfigError as reason:
+                problems.append(str(reason))
+        problem = "; ".join(problems)
+        if problem not in ("", self._problem):
+            logger.error("access rights unchanged: %s", problem)
+        self._problem = problem
+        return (self.key, self._text) != before
+
+    def _reload_key(self) -> None:
+        if self._key_file is None:
+            return
+        key = parse_cluster_key(read_text(self._key_file, "key of the cluster"), str(self._key_file))
+        if key == self.key:
+            return
+        if key.pairs[0] not in self.key.pairs or self.key.pairs[0] not in key.pairs:
+            raise ConfigError(
+                f"{self._key_file} skips a step of `gimmal keys rotate`, so other nodes would refuse this one. Take "
+                "each step on all nodes, or restart all of them with the new file"
+            )
+        self.key = key
+        self._adopt(self._text)
+        logger.info("key of the cluster changed: %s", self.facts()["cluster_keys"])
+
+    def _reload_rights(self) -> None:
+        text = read_text(self._file, "access file") if self._file is not None else ""
+        if text != self._text:
             self._adopt(text)
-        except ConfigError as reason:
-            if str(reason) != self._problem:
-                self._problem = str(reason)
-                logger.error("access rights unchanged: %s", reason)
-            return False
-        self._problem = ""
-        logger.info("access rights changed: %d clients in %s", len(self._access.clients), self._file)
-        return True
+            logger.info("access rights changed: %d clients in %s", len(self._access.clients), self._file)
+
+    def key_for_nodes(self) -> ClientKey:
+        """Return the key for a new connection to another node."""
+        return self.key.as_client()
 
     def client_of(self, key: str) -> Client | None:
         """Return the owner of a public key; None if the node does not accept it."""
@@ -81,8 +102,12 @@ class AccessControl:
         return domain != SUBSCRIBERS or client.may_subscribe_to_all
 
     def facts(self) -> dict[str, int | str]:
-        """Return the part of the node's status that describes its access file."""
-        return {"access_digest": self._access.digest, "access_problem": self._problem[:_TEXT_MAX]}
+        """Return the part of the node's status that describes its key and its access file."""
+        return {
+            "cluster_keys": " ".join(shown(encode(public)) for public in self.key.publics),
+            "access_digest": self._access.digest,
+            "access_problem": self._problem[:_TEXT_MAX],
+        }
 
 
 def open_access(config: NodeConfig, environment: Mapping[str, str]) -> AccessControl | None:
@@ -104,7 +129,7 @@ def open_access(config: NodeConfig, environment: Mapping[str, str]) -> AccessCon
     else:
         key = parse_cluster_key(content or "", CLUSTER_KEY)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would contain the secret and all data
-    return AccessControl(key, config.access_file)
+    return AccessControl(key, config.access_file, file)
 
 
 def _check_exposure(config: NodeConfig) -> None:

@@ -17,7 +17,6 @@ import sys
 import termios
 import time
 from collections.abc import Callable, Hashable, Iterable
-from itertools import count
 from math import inf
 from typing import Any, Final
 
@@ -105,30 +104,30 @@ def network_of(host: str) -> Hashable:
 class ConnectionMonitor(ReceivingSocket):
     """Receives the events of one bound socket, and counts its connections."""
 
-    _numbers = count()
-
     def __init__(
         self,
-        context: zmq.Context[zmq.Socket[bytes]],
         bound: BoundSocket,
         limits: ConnectionLimits,
         view: DescriptorView,
         on_accepted: Callable[[int], None],
     ) -> None:
-        endpoint = f"inproc://connections-{next(self._numbers)}"
-        bound.monitor(endpoint, _ACCEPTED | _DISCONNECTED | (FAILURES if bound.domain else 0))
+        super().__init__(bound.events)
+        self._bound = bound
         self._handshakes = HandshakeLog(bound.domain)
-        events = context.socket(zmq.PAIR)
-        events.setsockopt(zmq.LINGER, 0)
-        events.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq would stop all connections until events are read
-        events.connect(endpoint)
-        super().__init__(events)
         self._limits = limits
         self._view = view
         self._on_accepted = on_accepted
         self._connection_by_descriptor: dict[int, AcceptedConnection] = {}
         self._open_connections = bound.connections
         self._open_connections.read_events = self._receive_all
+
+    def use_secret(self, secret: bytes) -> None:
+        """Let the bound socket use another key. That ends its connections, which libzmq does not report."""
+        self._receive_all()
+        for descriptor in self.descriptors:
+            self._process(_DISCONNECTED, descriptor)
+        self._bound.use_secret(secret)
+        self._use(self._bound.events)
 
     def _receive_all(self) -> None:
         while self.has_more():
@@ -198,7 +197,6 @@ class Connections:
 
     def __init__(
         self,
-        context: zmq.Context[zmq.Socket[bytes]],
         for_clients: tuple[BoundSocket, BoundSocket],
         for_nodes: BoundSocket,
         most: int,
@@ -216,15 +214,10 @@ class Connections:
         self._view = DescriptorView()
         requests, subscribers = for_clients
         self._inflow = Inflow(requests.progress, subscribers.progress)
-        self._requests = ConnectionMonitor(context, requests, self._clients, self._view, self._inflow.add_client)
-        self._subscribers = ConnectionMonitor(
-            context, subscribers, self._clients, self._view, self._inflow.add_subscriber
-        )
-        self.monitors = (
-            self._requests,
-            self._subscribers,
-            ConnectionMonitor(context, for_nodes, self._nodes, self._view, lambda descriptor: None),
-        )
+        self._requests = ConnectionMonitor(requests, self._clients, self._view, self._inflow.add_client)
+        self._subscribers = ConnectionMonitor(subscribers, self._clients, self._view, self._inflow.add_subscriber)
+        self._from_nodes = ConnectionMonitor(for_nodes, self._nodes, self._view, lambda descriptor: None)
+        self.monitors = self._requests, self._subscribers, self._from_nodes
 
     def slow_subscribers(self, relayed: Iterable[int]) -> list[int]:
         """Return the descriptors of the subscribers for which messages wait in the operating system."""
@@ -238,6 +231,11 @@ class Connections:
     def end_subscriber(self, descriptor: int) -> None:
         """End the connection of a subscriber."""
         self._subscribers.shut_down(descriptor)
+
+    def end_nodes(self) -> None:
+        """End the connections of all other nodes. They connect again."""
+        for descriptor in self._from_nodes.descriptors:
+            self._from_nodes.shut_down(descriptor)
 
     def facts(self) -> dict[str, int]:
         """Return the counters for the status of the node."""

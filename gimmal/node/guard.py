@@ -57,10 +57,19 @@ class Guard:
         """Return the part of the node's status about keys and rights."""
         return {"keys_refused": self.gate.refused, **self._access.facts()}
 
-    def update(self) -> None:
-        """Use the access file if it has changed, and end the connections whose keys were withdrawn."""
+    def update(self) -> bytes | None:
+        """Use the files if they have changed. Return the secret for all sockets if it is another one than before."""
+        before = self._access.key
         if not self._access.reload():
-            return
+            return None
+        key = self._access.key
+        if not set(before.publics) <= set(key.publics):
+            self._connections.end_nodes()  # their messages are not checked one by one
+        self._end_withdrawn()
+        return key.pairs[0].secret if key.pairs[0] != before.pairs[0] else None
+
+    def _end_withdrawn(self) -> None:
+        """End the connections and subscriptions of clients that have lost the right to them."""
         self._relay.update(self._access)
         for socket, domain, end in (
             (self._clients, CLIENTS, self._connections.end_client),

@@ -168,7 +168,8 @@ class PeerLinks:
     """The links of a node.
 
     `on_refused(address)` is called when an address refuses connections, and `on_unreachable(address)` when an address
-    does not answer after its connection broke. `dropped` counts frames that were not sent.
+    does not answer after its connection broke. `dropped` counts frames that were not sent. `key` returns the current
+    key of the cluster.
     """
 
     def __init__(
@@ -176,7 +177,7 @@ class PeerLinks:
         context: zmq.Context[zmq.Socket[bytes]],
         on_unreachable: Callable[[str], None],
         on_refused: Callable[[str], None],
-        key: ClientKey | None = None,
+        key: Callable[[], ClientKey] | None = None,
     ) -> None:
         self._context = context
         self._key = key
@@ -270,7 +271,7 @@ class PeerLinks:
 
     def _open(self, peer: Peer, endpoint: Endpoint) -> None:
         peer.attempts += 1
-        keys = connecting_options(self._key, peer.attempts // 2) if self._key is not None else {}
+        keys = connecting_options(self._key(), peer.refusals) if self._key is not None else {}
         try:
             link = peer.link = Link(self._context, endpoint, keys)
         except zmq.ZMQError as error:

@@ -95,7 +95,7 @@ class Server:
         self._clients, self._nodes, self._subscribers = listeners.clients, listeners.nodes, listeners.subscribers
         served = self._clients, self._subscribers
         most = config.connections_max, config.connections_per_address
-        self._connections = Connections(self._context, served, self._nodes, *most)
+        self._connections = Connections(served, self._nodes, *most)
         self._shares = SubscriptionShares()
         self._relay = Relay(self._clients, core, self._shares, self._connections.end_client, self._wake_relay)
         self._guard = Guard(access, listeners, self._connections, core, self._relay) if access is not None else None
@@ -106,7 +106,7 @@ class Server:
         self._ended_subscribers = 0
         self._logs_ended_at_s = 0.0
         report = self._on_link_failure
-        key = access.key.as_client() if access is not None else None
+        key = access.key_for_nodes if access is not None else None
         links = PeerLinks(self._context, partial(report, core.on_unreachable), partial(report, core.on_refused), key)
         self._links = links if faults is None else FaultyLinks(links, faults)
         core.transport_facts = lambda: {
@@ -140,10 +140,7 @@ class Server:
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._leave, signal.Signals(number).name)
         self._loop.set_exception_handler(self._on_failure)
-        readers = self._readers()
-        for socket, handler in readers:
-            self._loop.add_reader(socket.fileno(), handler)
-            self._loop.call_soon(handler)
+        self._add_readers()
         safety = self._loop.call_later(_SAFETY_TICK_S, self._find_missed_signals)
         if self._log is not None:
             self._log.restore(self._core.control.cluster, self._core.on_loading, self._on_restored)
@@ -153,7 +150,7 @@ class Server:
         try:
             await self._stopped.wait()
         finally:
-            for socket, _ in readers:
+            for socket, _ in self._readers():
                 self._loop.remove_reader(socket.fileno())
                 socket.close()
             for timer in (safety, self._timer):
@@ -177,6 +174,11 @@ class Server:
             (self._subscribers, self._on_subscribers),
             *((monitor, partial(self._on_connections, monitor)) for monitor in self._connections.monitors),
         )
+
+    def _add_readers(self) -> None:
+        for socket, handler in self._readers():
+            self._loop.add_reader(socket.fileno(), handler)
+            self._loop.call_soon(handler)
 
     def _on_failure(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Stop after an unexpected error: the state of the node may be wrong."""
@@ -295,7 +297,13 @@ class Server:
 
     def _update_access(self, guard: Guard) -> None:
         if not self._stopped.is_set():
-            guard.update()
+            secret = guard.update()
+            if secret is not None:
+                for socket, _ in self._readers():
+                    self._loop.remove_reader(socket.fileno())
+                for monitor in self._connections.monitors:
+                    monitor.use_secret(secret)
+                self._add_readers()
             self._loop.call_later(_ACCESS_EVERY_S, self._update_access, guard)
 
     def _on_client_ended(self, peer: bytes) -> None:

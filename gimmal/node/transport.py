@@ -11,13 +11,17 @@ breaks while its queue is full and contains a ZeroMQ heartbeat. Any peer could c
 of one turn instead, and reads the rest in the next turn.
 """
 
+import os
 import select
+import struct
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import count
 from typing import Final, TypeAlias
 
 import zmq
 
+from gimmal.node.handshake_log import FAILURES
 from gimmal.node.open_connections import OpenConnections
 from gimmal.wire import limits, topics
 
@@ -39,6 +43,8 @@ _NOBLOCK_SNDMORE: Final = int(zmq.NOBLOCK) | int(zmq.SNDMORE)
 Options: TypeAlias = Mapping[zmq.SocketOption, int | bytes]
 _Context: TypeAlias = zmq.Context[zmq.Socket[bytes]]
 
+_CONNECTION_EVENTS: Final = int(zmq.EVENT_LISTENING | zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
+_monitor_numbers: Final = count()
 _NO_KEYS: Final[Options] = {}
 _OPTIONS: Final[Options] = {
     zmq.LINGER: 0,
@@ -53,17 +59,26 @@ _OPTIONS: Final[Options] = {
 }
 
 
+def _poller_of(descriptor: int) -> "select.poll":
+    poller = select.poll()
+    poller.register(descriptor, select.POLLIN)
+    return poller
+
+
 class Progress:
     """How far the loop has processed a socket. `Inflow` reads it in another thread."""
 
     __slots__ = ("_has_more", "_poller", "processed_bytes", "times_empty")
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self) -> None:
         self.times_empty = 0
         self.processed_bytes = 0
         self._has_more = False
         self._poller = select.poll()
-        self._poller.register(descriptor, select.POLLIN)
+
+    def watch(self, descriptor: int) -> None:
+        """Use the descriptor of the socket."""
+        self._poller = _poller_of(descriptor)
 
     def begin(self) -> None:
         """Record that the loop receives messages now. libzmq may take long to process what has arrived."""
@@ -85,10 +100,13 @@ class ReceivingSocket:
     """A socket that a loop can wait for."""
 
     def __init__(self, socket: zmq.Socket[bytes]) -> None:
+        self.progress = Progress()
+        self._use(socket)
+
+    def _use(self, socket: zmq.Socket[bytes]) -> None:
         self._socket = socket
-        self._poller = select.poll()
-        self._poller.register(self.fileno(), select.POLLIN)
-        self.progress = Progress(self.fileno())
+        self._poller = _poller_of(self.fileno())
+        self.progress.watch(self.fileno())
 
     def fileno(self) -> int:
         """Return the edge-triggered descriptor that signals a change of state."""
@@ -110,17 +128,57 @@ class ReceivingSocket:
 class BoundSocket(ReceivingSocket):
     """A bound socket of one type. The constructor raises `zmq.ZMQError` if the address cannot be bound.
 
-    With keys, `key_by_descriptor` has the public keys of the connections that have sent a message.
+    With keys, `key_by_descriptor` has the public keys of the connections that have sent a message. `events`
+    receives those of all connections, also of the first ones.
     """
 
     def __init__(self, context: _Context, address: str, kind: int, options: Options) -> None:
-        socket = context.socket(kind)
-        for option, value in {**_OPTIONS, **options}.items():
-            socket.setsockopt(option, value)
-        socket.bind(f"tcp://{address}")
-        super().__init__(socket)
+        self._url = f"tcp://{address}"
+        self._options = {**_OPTIONS, **options}
+        super().__init__(self._bind(context.socket(kind)))
+        _, self._listener = struct.unpack("=HI", self.events.recv_multipart()[0])  # the first one is LISTENING
         self.connections = OpenConnections()
         self.key_by_descriptor: dict[int, str] = {}
+
+    def _bind(self, socket: zmq.Socket[bytes]) -> zmq.Socket[bytes]:
+        for option, value in self._options.items():
+            socket.setsockopt(option, value)
+        endpoint = f"inproc://connections-{next(_monitor_numbers)}"
+        socket.monitor(endpoint, _CONNECTION_EVENTS | (FAILURES if zmq.ZAP_DOMAIN in self._options else 0))
+        self.events: zmq.Socket[bytes] = socket.context.socket(zmq.PAIR)
+        self.events.setsockopt(zmq.LINGER, 0)
+        self.events.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq would stop all connections until events are read
+        self.events.connect(endpoint)
+        socket.bind(self._url)
+        return socket
+
+    def use_secret(self, secret: bytes) -> None:
+        """End all connections, and accept new ones with another key. `fileno` and `events` change.
+
+        The port stays open: a refused connection would prove to other nodes that this process has ended.
+        """
+        self._listener = os.dup(self._listener)
+        os.set_blocking(self._listener, False)  # until the old one is closed, both may try to accept a connection
+        self._options |= {zmq.CURVE_SECRETKEY: secret, zmq.USE_FD: self._listener}
+        self.key_by_descriptor.clear()
+        self._end_events()
+        self._use(self._bind(self._unbind()))
+        self.events.recv_multipart()  # LISTENING
+
+    def _unbind(self) -> zmq.Socket[bytes]:
+        """End all connections, and return the socket to bind next."""
+        self._socket.unbind(self._socket.getsockopt_string(zmq.LAST_ENDPOINT))
+        return self._socket
+
+    def _end_events(self) -> None:
+        self._socket.disable_monitor()  # first: libzmq would wait for a reader of the events
+        self.events.close()
+
+    def close(self) -> None:
+        """Close the socket and that for its events."""
+        if not self._socket.closed:
+            self._end_events()
+        super().close()
 
     def _source_of(self, frame: zmq.Frame) -> int:
         """Return the descriptor of the connection that a frame came from."""
@@ -134,10 +192,6 @@ class BoundSocket(ReceivingSocket):
         """The ZAP domain; empty without keys."""
         return self._socket.getsockopt_string(zmq.ZAP_DOMAIN)
 
-    def monitor(self, endpoint: str, events: int) -> None:
-        """Report events of the connections to an `inproc://` endpoint."""
-        self._socket.monitor(endpoint, events)
-
 
 class ListeningSocket(BoundSocket):
     """A ROUTER, which receives each message with the identity of its sender."""
@@ -146,9 +200,18 @@ class ListeningSocket(BoundSocket):
         size_max = limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES
         options = {zmq.ROUTER_MANDATORY: 1, zmq.MAXMSGSIZE: size_max, zmq.SNDHWM: 1_000}
         super().__init__(context, address, zmq.ROUTER, {**options, **keys})
+
+    def _use(self, socket: zmq.Socket[bytes]) -> None:
         # Set after the bind, this changes only the identities: connections already have a copy of the options.
-        self._socket.setsockopt(zmq.ROUTER_RAW, 1)
-        self._receive_peer: Callable[[], bytes] = partial(self._socket.recv, _NOBLOCK)
+        socket.setsockopt(zmq.ROUTER_RAW, 1)
+        super()._use(socket)
+        self._receive_peer: Callable[[], bytes] = partial(socket.recv, _NOBLOCK)
+
+    def _unbind(self) -> zmq.Socket[bytes]:
+        """Return a new socket. ROUTER_RAW cannot be undone, and a bind with it would skip the handshake."""
+        socket: zmq.Socket[bytes] = self._socket.context.socket(zmq.ROUTER)
+        self._socket.close()
+        return socket
 
     def receive(self) -> tuple[list[tuple[bytes, bytes | None]], bool]:
         """Return (peer, frame) pairs, and whether the limit of one turn was reached before the socket was empty.
@@ -277,6 +340,9 @@ class KeyedClientSocket(_KeyedSocket, ClientSocket):
     def __init__(self, context: _Context, address: str, keys: Options) -> None:
         super().__init__(context, address, keys)
         self.key_by_peer: dict[bytes, str] = {}
+
+    def _use(self, socket: zmq.Socket[bytes]) -> None:
+        super()._use(socket)
         self._receive_peer = self._receive_peer_and_key
 
     def receive(self) -> tuple[list[tuple[bytes, bytes | None]], bool]:

@@ -13,8 +13,8 @@ from gimmal.cli.redundancy import notes
 from gimmal.cli.status_requests import fetch_report
 from gimmal.client.admin import ask_digests, ask_status
 from gimmal.errors import AuthenticationFailed, PermissionDenied
-from gimmal.security.key_files import client_key_text, cluster_key_text, write_new
-from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair
+from gimmal.security.key_files import client_key_text, write_new
+from gimmal.security.key_pairs import ClientKey, KeyPair
 from gimmal.testing import LocalCluster
 from gimmal.testing.ports import free_places
 from tests.cluster.waiting import wait_until
@@ -177,24 +177,3 @@ def test_status_shows_that_access_files_differ(cluster: LocalCluster, monkeypatc
     other = replace(report.nodes[0], status={**report.nodes[0].status, "access_digest": "another"})
     changed = replace(report, nodes=(other, *report.nodes[1:]))
     assert [note for note in notes(changed) if "access files" in note]
-
-
-@pytest.mark.slow
-def test_the_key_of_the_cluster_is_replaced_while_a_client_counts(cluster: LocalCluster) -> None:
-    keys = cluster._keys
-    assert keys is not None
-    old, new = keys.cluster.pairs[0], KeyPair.create()
-    both = ClientKey("cluster", old, (old.public, new.public))
-    cluster._key = cluster._checks._key = both
-    with cluster.connect(timeout=30.0) as client:
-        client.set("count", 0)
-        for number, pairs in enumerate(((old, new), (new, old)), 1):
-            (keys.access_file.parent / "cluster.key").write_text(cluster_key_text(ClusterKey(pairs)))
-            for name in cluster.names:
-                cluster.stop(name)
-                client.incr("count")
-                cluster.start(name)
-                cluster.wait_healthy()
-                cluster.wait_balanced()
-                client.incr("count")
-            assert client.get("count") == 6 * number

@@ -163,3 +163,30 @@ def test_a_node_that_others_can_reach_needs_a_key(setting: str, host: str, caplo
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.8.8.8", "[::1]", "localhost"])
 def test_a_node_on_loopback_needs_no_key(host: str) -> None:
     assert open_access(NodeConfig(client=f"{host}:7709"), {}) is None
+
+
+def test_sockets_with_another_secret_check_keys_as_before(listeners: Listeners, config: NodeConfig) -> None:
+    other = ClusterKey((KeyPair.create(),))
+    for socket in (listeners.clients, listeners.nodes, listeners.subscribers):
+        socket.use_secret(other.pairs[0].secret)
+    while admitted(listeners, config, key_of(CLUSTER.pairs[0])):
+        pass  # libzmq closes the earlier listeners in the background
+    assert admitted(listeners, config, key_of(CLUSTER.pairs[0], other)) == ["client", "peer", "pubsub"]
+    assert admitted(listeners, config, key_of(KeyPair.create(), other)) == []
+    assert admitted(listeners, config, {}) == []
+
+
+def test_a_key_file_that_skips_a_step_changes_nothing(tmp_path: Path) -> None:
+    file, old, new = tmp_path / "cluster.key", CLUSTER.pairs[0], KeyPair.create()
+    access = AccessControl(CLUSTER, None, file)
+    for pairs, is_next in (
+        ((new, old), False),
+        ((old, new), True),
+        ((new,), False),
+        ((new, old), True),
+        ((new,), True),
+    ):
+        file.write_text(cluster_key_text(ClusterKey(pairs)))
+        assert access.reload() == is_next
+        assert ("skips a step" in str(access.facts()["access_problem"])) != is_next
+    assert access.client_of(encode(old.public)) is None

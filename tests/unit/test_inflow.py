@@ -32,9 +32,8 @@ def listening(kind: Any, context: zmq.Context[zmq.Socket[bytes]], **options: Any
 def connected(bound: BoundSocket, kind: int, port: int) -> Iterator[tuple[zmq.Socket[bytes], zmq.Socket[bytes]]]:
     """Return a peer of a listening socket, and the events of its connections: on a busy machine it may reconnect."""
     context = bound._socket.context
-    with context.socket(kind) as peer, context.socket(zmq.PAIR) as events:
-        bound.monitor(f"inproc://{port}", zmq.EVENT_ACCEPTED)
-        events.connect(f"inproc://{port}")
+    with context.socket(kind) as peer:
+        events = bound.events
         peer.setsockopt(zmq.SNDHWM, 0)
         peer.setsockopt(zmq.LINGER, 0)
         peer.connect(f"tcp://127.0.0.1:{port}")
@@ -54,7 +53,9 @@ def received(bound: Any) -> list[Any]:
 def wait_for_pause(watcher: Inflow, events: zmq.Socket[bytes], add: Callable[[int], None]) -> None:
     while not watcher.pauses:
         if events.poll(1):
-            add(struct.unpack("=HI", events.recv_multipart()[0])[1])
+            kind, descriptor = struct.unpack("=HI", events.recv_multipart()[0])
+            if kind == zmq.EVENT_ACCEPTED:
+                add(descriptor)
 
 
 def test_a_client_that_sends_too_much_is_paused_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,10 +26,10 @@ class Examined:
         return self.answer
 
 
-def replacements(cluster_keys: int, seconds: int) -> tuple[ClientCore, RefusedLinks, list[float]]:
+def replacements(seconds: int) -> tuple[ClientCore, RefusedLinks, list[float]]:
     """Return the times at which the socket of a node that is never ready is replaced."""
     core = ClientCore([NODE], None, Random(0), 0.0)
-    links = RefusedLinks(ClientKey("web", KeyPair(b"", b""), (b"",) * cluster_keys))
+    links = RefusedLinks(ClientKey("web", KeyPair(b"", b""), (b"",)))
     times = [step / 4 for step in range(4 * seconds) if links.check(core, step / 4)]
     return core, links, times
 
@@ -40,12 +40,11 @@ def examined(monkeypatch: pytest.MonkeyPatch) -> type[Examined]:
     return Examined
 
 
-@pytest.mark.parametrize(("cluster_keys", "first"), [(1, 2.0), (2, 0.5)])
-def test_pauses_grow_beyond_the_time_of_a_handshake(cluster_keys: int, first: float) -> None:
+def test_pauses_grow_beyond_the_time_of_a_handshake() -> None:
     """With short ones, a client would never connect to a node that is slow to answer."""
-    _, _, times = replacements(cluster_keys, 60)
+    _, _, times = replacements(60)
     pauses = [later - earlier for earlier, later in zip([0.0, *times], times, strict=False)]
-    assert pauses[0] == first
+    assert pauses[0] == 2.0
     assert pauses == sorted(pauses)
     assert pauses[-1] == 5.0
 
@@ -54,7 +53,7 @@ def test_a_refused_key_is_tried_every_2_s_and_is_the_reason_of_errors(
     examined: type[Examined], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(examined, "answer", WrongKey("it does not accept the key"))
-    core, links, times = replacements(1, 60)
+    core, links, times = replacements(60)
     assert {later - earlier for earlier, later in pairwise(times)} == {2.0}
     assert core.why_not_ready == f"{NODE}: it does not accept the key"
     core.on_ready(NODE)

@@ -341,7 +341,6 @@ class Receiver:
 
     def _use_pubsub(self, address: str, link: RelayLink) -> None:
         """Replace a link by a socket to the pub/sub address, unless no descriptor is left."""
-        self._sockets.expect_same_key(address, self._relays.sockets, link.client_address)
         try:
             socket = self._sockets.open(address)
         except NoRoute:
