@@ -1,0 +1,254 @@
+"""The operations of an AMQP channel on gimmal's queues. The publisher routes each message by the stored bindings.
+
+A message is kombu's envelope as JSON. It stays in its queue until it is settled, so the channel restores nothing.
+"""
+
+import logging
+import os
+from collections import OrderedDict
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple
+from uuid import uuid4
+
+from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
+from kombu.utils import json
+
+from gimmal.contrib.celery.topology import Binding, Declaration, Topology
+from gimmal.contrib.prefetch import Delivery, Leases, Prefetcher
+from gimmal.errors import QueueNotFound
+
+logger = logging.getLogger(__name__)
+
+Envelope = dict[str, Any]
+
+_AUTO_DELETE_AFTER_S: Final = 60.0
+_DEDUP_ID: Final = "gimmal_dedup_id"
+
+
+class _Consumer(NamedTuple):
+    queue: str
+    prefetcher: Prefetcher
+    callback: Callable[[virtual.Message], object]
+    no_ack: bool
+
+
+class Channel(virtual.Channel):
+    """A channel of `Transport`. The prefetch count applies to each of its consumers."""
+
+    supports_fanout = True
+
+    def __init__(self, connection: Any, **options: Any) -> None:
+        super().__init__(connection, **options)
+        self._pid = os.getpid()
+        self._topology: Topology = connection.topology
+        self._leases: Leases = connection.leases
+        self._consumer_by_tag: OrderedDict[str, _Consumer] = OrderedDict()
+        self._delivery_by_tag: dict[str, Delivery] = {}
+
+    def close(self) -> None:
+        """Cancel the consumers and requeue unsettled messages, unless they belong to the parent process."""
+        if os.getpid() == self._pid:
+            for tag in list(self._consumer_by_tag):
+                self.basic_cancel(tag)
+            self.basic_recover(requeue=True)
+        super().close()
+
+    # -- queues and bindings ----------------------------------------------------------------------------------
+
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        """Convert options such as `expires` to arguments such as `x-expires`."""
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        """Create a queue, or with `passive` check that it exists. Return its name and length."""
+        queue = queue or f"amq.gen-{uuid4()}"
+        if not passive:
+            self._topology.declare(queue, _declaration_from(options))
+        return super().queue_declare(queue, passive, **options)
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
+        """Delete a queue. `if_unused` has no effect."""
+        if not (if_empty and self._size(queue)):
+            self._topology.delete(queue)
+
+    def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **__: Any) -> None:
+        """Bind a queue to an exchange."""
+        self._topology.bind(exchange, Binding(queue, self.typeof(exchange).type, routing_key or ""))
+
+    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **__: Any) -> None:
+        """Remove a binding."""
+        for binding in self._topology.routes(exchange):
+            if (binding.queue, binding.routing_key) == (queue, routing_key or ""):
+                self._topology.unbind(exchange, binding)
+
+    def exchange_delete(self, exchange: str, *_: Any, **__: Any) -> None:
+        """Remove all bindings of an exchange. Its queues stay."""
+        for binding in self._topology.routes(exchange):
+            self._topology.unbind(exchange, binding)
+        self.state.exchanges.pop(exchange, None)
+
+    def get_table(self, exchange: str) -> list[Any]:
+        """Return the bindings of an exchange in kombu's form."""
+        return [self._row_of(exchange, binding) for binding in self._topology.routes(exchange)]
+
+    def _row_of(self, exchange: str, binding: Binding) -> Any:
+        return self.exchange_types[binding.exchange_type].prepare_bind(binding.queue, exchange, binding.routing_key, {})
+
+    def _has_queue(self, queue: str, **_: Any) -> bool:
+        return self._topology.declaration_of(queue) is not None
+
+    def _size(self, queue: str) -> int:
+        try:
+            return int(self._topology.queue(queue).stats()["pending"])
+        except QueueNotFound:
+            return 0
+
+    def _purge(self, queue: str) -> int:
+        try:
+            return self._topology.queue(queue).purge()
+        except QueueNotFound:
+            return 0
+
+    # -- publishing -------------------------------------------------------------------------------------------
+
+    def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **_: Any) -> None:
+        """Add a message to each queue that it is routed to."""
+        properties = message["properties"]
+        dedup_id = properties.pop(_DEDUP_ID, None) or uuid4().bytes
+        self._inplace_augment_message(message, exchange, routing_key)
+        payload, delay_s, priority = json.dumps(message), _delay_s(message), self._get_message_priority(message)
+        properties[_DEDUP_ID] = dedup_id  # kombu retries with the same properties, also if the write was applied
+        for name, declaration in self._destinations(exchange, routing_key).items():
+            ttl_s = _ttl_s(message, declaration)
+            expires = None if ttl_s is None else delay_s + ttl_s
+            queue = self._topology.queue(name, declaration)
+            queue.produce(payload, delay=delay_s, expires=expires, priority=priority, dedup_id=dedup_id)
+        del properties[_DEDUP_ID]
+
+    def _destinations(self, exchange: str, routing_key: str) -> dict[str, Declaration]:
+        def matches(binding: Binding) -> bool:
+            table = [self._row_of(exchange, binding)]
+            return bool(self.exchange_types[binding.exchange_type].lookup(table, exchange, routing_key, None))
+
+        if exchange:
+            return {binding.queue: found for binding, found in self._topology.routes(exchange, matches).items()}
+        if declaration := self._topology.declaration_of(routing_key):
+            return {routing_key: declaration}
+        logger.warning("message dropped: queue %r is not declared", routing_key)
+        return {}
+
+    # -- consuming --------------------------------------------------------------------------------------------
+
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
+        """Limit the unsettled messages of each consumer."""
+        super().basic_qos(prefetch_size, prefetch_count, apply_global)
+        for consumer in self._consumer_by_tag.values():
+            consumer.prefetcher.set_limit(prefetch_count)
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[virtual.Message], object], consumer_tag: str, **_: Any
+    ) -> None:
+        """Start a consumer. `deliver_next` calls its callback."""
+        self.basic_cancel(consumer_tag)
+        self._topology.keep(queue)
+        source = self._topology.queue(queue)
+        prefetcher = Prefetcher(source, self._leases, self.qos.prefetch_count, self.connection.wake)
+        self._consumer_by_tag[consumer_tag] = _Consumer(queue, prefetcher, callback, no_ack)
+        self.connection.wake()
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        """Stop a consumer. Messages that its callback has received can still be settled."""
+        consumer = self._consumer_by_tag.pop(consumer_tag, None)
+        if consumer is not None and os.getpid() == self._pid:
+            consumer.prefetcher.stop()
+            is_last = all(other.queue != consumer.queue for other in self._consumer_by_tag.values())
+            if is_last and self._topology.declared.get(consumer.queue, Declaration()).is_auto_delete:
+                self._topology.abandon(consumer.queue)
+
+    def deliver_next(self) -> bool:
+        """Pass one prefetched message to its callback; return False if there is none. Consumers take turns."""
+        for tag, consumer in list(self._consumer_by_tag.items()):
+            while (delivery := consumer.prefetcher.take()) is not None:
+                if (message := self._accept(delivery, no_ack=consumer.no_ack)) is not None:
+                    self._consumer_by_tag.move_to_end(tag)
+                    consumer.callback(message)
+                    return True
+        return False
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
+        """Return the next message of a queue, or None."""
+        source = self._topology.queue(queue)
+        while (consumed := source.consume(timeout=0.0)) is not None:
+            if (message := self._accept(self._leases.hold(source, consumed), no_ack=no_ack)) is not None:
+                return message
+        return None
+
+    def _accept(self, delivery: Delivery, *, no_ack: bool) -> Any:
+        """Return kombu's message for a delivery. If it is malformed, make it a dead letter and return None."""
+        try:
+            envelope = json.loads(delivery.message.payload)
+            envelope["properties"]["delivery_tag"] = self._next_delivery_tag()
+            envelope["properties"]["delivery_info"]["redelivered"] = delivery.message.attempts > 1
+            message = self.Message(envelope, channel=self)
+        except Exception as error:  # noqa: BLE001 - registered JSON decoders may raise anything
+            logger.warning("queue %r: malformed message %s rejected", delivery.message.queue, delivery.message.id)
+            delivery.reject(f"not a message of kombu: {error!r}")
+            return None
+        if no_ack:
+            delivery.ack()
+        else:
+            self._delivery_by_tag[message.delivery_tag] = delivery
+        return message
+
+    # -- settling ---------------------------------------------------------------------------------------------
+
+    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
+        """Acknowledge a message, and with `multiple` all earlier ones."""
+        tags = list(self._delivery_by_tag) if multiple and delivery_tag in self._delivery_by_tag else [delivery_tag]
+        for tag in tags[: tags.index(delivery_tag) + 1]:
+            if (delivery := self._delivery_by_tag.pop(tag, None)) is not None:
+                delivery.ack()
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        """Requeue a message, or make it a dead letter."""
+        if (delivery := self._delivery_by_tag.pop(delivery_tag, None)) is None:
+            return
+        if requeue:
+            delivery.release()
+        else:
+            delivery.reject("rejected by the consumer")
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        """Requeue all unsettled messages. Any consumer may receive them, also without `requeue`."""
+        for tag in list(self._delivery_by_tag):
+            self.basic_reject(tag, requeue=True)
+
+
+def _declaration_from(options: dict[str, Any]) -> Declaration:
+    arguments = options.get("arguments") or {}
+    is_exclusive, is_auto_delete = bool(options.get("exclusive")), bool(options.get("auto_delete"))
+    default_s = _AUTO_DELETE_AFTER_S if is_exclusive or is_auto_delete else None
+    idle_ttl_s = _seconds(arguments.get("x-expires")) or default_s
+    return Declaration(idle_ttl_s, _seconds(arguments.get("x-message-ttl")), is_exclusive, is_auto_delete)
+
+
+def _seconds(duration_ms: float | str | None) -> float | None:
+    """Convert a duration of AMQP, which can be 0, to one of at least 10 ms."""
+    return None if duration_ms is None else max(float(duration_ms), 10.0) / 1000
+
+
+def _delay_s(message: Envelope) -> float:
+    """Return the time until the ETA of a task. An ETA without a time zone is left to the worker."""
+    headers = message["headers"]
+    if "task" not in headers or not isinstance(headers.get("eta"), str):
+        return 0.0
+    eta = datetime.fromisoformat(headers["eta"])
+    return 0.0 if eta.tzinfo is None else max(0.0, (eta - datetime.now(UTC)).total_seconds())
+
+
+def _ttl_s(message: Envelope, declaration: Declaration) -> float | None:
+    """Return how long a message may wait. An expired task is delivered, so that a worker records it as revoked."""
+    own_s = None if "task" in message["headers"] else _seconds(message["properties"].get("expiration"))
+    return min(filter(None, (own_s, declaration.message_ttl_s)), default=None)

@@ -1,0 +1,50 @@
+"""The application of `test_celery_workers.py`. As a program, it is a worker: URL, queue, options of the worker."""
+
+import sys
+from typing import Any
+
+import celery
+
+import gimmal
+import gimmal.contrib.celery
+from tests.cluster.waiting import wait_until
+
+SHORT_LEASE_QUEUE = "tasks"
+LEASE_S = 5.0
+
+
+def make_app(url: str, queue: str) -> Any:
+    app = celery.Celery(broker=url, backend=url, set_as_current=False)
+    app.conf.update(
+        task_default_queue=queue,
+        control_exchange=queue,
+        task_acks_late=True,
+        broker_transport_options={"queue_settings": {"lease": LEASE_S}} if queue == SHORT_LEASE_QUEUE else {},
+    )
+
+    @app.task(name="add", shared=False)
+    def add(left: int, right: int) -> int:
+        return left + right
+
+    @app.task(name="total", shared=False)
+    def total(numbers: list[int]) -> int:
+        return sum(numbers)
+
+    @app.task(name="retry_twice", shared=False, bind=True)
+    def retry_twice(task: Any) -> Any:
+        if task.request.retries < 2:
+            raise task.retry(countdown=0.1)
+        return task.request.retries
+
+    @app.task(name="count", shared=False)
+    def count(key: str, lock: str | None = None) -> int:
+        """Count the start in a key, and wait until the test releases a lock."""
+        starts = gimmal.shared(url).incr(key)
+        wait_until(lambda: lock is None or not gimmal.shared(url).exists(f"lock:{lock}"), "the lock is free")
+        return starts
+
+    return app
+
+
+if __name__ == "__main__":
+    make_app(*sys.argv[1:3]).worker_main(["worker", "--loglevel=WARNING", "--concurrency=2", *sys.argv[3:]])
