@@ -1,0 +1,162 @@
+"""A broker and a result backend for taskiq.
+
+A worker runs a consumer whose handlers wait until taskiq acknowledges their messages. So the consumer renews the
+leases, and retries while the cluster is unavailable.
+"""
+
+import asyncio
+import weakref
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from taskiq import AckableMessage, AsyncBroker, AsyncResultBackend, BrokerMessage, TaskiqResult
+from taskiq.abc.serializer import TaskiqSerializer
+from taskiq.depends.progress_tracker import TaskProgress
+from taskiq.serializers import JSONSerializer
+
+import gimmal
+from gimmal.contrib.prefetch import LEASE_S, TRANSIENT_ERRORS
+from gimmal.errors import GimmalError
+
+_T = TypeVar("_T")
+
+
+class GimmalBroker(AsyncBroker):
+    """A broker on one queue. A worker holds up to `prefetch` messages; `queue_settings` are those of `Client.queue`."""
+
+    def __init__(
+        self, url: str, *, queue_name: str = "taskiq", prefetch: int = 100, queue_settings: dict[str, Any] | None = None
+    ) -> None:
+        super().__init__()
+        self._url = url
+        self._queue_name = queue_name
+        self._prefetch = prefetch
+        self._queue_settings: dict[str, Any] = {"lease": LEASE_S, **(queue_settings or {})}
+        self._listening_clients: list[gimmal.AsyncClient] = []
+
+    async def kick(self, message: BrokerMessage) -> None:
+        """Add a message, by its labels `delay` (seconds), `priority` (0 to 9) and `queue_name`."""
+        labels, db = message.labels, await gimmal.shared_async(self._url)
+        queue = db.queue(labels.get("queue_name") or self._queue_name, **self._queue_settings)
+        delay_s, priority = float(labels.get("delay") or 0), int(labels.get("priority") or 0)
+        await queue.produce(message.message, delay=delay_s, priority=priority)
+
+    async def listen(self) -> AsyncGenerator[AckableMessage, None]:
+        """Yield messages. They can be acknowledged until `shutdown`."""
+        db = await gimmal.connect_async(self._url)
+        self._listening_clients.append(db)
+        queue = db.queue(self._queue_name, **self._queue_settings)
+        prefetched: asyncio.Queue[_Delivery] = asyncio.Queue()
+
+        async def handle(message: gimmal.Message) -> None:
+            if not isinstance(message.payload, bytes):
+                await queue.nack(message, requeue=False, reason="not a message of taskiq: the payload is not bytes")
+                return
+            delivery = _Delivery(queue, message)
+            prefetched.put_nowait(delivery)
+            await delivery.wait()
+
+        consumer = await queue.start_consumer(None, handle, concurrency=self._prefetch, pass_message=True)
+        try:
+            while True:
+                yield (await prefetched.get()).ackable()
+        finally:
+            await consumer.stop()
+            with suppress(GimmalError):  # `shutdown` releases the rest
+                while not prefetched.empty():
+                    await prefetched.get_nowait().release()
+
+    async def shutdown(self) -> None:
+        """Requeue the messages that were not acknowledged."""
+        while self._listening_clients:
+            await self._listening_clients.pop().close(timeout=0.0)
+        await super().shutdown()
+
+
+class _Delivery:
+    """A message whose handler waits for taskiq."""
+
+    def __init__(self, queue: gimmal.AsyncQueue, message: gimmal.Message) -> None:
+        self._queue = queue
+        self._message = message
+        self._loop = asyncio.get_running_loop()
+        self._has_ended = asyncio.Event()
+        self._is_settled = False
+
+    async def wait(self) -> None:
+        await self._has_ended.wait()
+        if not self._is_settled:
+            raise RuntimeError("taskiq dropped the message without acknowledging it: see the log of the worker")
+
+    def ackable(self) -> AckableMessage:
+        async def ack() -> None:
+            self._is_settled = True
+            try:
+                with suppress(*TRANSIENT_ERRORS):  # the consumer retries when the handler returns
+                    await self._queue.ack(self._message)
+            finally:
+                self._has_ended.set()
+
+        # taskiq has no nack. If a middleware raises, it drops the message, whose lease would be renewed for ever.
+        weakref.finalize(ack, self._on_dropped)
+        return AckableMessage(data=self._message.payload, ack=ack)
+
+    async def release(self) -> None:
+        await self._queue.release(self._message)
+        self._is_settled = True
+        self._has_ended.set()
+
+    def _on_dropped(self) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._has_ended.set)
+
+
+class GimmalResultBackend(AsyncResultBackend[_T]):
+    """Stores results and progress for `ttl` seconds (None: no expiry), by default as JSON."""
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        ttl: float | None = 86_400.0,
+        prefix: str = "taskiq:",
+        serializer: TaskiqSerializer | None = None,
+    ) -> None:
+        self._url = url
+        self._ttl_s = ttl
+        self._prefix = prefix
+        self._serializer = serializer or JSONSerializer()
+
+    async def set_result(self, task_id: str, result: TaskiqResult[_T]) -> None:
+        """Store the result of a task."""
+        await self._store(f"result:{task_id}", result.model_dump(mode="json"))
+
+    async def is_result_ready(self, task_id: str) -> bool:
+        """Return whether a task has a result."""
+        db = await gimmal.shared_async(self._url)
+        return await db.exists(f"{self._prefix}result:{task_id}")
+
+    async def get_result(self, task_id: str, with_logs: bool = False) -> TaskiqResult[_T]:  # noqa: FBT001, FBT002
+        """Return the result of a task. Raises LookupError if there is none."""
+        if (fields := await self._load(f"result:{task_id}")) is None:
+            raise LookupError(f"task {task_id} has no result: it has not finished, or its result has expired")
+        return TaskiqResult.model_validate(fields if with_logs else {**fields, "log": None})
+
+    async def set_progress(self, task_id: str, progress: TaskProgress[Any]) -> None:
+        """Store the progress of a task."""
+        await self._store(f"progress:{task_id}", progress.model_dump(mode="json"))
+
+    async def get_progress(self, task_id: str) -> TaskProgress[Any] | None:
+        """Return the progress of a task, or None."""
+        fields = await self._load(f"progress:{task_id}")
+        return None if fields is None else TaskProgress.model_validate(fields)
+
+    async def _store(self, name: str, fields: dict[str, Any]) -> None:
+        db = await gimmal.shared_async(self._url)
+        await db.set(self._prefix + name, self._serializer.dumpb(fields), ttl=self._ttl_s)
+
+    async def _load(self, name: str) -> Any:
+        db = await gimmal.shared_async(self._url)
+        data = await db.get(self._prefix + name)
+        return None if data is None else self._serializer.loadb(data)
