@@ -286,7 +286,7 @@ class OperationHandler:
             return True
         if self._memory.tracks_use:
             self._memory.on_read(command)
-        self._reply(peer, operation[0], replica.read(command, self.now.unix_ms))
+        self._replies.add_read(peer, operation[0], command[0], replica.read(command, self.now.unix_ms))
         return False
 
     def _scan(self, replica: Replica, peer: bytes, operation: Operation) -> None:
@@ -332,7 +332,7 @@ class OperationHandler:
             elif command[0] >= commands.SCAN and not self._scanner.may_read(replica, command):
                 self._refuse_overloaded(peer, number, _TOO_MANY_SCANS)
             else:
-                self._reply(peer, number, replica.read(command, self.now.unix_ms))
+                self._replies.add_read(peer, number, command[0], replica.read(command, self.now.unix_ms))
         elif command[0] == commands.PUBLISH and replica.leader_state.transferee:
             self.partitions.refuse_moved(peer, number, partition)  # a client does not resend it without a refusal
         elif not replica.leader_state.can_commit:

@@ -82,6 +82,11 @@ class QueueDispatcher:
 
     # -- consumers ------------------------------------------------------------------------------------------------
 
+    @property
+    def waiting_count(self) -> int:
+        """The number of consume requests that wait for a message."""
+        return len(self._waiting)
+
     def on_keepalive(self, client: bytes, connection: bytes = b"") -> None:
         """Process a keepalive of a client. `connection` is given if its end will be reported."""
         self._consumer_liveness.on_keepalive(client, self.now.seconds, connection)

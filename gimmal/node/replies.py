@@ -5,7 +5,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from gimmal.node.clients import Clients
+from gimmal.store.kv import Refused
 from gimmal.wire import limits
+from gimmal.wire.commands import GET, GET_MANY
 from gimmal.wire.messages import Refusal, Reply
 
 RESULT_BYTES: Final = 24
@@ -27,12 +29,13 @@ class PendingReply:
 class Replies:
     """The pending replies to all clients. `header` returns the header of a message to clients.
 
-    `memory` counts what the clients make the node keep.
+    `memory` counts what the clients make the node keep. `hits` and `misses` count the keys of GET and GET_MANY.
     `can_reach` returns whether the connection of a client is open, as far as the node knows.
     """
 
     def __init__(self, clients: Clients, header: Callable[[], Header]) -> None:
         self.memory = clients.memory
+        self.hits = self.misses = 0
         self._clients = clients
         self._header = header
         self.can_reach: Callable[[bytes], bool] = lambda peer: True
@@ -63,6 +66,22 @@ class Replies:
         pending.size_bytes += size_bytes + RESULT_BYTES
         if pending.size_bytes > limits.PLAIN_FRAME_BYTES_MAX:
             self._close(peer)
+
+    def add_read(self, peer: bytes, number: int, code: int, result: Any) -> None:
+        """Add the result or the refusal of a read with the command `code`."""
+        if type(result) is Refused:
+            self.refuse(peer, number, result.refusal, result.text)
+            return
+        if code == GET:
+            if result is None:
+                self.misses += 1
+            else:
+                self.hits += 1
+        elif code == GET_MANY:
+            misses = result.count(None)
+            self.misses += misses
+            self.hits += len(result) - misses
+        self.add(peer, number, result)
 
     def refuse(self, peer: bytes, number: int, refusal: int, text: str) -> None:
         """Add a refusal: the error code and the reason."""

@@ -359,6 +359,12 @@ def test_the_table_is_sent_to_clients_with_an_older_one(
         assert rows.table is None
 
 
+def test_each_key_of_a_get_is_a_hit_or_a_miss(core: DataPlane) -> None:
+    many = (commands.GET_MANY, (b"{k}1", b"{k}2", b"{k}3"))
+    execute(core, set_(b"{k}1"), get(b"{k}1"), get(b"{k}2"), many, (commands.EXISTS, b"{k}1"))
+    assert (facts(core)["hits"], facts(core)["misses"]) == (2, 3)
+
+
 def test_the_status_has_all_facts(core: DataPlane) -> None:
     execute(core, set_(b"k"), set_(b"l", ttl_ms=500), get(b"k"))
     status = facts(core, later(7.9))
@@ -372,6 +378,8 @@ def test_the_status_has_all_facts(core: DataPlane) -> None:
         **dict.fromkeys(("partitions_under_replicated", "uncommitted_bytes", "snapshots_sent", "snapshots_taken"), 0),
         **dict.fromkeys(("replicas_filling", "replicas_to_send", "bytes_to_send", "snapshot_bytes_sent"), 0),
         "replicas_max": limits.PARTITIONS_MAX,
+        "hits": 1,
+        **dict.fromkeys(("misses", "consumes_waiting"), 0),
         **dict.fromkeys(("max_memory_bytes", "subscriptions", "slow_subscribers", "consume_bytes", "delayed_bytes"), 0),
     }
 
