@@ -47,7 +47,7 @@ endef
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-all base-image check sim small leases ablations faults faults-docker channels rebalancing \
-    security up down logs bench failover placement scale membership contrib unasync clean
+    security up down logs bench failover placement scale membership contrib screenshots unasync clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -141,6 +141,9 @@ contrib: $(VENV)/.dev ## test the adapters, also with the suites of their framew
 failover: $(VENV)/.bench ## measure the time without writes after node failures, also for Redis (TRIES=30; needs redis-server)
 	@$(needs_redis)
 	@$(BIN)/python -m benchmarks.failover $(if $(TRIES),--tries $(TRIES)) $(ARGS)
+
+screenshots: $(VENV)/.dev ## test the live page in a browser, and write its images (needs chromium-driver, pngquant)
+	@SCREENSHOTS=docs/images $(BIN)/python -m pytest tests/cluster/monitoring/test_page.py $(ARGS)
 
 placement: $(VENV)/.bench ## measure the placement of partitions, and write its page
 	@$(BIN)/python -m benchmarks.placement --write $(ARGS)

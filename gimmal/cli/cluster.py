@@ -21,11 +21,11 @@ from gimmal.cli.redundancy import notes
 from gimmal.cli.status_report import ClusterReport
 from gimmal.cli.status_requests import fetch_report
 from gimmal.errors import GimmalError, NoRoute
+from gimmal.monitoring.readiness import risk_of_stopping
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from gimmal.cli.status_report import NodeStatus
 
 _STATUS_TIMEOUT_S = 2.0
 _INTERVAL_S = 1.0
@@ -139,7 +139,7 @@ def health(
         node_status = ask_status(address, check_timeout(timeout))
     except NoRoute as error:
         raise NoRoute(f"{error} ({explain(address, find_key(None))})") from None
-    risk = _risk_of_stopping(node_status) if in_sync else ""
+    risk = risk_of_stopping(node_status) if in_sync else ""
     is_healthy = node_status["state"] == "serving" and not risk
     if as_json:
         print_json({"healthy": is_healthy, "address": address, **node_status})
@@ -147,11 +147,3 @@ def health(
         reason = f" ({node_status['why']})" if node_status.get("why") else ""
         print_text(f"node {node_status['name']} at {address}: {node_status['state']}{reason}{risk}")
     return DONE if is_healthy else FAILED
-
-
-def _risk_of_stopping(status: "NodeStatus") -> str:
-    """Return why a node must not be stopped now, as the end of a sentence; empty if it may."""
-    if not status["has_lease"]:
-        return ", but it has no lease: the meta group has no majority"
-    lacking, held = status["partitions_under_replicated"], status["partitions_held"]
-    return f", {lacking} of its {held} partitions lack an in-sync replica" if lacking else ""

@@ -27,6 +27,13 @@ _Pubsub = Annotated[str | None, _flag(_ADDRESS, "Listen address for subscribers.
 _Networks = Annotated[
     str | None, _flag("NAME=CLIENT/PUBSUB,...", "Addresses of the node in further networks, for clients there.")
 ]
+_Http = Annotated[
+    str | None,
+    _flag("[HOST:]PORT", "Serve metrics, probes and a live page; on 127.0.0.1 without a host.  [default: no HTTP]"),
+]
+_HttpPasswordFile = Annotated[
+    Path | None, _flag("FILE", "Password for the metrics and the page. A node with a key needs it to serve them.")
+]
 _Bootstrap = Annotated[
     bool | None,
     typer.Option(
@@ -105,6 +112,8 @@ def node(
     advertise_peer: _AdvertisePeer = None,
     advertise_pubsub: _AdvertisePubsub = None,
     networks: _Networks = None,
+    http: _Http = None,
+    http_password_file: _HttpPasswordFile = None,
     bootstrap: _Bootstrap = None,
     expect: _Expect = None,
     join: _Join = None,
@@ -144,6 +153,11 @@ def node(
 
     # Every name in NAMES is a parameter of this function.
     settings = load_config({setting: context.params[setting] for setting in NAMES}, file=config)
-    run_node(settings, testing_faults)
+    if settings.http is None:
+        run_node(settings, testing_faults)
+    else:
+        from gimmal.monitoring.routes import open_http  # noqa: PLC0415
+
+        run_node(settings, testing_faults, open_http)
     if as_json:
         print_json({"node": settings.name, "stopped": True})

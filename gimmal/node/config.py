@@ -62,6 +62,7 @@ class NodeConfig:
 
     - `client`, `peer`, `pubsub`: the `host:port` to listen on. `advertise_client` and the like are the addresses that
       other processes connect to, if they differ. `networks` are additional addresses, for clients in other networks.
+    - `http`: the `host:port` for metrics, probes and the live page. `http_password_file` has their password.
     - `bootstrap`, `expect`: bootstrap a cluster as soon as `expect` nodes (1 by default) have found each other.
     - `join`: peer addresses of other nodes. The node joins their cluster if they have one. Without `bootstrap` and
       `join`, the node is a cluster of its own.
@@ -92,6 +93,8 @@ class NodeConfig:
     advertise_peer: str | None = None
     advertise_pubsub: str | None = None
     networks: tuple[tuple[str, Addresses], ...] = ()
+    http: str | None = None
+    http_password_file: Path | None = None
     bootstrap: bool | None = None
     expect: int | None = None
     join: tuple[str, ...] = ()
@@ -185,7 +188,7 @@ class NodeConfig:
     @property
     def exposed_address(self) -> str | None:
         """The first listen address that is not on loopback, so that other machines may reach it; None without one."""
-        return next((one for one in (self.client, self.peer, self.pubsub) if not _is_loopback(one)), None)
+        return next((one for one in (self.client, self.peer, self.pubsub) if not is_loopback(one)), None)
 
     @property
     def memory_limits(self) -> MemoryLimits:
@@ -244,7 +247,14 @@ def parse_address(value: Any) -> str:
     return f"{host}:{int(port)}"
 
 
-def _is_loopback(address: str) -> bool:
+def _parse_http(value: Any) -> str | None:
+    """Parse an address, or a port on loopback. An empty text turns HTTP off."""
+    text = str(value)
+    return parse_address(text if ":" in text else f"127.0.0.1:{text}") if text else None
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether only this machine reaches a `host:port`."""
     host = address.rpartition(":")[0].strip("[]")
     try:
         return ip_address(host).is_loopback
@@ -359,6 +369,8 @@ _PARSERS: Final[dict[str, Any]] = {
     "advertise_peer": parse_address,
     "advertise_pubsub": parse_address,
     "networks": _parse_networks,
+    "http": _parse_http,
+    "http_password_file": _parse_path,
     "bootstrap": _parse_flag,
     "expect": _parse_count,
     "join": _parse_addresses,

@@ -71,7 +71,7 @@ class NodeCore:
         """Process one message from a client."""
         kind = type(message)
         if kind is FetchStatus and message.cluster in (b"", self.control.cluster):
-            self.data.send(peer, Status(*self.data.header(), tuple(self._facts(now).items())))
+            self.data.send(peer, Status(*self.data.header(), tuple(self.facts(now).items())))
         elif kind is AdminRequest and message.cluster in (b"", self.control.cluster):
             self.control.operate(peer, message.command, now.seconds)  # type: ignore[attr-defined]
         elif kind is FetchTable and self.data.table is None:
@@ -265,7 +265,8 @@ class NodeCore:
             control.event_log.log_limited("warning", "clock", text, now.seconds)
         return clock.is_set
 
-    def _facts(self, now: Instant) -> dict[str, int | str]:
+    def facts(self, now: Instant) -> dict[str, int | str]:
+        """Return the status of the node."""
         facts = {"name": self.name, **self.control.facts(), **self.data.facts()}
         facts["has_lease"] = int(now.seconds < self.control.lease_until())
         facts["uptime_s"] = int(now.seconds - self._started_at_s)

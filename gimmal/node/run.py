@@ -16,7 +16,7 @@ from typing import Final, TypeAlias
 
 from gimmal.cluster.raft import read_journal
 from gimmal.errors import ConfigError
-from gimmal.node.access_control import open_access
+from gimmal.node.access_control import AccessControl, open_access
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
@@ -25,6 +25,7 @@ from gimmal.node.journal_file import JournalFile
 from gimmal.node.journal_recovery import confirm_sync, recover_journal
 from gimmal.node.log_files import LogFiles
 from gimmal.node.log_scrub import scrub
+from gimmal.node.metered_core import MeteredCore
 from gimmal.node.replica_log import ReplicaLog
 from gimmal.node.server import Server
 
@@ -38,10 +39,13 @@ _DESCRIPTORS: Final = 65_536
 _COLLECT_EVERY_S: Final = 0.05
 
 _Service: TypeAlias = Callable[[], Coroutine[None, None, None]]
+_OpenHttp: TypeAlias = Callable[[NodeConfig, MeteredCore, AccessControl | None], _Service]
 
 
-def run_node(config: NodeConfig, faults_file: Path | None = None) -> None:
+def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _OpenHttp | None = None) -> None:
     """Run a node until SIGTERM or SIGINT. A `faults_file` enables fault injection (`gimmal.node.fault_injection`).
+
+    `open_http` returns the service for the setting `http`. It uses a client, which this package cannot import.
 
     Raises:
         ConfigError: an address or the data directory is in use, the directory belongs to another node, or the
@@ -58,10 +62,14 @@ def run_node(config: NodeConfig, faults_file: Path | None = None) -> None:
     log = _open_log(config, content)
     if log is not None and not log.has_failed:  # after an error, the page cache may lack data
         settings = replace(settings, boot_id=_read_boot_id())
-    core = NodeCore(settings, content, SystemRandom(), read_clocks())
+    services: list[_Service] = []
+    if open_http is None:
+        core = NodeCore(settings, content, SystemRandom(), read_clocks())
+    else:
+        core = MeteredCore(settings, content, SystemRandom(), read_clocks())
+        services.append(open_http(config, core, access))
     server = Server(core, config, journal, faults, log, access)
     limit_collections()
-    services: list[_Service] = []
     if config.stores_replicas and config.data_dir is not None:
         services.append(partial(scrub, LogFiles(config.data_dir).paths, core.on_log_damaged))
     asyncio.run(_serve(server, services))

@@ -2,12 +2,15 @@
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Final
 
 from gimmal.errors import InvalidArgument
 from gimmal.security.access import Access
 from gimmal.security.access_text import with_key
 from gimmal.security.key_files import client_key_text, cluster_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_name
+
+HTTP_PASSWORD: Final = "gimmal-local-cluster"  # noqa: S105 - for tests on loopback
 
 
 class ClusterKeys:
@@ -20,6 +23,8 @@ class ClusterKeys:
         write_new(directory / "cluster.key", cluster_key_text(self.cluster))
         self.access_file.touch()
         self.flags = [f"--cluster-key-file={directory / 'cluster.key'}", f"--access-file={self.access_file}"]
+        write_new(directory / "http.password", HTTP_PASSWORD)
+        self.flags.append(f"--http-password-file={directory / 'http.password'}")
 
     def add(self, name: str, rights: dict[str, Sequence[str] | bool]) -> Path:
         """Make a key for a client, and add it to the access file; return the key file."""

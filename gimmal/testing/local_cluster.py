@@ -23,7 +23,6 @@ from gimmal.client.commands import Key, encode_key
 from gimmal.client.copies import CopiesReport, compare_copies
 from gimmal.client.key_source import NO_KEY
 from gimmal.client.sync import Client, connect
-from gimmal.cluster.table import Addresses
 from gimmal.errors import ClientClosed, InvalidArgument, NoRoute
 from gimmal.hashing import PARTITIONS_DEFAULT, check_partitions, key_slot, partition_of
 from gimmal.testing.cluster_keys import ClusterKeys
@@ -49,7 +48,7 @@ class LocalCluster:
     `lost_after_s`, `storage`, `fsync` and `log_level` are settings of every node. Each partition has `replicas`
     replicas, at most one per node. With `zones`, the nodes belong to that many zones in turn: n1 to z1, n2 to z2. With
     `data_dir`, each node has a data directory, which it finds again after a restart. With `keys`, connections are
-    encrypted, and `connect` uses the key of the cluster, which has all rights.
+    encrypted, and `connect` uses the key of the cluster, which has all rights. With `http`, nodes serve `urls`.
 
     Raises:
         InvalidArgument: an argument is out of range.
@@ -73,6 +72,7 @@ class LocalCluster:
         storage: Literal["memory", "disk"] | None = None,
         fsync: Literal["always", "interval"] | None = None,
         keys: bool = False,
+        http: bool = False,
         log_level: Literal["debug", "info", "warning", "error"] = "info",
     ) -> None:
         if nodes < 1:
@@ -84,6 +84,7 @@ class LocalCluster:
         self.names: tuple[str, ...] = tuple(f"n{number}" for number in range(1, nodes + 1))
         self._partitions = partitions
         self._zones = zones
+        self._free_places = partial(free_places, http=http)
         self._has_data_dirs = data_dir
         settings = {
             "partitions": partitions,
@@ -126,13 +127,13 @@ class LocalCluster:
 
     def _start_all(self) -> None:
         for attempt in range(1, _PORT_ATTEMPTS + 1):
-            self._places.update(zip(self.names, free_places(len(self.names)), strict=True))
+            self._places.update(zip(self.names, self._free_places(len(self.names)), strict=True))
             cluster_flags = ["--bootstrap", f"--expect={len(self.names)}", *self._join(self.names)]
             for name in self.names:
                 self._launch(name, cluster_flags)
             try:
                 self.wait_healthy(START_TIMEOUT_S)
-                if self._is_ours():
+                if self._checks.are_own_nodes(START_TIMEOUT_S):
                     return
             except NoRoute:
                 if attempt == _PORT_ATTEMPTS or not any(map(self._has_met_a_taken_port, self.names)):
@@ -154,7 +155,7 @@ class LocalCluster:
         joining = self._join(self.names)
         self.names = (*self.names, name)
         for _ in range(_PORT_ATTEMPTS):
-            (self._places[name],) = free_places(1)
+            (self._places[name],) = self._free_places(1)
             self._launch(name, joining)
             try:
                 self._checks.wait(lambda: self._checks.check_serving(name), START_TIMEOUT_S)
@@ -202,12 +203,6 @@ class LocalCluster:
     def _run(self, name: str) -> None:
         self._processes[name] = self._group.start_node(self._arguments[name], self._logs.file(name))
         self._leaders_until = 0.0
-
-    def _is_ours(self) -> bool:
-        """Return whether the nodes that reply are those of this cluster: another one may have bound a port first."""
-        ours = {name: Addresses(place.client, place.pubsub) for name, place in self._places.items()}
-        with connect(self._places[self.names[0]].client, timeout=START_TIMEOUT_S, key=self._key) as client:
-            return {node.name: next(iter(node.addresses.values())) for node in client.cluster().nodes} == ours
 
     def _has_met_a_taken_port(self, name: str) -> bool:
         return self._processes[name].poll() is not None and "Address already in use" in self._logs.tail(name, 1)
@@ -289,6 +284,11 @@ class LocalCluster:
     def peers(self) -> dict[str, str]:
         """The peer address of each node, by name. Use them to `--join` a node of your own."""
         return {name: place.peer for name, place in self._places.items()}
+
+    @property
+    def urls(self) -> dict[str, str]:
+        """The URL of each node's live page, by name. Needs `http=True`."""
+        return {name: f"http://{place.http}" for name, place in self._places.items() if place.http}
 
     @property
     def pids(self) -> dict[str, int]:

@@ -11,9 +11,10 @@ from gimmal.client.admin import ask_status, send_admin_command
 from gimmal.client.balance import imbalance
 from gimmal.client.cluster_info import Cluster
 from gimmal.client.key_source import KeySource
-from gimmal.client.sync import Client
+from gimmal.client.sync import Client, connect
 from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome
 from gimmal.cluster.meta.voters import voters_wanted
+from gimmal.cluster.table import Addresses
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute, OperationTimeout
 from gimmal.testing.ports import NodeAddresses
 
@@ -71,6 +72,12 @@ class NodeChecks:
         status = self._processes[name].poll()
         if status is not None:
             raise NoRoute(f"node {name} ended with status {status}; {self._shown_log(name)}")
+
+    def are_own_nodes(self, timeout: float) -> bool:
+        """Return whether the nodes that reply are those of this cluster: another one may have bound a port first."""
+        ours = {name: Addresses(place.client, place.pubsub) for name, place in self._places.items()}
+        with connect(next(iter(ours.values())).client, timeout=timeout, key=self._key) as client:
+            return {node.name: next(iter(node.addresses.values())) for node in client.cluster().nodes} == ours
 
     def check_serving(self, name: str) -> dict[str, int | str]:
         """Return the status of a node if it serves."""

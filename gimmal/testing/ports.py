@@ -10,17 +10,19 @@ _HOST: Final = "127.0.0.1"
 
 
 class NodeAddresses(NamedTuple):
-    """The three addresses on which a node listens, each as `host:port`."""
+    """The addresses on which a node listens, each as `host:port`. `http` is empty for a node without HTTP."""
 
     client: str
     peer: str
     pubsub: str
+    http: str = ""
 
 
-def free_places(count: int) -> list[NodeAddresses]:
+def free_places(count: int, *, http: bool = False) -> list[NodeAddresses]:
     """Return free addresses for `count` nodes."""
-    addresses = [f"{_HOST}:{port}" for port in free_ports(3 * count)]
-    return [NodeAddresses(*addresses[start : start + 3]) for start in range(0, len(addresses), 3)]
+    each = 4 if http else 3
+    addresses = [f"{_HOST}:{port}" for port in free_ports(each * count)]
+    return [NodeAddresses(*addresses[start : start + each]) for start in range(0, len(addresses), each)]
 
 
 def free_ports(count: int) -> list[int]:

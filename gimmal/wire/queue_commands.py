@@ -121,6 +121,11 @@ def queue_of(shard: bytes) -> bytes:
     return shard[1:-1].rpartition(b"/")[0] if shard.endswith(b"}") else shard[:-1]
 
 
+def shard_number(shard: bytes) -> bytes:
+    """Return the digits of a shard's number, by its key. A queue with a hash tag has only shard 0."""
+    return shard[:-1].rpartition(b"/")[2] if shard.endswith(b"}") else b"0"
+
+
 def extra_bytes(command: Command) -> int:
     """Return the approximate size of a command's arguments in a log in bytes."""
     code = command[0]

@@ -132,6 +132,21 @@ def dead_letters(
     return sorted(letters.values(), key=lambda letter: letter.last_failure)[:limit]
 
 
+def sample_dead_letters(
+    shards: QueueShards, deliveries: Deliveries, group: bytes, limit: int
+) -> Plan[list[DeadLetter]]:
+    """Return up to `limit` dead letters with encoded payloads, from one shard at a time, to bound the memory."""
+    letters: list[DeadLetter] = []
+    for shard, counts in (yield from _counts(shards, deliveries, group)).items():
+        if len(letters) >= limit or sum(len(letter.payload) for letter in letters) >= limits.GRANT_BYTES_MAX:
+            break
+        if counts[_DEAD]:
+            command: Command = (wire.DEAD_LETTERS, group, 0, limit - len(letters))
+            pages = yield from _in_group(shards, deliveries, [(shard, command)])
+            letters += [_letter(shard, row, bytes) for row in pages.get(shard, ())]
+    return letters
+
+
 def _letter(shard: int, row: Any, decode: Callable[[bytes], Any]) -> DeadLetter:
     number, data, created_ms, attempts, retries, failures = row
     headers: dict[str, str] = {}

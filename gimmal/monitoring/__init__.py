@@ -1,0 +1,1 @@
+"""HTTP at a node: metrics, probes and the live page. Start with `routes`; `docs/monitoring.md` describes the use."""

@@ -1,0 +1,70 @@
+"""The nodes and partitions of the live page: the table of this node, and the status that each node reports."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final
+
+from gimmal.client.admin import ask_status
+from gimmal.client.key_source import KeySource
+from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow
+from gimmal.errors import GimmalError
+from gimmal.node.clocks import read_clocks
+from gimmal.node.core import NodeCore
+
+_TIMEOUT_S: Final = 1.0
+_CONCURRENT_REQUESTS: Final = 8
+_SHOWN: Final = (
+    *("state", "meta_role", "uptime_s", "operations", "queue_listings"),
+    *("connections", "entries", "memory_bytes", "max_memory_bytes"),
+)
+
+
+class ClusterView:
+    """Describes the cluster of a node. `key` is the key for requests to the other nodes."""
+
+    def __init__(self, core: NodeCore, key: KeySource) -> None:
+        self._core = core
+        self._key = key
+        self._threads = ThreadPoolExecutor(_CONCURRENT_REQUESTS, "gimmal-http-status")
+
+    async def describe(self) -> dict[str, Any]:
+        """Return the cluster as JSON data. It has no nodes while this node has no table."""
+        core, now = self._core, read_clocks()
+        table = core.data.table
+        nodes, partitions = (table.nodes, table.partitions) if table is not None else ((), ())
+        return {
+            "name": core.name,
+            "at_s": now.seconds,
+            "why": core.control.status_reason(),
+            "has_lease": now.seconds < core.control.lease_until(),
+            "needs_key": bool(self._key),
+            "partitions": [_partition(row) for row in partitions],
+            "nodes": await asyncio.gather(*map(self._node, nodes)),
+        }
+
+    async def _node(self, row: NodeRow) -> dict[str, Any]:
+        address = row.networks[0][1].client
+        if row.name == self._core.name:
+            status = self._core.facts(read_clocks())
+        elif row.status == ALIVE:
+            status = await asyncio.wrap_future(self._threads.submit(self._fetch_status, row.name, address))
+        else:
+            status = {"state": row.status}
+        return {"name": row.name, "address": address, "zone": row.zone, **{key: status.get(key) for key in _SHOWN}}
+
+    def _fetch_status(self, name: str, address: str) -> dict[str, int | str]:
+        try:
+            status = ask_status(address, _TIMEOUT_S, self._key)
+        except GimmalError:
+            status = {}
+        return status if status.get("name") == name else {"state": "unreachable"}
+
+
+def _partition(row: PartitionRow) -> dict[str, Any]:
+    return {
+        "leader": row.leader,
+        "replicas": row.replicas,
+        "adding": row.adding,
+        "in_sync": [member.name for member in row.in_sync],
+        "is_lost": row.is_lost,
+    }

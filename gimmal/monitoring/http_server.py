@@ -1,0 +1,180 @@
+"""A small HTTP/1.1 server on the loop of the node: one request per connection, bounded in size, time and number.
+
+At the limit of connections a new one replaces the oldest, so idle connections cannot keep a probe out. No error of a
+request reaches the loop, where it would stop the node.
+
+It uses plain sockets: each asyncio transport is a reference cycle, which a node does not free (`gimmal.node.run`).
+"""
+
+import asyncio
+import logging
+import re
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from http import HTTPStatus
+from typing import Final, NamedTuple, TypeAlias
+
+from gimmal.errors import ConfigError
+
+logger = logging.getLogger("gimmal.node")
+
+CONNECTIONS_MAX: Final = 128
+CONNECTION_S: Final = 15.0
+HEAD_BYTES_MAX: Final = 16_384
+BODY_BYTES_MAX: Final = 4_096
+_ACCEPT_AGAIN_S: Final = 0.1
+
+_REQUEST_LINE: Final = re.compile(r"([A-Z]+) (/[!-~]*) HTTP/1\.[01]")
+_HEADERS: Final = (
+    "Connection: close",
+    "Cache-Control: no-store",
+    "Content-Security-Policy: default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "Cross-Origin-Resource-Policy: same-origin",
+    "X-Content-Type-Options: nosniff",
+)
+
+
+class Request(NamedTuple):
+    """A request. `path` has no query, the names of `headers` are in lower case, and `peer` is a `host:port`."""
+
+    method: str
+    path: str
+    headers: dict[str, str]
+    body: bytes
+    peer: str
+
+
+class Response(NamedTuple):
+    """A response in UTF-8."""
+
+    body: bytes
+    media_type: str = "text/plain"
+    status: HTTPStatus = HTTPStatus.OK
+
+
+class HttpError(Exception):
+    """Refuses a request with a status and a text."""
+
+    def __init__(self, status: HTTPStatus, text: str) -> None:
+        super().__init__(text)
+        self.response = Response(f"{text}\n".encode(errors="backslashreplace"), status=status)
+
+
+Handler: TypeAlias = Callable[[Request], Awaitable[Response]]
+
+
+def listen(address: str) -> socket.socket:
+    """Return a socket that listens on a `host:port`; raise ConfigError if that is not possible."""
+    host, _, port = address.rpartition(":")
+    family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
+    try:
+        listener = socket.create_server((host.strip("[]*"), int(port)), family=family)
+    except OSError as reason:
+        raise ConfigError(f"cannot listen on {address}: {reason.strerror}. Set 'http' to another address") from None
+    listener.settimeout(0)
+    return listener
+
+
+async def serve(listener: socket.socket, handler: Handler) -> None:
+    """Serve requests until the task is cancelled, then close the listener."""
+    tasks: dict[asyncio.Task[None], None] = {}
+
+    def close(connection: socket.socket, task: asyncio.Task[None]) -> None:
+        tasks.pop(task, None)
+        connection.close()
+
+    with listener:
+        while True:
+            await _readable(listener)
+            try:
+                connection, (host, port, *_) = listener.accept()
+            except OSError:  # the process has no descriptor left, or the peer has aborted
+                await asyncio.sleep(_ACCEPT_AGAIN_S)
+                continue
+            connection.settimeout(0)
+            if len(tasks) >= CONNECTIONS_MAX:
+                oldest = next(iter(tasks))
+                del tasks[oldest]
+                oldest.cancel()
+            task = asyncio.create_task(_exchange(connection, f"{host}:{port}", handler))
+            task.add_done_callback(partial(close, connection))
+            tasks[task] = None
+
+
+async def _readable(source: socket.socket) -> None:
+    """Wait until a socket is readable. Unlike `sock_accept` and `sock_recv`, this always gives the node a turn."""
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(source.fileno(), is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(source.fileno())
+
+
+async def _exchange(connection: socket.socket, peer: str, handler: Handler) -> None:
+    send = partial(asyncio.get_running_loop().sock_sendall, connection)
+    with suppress(OSError):  # also the timeout
+        async with asyncio.timeout(CONNECTION_S):
+            request = None
+            try:
+                request = await _read_request(connection, peer)
+                response = await _respond(request, handler)
+            except HttpError as error:
+                response = error.response
+            await send(_head_of(response))
+            if request is None or request.method != "HEAD":
+                await send(response.body)
+
+
+async def _respond(request: Request, handler: Handler) -> Response:
+    try:
+        return await handler(request)
+    except HttpError:
+        raise
+    except Exception:
+        logger.exception("HTTP request failed: %s %s", request.method, request.path)
+        raise HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error: see the log of the node") from None
+
+
+async def _read_request(connection: socket.socket, peer: str) -> Request:
+    data = b""
+    while b"\r\n\r\n" not in data:
+        if len(data) >= HEAD_BYTES_MAX:
+            text = f"cannot read the request: its headers have more than {HEAD_BYTES_MAX} bytes"
+            raise HttpError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text)
+        data += await _receive(connection, HEAD_BYTES_MAX - len(data))
+    head, _, body = data.partition(b"\r\n\r\n")
+    first, *lines = head.decode("latin-1").split("\r\n")
+    headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
+    start = _REQUEST_LINE.fullmatch(first)
+    digits = re.fullmatch("[0-9]{1,20}", headers.get("content-length", "0"))
+    if start is None or digits is None or "transfer-encoding" in headers:
+        raise HttpError(HTTPStatus.BAD_REQUEST, "cannot read the request: use HTTP/1.1, and Content-Length for a body")
+    length = int(digits[0])
+    if length > BODY_BYTES_MAX:
+        text = f"cannot read the request: its body has more than {BODY_BYTES_MAX} bytes"
+        raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, text)
+    while len(body) < length:
+        body += await _receive(connection, length - len(body))
+    return Request(start[1], start[2].partition("?")[0], headers, body[:length], peer)
+
+
+async def _receive(connection: socket.socket, bytes_max: int) -> bytes:
+    await _readable(connection)
+    if data := connection.recv(bytes_max):
+        return data
+    raise ConnectionAbortedError
+
+
+def _head_of(response: Response) -> bytes:
+    lines = [
+        f"HTTP/1.1 {response.status.value} {response.status.phrase}",
+        f"Content-Type: {response.media_type}; charset=utf-8",
+        f"Content-Length: {len(response.body)}",
+        *_HEADERS,
+    ]
+    if response.status == HTTPStatus.UNAUTHORIZED:
+        lines.append('WWW-Authenticate: Basic realm="gimmal", charset="UTF-8"')
+    return "\r\n".join([*lines, "", ""]).encode()

@@ -1,0 +1,191 @@
+"""The metrics of one node, in the text format of Prometheus. They need no other node.
+
+A node reports the queue shards and the followers of the partitions that it leads. So the sum over all nodes counts
+each message once. A name that ends in `_total` is a counter.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import accumulate
+from typing import Final
+
+from gimmal.escaping import escaped
+from gimmal.monitoring.readiness import risk_of_stopping
+from gimmal.node.clocks import read_clocks
+from gimmal.node.config import NodeConfig
+from gimmal.node.metered_core import BOUNDS_S, TIMED_ONE_IN, MeteredCore
+from gimmal.wire import commands
+from gimmal.wire.messages import Refusal
+from gimmal.wire.queue_commands import queue_of, shard_number
+
+MEDIA_TYPE: Final = "text/plain; version=0.0.4"
+GROUPS_MAX: Final = 5_000
+_TURN_S: Final = 0.002
+
+_FROM_STATUS: Final = {
+    "serving": ("serving", "1 if the node serves."),
+    "ready": ("ready", "1 if /readyz succeeds."),
+    "has_lease": ("has_lease", "1 if the node has a lease of the meta group."),
+    "uptime_s": ("uptime_seconds", "Time since the start of the process."),
+    "nodes_alive": ("nodes_alive", "Nodes of the cluster that are not fenced."),
+    "hits": ("hits_total", "Keys that get and get_many have found."),
+    "misses": ("misses_total", "Keys that get and get_many have not found."),
+    "expired": ("expired_keys_total", "Keys deleted at their expiry time."),
+    "evicted": ("evicted_keys_total", "Keys deleted at a memory limit."),
+    "entries": ("entries", "Keys in all replicas on the node."),
+    "max_entries": ("entries_limit", "The setting max_entries."),
+    "memory_bytes": ("memory_bytes", "Memory of the data in all replicas on the node."),
+    "max_memory": ("memory_limit_bytes", "The setting max_memory."),
+    "disk_bytes": ("disk_bytes", "Size of the stored replicas."),
+    "disk_free_bytes": ("disk_free_bytes", "Free space for the data directory."),
+    "connections": ("connections", "Connections of clients and subscribers."),
+    "connections_max": ("connections_limit", "The setting connections_max."),
+    "connections_refused": ("connections_refused_total", "Connections closed at a limit."),
+    "keys_refused": ("authentication_failures_total", "Connections refused because of their key."),
+    "protocol_errors": ("protocol_errors_total", "Malformed messages."),
+    "consumes_waiting": ("consumes_waiting", "Consume requests that wait for a message."),
+    "subscriptions": ("subscriptions", "Subscriptions to channels and patterns."),
+    "slow_subscribers": ("slow_subscribers_total", "Times that a slow subscriber began to miss messages."),
+    "partitions_led": ("partitions_led", "Partitions that the node leads."),
+    "partitions_held": ("replicas", "Replicas on the node."),
+    "partitions_under_replicated": ("partitions_under_replicated", "Partitions here that lack an in-sync replica."),
+    "without_leader": ("partitions_without_leader", "Partitions of the cluster that have no leader."),
+    "lost": ("partitions_lost", "Partitions of the cluster that have lost all complete replicas."),
+    "uncommitted_bytes": ("uncommitted_bytes", "Writes that wait for followers or the disk."),
+}
+"""The name and description of a metric, by its key in the status."""
+
+_OF_GROUPS: Final = (
+    ("queue_pending", "Messages that wait for a consumer."),
+    ("queue_in_progress", "Messages that are delivered and not settled."),
+    ("queue_completed_total", "Acknowledged messages."),
+    ("queue_dead_letters", "Dead letters."),
+    ("queue_delayed", "Messages that are not due yet."),
+    ("queue_redelivered_total", "Deliveries after the first."),
+    ("queue_expired_total", "Messages that have expired."),
+    ("queue_oldest_age_seconds", "Age of the oldest pending message."),
+)
+"""In the order of `Group.counts`."""
+
+
+async def render(core: MeteredCore, config: NodeConfig) -> bytes:
+    """Return all metrics."""
+    return "".join([*_status(core, config), *_commands(core), *_lag(core), *await _queues(core)]).encode()
+
+
+def shown_name(name: bytes) -> str:
+    """Return a name as one line of valid Unicode. Different names have different results."""
+    return escaped(name.decode(errors="surrogateescape").replace("\\", "\\\\"))
+
+
+def _status(core: MeteredCore, config: NodeConfig) -> Iterator[str]:
+    status = core.facts(read_clocks())
+    partitions = core.data.table.partitions if core.data.table is not None else ()
+    is_serving = status["state"] == "serving"
+    values: dict[str, int | str | None] = {
+        **status,
+        "serving": is_serving,
+        "ready": is_serving and not risk_of_stopping(status),
+        "max_entries": config.max_entries,
+        "max_memory": config.max_memory,
+        "connections_max": config.connections_max,
+        "without_leader": sum(row.leader is None for row in partitions),
+        "lost": sum(row.is_lost for row in partitions),
+    }
+    labels = _labels(name=core.name, cluster_id=status["cluster"], zone=config.zone, meta_role=status["meta_role"])
+    yield _family("node_info", "Always 1; the labels describe the node.", [(labels, 1)])
+    for key, (name, text) in _FROM_STATUS.items():
+        if (value := values.get(key)) is not None:
+            yield _family(name, text, [("", int(value))])
+
+
+def _commands(core: MeteredCore) -> Iterator[str]:
+    names = {code: name.replace(" ", "_") for code, name in commands.NAMES.items() if code < commands.FIRST_OWN}
+    counts = [(_labels(command=name), core.operations[code]) for code, name in names.items()]
+    yield _family("commands_total", "Operations received from clients.", counts)
+    refusals = [(_labels(reason=refusal.name.lower()), core.refusals[refusal]) for refusal in Refusal]
+    yield _family("refusals_total", "Operations refused.", refusals)
+    name = "command_duration_seconds"
+    yield _family(name, f"Time from arrival to reply, of one operation in {TIMED_ONE_IN}.", kind="histogram")
+    for code, histogram in core.durations.items():
+        for bound, count in zip((*BOUNDS_S, "+Inf"), accumulate(histogram.counts), strict=True):
+            yield _sample(f"{name}_bucket", _labels(command=names[code], le=bound), count)
+        yield _sample(f"{name}_sum", _labels(command=names[code]), histogram.sum_s)
+        yield _sample(f"{name}_count", _labels(command=names[code]), sum(histogram.counts))
+
+
+def _lag(core: MeteredCore) -> Iterator[str]:
+    """Yield the lag of each follower. Its age is a lower bound if the log no longer has the next entry."""
+    now_ms = _now_ms(core)
+    entries, ages_ms = Counter[str](), Counter[str]()
+    for replica in core.data.serving.replica_manager.replicas.values():
+        log = replica.log
+        for progress in replica.leader_state.followers if replica.leader_state is not None else ():
+            name = progress.member.name
+            has = max(progress.match, progress.aligns_at or 0)
+            entries[name] += log.last - has
+            if has < log.last:
+                logged_ms = log.entries[max(has - log.base, 0)][1] if log.entries else log.now_ms
+                ages_ms[name] = max(ages_ms[name], now_ms - logged_ms)
+    counts = [(_labels(follower=name), entries[name]) for name in entries]
+    yield _family("replication_lag_entries", "Log entries that a follower has not acknowledged.", counts)
+    ages_s = [(_labels(follower=name), ages_ms[name] / 1000) for name in entries]
+    yield _family("replication_lag_seconds", "Age of the oldest entry that a follower has not acknowledged.", ages_s)
+
+
+async def _queues(core: MeteredCore) -> list[str]:
+    """Return the metrics of consumer groups. The node has a turn every `_TURN_S`, in which queues may change."""
+    families = [[_family(name, text)] for name, text in _OF_GROUPS]
+    count, turn_at_s = 0, 0.0
+    for partition, key, group_name in _groups(core):
+        if read_clocks().seconds > turn_at_s:
+            await asyncio.sleep(0)
+            turn_at_s = read_clocks().seconds + _TURN_S
+        try:
+            group = core.data.serving.partitions.served[partition].engine.queues.shards[key].groups[group_name]
+        except KeyError:
+            continue
+        count += 1
+        if count <= GROUPS_MAX:
+            queue, shard = shown_name(queue_of(key)), shown_name(shard_number(key))
+            labels = _labels(queue=queue, group=shown_name(group_name), shard=shard)
+            *counts, age_ms = group.counts(_now_ms(core))
+            for lines, (name, _), value in zip(families, _OF_GROUPS, (*counts, age_ms / 1000), strict=True):
+                lines.append(_sample(name, labels, value))
+    text = f"Groups of shards without metrics, because the node leads more than {GROUPS_MAX}."
+    return [*map("".join, families), _family("queue_groups_omitted", text, [("", max(count - GROUPS_MAX, 0))])]
+
+
+def _groups(core: MeteredCore) -> Iterator[tuple[int, bytes, bytes]]:
+    for partition, replica in core.data.serving.partitions.served.copy().items():
+        for key, shard in replica.engine.queues.shards.copy().items():
+            for name in list(shard.groups):
+                yield partition, key, name
+
+
+def _now_ms(core: MeteredCore) -> int:
+    """Return the time of the cluster, without advancing the clock of the core."""
+    last_turn = core.data.serving.now
+    return last_turn.unix_ms + int((read_clocks().seconds - last_turn.seconds) * 1000)
+
+
+# -- the text format ----------------------------------------------------------------------------------------------
+
+
+def _family(name: str, text: str, samples: Iterable[tuple[str, float]] = (), kind: str = "") -> str:
+    kind = kind or ("counter" if name.endswith("_total") else "gauge")
+    head = f"# HELP gimmal_{name} {text}\n# TYPE gimmal_{name} {kind}\n"
+    return head + "".join(_sample(name, labels, value) for labels, value in samples)
+
+
+def _sample(name: str, labels: str, value: float) -> str:
+    return f"gimmal_{name}{labels} {value}\n"
+
+
+def _labels(**values: object) -> str:
+    return "{" + ",".join(f'{name}="{_quoted(str(value))}"' for name, value in values.items()) + "}"
+
+
+def _quoted(text: str) -> str:
+    return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")

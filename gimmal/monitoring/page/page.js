@@ -1,0 +1,241 @@
+// The live page. Clients choose names and payloads, so data becomes text nodes and attributes, and never markup.
+
+const POLL_MS = 1000;
+const TIMEOUT_MS = 10000;
+const TREND_POINTS = 60;
+const MISSING = "–";
+
+const $ = (id) => document.getElementById(id);
+
+// -- elements and texts -------------------------------------------------------------------------------------------
+
+function element(tag, attributes, ...children) {
+  const isSvg = ["svg", "polyline", "polygon"].includes(tag);
+  const made = isSvg ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
+  made.append(...children);
+  return made;
+}
+
+// Replaces only the children that have changed, so that focus, selection and tooltips stay.
+function update(parent, children) {
+  children.forEach((child, index) => {
+    const old = parent.childNodes[index];
+    if (!old) parent.append(child);
+    else if (old.isEqualNode(child)) return;
+    else if (old.cloneNode().isEqualNode(child.cloneNode())) update(old, [...child.childNodes]);
+    else old.replaceWith(child);
+  });
+  while (parent.childNodes.length > children.length) parent.lastChild.remove();
+}
+
+function row(texts, figures) {
+  const left = texts.map((text) => element("td", { class: "text" }, text));
+  return element("tr", {}, ...left, ...figures.map((figure) => element("td", {}, figure)));
+}
+
+function scaled(value, units) {
+  if (value == null) return MISSING;
+  const [unit, factor] = Object.entries(units).findLast(([, factor]) => factor === 1 || value >= 2 * factor);
+  return `${number(value / factor)} ${unit}`;
+}
+
+const number = (value) => (value == null ? MISSING : Math.round(value).toLocaleString("en"));
+const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+const size = (bytes) => scaled(bytes, { B: 1, KiB: 2 ** 10, MiB: 2 ** 20, GiB: 2 ** 30 });
+const duration = (seconds) => scaled(seconds, { s: 1, min: 60, h: 3600, d: 86400 });
+
+// -- requests -----------------------------------------------------------------------------------------------------
+
+async function request(path, body) {
+  const url = new URL(path, location.origin + location.pathname); // fetch refuses a base with a password
+  const post = body && { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
+  const response = await fetch(url, { ...post, signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
+  if (!response) throw new Error(`no reply from ${location.host}`);
+  if (!response.ok) throw new Error((await response.text()).trim());
+  return response.json();
+}
+
+async function poll(name, show, showError) {
+  if (!document.hidden) {
+    try {
+      show(await request(`api/${name}`));
+      $(name).classList.remove("stale");
+    } catch (error) {
+      showError(error.message);
+      $(name).classList.add("stale");
+    }
+  }
+  setTimeout(poll, POLL_MS, name, show, showError);
+}
+
+// -- nodes and partitions -----------------------------------------------------------------------------------------
+
+let cluster = { nodes: [] };
+
+function showCluster(next) {
+  showHealth(...healthOf(next));
+  if (next.at_s === cluster.at_s) return;
+  const previous = cluster;
+  cluster = next;
+  document.title = `${cluster.name} · gimmal`;
+  $("source").textContent = `live from node ${cluster.name}`;
+  $("key-field").hidden = !(cluster.needs_key && isSecureContext);
+  update($("nodes"), cluster.nodes.map((node) => nodeRow(node, previous)));
+  update($("partitions"), cluster.nodes.flatMap(({ name }) => [element("b", {}, name), replicasOn(name)]));
+}
+
+function showHealth(level, text) {
+  $("health").className = `banner ${level}`;
+  update($("health"), [new Text(text)]);
+}
+
+function healthOf({ name, why, has_lease, nodes, partitions }) {
+  if (why) return ["bad", `Not serving: ${why}`];
+  if (!has_lease) return ["bad", `No majority: ${name} has no lease of the meta group. Its view may be out of date`];
+  const problems = nodes.filter((node) => node.state !== "serving").map((node) => `${node.name} is ${node.state}`);
+  const tests = {
+    "lost": (one) => one.is_lost,
+    "without a leader": (one) => !one.leader && !one.is_lost,
+    "under-replicated": (one) => one.leader && one.in_sync.length < one.replicas.length,
+  };
+  for (const [text, test] of Object.entries(tests)) {
+    const count = partitions.filter(test).length;
+    if (count) problems.push(`${count} of ${partitions.length} partitions ${text}`);
+  }
+  if (partitions.some((one) => !one.leader)) return ["bad", `Unavailable: ${problems.join(", ")}`];
+  if (problems.length) return ["warn", `Degraded: ${problems.join(", ")}`];
+  const sizes = `${counted(nodes.length, "node")}, ${counted(partitions.length, "partition")}`;
+  return ["good", `Healthy: ${sizes}, all replicas in sync`];
+}
+
+function nodeRow(node, previous) {
+  const operations = (one) => (one?.operations ?? NaN) - (one?.queue_listings ?? 0);
+  const before = previous.nodes.find(({ name }) => name === node.name);
+  const rate = (operations(node) - operations(before)) / (cluster.at_s - previous.at_s);
+  const held = cluster.partitions.filter((one) => roleIn(one, node.name) !== "absent");
+  const state = element("span", { class: `badge ${node.state === "serving" ? "good" : "bad"}` }, node.state);
+  return row(
+    [node.name, state, node.zone ? `${node.address} (${node.zone})` : node.address, node.meta_role || MISSING],
+    [
+      number(held.filter((one) => one.leader === node.name).length),
+      `${held.filter((one) => one.in_sync.includes(node.name)).length} / ${held.length}`,
+      number(node.entries),
+      size(node.memory_bytes) + (node.max_memory_bytes ? ` / ${size(node.max_memory_bytes)}` : ""),
+      number(node.connections),
+      rate >= 0 ? number(rate) : MISSING,
+      duration(node.uptime_s),
+    ],
+  );
+}
+
+function roleIn({ leader, replicas, adding, in_sync }, name) {
+  if (!replicas.includes(name) && !adding.includes(name)) return "absent";
+  if (!leader) return "offline";
+  if (leader === name) return "leader";
+  if (in_sync.includes(name)) return "in-sync";
+  return adding.includes(name) ? "adding" : "behind";
+}
+
+function replicasOn(name) {
+  const cells = cluster.partitions.map((one, index) => {
+    const title = `Partition ${index}\nleader: ${one.leader ?? "none"}\nin sync: ${one.in_sync.join(", ") || "none"}`;
+    return element("i", { class: roleIn(one, name), title });
+  });
+  return element("div", { class: cells.length <= 256 ? "replicas spaced" : "replicas" }, ...cells);
+}
+
+// -- queues -------------------------------------------------------------------------------------------------------
+
+let groups = new Map();
+
+function showQueues(reply) {
+  reply.groups.sort((a, b) => a.queue.text.localeCompare(b.queue.text) || a.group.text.localeCompare(b.group.text));
+  groups = new Map(reply.groups.map((group) => {
+    const id = `${group.queue.hex}/${group.group.hex}`;
+    const trend = [...(groups.get(id)?.trend ?? [group.pending]), group.pending].slice(-TREND_POINTS);
+    return [id, { ...group, id, trend }];
+  }));
+  const all = reply.count ? counted(reply.count, "consumer group") : "None yet";
+  $("queues-note").textContent = groups.size < reply.count ? `The fullest ${groups.size} of ${all}` : all;
+  showGroups();
+}
+
+function showGroups() {
+  const wanted = $("filter").value.toLowerCase();
+  const shown = [...groups.values()].filter(({ queue }) => queue.text.toLowerCase().includes(wanted));
+  update($("queues"), shown.map(groupRow));
+}
+
+function groupRow(group) {
+  const button = element("button", { class: "bad", value: group.id }, `Show ${number(group.dead_letter)}`);
+  return row(
+    [group.queue.text, group.group.text],
+    [
+      sparkline(group.trend),
+      number(group.pending),
+      group.pending ? duration(group.oldest_age) : MISSING,
+      ...[group.in_progress, group.delayed, group.completed].map(number),
+      group.dead_letter ? button : "0",
+    ],
+  );
+}
+
+function sparkline(values) {
+  const most = Math.max(10, ...values);
+  const points = values.map((value, index) => [(120 * index) / (values.length - 1), 24 - (24 * value) / most]).join(" ");
+  return element("svg", {}, element("polygon", { points: `0,24 ${points} 120,24` }), element("polyline", { points }));
+}
+
+// -- dead letters -------------------------------------------------------------------------------------------------
+
+let opened;
+
+// Sends a request about the opened group. `show` gets the reply, and returns the note below the letters.
+async function requestLetters(path, show) {
+  const asked = opened;
+  $("redrive").disabled = true;
+  $("letters-note").textContent = "Waiting for the cluster…";
+  try {
+    const key = await $("key").files[0]?.text();
+    const reply = await request(path, { queue: asked.queue.hex, group: asked.group.hex, key });
+    if (asked === opened) $("letters-note").textContent = show(reply);
+  } catch (error) {
+    if (asked === opened) $("letters-note").textContent = error.message;
+  }
+}
+
+function openLetters(group) {
+  opened = group;
+  $("letters-title").textContent = `Dead letters of ${group.queue.text}, group ${group.group.text}`;
+  update($("letters"), []);
+  if (!$("dialog").open) $("dialog").showModal();
+  requestLetters("api/dead-letters", (letters) => {
+    update($("letters"), letters.map(letterRow));
+    $("redrive").disabled = !letters.length;
+    const shown = letters.length < group.dead_letter ? `Showing ${letters.length} of ${group.dead_letter}. ` : "";
+    return `${shown}A redrive requeues all dead letters of the group, and resets their failures.`;
+  });
+}
+
+function letterRow({ id, payload, error, attempts, failed_at }) {
+  return row([id, element("code", {}, payload), error], [number(attempts), new Date(failed_at * 1000).toLocaleString()]);
+}
+
+function redrive() {
+  requestLetters("api/redrive", (count) => {
+    update($("letters"), []);
+    return `Requeued ${counted(count, "message")}.`;
+  });
+}
+
+$("filter").oninput = showGroups;
+$("queues").onclick = ({ target }) => {
+  if (target.matches("button")) openLetters(groups.get(target.value));
+};
+$("key").onchange = () => openLetters({ ...opened });
+$("redrive").onclick = redrive;
+$("close").onclick = () => $("dialog").close();
+
+poll("cluster", showCluster, (text) => showHealth("bad", `Out of date: ${text}`));
+poll("queues", showQueues, (text) => ($("queues-note").textContent = `Out of date: ${text}`));

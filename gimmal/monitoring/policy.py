@@ -1,0 +1,108 @@
+"""Decides which HTTP requests are permitted. Probes need no permission.
+
+- Names and counts need the password. A node with a key and without a password does not serve them.
+- Without a password, a request must name this node as its host. Otherwise a web site could point its own name at the
+  node, and read from it through the browser of an operator (DNS rebinding).
+- On a node with a key, dead letters need the key of a client, with the same rights as on the client port.
+"""
+
+import hmac
+from base64 import b64decode
+from http import HTTPStatus
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+from gimmal.errors import ConfigError
+from gimmal.monitoring.http_server import HttpError, Request
+from gimmal.node.access_control import AccessControl
+from gimmal.node.config import NodeConfig, is_loopback
+from gimmal.security.key_files import parse_client_key, read_text
+from gimmal.security.key_pairs import encode
+from gimmal.types import Command
+from gimmal.wire.rights import RIGHTS_BY_CODE
+
+_PASSWORD_LENGTH_MIN: Final = 16
+"""Attempts are not limited, so a password must be too long to guess."""
+
+
+class Policy:
+    """The rules of one node. Its checks raise `HttpError`.
+
+    Raises:
+        ConfigError: the password cannot be used. Or other machines would have access without password and key.
+    """
+
+    def __init__(self, config: NodeConfig, access: AccessControl | None) -> None:
+        assert config.http is not None, "the node serves HTTP"
+        self._access = access
+        self._password = _read_password(config.http_password_file) if config.http_password_file else b""
+        addresses = [config.http, config.advertise_client or config.client, *(one.client for _, one in config.networks)]
+        self._hosts = {"localhost", *map(_host_of, addresses)}
+        if not (self._password or access is not None or config.insecure or is_loopback(config.http)):
+            raise ConfigError(
+                f"node {config.name} would serve dead letters to every program that reaches {config.http}. Set "
+                "--http-password-file, or use --insecure if all programs in this network are trusted"
+            )
+
+    def check_viewer(self, request: Request) -> None:
+        """Check that a request may see the names and counts of the cluster."""
+        host = _host_of(request.headers.get("host", ""))
+        if self._password:
+            if not hmac.compare_digest(_password_in(request), self._password):
+                raise HttpError(HTTPStatus.UNAUTHORIZED, "access denied: send the HTTP password, with any user name")
+        elif self._access is not None:
+            raise _denied("a node with a key serves only probes without a password. Set --http-password-file")
+        elif host not in self._hosts and not _is_ip_address(host):
+            raise _denied("the URL has another host name than the node. Use its IP address, or --http-password-file")
+
+    def check_command(self, request: Request, key_file: str, command: Command) -> None:
+        """Check that a request with this content of a key file may send a command."""
+        is_own_page = request.headers.get("sec-fetch-site", "same-origin") == "same-origin"
+        # A browser sends this type for another site only after a CORS preflight, which no node confirms.
+        if not is_own_page or request.headers.get("content-type") != "application/json":
+            raise _denied("the request may come from another site. Send it with Content-Type: application/json")
+        if self._access is None:
+            return
+        if not is_loopback(request.peer):
+            raise _denied("keys are accepted only from this machine, because HTTP is not encrypted. Use a tunnel")
+        try:
+            client = self._access.client_of(encode(parse_client_key(key_file, "the file").pair.public))
+        except (ConfigError, RecursionError):
+            raise _denied("dead letters need the key file of a client") from None
+        if client is None:
+            raise _denied("the key is not in the access file of the node")
+        if not client.may(command):
+            raise _denied(client.explain(RIGHTS_BY_CODE[command[0]]))
+
+
+def _denied(reason: str) -> HttpError:
+    return HttpError(HTTPStatus.FORBIDDEN, f"access denied: {reason}")
+
+
+def _read_password(file: Path) -> bytes:
+    password = read_text(file, "HTTP password file").strip()
+    if len(password) < _PASSWORD_LENGTH_MIN:
+        raise ConfigError(f"the HTTP password in {file} is too short: use at least {_PASSWORD_LENGTH_MIN} characters")
+    return password.encode()
+
+
+def _password_in(request: Request) -> bytes:
+    scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
+    try:
+        return b64decode(credentials).partition(b":")[2] if scheme.lower() == "basic" else b""
+    except ValueError:
+        return b""
+
+
+def _host_of(address: str) -> str:
+    """Return the host of an address whose port may be missing."""
+    return (address[1:].partition("]") if address.startswith("[") else address.partition(":"))[0].lower()
+
+
+def _is_ip_address(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True

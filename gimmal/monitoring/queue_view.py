@@ -1,0 +1,109 @@
+"""The queues and dead letters of the live page, read through a client with all rights. The caller checks rights.
+
+The client connects at its first use. It runs in one thread, so a long reply does not block the loop of the node, and
+only one reply is in memory at a time.
+"""
+
+import asyncio
+import heapq
+import traceback
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final
+
+from gimmal.client.admin import ask_status
+from gimmal.client.key_source import KeySource
+from gimmal.client.queues.admin import sample_dead_letters
+from gimmal.client.sync import Client
+from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound
+from gimmal.monitoring.http_server import HttpError
+from gimmal.monitoring.metrics import shown_name
+from gimmal.wire.codec import unpack_value
+
+_TIMEOUT_S: Final = 4.0
+_GROUPS_MAX: Final = 500
+_LETTERS_MAX: Final = 20
+_DECODED_BYTES_MAX: Final = 65_536
+_TEXT_MAX: Final = 500
+
+
+class QueueView:
+    """The queues of the cluster at a client address. Results are JSON data, and errors are `HttpError`."""
+
+    def __init__(self, address: str, key: KeySource) -> None:
+        self._address = address
+        self._key = key
+        self._client: Client | None = None
+        self._thread = ThreadPoolExecutor(1, "gimmal-http-queues")
+
+    async def groups(self) -> Any:
+        """Return the counts of the consumer groups with the most dead letters and messages, and the number of all."""
+        return await self._run(_groups)
+
+    async def dead_letters(self, queue: bytes, group: bytes) -> Any:
+        """Return some dead letters of a group, with the start of their payloads."""
+        return await self._run(lambda db: _dead_letters(db, queue, group))
+
+    async def redrive(self, queue: bytes, group: bytes) -> Any:
+        """Requeue all dead letters of a group; return how many."""
+        return await self._run(lambda db: db.queue(queue).redrive(group=group))
+
+    async def _run(self, call: Callable[[Client], Any]) -> Any:
+        status, result = await asyncio.wrap_future(self._thread.submit(self._call, call))
+        if status != HTTPStatus.OK:
+            raise HttpError(status, result)
+        return result
+
+    def _call(self, call: Callable[[Client], Any]) -> tuple[HTTPStatus, Any]:
+        try:
+            if self._client is None:
+                ask_status(self._address, _TIMEOUT_S, self._key)  # a client that fails to connect is a reference cycle
+                self._client = Client(self._address, timeout=_TIMEOUT_S, key=self._key)
+            return HTTPStatus.OK, call(self._client)
+        except GimmalError as error:
+            traceback.clear_frames(error.__traceback__)
+            error.__traceback__ = None  # its frames refer to it, and a node does not free old reference cycles
+            is_missing = isinstance(error, QueueNotFound | GroupNotFound)
+            return HTTPStatus.NOT_FOUND if is_missing else HTTPStatus.SERVICE_UNAVAILABLE, str(error)
+
+
+def _dead_letters(db: Client, queue: bytes, group: bytes) -> list[dict[str, Any]]:
+    """Return a sample. `Queue.dead_letters` reads all shards at once, which can take gigabytes."""
+    sample = partial(sample_dead_letters, db.queue(queue)._shards, group=group, limit=_LETTERS_MAX)
+    return [
+        {
+            "id": letter.id,
+            "payload": _preview(letter.payload),
+            "error": _shortened(letter.error or letter.reason),
+            "attempts": letter.attempts,
+            "failed_at": letter.last_failure,
+        }
+        for letter in db._carry_out(sample, None)
+    ]
+
+
+def _preview(data: bytes) -> str:
+    if len(data) > _DECODED_BYTES_MAX:
+        return f"({len(data):,} bytes)"
+    try:
+        return _shortened(repr(unpack_value(data)))
+    except (GimmalError, RecursionError):
+        return _shortened(repr(data))
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= _TEXT_MAX else f"{text[:_TEXT_MAX]}…"
+
+
+def _groups(db: Client) -> dict[str, Any]:
+    groups = [(queue.name, group, counts) for queue in db.queues() for group, counts in queue.groups.items()]
+    fullest = heapq.nlargest(_GROUPS_MAX, groups, key=lambda each: (each[2]["dead_letter"], each[2]["pending"]))
+    rows = [{"queue": _name(queue), "group": _name(group), **counts} for queue, group, counts in fullest]
+    return {"count": len(groups), "groups": rows}
+
+
+def _name(name: str | bytes) -> dict[str, str]:
+    data = name.encode() if isinstance(name, str) else name
+    return {"text": shown_name(data), "hex": data.hex()}

@@ -1,0 +1,94 @@
+"""Counts and times the operations of clients, for the metrics. Only a node with HTTP does this.
+
+Every operation is counted. Of each command, one operation in `TIMED_ONE_IN` is timed from its arrival until its reply
+leaves, so the time includes replication and the disk. Consume requests are not timed: they wait for a message.
+"""
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from random import Random
+from typing import Final
+
+from gimmal.node.clocks import read_clocks
+from gimmal.node.core import NodeCore
+from gimmal.node.settings import NodeSettings
+from gimmal.types import Instant
+from gimmal.wire.commands import FIRST_OWN
+from gimmal.wire.messages import Message, Reply, Request
+from gimmal.wire.queue_commands import CONSUME, LIST_QUEUES
+
+TIMED_ONE_IN: Final = 31
+"""A prime, so that the timed operation does not have the same position in every batch."""
+
+BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+
+_TIMED_MAX: Final = 128
+"""The limit of clients with timed operations, and of those of one client. Some operations never get a reply."""
+
+
+class Histogram:
+    """Durations. `counts` has their number for each of `BOUNDS_S`, and last that of the longer ones."""
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(BOUNDS_S) + 1)
+        self.sum_s = 0.0
+
+    def add(self, duration_s: float) -> None:
+        """Count one duration."""
+        self.counts[bisect_left(BOUNDS_S, duration_s)] += 1
+        self.sum_s += duration_s
+
+
+class MeteredCore(NodeCore):
+    """A core with `operations` and `durations` by the code of the command, and `refusals` by theirs."""
+
+    def __init__(self, settings: NodeSettings, journal: bytes, rng: Random, now: Instant) -> None:
+        super().__init__(settings, journal, rng, now)
+        self.operations = [0] * FIRST_OWN
+        self.durations: defaultdict[int, Histogram] = defaultdict(Histogram)
+        self.refusals: Counter[int] = Counter()
+        self._timed: dict[bytes, dict[int, tuple[int, float]]] = {}  # code and arrival, by client and number
+
+    def receive(self, peer: bytes, message: Message, now: Instant) -> None:
+        """Count and process one message from a client."""
+        if type(message) is Request:
+            counts = self.operations
+            for operation in message.operations:
+                code = operation[5][0]
+                counts[code] = count = counts[code] + 1
+                if count % TIMED_ONE_IN == 1 and code != CONSUME:
+                    self._start_timing(peer, operation[0], code, now)
+        NodeCore.receive(self, peer, message, now)  # `super()` takes longer than the counting
+
+    def drain(self) -> list[tuple[bytes, Message]]:
+        """Count, return and clear the (client, message) pairs to be sent."""
+        outbox = NodeCore.drain(self)
+        for peer, message in outbox:
+            if type(message) is Reply:
+                if message.refusals:
+                    self.refusals.update(refusal for _, refusal, _ in message.refusals)
+                if peer in self._timed:
+                    self._end_timing(peer, message)
+        return outbox
+
+    def facts(self, now: Instant) -> dict[str, int | str]:
+        """Return the status of the node. The live page causes `queue_listings`, and leaves them out of its rates."""
+        return super().facts(now) | {"queue_listings": self.operations[LIST_QUEUES]}
+
+    def _start_timing(self, peer: bytes, number: int, code: int, now: Instant) -> None:
+        timed = self._timed.setdefault(peer, {})
+        timed[number] = code, now.seconds
+        if len(timed) > _TIMED_MAX:
+            del timed[next(iter(timed))]
+        if len(self._timed) > _TIMED_MAX:
+            del self._timed[next(iter(self._timed))]
+
+    def _end_timing(self, peer: bytes, reply: Reply) -> None:
+        timed = self._timed[peer]
+        for number in timed.keys() & reply.numbers:
+            code, arrived_at_s = timed.pop(number)
+            self.durations[code].add(read_clocks().seconds - arrived_at_s)
+        for number, _, _ in reply.refusals:
+            timed.pop(number, None)
+        if not timed:
+            del self._timed[peer]
