@@ -42,7 +42,7 @@ spec:
   selector:
     matchLabels: {app: gimmal}
 ---
-# Only nodes reach the ports for nodes.
+# Only nodes reach the ports for nodes, and only the namespace of Prometheus reaches HTTP. Probes are always allowed.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -52,6 +52,10 @@ spec:
     matchLabels: {app: gimmal}
   ingress:
     - ports: [{port: 7700}, {port: 7702}]
+    - ports: [{port: 7703}]
+      from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
     - ports: [{port: 7701}]
       from:
         - podSelector:
@@ -99,6 +103,7 @@ spec:
             - {name: client, containerPort: 7700}
             - {name: peer, containerPort: 7701}
             - {name: pubsub, containerPort: 7702}
+            - {name: http, containerPort: 7703}
           env:
             - name: GIMMAL_NAME
               valueFrom:
@@ -106,6 +111,8 @@ spec:
             - {name: GIMMAL_CLIENT, value: "0.0.0.0:7700"}
             - {name: GIMMAL_PEER, value: "0.0.0.0:7701"}
             - {name: GIMMAL_PUBSUB, value: "0.0.0.0:7702"}
+            - {name: GIMMAL_HTTP, value: "0.0.0.0:7703"}
+            - {name: GIMMAL_HTTP_PASSWORD_FILE, value: /run/secrets/gimmal-http/password}
             - {name: GIMMAL_ADVERTISE_CLIENT, value: "$(GIMMAL_NAME).gimmal-nodes:7700"}
             - {name: GIMMAL_ADVERTISE_PEER, value: "$(GIMMAL_NAME).gimmal-nodes:7701"}
             - {name: GIMMAL_ADVERTISE_PUBSUB, value: "$(GIMMAL_NAME).gimmal-nodes:7702"}
@@ -117,22 +124,23 @@ spec:
               value: "gimmal-0.gimmal-nodes:7701,gimmal-1.gimmal-nodes:7701,gimmal-2.gimmal-nodes:7701"
             - {name: GIMMAL_DATA_DIR, value: /data/node}
             - {name: GIMMAL_MAX_MEMORY, value: 512mb}
-          # A node has five minutes to form or join the cluster.
+          # A node has five minutes to start.
           startupProbe:
-            exec: {command: [gimmal, health]}
+            httpGet: {path: /healthz, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 60
           # Ready when the node may be stopped: no partition on it lacks a replica. An update waits for this before it
           # replaces the next node.
           readinessProbe:
-            exec: {command: [gimmal, health, --in-sync]}
+            httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
-          # Only the port is checked: a fenced or waiting node must not be restarted.
+          # Only the event loop is checked: a fenced, loading or waiting node must not be restarted.
           livenessProbe:
-            tcpSocket: {port: client}
+            httpGet: {path: /healthz, port: http}
             periodSeconds: 10
+            timeoutSeconds: 5
             failureThreshold: 6
           resources:
             requests: {cpu: "1", memory: 1Gi}
@@ -142,11 +150,14 @@ spec:
             # Whole directories: Kubernetes does not update single files (subPath).
             - {name: key, mountPath: /run/secrets/gimmal, readOnly: true}
             - {name: access, mountPath: /run/config/gimmal, readOnly: true}
+            - {name: http, mountPath: /run/secrets/gimmal-http, readOnly: true}
       volumes:
         - name: key
           secret: {secretName: gimmal-cluster-key, defaultMode: 0440}
         - name: access
           configMap: {name: gimmal-access}
+        - name: http
+          secret: {secretName: gimmal-http, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data

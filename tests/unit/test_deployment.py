@@ -99,5 +99,16 @@ def test_the_nodes_of_the_kubernetes_example_have_keys() -> None:
     mounted = {Path(mount["mountPath"]) for mount in container["volumeMounts"] if "subPath" not in mount}
     assert config.cluster_key_file is not None
     assert config.access_file is not None
-    assert {config.cluster_key_file.parent, config.access_file.parent} < mounted
-    assert {volume["name"] for volume in pod["volumes"]} == {"key", "access"}
+    assert config.http_password_file is not None
+    assert {config.cluster_key_file.parent, config.access_file.parent, config.http_password_file.parent} < mounted
+    assert {volume["name"] for volume in pod["volumes"]} == {"key", "access", "http"}
+
+
+def test_the_probes_of_the_kubernetes_example_reach_the_http_port() -> None:
+    *_, stateful_set = resources()
+    (container,) = stateful_set["spec"]["template"]["spec"]["containers"]
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    probes = [container[f"{kind}Probe"]["httpGet"] for kind in ("startup", "readiness", "liveness")]
+    assert [probe["path"] for probe in probes] == ["/healthz", "/readyz", "/healthz"]
+    for probe in probes:
+        assert {"name": "GIMMAL_HTTP", "value": f"0.0.0.0:{ports[probe['port']]}"} in container["env"]
