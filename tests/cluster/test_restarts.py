@@ -17,7 +17,7 @@ from typing import Literal, NamedTuple
 import pytest
 
 from gimmal.client.sync import Client
-from gimmal.errors import OperationTimeout
+from gimmal.errors import OperationTimeout, StaleLease, Unavailable
 from gimmal.hashing import key_slot, partition_of
 from gimmal.storage.frames import HEADER_BYTES, encode_frame
 from gimmal.testing import LocalCluster, QueueLedger
@@ -74,7 +74,13 @@ class Load:
     def _run(self, step: Callable[[Client, int], None], at: int) -> None:
         with self._cluster.connect(timeout=_CALL_S) as client:
             while not self._is_over.is_set():
-                step(client, at)
+                with suppress(Unavailable, StaleLease):  # not applied: `check` finds it if it was
+                    step(client, at)
+
+    def wait_for_writes(self) -> None:
+        """Wait until the cluster is under load again."""
+        enough = sum(self.counted) + COUNTERS
+        wait_until(lambda: sum(self.counted) >= enough, "increments are acknowledged", 2 * _CALL_S)
 
     # A call has ten attempts. If all nodes end each time, its result is unknown.
 
@@ -130,7 +136,7 @@ class Load:
                 return len(lost)
             for at, (counted, unknown) in enumerate(zip(self.counted, self.unknown, strict=True)):
                 assert counted <= client.get(f"counter{at}") <= counted + unknown
-            while self._settle_one(client, "last", 2.0):
+            while self._settle_one(client, "last", 10.0):  # longer than it takes to detect a lost consumer
                 pass
             left = client.queue("jobs").stats()
         assert (left["pending"], left["in_progress"], left["dead_letter"]) == (0, 0, 0)
@@ -169,7 +175,8 @@ def test_nothing_acknowledged_is_lost_when_nodes_end_at_once(
         started_s = time.monotonic()
         with load.running():
             for _ in range(tries):
-                time.sleep(rng.uniform(0.1, 3.0))
+                load.wait_for_writes()
+                time.sleep(rng.uniform(0.1, 1.5))
                 names, last_s = rng.sample(cluster.names, nodes), time.monotonic()
                 cluster.kill(*names)
                 if power is not None:

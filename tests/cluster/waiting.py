@@ -7,11 +7,11 @@ from pathlib import Path
 PATIENCE_S = 30.0
 
 
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    """Return as soon as the condition holds; fail when it has not within 30 s."""
-    give_up_at_s = time.monotonic() + PATIENCE_S
+def wait_until(condition: Callable[[], bool], what: str, patience_s: float = PATIENCE_S) -> None:
+    """Return as soon as the condition holds; fail when it has not in time."""
+    give_up_at_s = time.monotonic() + patience_s
     while not condition():
-        assert time.monotonic() < give_up_at_s, f"waited {PATIENCE_S:g} s in vain until {what}"
+        assert time.monotonic() < give_up_at_s, f"waited {patience_s:g} s in vain until {what}"
         time.sleep(0.02)
 
 
