@@ -1,6 +1,7 @@
 """The nodes and partitions of the live page: the table of this node, and the status that each node reports."""
 
 import asyncio
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
@@ -20,9 +21,9 @@ _SHOWN: Final = (
 
 
 class ClusterView:
-    """Describes the cluster of a node. `key` is the key for requests to the other nodes."""
+    """Describes the cluster of a node. `key` returns the key for requests to the other nodes."""
 
-    def __init__(self, core: NodeCore, key: KeySource) -> None:
+    def __init__(self, core: NodeCore, key: Callable[[], KeySource]) -> None:
         self._core = core
         self._key = key
         self._threads = ThreadPoolExecutor(_CONCURRENT_REQUESTS, "gimmal-http-status")
@@ -37,7 +38,7 @@ class ClusterView:
             "at_s": now.seconds,
             "why": core.control.status_reason(),
             "has_lease": now.seconds < core.control.lease_until(),
-            "needs_key": bool(self._key),
+            "needs_key": bool(self._key()),
             "partitions": [_partition(row) for row in partitions],
             "nodes": await asyncio.gather(*map(self._node, nodes)),
         }
@@ -54,7 +55,7 @@ class ClusterView:
 
     def _fetch_status(self, name: str, address: str) -> dict[str, int | str]:
         try:
-            status = ask_status(address, _TIMEOUT_S, self._key)
+            status = ask_status(address, _TIMEOUT_S, self._key())
         except GimmalError:
             status = {}
         return status if status.get("name") == name else {"state": "unreachable"}

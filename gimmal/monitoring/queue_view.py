@@ -32,9 +32,10 @@ _TEXT_MAX: Final = 500
 class QueueView:
     """The queues of the cluster at a client address. Results are JSON data, and errors are `HttpError`."""
 
-    def __init__(self, address: str, key: KeySource) -> None:
+    def __init__(self, address: str, key: Callable[[], KeySource]) -> None:
         self._address = address
-        self._key = key
+        self._current_key = key
+        self._key: KeySource = None
         self._client: Client | None = None
         self._thread = ThreadPoolExecutor(1, "gimmal-http-queues")
 
@@ -56,12 +57,19 @@ class QueueView:
             raise HttpError(status, result)
         return result
 
+    def _connected(self) -> Client:
+        """Return a client with the current key of the cluster."""
+        key = self._current_key()
+        if self._client is None or key != self._key:
+            ask_status(self._address, _TIMEOUT_S, key)  # a client that fails to connect is a reference cycle
+            before, self._client, self._key = self._client, Client(self._address, timeout=_TIMEOUT_S, key=key), key
+            if before is not None:
+                before.close()
+        return self._client
+
     def _call(self, call: Callable[[Client], Any]) -> tuple[HTTPStatus, Any]:
         try:
-            if self._client is None:
-                ask_status(self._address, _TIMEOUT_S, self._key)  # a client that fails to connect is a reference cycle
-                self._client = Client(self._address, timeout=_TIMEOUT_S, key=self._key)
-            return HTTPStatus.OK, call(self._client)
+            return HTTPStatus.OK, call(self._connected())
         except GimmalError as error:
             traceback.clear_frames(error.__traceback__)
             error.__traceback__ = None  # its frames refer to it, and a node does not free old reference cycles

@@ -52,7 +52,7 @@ class Routes:
     """The handlers of all paths."""
 
     def __init__(self, config: NodeConfig, core: MeteredCore, access: AccessControl | None) -> None:
-        key: KeySource = access.key.as_client() if access is not None else NO_KEY
+        key: Callable[[], KeySource] = access.key_for_nodes if access is not None else lambda: NO_KEY
         self._config = config
         self._core = core
         self._policy = Policy(config, access)

@@ -23,6 +23,8 @@ from gimmal.testing import LocalCluster
 from gimmal.testing.cluster_keys import HTTP_PASSWORD
 from gimmal.wire.limits import GRANT_BYTES_MAX
 from tests.cluster.monitoring.http_client import add_dead_letter, fetch, login, metric
+from tests.cluster.shell import Shell
+from tests.cluster.test_key_rotation import Operator
 from tests.cluster.waiting import wait_until
 from tests.doc_pages import ROOT
 
@@ -203,3 +205,14 @@ def test_requests_for_queues_leave_no_reference_cycles() -> None:
             gc.enable()
             view._client.close()
     assert counts == [0, 0, 0]
+
+
+@pytest.mark.slow
+def test_the_page_uses_the_new_key_of_the_cluster(directories: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with LocalCluster(1, partitions=16, http=True, keys=True) as cluster:
+        operator, url, viewer = Operator(cluster, directories, Shell(capsys)), cluster.urls["n1"], login(HTTP_PASSWORD)
+        assert fetch(url, "/api/queues", viewer)[0] == 200
+        *_, key = map(operator.rotate, ("add", "use", "drop"))
+        with cluster.connect(key=key.as_client(), timeout=30) as db:
+            db.queue("later").produce(1)
+        wait_until(lambda: "later" in fetch(url, "/api/queues", viewer)[1], "the page has the queue")
