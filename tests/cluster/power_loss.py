@@ -31,14 +31,14 @@ class PowerLosses:
         directories = [found for data_dir in data_dirs for found in (data_dir, data_dir / "log") if found.exists()]
         for directory in directories:
             for path in sorted(found for found in directory.iterdir() if found.is_file()):
-                content, inode = path.read_bytes(), path.stat().st_ino
+                content, synced = path.read_bytes(), synced_bytes.get(path.stat().st_ino, 0)
                 if path in replaced and rng.random() < 0.5:  # the directory was not synced since
-                    earlier, inode = rng.choice(replaced[path])
+                    earlier, synced = rng.choice(replaced[path])
                     content = earlier.read_bytes()
                 if path.name not in names.get(directory, ()) and path not in replaced and rng.random() < 0.5:
                     path.unlink()
-                else:
-                    path.write_bytes(after_power_loss(content, synced_bytes.get(inode, 0), rng))
+                elif content:
+                    path.write_bytes(after_power_loss(content, synced, rng))
         self._new_boot_id()
         self._record_as_synced(directories)
 
@@ -63,7 +63,7 @@ class PowerLosses:
                 names[Path(fields[0])] = fields[1:]
                 replaced = {path: earlier for path, earlier in replaced.items() if path.parent != Path(fields[0])}
             else:
-                replaced.setdefault(Path(fields[0]), []).append((Path(fields[1]), int(fields[2])))
+                replaced.setdefault(Path(fields[0]), []).append((Path(fields[1]), synced_bytes.get(int(fields[2]), 0)))
         return synced_bytes, names, replaced
 
     def _record_as_synced(self, directories: list[Path]) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 _fsync, _fdatasync, _rename, _read_text = os.fsync, os.fdatasync, os.rename, Path.read_text
-_write, _statvfs = os.write, os.statvfs
+_open, _write, _statvfs = os.open, os.write, os.statvfs
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -47,11 +47,18 @@ def _recording(sync: Any) -> Any:
     return record_sync
 
 
+def _record_open(path: Any, flags: int, *arguments: Any, **options: Any) -> int:
+    descriptor = _open(path, flags, *arguments, **options)
+    if flags & os.O_CREAT and not (status := os.fstat(descriptor)).st_size:
+        _record("file", status.st_ino, 0)  # a deleted file may have had this inode
+    return descriptor
+
+
 def _record_rename(source: Any, target: Any, **options: Any) -> None:
     target = Path(target)
     if target.exists():
         inode = target.stat().st_ino
-        earlier = Path(f"{_directory}/{target.name}.{inode}")
+        earlier = Path(f"{_directory}/{target.name}.{os.getpid()}.{inode}")
         shutil.copyfile(target, earlier)
         _record("replaced", target, earlier, inode)
     _rename(source, target, **options)
@@ -77,5 +84,6 @@ if "POWER_LEDGER" in os.environ:
     _ledger = os.open(_directory / "ledger", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
     os.fsync, os.fdatasync = _recording(_fsync), _recording(_fdatasync)
     os.rename = _record_rename  # type: ignore[assignment]
+    os.open = _record_open  # type: ignore[assignment]
     os.write, os.statvfs = _write_if_free, _space
     Path.read_text = _read  # type: ignore[method-assign, assignment]
