@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import celery
 
 import gimmal.contrib.celery  # noqa: F401
-from benchmarks.processes import LOOPBACK, cpu_seconds, free_ports, start_child, stop_children
+from benchmarks.processes import cpu_seconds, redis_server, start_child, stop_children
 from gimmal.testing import LocalCluster
 
 TASKS_PER_ROUND = 200
@@ -51,12 +51,10 @@ def run_round(app: Any, server_pids: Sequence[int], count: int) -> Round:
 
 def measure() -> dict[str, list[Round]]:
     with ExitStack() as stack:
-        (port,) = free_ports(1)
-        redis = start_child(["redis-server", "--bind", LOOPBACK, "--port", str(port), "--save", ""])
-        stack.callback(stop_children, [redis])
+        redis_url, redis_pid = stack.enter_context(redis_server())
         cluster = stack.enter_context(LocalCluster(nodes=3, partitions=16))
-        urls = {"gimmal": f"gimmal://{cluster.seeds}", "Redis": f"redis://{LOOPBACK}:{port}"}
-        pids = {"gimmal": list(cluster.pids.values()), "Redis": [redis.pid]}
+        urls = {"gimmal": f"gimmal://{cluster.seeds}", "Redis": redis_url}
+        pids = {"gimmal": list(cluster.pids.values()), "Redis": [redis_pid]}
         program = "import sys; from benchmarks.celery_tasks import work; work(sys.argv[1])"
         stack.callback(stop_children, [start_child([sys.executable, "-c", program, url]) for url in urls.values()])
         apps = {name: stack.enter_context(make_app(url)) for name, url in urls.items()}

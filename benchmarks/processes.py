@@ -9,8 +9,8 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO
 
@@ -65,3 +65,14 @@ def cpu_seconds(pids: Sequence[int]) -> float:
 def resident_bytes(pids: Sequence[int]) -> int:
     """Return the sum of the resident set sizes, in bytes."""
     return sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids) * PAGE_BYTES
+
+
+@contextmanager
+def redis_server() -> Iterator[tuple[str, int]]:
+    """Start one Redis server without persistence; yield its URL and its process id."""
+    (port,) = free_ports(1)
+    server = start_child(["redis-server", "--bind", LOOPBACK, "--port", str(port), "--save", ""])
+    try:
+        yield f"redis://{LOOPBACK}:{port}", server.pid
+    finally:
+        stop_children([server])

@@ -2,7 +2,6 @@
 
 import re
 import socket
-import ssl
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -159,6 +158,10 @@ def _exchange(endpoint: Endpoint, request: bytes, until: re.Pattern[bytes] = _AN
 
 
 def _speaks_tls(endpoint: Endpoint) -> bool:
+    try:
+        import ssl  # noqa: PLC0415 - it would delay the start of each client
+    except (ImportError, OSError):  # no descriptor is left
+        return False
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # nothing is sent

@@ -15,12 +15,13 @@ from gimmal.client.numbers import patience
 from gimmal.client.process_bound import ProcessBound
 from gimmal.client.pubsub.events import ChannelMessage, Gap
 from gimmal.client.pubsub.inbox import Inbox, take_event
-from gimmal.client.pubsub.receiver import TableSource
-from gimmal.client.pubsub.receiver_thread import ReceiverThread
+from gimmal.client.sockets import check_descriptors
 from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
 
 if TYPE_CHECKING:
+    from gimmal.client.pubsub.receiver import TableSource
+    from gimmal.client.pubsub.receiver_thread import ReceiverThread
     from gimmal.client.pubsub.subscriber import SubscriptionState
 
 logger = logging.getLogger("gimmal.client")
@@ -38,7 +39,7 @@ class Subscriptions:
     Each thread starts with the first subscription that needs it.
     """
 
-    def __init__(self, source: TableSource) -> None:
+    def __init__(self, source: "TableSource") -> None:
         self.callbacks = Callbacks()
         self._source = source  # this reference keeps the client connected
         self._lock = threading.RLock()
@@ -46,18 +47,18 @@ class Subscriptions:
         self._is_closed = False
 
     @property
-    def receiver(self) -> ReceiverThread:
+    def receiver(self) -> "ReceiverThread":
         """The receiver of this client. Raises ClientClosed after `close`."""
         with self._lock:
             receiver = self._receiver
             if receiver is None:
-                receiver = self._receiver = ReceiverThread(self._source)
+                receiver = self._receiver = _start_receiver(self._source)
             if self._is_closed:  # asked last: a signal handler may close the client while the thread starts
                 receiver.close()
                 raise ClientClosed("this client was closed: connect a new one")
             return receiver
 
-    def replacement_after_fork(self, source: TableSource) -> "Subscriptions":
+    def replacement_after_fork(self, source: "TableSource") -> "Subscriptions":
         """Return new subscriptions for a child process."""
         _ABANDONED.append(self)
         return Subscriptions(source)
@@ -231,3 +232,11 @@ class _Callback:
             except BaseException:
                 logger.exception("subscription to %r: callback failed", self._inbox.name)
         self.wake()  # after the other subscriptions
+
+
+def _start_receiver(source: "TableSource") -> "ReceiverThread":
+    """Import the receiver at its first use: with asyncio, it would take a sixth of the start of each client."""
+    check_descriptors(1, "subscribe")
+    from gimmal.client.pubsub.receiver_thread import ReceiverThread  # noqa: PLC0415
+
+    return ReceiverThread(source)

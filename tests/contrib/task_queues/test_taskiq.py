@@ -1,4 +1,4 @@
-"""The broker and the result backend with taskiq's receiver. Its package has no tests for brokers."""
+"""The broker and the result backend with taskiq's receiver. Its package tests only its broker in memory."""
 
 import asyncio
 from typing import Any
