@@ -90,7 +90,7 @@ class VariantCluster(LocalCluster):
     @property
     def seeds(self) -> str:
         """The URL with the key file, for subscribers in other processes."""
-        return f"gimmal://{super().seeds}?key={self._key_file}"
+        return f"gimmal://{super().seeds}?key={self._key_file}" if self._key_file else super().seeds
 
     def connect(self, **options: Any) -> Client:
         """Return a client with the key."""
