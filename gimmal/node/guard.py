@@ -80,14 +80,6 @@ class Guard:
                     del socket.key_by_descriptor[descriptor]
                     end(descriptor)
 
-    def check_subscribers(self, descriptors: set[int]) -> None:
-        """End those of these connections whose keys were withdrawn. A key is unknown before the first subscription."""
-        for descriptor in descriptors:
-            key = self._subscribers.key_by_descriptor.get(descriptor)
-            if key is not None and not self._access.admits(key, SUBSCRIBERS):
-                del self._subscribers.key_by_descriptor[descriptor]
-                self._connections.end_subscriber(descriptor)
-
     def receive(self, peer: bytes, message: Message, now: Instant) -> None:
         """Pass on a message as far as the client has the rights that it needs."""
         client = self._access.client_of(self._clients.key_by_peer[peer])

@@ -262,8 +262,6 @@ class Server:
                 exceeding[descriptor] = None
         for descriptor in exceeding:
             self._end_subscriber(descriptor, "its subscriptions take too much memory", now)
-        if self._guard is not None:
-            self._guard.check_subscribers({descriptor for _, descriptor in received})
         if has_more:
             self._loop.call_soon(self._on_subscribers)
         self._end_turn(now)
