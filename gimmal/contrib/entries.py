@@ -1,0 +1,42 @@
+"""Stored keys and values of the adapters for caches and rate limits."""
+
+from hashlib import sha256
+from typing import Any, Final
+
+from gimmal.errors import ConfigError
+
+_KEY_BYTES_MAX: Final = 1_000  # also fits the name of a lock
+_PREFIX_BYTES_MAX: Final = 256
+_COUNTERS: Final = range(-(2**63), 2**63)
+
+
+class Namespace:
+    """The keys with one prefix. It is never empty, so clearing a cache does not delete all keys of the cluster."""
+
+    def __init__(self, prefix: str) -> None:
+        self.prefix = prefix.encode()
+        if not 0 < len(self.prefix) <= _PREFIX_BYTES_MAX:
+            raise ConfigError(f"cannot use the key prefix {prefix!r}: choose one of 1 to {_PREFIX_BYTES_MAX} bytes")
+
+    def key(self, name: str | bytes) -> bytes:
+        """Return the key for any name. Names often come from requests, so the end of a long one becomes a hash."""
+        key = self.prefix + (name if isinstance(name, bytes) else name.encode(errors="surrogatepass"))
+        if len(key) < _KEY_BYTES_MAX:  # shorter than all hashed keys, so it equals none of them
+            return key
+        digest = sha256(key).hexdigest().encode()
+        return key[: _KEY_BYTES_MAX - len(digest)] + digest
+
+
+def dump(value: Any, serializer: Any) -> Any:
+    """Return the stored form of a value. Integers are not serialized, so that the nodes can add to them."""
+    if type(value) is int and value in _COUNTERS:
+        return value
+    data = serializer.dumps(value)
+    if data is None:  # the serializers of cachelib only log their errors
+        raise TypeError(f"cannot store a value of type {type(value).__name__}: the serializer does not support it")
+    return data.encode() if isinstance(data, str) else data
+
+
+def load(stored: Any, serializer: Any) -> Any:
+    """Return the value for a result of `dump`. None, for a missing key, stays None."""
+    return serializer.loads(stored) if isinstance(stored, bytes) else stored

@@ -1,0 +1,30 @@
+"""The adapters for caches and rate limits pass the tests that their frameworks have for backends."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from gimmal.testing import LocalCluster
+from tests.contrib.framework_runner import SUITES, run_suite
+from tests.contrib.sources import source_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+PASSED_MIN = {"django": 182, "cachelib": 21, "aiocache": 110, "dogpile": 56, "limits": 27}
+IMPORT_ROOT = {"django": "tests", "cachelib": "tests", "aiocache": ".", "limits": "."}
+"""Directories in the source distributions. The tests of dogpile.cache are installed with it."""
+
+
+@pytest.fixture(scope="module")
+def url() -> Iterator[str]:
+    with LocalCluster(nodes=3, partitions=16) as cluster:
+        yield f"gimmal://{cluster.seeds}/?timeout=30"
+
+
+@pytest.mark.parametrize("name", PASSED_MIN)
+def test_the_suite_of_a_framework_passes(name: str, url: str, tmp_path: Path, report: Callable[[str], None]) -> None:
+    source = source_of(name) / IMPORT_ROOT[name] if name in IMPORT_ROOT else tmp_path
+    counts = run_suite([SUITES / f"{name}_suite.py"], source, url, tmp_path)
+    report(f"{name}: {dict(+counts)}")
+    assert counts["passed"] >= PASSED_MIN[name]
