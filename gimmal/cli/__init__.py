@@ -29,6 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         queues,  # noqa: F401
         rebalance,  # noqa: F401
         recover,  # noqa: F401
+        redis,  # noqa: F401
         verify,  # noqa: F401
     )
     from gimmal.cli.demo import command  # noqa: F401, PLC0415

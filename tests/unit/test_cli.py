@@ -18,7 +18,7 @@ from gimmal.node.config import NAMES, NodeConfig, load_config
 
 COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "get", "set", "del", "incr", "ttl"]
 COMMANDS += ["count", "publish", "subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor"]
-COMMANDS += ["backup", "restore", "export", "import"]
+COMMANDS += ["backup", "restore", "export", "import", "redis"]
 
 QUEUE_COMMANDS = [
     "produce",

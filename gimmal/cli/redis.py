@@ -1,0 +1,90 @@
+"""`gimmal redis`: runs the gateway for Redis clients."""
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+import gimmal
+from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, app, print_json, print_lines, print_text
+from gimmal.errors import ConfigError
+
+
+@app.command()
+def redis(
+    *,
+    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address for Redis clients.")] = "127.0.0.1:6379",
+    password_file: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="File with the password for clients. Default: GIMMAL_REDIS_PASSWORD."),
+    ] = None,
+    insecure: Annotated[bool, typer.Option("--insecure", help="Listen beyond loopback without a password.")] = False,
+    gateway: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NODE=HOST:PORT", help="The gateway beside a node, for CLUSTER SLOTS. Repeat for each."),
+    ] = None,
+    max_clients: Annotated[int, typer.Option(min=1, metavar="NUMBER", help="Limit of open connections.")] = 1_000,
+    commands: Annotated[bool, typer.Option("--commands", help="List the supported commands and exit.")] = False,
+    seeds: Seeds = DEFAULT_SEEDS,
+    timeout: Annotated[
+        float | None, typer.Option(metavar="SECONDS", help="Timeout of each request; default 5, at most 60.")
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Serve Redis clients: strings, counters, expiry, SCAN and channels.
+
+    Clients get the rights of the gateway's key (GIMMAL_KEY_FILE). So an address other than loopback needs a password.
+    Connections of Redis clients are not encrypted.
+    """
+    import asyncio  # noqa: PLC0415 - see gimmal.cli
+    import logging  # noqa: PLC0415
+
+    from gimmal.gateway.server import run_gateway  # noqa: PLC0415
+    from gimmal.gateway.settings import Settings  # noqa: PLC0415
+
+    def print_address(address: str) -> None:
+        if as_json:
+            print_json({"listen": address})
+        else:
+            print_text(f"serving Redis clients on {address}")
+
+    if commands:
+        _print_commands(as_json=as_json)
+        return
+    settings = Settings(
+        listen=listen,
+        password=_password(password_file),
+        is_insecure=insecure,
+        clients_max=max_clients,
+        gateway_by_node=dict(map(_node_and_address, gateway or [])),
+    )
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    asyncio.run(run_gateway(gimmal.connect_async(seeds, timeout=timeout), settings, print_address))
+
+
+def _print_commands(*, as_json: bool) -> None:
+    from gimmal.gateway.scope import BATCH_COMMANDS, COMMANDS  # noqa: PLC0415 - see gimmal.cli
+
+    names = sorted(name.decode() for name in (*COMMANDS, *BATCH_COMMANDS))
+    if as_json:
+        print_json({"commands": names})
+    else:
+        print_lines("\n".join(names))
+
+
+def _password(file: Path | None) -> bytes | None:
+    """Return the password. It is not an option, because all users of a machine can read its command lines."""
+    if file is None:
+        return os.environb.get(b"GIMMAL_REDIS_PASSWORD")
+    try:
+        return file.read_bytes().rstrip(b"\r\n")
+    except OSError as error:
+        raise ConfigError(f"cannot read the password file {file}: {error.strerror}") from None
+
+
+def _node_and_address(option: str) -> tuple[str, str]:
+    node, _, address = option.partition("=")
+    if not node or not address:
+        raise ConfigError(f"cannot use --gateway {option!r}: use NODE=HOST:PORT, such as n1=10.0.0.1:6379")
+    return node, address

@@ -1,0 +1,5 @@
+"""The gateway for Redis clients: a process that executes their commands with one asyncio client.
+
+`server` accepts connections, `dispatch` executes their requests, and `scope` is the table of all commands. The handlers
+are in `strings`, `keys`, `channels`, `handshake` and `topology`. Differences from Redis: `docs/integrations/redis.md`.
+"""

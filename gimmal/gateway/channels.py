@@ -1,0 +1,74 @@
+"""Commands on channels. Each subscription of a connection is one of the client, with a task that forwards messages.
+
+The protocol has no event for missed messages: Redis only loses them with the connection. So a `Gap` ends it.
+"""
+
+import asyncio
+import logging
+from typing import Final
+
+from gimmal.client.pubsub.aio_subscription import AsyncSubscription
+from gimmal.client.pubsub.events import Gap
+from gimmal.gateway.connection import Connection
+from gimmal.gateway.resp import Reply, ReplyError
+from gimmal.gateway.words import has_word, word_of
+
+logger = logging.getLogger("gimmal.gateway")
+
+# A kind of subscription is the start of the names of its events.
+CHANNEL: Final = b""
+PATTERN: Final = b"p"
+
+_SUBSCRIPTIONS_MAX: Final = 10_000
+
+
+async def publish(connection: Connection, channel: bytes, message: bytes) -> Reply:
+    """Publish a message; return the number of subscriptions in the cluster."""
+    return await connection.db.publish(channel, message)
+
+
+async def subscribe(kind: bytes, connection: Connection, first: bytes, *more: bytes) -> None:
+    """Subscribe to channels or patterns, and confirm each before its first message."""
+    subscriptions = connection.subscriptions
+    for name in (first, *more):
+        if (kind, name) not in subscriptions:
+            if len(subscriptions) == _SUBSCRIPTIONS_MAX:
+                raise ReplyError(f"ERR cannot subscribe: the connection has {_SUBSCRIPTIONS_MAX:,} subscriptions")
+            subscription = await connection.db.subscribe(name, pattern=kind == PATTERN)
+            start = (b"pmessage", name) if kind == PATTERN else (b"message",)
+            subscriptions[kind, name] = subscription, asyncio.create_task(_forward(connection, subscription, start))
+        connection.push(kind + b"subscribe", name, len(subscriptions))
+
+
+async def unsubscribe(kind: bytes, connection: Connection, *names: bytes) -> None:
+    """End the named subscriptions, or all of this kind, and confirm each."""
+    subscriptions = connection.subscriptions
+    names = names or tuple(name for its_kind, name in subscriptions if its_kind == kind)
+    if not names:
+        connection.push(kind + b"unsubscribe", None, len(subscriptions))
+    for name in names:
+        if (kind, name) in subscriptions:
+            subscription, forwarder = subscriptions.pop((kind, name))
+            await subscription.unsubscribe()
+            await forwarder  # sends the messages that have arrived
+        connection.push(kind + b"unsubscribe", name, len(subscriptions))
+
+
+async def end_subscriptions(connection: Connection) -> None:
+    """End all subscriptions of a connection that is closed."""
+    while connection.subscriptions:
+        _, (subscription, forwarder) = connection.subscriptions.popitem()
+        forwarder.cancel()
+        await subscription.unsubscribe()
+
+
+async def _forward(connection: Connection, subscription: AsyncSubscription, start: tuple[bytes, ...]) -> None:
+    has_warned = False
+    async for event in subscription:
+        if isinstance(event, Gap):
+            connection.disconnect(f"it may have missed messages of {event.channel!r}")
+        elif has_word(event.payload):
+            connection.push(*start, word_of(event.channel), word_of(event.payload))
+        elif not has_warned:
+            has_warned = True
+            logger.warning("messages skipped: channel %r has payloads other than text, bytes or numbers", event.channel)

@@ -1,0 +1,89 @@
+"""Commands that find, count, delete and expire keys."""
+
+import time
+
+from gimmal.gateway.connection import Connection
+from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, WORD_OVERHEAD_BYTES, Reply, ReplyError, too_large
+from gimmal.gateway.scans import PAGE_KEYS_MAX, Scan
+from gimmal.gateway.words import integer, options_of, seconds_until
+
+
+async def delete(connection: Connection, key: bytes, *more: bytes) -> Reply:
+    """Delete keys and return how many existed."""
+    return await connection.db.delete_many({key, *more})
+
+
+async def exists(connection: Connection, key: bytes, *more: bytes) -> Reply:
+    """Return how many of the keys exist."""
+    return sum([await connection.db.exists(name) for name in (key, *more)])
+
+
+async def type_(connection: Connection, key: bytes) -> Reply:
+    """Return the type of a key."""
+    return "string" if await connection.db.exists(key) else "none"
+
+
+async def expire(unit: bytes, connection: Connection, key: bytes, when: bytes, *rest: bytes) -> Reply:
+    """Set the expiry of a key; return whether it exists."""
+    options_of(rest, (), ())  # NX, XX, GT and LT would not be atomic: an expiry has no version
+    return await expire_in(connection, key, seconds_until(unit, when), None)
+
+
+async def expire_in(connection: Connection, key: bytes, seconds: float, version: int | None) -> bool:
+    """Set the time to live of a key, or delete it if the time has passed; return False for another version."""
+    if seconds <= 0:
+        return await connection.db.delete(key, if_version=version)
+    return await connection.db.expire(key, seconds, if_version=version)
+
+
+async def ttl(per_second: int, connection: Connection, key: bytes) -> Reply:
+    """Return the time to live; -1 without expiry, -2 without such a key."""
+    seconds = await connection.db.ttl(key)
+    return round(seconds if seconds < 0 else seconds * per_second)
+
+
+async def persist(connection: Connection, key: bytes) -> Reply:
+    """Remove the expiry of a key; return whether it had one."""
+    return await connection.db.persist(key)
+
+
+async def time_(connection: Connection) -> Reply:
+    """Return the Unix time that expiry times are compared with: seconds and microseconds."""
+    return [b"%d" % part for part in divmod(time.time_ns() // 1_000, 1_000_000)]
+
+
+async def scan(connection: Connection, cursor: bytes, *rest: bytes) -> Reply:
+    """Return the next cursor and a page of keys. A scan keeps the pattern of its first call."""
+    options = options_of(rest, (), (b"MATCH", b"COUNT", b"TYPE"))
+    if (count := integer(options.get(b"COUNT", b"10"))) < 1:
+        raise ReplyError("ERR syntax error: COUNT is at least 1")
+    if options.get(b"TYPE", b"string").lower() != b"string":
+        return [b"0", []]
+    number = integer(cursor)
+    current = connection.scans.take(number) if number else Scan(connection.db, options.get(b"MATCH", b"*"))
+    page = await current.next_page(count)
+    return [b"%d" % connection.scans.keep(current), page]
+
+
+async def keys(connection: Connection, pattern: bytes) -> Reply:
+    """Return all keys that match a pattern."""
+    current, found, size = Scan(connection.db, pattern), set[bytes](), 0
+    while not current.is_finished:
+        page = await current.next_page(PAGE_KEYS_MAX)
+        size += sum(len(key) + WORD_OVERHEAD_BYTES for key in page)
+        if size > REPLY_BYTES_MAX:
+            raise too_large()
+        found.update(page)
+    return list(found)
+
+
+async def dbsize(connection: Connection) -> Reply:
+    """Return the number of keys in the cluster."""
+    return await connection.db.count()
+
+
+async def flush(connection: Connection, *rest: bytes) -> Reply:
+    """Delete all keys of the cluster."""
+    options_of(rest, (b"SYNC", b"ASYNC"), ())
+    await connection.db.delete_prefix(b"")
+    return OK

@@ -1,0 +1,112 @@
+"""Reads requests and encodes replies of the Redis protocol, RESP2 and RESP3.
+
+A length is checked before the bytes that it announces are read. Requests are arrays: `PING`, for health checks, is the
+only inline command. So an HTTP request, which any web page can send to a loopback address, executes nothing.
+"""
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, TypeAlias
+
+from gimmal.errors import RemoteProtocolError
+from gimmal.escaping import escaped
+
+Reply: TypeAlias = "bytes | str | int | Sequence[Reply] | Mapping[bytes, Reply] | ReplyError | None"
+"""`bytes` is a bulk string, and `str` a status such as OK, which never has text of a client."""
+
+OK: Final = "OK"
+REQUEST_BYTES_MAX: Final = 16 * 2**20
+REPLY_BYTES_MAX: Final = 32 * 2**20
+WORD_OVERHEAD_BYTES: Final = 64
+"""Memory for each word, which counts towards the limits."""
+
+_DIGITS_MAX: Final = 10
+_SHOWN_BYTES_MAX: Final = 64
+
+
+class ReplyError(Exception):
+    """An error reply. Its first word is a code, such as ERR. Clients recognise some texts of Redis, so they stay."""
+
+
+class Push(list[Reply]):
+    """An event of a subscription."""
+
+
+def shown(word: bytes) -> str:
+    """Return the start of a word of a request, for an error."""
+    return word[:_SHOWN_BYTES_MAX].decode(errors="backslashreplace")
+
+
+def too_large() -> ReplyError:
+    """Return the error in place of a reply that exceeds its limit."""
+    return ReplyError(f"ERR cannot send the reply: it exceeds {REPLY_BYTES_MAX >> 20} MiB; request fewer keys at once")
+
+
+async def read_request(reader: asyncio.StreamReader, bytes_max: int) -> list[bytes]:
+    """Return the words of the next request; none for an empty line.
+
+    Raises:
+        RemoteProtocolError: the request is malformed or too large.
+        EOFError, OSError: the connection has ended.
+    """
+    line = await _read_line(reader)
+    if line.upper() in (b"", b"PING"):
+        return line.split()
+    words = []
+    size = 0
+    for _ in range(_length(line, b"*")):
+        length = _length(await _read_line(reader), b"$")
+        size += length + WORD_OVERHEAD_BYTES
+        if size > bytes_max:
+            raise RemoteProtocolError(f"the request exceeds {bytes_max:,} bytes")
+        words.append(await reader.readexactly(length))
+        if await reader.readexactly(2) != b"\r\n":
+            raise RemoteProtocolError("a string is longer than announced")
+    return words
+
+
+async def _read_line(reader: asyncio.StreamReader) -> bytes:
+    try:
+        return (await reader.readuntil()).rstrip(b"\r\n")
+    except asyncio.LimitOverrunError:
+        raise RemoteProtocolError("a line is too long") from None
+
+
+def _length(line: bytes, marker: bytes) -> int:
+    digits = line[1:]
+    if line[:1] != marker or not digits.isdigit() or len(digits) > _DIGITS_MAX:
+        raise RemoteProtocolError(f"expected '{marker.decode()}' and a length; use a Redis client without TLS")
+    return int(digits)
+
+
+def encode(reply: Reply, protocol: int, bytes_max: int = REPLY_BYTES_MAX) -> bytes:
+    """Return the bytes of a reply, or those of an error if they exceed `bytes_max`."""
+    data = bytearray()
+    for part in _parts(reply, protocol):
+        data += part
+        if len(data) > bytes_max:
+            return encode(too_large(), protocol)
+    return bytes(data)
+
+
+def _parts(reply: Reply, protocol: int) -> Iterator[bytes]:
+    match reply:
+        case bytes():
+            yield b"$%d\r\n%b\r\n" % (len(reply), reply)
+        case str():
+            yield b"+%b\r\n" % reply.encode()
+        case int():
+            yield b":%d\r\n" % reply
+        case None:
+            yield b"_\r\n" if protocol == 3 else b"$-1\r\n"
+        case ReplyError():
+            yield b"-%b\r\n" % escaped(str(reply)).encode(errors="backslashreplace")
+        case Mapping():
+            yield b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply))
+            for name, value in reply.items():
+                yield from _parts(name, protocol)
+                yield from _parts(value, protocol)
+        case _:
+            yield (b">%d\r\n" if protocol == 3 and isinstance(reply, Push) else b"*%d\r\n") % len(reply)
+            for item in reply:
+                yield from _parts(item, protocol)

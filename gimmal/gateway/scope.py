@@ -1,0 +1,119 @@
+"""The table of all commands of the gateway. A test compares it with the one in `docs/integrations/redis.md`."""
+
+import inspect
+import sys
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from gimmal.gateway import channels, handshake, keys, strings, topology
+from gimmal.gateway.connection import Connection
+from gimmal.gateway.resp import Reply, ReplyError, shown
+
+# Positions of the keys in a request: first, last, step.
+_NONE: Final = 0, 0, 0
+_FIRST: Final = 1, 1, 1
+_ALL: Final = 1, -1, 1
+_PAIRS: Final = 1, -1, 2
+
+
+class Command:
+    """A handler, which receives the connection and the arguments. Its signature defines their number."""
+
+    def __init__(self, handler: Callable[..., Awaitable[Reply]], key_positions: tuple[int, int, int] = _NONE) -> None:
+        self.handler = handler
+        self.key_positions = key_positions
+        _, *parameters = inspect.signature(handler).parameters.values()
+        named = [parameter for parameter in parameters if parameter.kind is not parameter.VAR_POSITIONAL]
+        required = sum(parameter.default is parameter.empty for parameter in named)
+        self.argument_counts = range(required, len(named) + 1 if named == parameters else sys.maxsize)
+
+
+async def _describe(connection: Connection) -> Reply:
+    """Return the name, arity and key positions of each command. Clients of Redis Cluster route by them."""
+    rows: list[Reply] = []
+    for name, command in COMMANDS.items():
+        if b" " not in name:
+            counts = command.argument_counts
+            arity = (1 + counts.start) * (1 if len(counts) == 1 else -1)
+            rows.append([name.lower(), arity, [], *command.key_positions, [], [], [], []])
+    return rows
+
+
+COMMANDS: Final[dict[bytes, Command]] = {
+    b"GET": Command(strings.get, _FIRST),
+    b"SET": Command(strings.set_, _FIRST),
+    b"SETNX": Command(strings.setnx, _FIRST),
+    b"GETSET": Command(strings.getset, _FIRST),
+    b"GETDEL": Command(strings.getdel, _FIRST),
+    b"GETEX": Command(strings.getex, _FIRST),
+    b"DELEX": Command(strings.delex, _FIRST),
+    b"APPEND": Command(strings.append, _FIRST),
+    b"STRLEN": Command(strings.strlen, _FIRST),
+    b"GETRANGE": Command(strings.getrange, _FIRST),
+    b"SUBSTR": Command(strings.getrange, _FIRST),
+    b"SETEX": Command(partial(strings.setex, b"EX"), _FIRST),
+    b"PSETEX": Command(partial(strings.setex, b"PX"), _FIRST),
+    b"MGET": Command(strings.mget, _ALL),
+    b"MSET": Command(strings.mset, _PAIRS),
+    b"INCR": Command(partial(strings.incr, 1), _FIRST),
+    b"DECR": Command(partial(strings.incr, -1), _FIRST),
+    b"INCRBY": Command(partial(strings.incrby, 1), _FIRST),
+    b"DECRBY": Command(partial(strings.incrby, -1), _FIRST),
+    b"INCRBYFLOAT": Command(strings.incrbyfloat, _FIRST),
+    b"EXPIRE": Command(partial(keys.expire, b"EX"), _FIRST),
+    b"PEXPIRE": Command(partial(keys.expire, b"PX"), _FIRST),
+    b"EXPIREAT": Command(partial(keys.expire, b"EXAT"), _FIRST),
+    b"PEXPIREAT": Command(partial(keys.expire, b"PXAT"), _FIRST),
+    b"TTL": Command(partial(keys.ttl, 1), _FIRST),
+    b"PTTL": Command(partial(keys.ttl, 1000), _FIRST),
+    b"PERSIST": Command(keys.persist, _FIRST),
+    b"TIME": Command(keys.time_),
+    b"DEL": Command(keys.delete, _ALL),
+    b"UNLINK": Command(keys.delete, _ALL),
+    b"EXISTS": Command(keys.exists, _ALL),
+    b"TYPE": Command(keys.type_, _FIRST),
+    b"SCAN": Command(keys.scan),
+    b"KEYS": Command(keys.keys),
+    b"DBSIZE": Command(keys.dbsize),
+    b"FLUSHDB": Command(keys.flush),
+    b"FLUSHALL": Command(keys.flush),
+    b"PUBLISH": Command(channels.publish),
+    b"SUBSCRIBE": Command(partial(channels.subscribe, channels.CHANNEL)),
+    b"PSUBSCRIBE": Command(partial(channels.subscribe, channels.PATTERN)),
+    b"UNSUBSCRIBE": Command(partial(channels.unsubscribe, channels.CHANNEL)),
+    b"PUNSUBSCRIBE": Command(partial(channels.unsubscribe, channels.PATTERN)),
+    b"AUTH": Command(handshake.auth),
+    b"HELLO": Command(handshake.hello),
+    b"INFO": Command(handshake.info),
+    b"SELECT": Command(handshake.select),
+    b"PING": Command(handshake.ping),
+    b"ECHO": Command(handshake.echo),
+    b"QUIT": Command(handshake.quit_),
+    b"CLIENT ID": Command(handshake.client_id),
+    b"CLIENT GETNAME": Command(handshake.get_name),
+    b"CLIENT SETNAME": Command(handshake.set_name),
+    b"CLIENT SETINFO": Command(handshake.set_info),
+    b"CLUSTER SLOTS": Command(topology.slots),
+    b"CLUSTER KEYSLOT": Command(topology.keyslot),
+    b"CLUSTER INFO": Command(topology.info),
+    b"COMMAND": Command(_describe),
+}
+BATCH_COMMANDS: Final = (b"MULTI", b"EXEC", b"DISCARD")
+"""These have no handler: `dispatch` executes them."""
+
+_WITH_SUBCOMMANDS: Final = (b"CLIENT", b"CLUSTER", b"COMMAND")
+
+
+def parse(words: list[bytes]) -> tuple[bytes, list[bytes]]:
+    """Return the name and the arguments of a request. Raises ReplyError unless they fit a command."""
+    length = 2 if words[0].upper() in _WITH_SUBCOMMANDS else 1
+    name, arguments = b" ".join(words[:length]).upper(), words[length:]
+    if name not in COMMANDS and name not in BATCH_COMMANDS:
+        raise ReplyError(
+            f"ERR unknown command '{shown(name)}': the gimmal gateway has strings, counters, expiry, SCAN and "
+            "channels, but no other types, scripts or WATCH; `gimmal redis --commands` lists its commands"
+        )
+    if len(arguments) not in (COMMANDS[name].argument_counts if name in COMMANDS else [0]):
+        raise ReplyError(f"ERR wrong number of arguments for '{shown(name).lower()}' command")
+    return name, arguments

@@ -1,0 +1,129 @@
+"""Accepts the connections of Redis clients, and serves each in a task.
+
+A connection holds one request, one batch and a limited amount of unread replies. Until it has sent the password, these
+limits are small, and a new connection can replace it. So clients without the password cannot occupy the gateway.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import resource
+import signal
+import socket
+from collections.abc import Callable
+from typing import Final
+
+from gimmal.client.aio import AsyncClient
+from gimmal.endpoints import Endpoint
+from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.gateway.channels import end_subscriptions
+from gimmal.gateway.connection import Connection
+from gimmal.gateway.dispatch import Dispatcher
+from gimmal.gateway.resp import REPLY_BYTES_MAX, REQUEST_BYTES_MAX, ReplyError, encode, read_request
+from gimmal.gateway.scans import Scans
+from gimmal.gateway.settings import Settings
+
+logger = logging.getLogger("gimmal.gateway")
+
+_UNAUTHENTICATED_BYTES_MAX: Final = 4_096
+_UNAUTHENTICATED_REQUESTS_MAX: Final = 16
+_REQUESTS_PER_TURN: Final = 16
+_CLOSE_TIMEOUT_S: Final = 5.0
+
+
+async def run_gateway(db: AsyncClient, settings: Settings, on_ready: Callable[[str], None]) -> None:
+    """Connect the client, call `on_ready` with the address, and serve until SIGTERM or SIGINT. Raises ConfigError."""
+    endpoint = settings.endpoint()
+    _, descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors_max, descriptors_max))
+    async with db:
+        stopped = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+        gateway = _Gateway(db, settings)
+        server = await asyncio.start_server(gateway.accept, sock=_listener(endpoint), backlog=socket.SOMAXCONN)
+        on_ready(str(endpoint))
+        await stopped.wait()
+        server.close()
+        await gateway.close()
+
+
+def _listener(endpoint: Endpoint) -> socket.socket:
+    try:
+        listener = socket.create_server(endpoint.address, family=endpoint.family)
+    except OSError as error:
+        raise ConfigError(f"cannot listen on {endpoint}: {error.strerror}; choose another --listen") from None
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # connections inherit both
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listener
+
+
+class _Gateway:
+    """The open connections."""
+
+    def __init__(self, db: AsyncClient, settings: Settings) -> None:
+        self._db = db
+        self._settings = settings
+        self._scans = Scans()
+        self._numbers = itertools.count(1)
+        self._task_by_connection: dict[Connection, asyncio.Task[None]] = {}
+
+    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve a new connection, or refuse it."""
+        tasks = self._task_by_connection
+        if len(tasks) >= self._settings.clients_max:
+            replaced = next((other for other in tasks if not other.is_authenticated), None)
+            if replaced is None:
+                writer.write(encode(ReplyError("ERR max number of clients reached"), 2))
+                writer.close()
+                return
+            replaced.writer.transport.abort()
+            tasks.pop(replaced).cancel()
+        connection = Connection(self._db, self._settings, self._scans, next(self._numbers), writer)
+        tasks[connection] = asyncio.create_task(self._serve(connection, reader))
+
+    async def close(self) -> None:
+        """End all connections."""
+        tasks = list(self._task_by_connection.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _serve(self, connection: Connection, reader: asyncio.StreamReader) -> None:
+        writer = connection.writer
+        writer.transport.set_write_buffer_limits(REPLY_BYTES_MAX)  # clients send a whole pipeline before they read
+        try:
+            with contextlib.suppress(OSError):
+                await _serve_requests(connection, reader)
+                writer.close()
+                await asyncio.wait_for(writer.wait_closed(), _CLOSE_TIMEOUT_S)
+        except Exception:
+            logger.exception("connection failed: %s", writer.get_extra_info("peername"))
+        finally:
+            self._task_by_connection.pop(connection, None)
+            await end_subscriptions(connection)
+            if not writer.is_closing() or writer.transport.get_write_buffer_size():
+                writer.transport.abort()
+
+
+async def _serve_requests(connection: Connection, reader: asyncio.StreamReader) -> None:
+    """Execute requests until the client ends the connection, violates the protocol or fails to authenticate."""
+    dispatcher, writer = Dispatcher(connection), connection.writer
+    count = 0
+    while not connection.has_quit and (connection.is_authenticated or count < _UNAUTHENTICATED_REQUESTS_MAX):
+        bytes_max = REQUEST_BYTES_MAX if connection.is_authenticated else _UNAUTHENTICATED_BYTES_MAX
+        try:
+            words = await read_request(reader, bytes_max)
+        except EOFError:
+            return
+        except RemoteProtocolError as error:
+            writer.write(encode(ReplyError(f"ERR Protocol error: {error}"), connection.protocol))
+            return
+        if words:
+            writer.write(await dispatcher.reply_to(words))
+            await writer.drain()
+        count += 1
+        if count % _REQUESTS_PER_TURN == 0:
+            await asyncio.sleep(0)  # a pipeline of commands such as PING never waits

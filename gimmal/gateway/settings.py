@@ -1,0 +1,52 @@
+"""The settings of a gateway. Its clients have the rights of its key, so it is not reachable by accident."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+from typing import Final
+
+from gimmal.client.seeds import parse_seeds
+from gimmal.endpoints import NO_ADDRESS, Endpoint, look_up
+from gimmal.errors import ConfigError
+
+_PASSWORD_BYTES: Final = range(16, 513)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    """The options of `gimmal redis`. Raises ConfigError for invalid ones."""
+
+    listen: str
+    password: bytes | None = field(default=None, repr=False)
+    is_insecure: bool = False
+    clients_max: int = 1_000
+    gateway_by_node: Mapping[str, str] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        if self.password is not None and len(self.password) not in _PASSWORD_BYTES:
+            raise ConfigError("cannot use the password: it needs 16 to 512 bytes; make one with `openssl rand -hex 24`")
+        for address in (self.listen, *self.gateway_by_node.values()):
+            host_and_port(address)
+
+    def endpoint(self) -> Endpoint:
+        """Return the endpoint to listen on. Raises ConfigError if other machines could use it without a password."""
+        try:
+            endpoint = look_up(self.listen)[0]
+        except NO_ADDRESS as error:
+            raise ConfigError(f"cannot listen on {self.listen}: {error}") from None
+        if not (ip_address(endpoint.address[0]).is_loopback or self.password or self.is_insecure):
+            raise ConfigError(
+                f"cannot listen on {self.listen} without a password: other machines would get the rights of the "
+                "gateway. Use --password-file or GIMMAL_REDIS_PASSWORD, or --insecure in a trusted network"
+            )
+        return endpoint
+
+
+def host_and_port(address: str) -> tuple[str, int]:
+    """Return the parts of `host:port`. Raises ConfigError."""
+    try:
+        (checked,) = parse_seeds(address)
+    except ValueError:
+        raise ConfigError(f"cannot use the address {address!r}: use host:port, such as 127.0.0.1:6379") from None
+    host, _, port = checked.rpartition(":")
+    return host.strip("[]"), int(port)

@@ -1,0 +1,186 @@
+"""Commands on strings and counters.
+
+Each command on one key is atomic. If the nodes have no such operation, it reads the key, writes it on the condition
+that its version is unchanged, and retries after a conflict.
+"""
+
+import asyncio
+import decimal
+import re
+from collections.abc import AsyncIterator, Mapping
+from random import SystemRandom
+from typing import Final
+
+from gimmal.backoff import backoff_s
+from gimmal.gateway.connection import Connection
+from gimmal.gateway.keys import expire_in
+from gimmal.gateway.resp import OK, Reply, ReplyError
+from gimmal.gateway.words import TIME_UNITS, has_word, integer, one_of, options_of, seconds_until, value_of, word_of
+
+_ATTEMPTS_MAX: Final = 64
+_PAUSE_FIRST_S: Final = 0.001
+_PAUSE_MAX_S: Final = 0.1
+_FLOAT: Final = re.compile(rb"[-+]?(\d{1,400}(\.\d{0,400})?|\.\d{1,400})([eE][-+]?\d{1,3})?")
+_FLOATS: Final = decimal.Context(prec=19, Emin=-308, Emax=308, traps=[])
+_rng: Final = SystemRandom()
+
+
+async def get(connection: Connection, key: bytes) -> bytes | None:
+    """Return a value."""
+    return word_of(await connection.db.get(key))
+
+
+async def mget(connection: Connection, key: bytes, *more: bytes) -> Reply:
+    """Return several values. As in Redis, a value of another type is nil."""
+    found = await connection.db.get_many({key, *more})
+    word_by_key = {name: word_of(value) for name, value in found.items() if has_word(value)}
+    return [word_by_key.get(name) for name in (key, *more)]
+
+
+async def strlen(connection: Connection, key: bytes) -> Reply:
+    """Return the length of a value."""
+    return len(await get(connection, key) or b"")
+
+
+async def getrange(connection: Connection, key: bytes, first: bytes, last: bytes) -> Reply:
+    """Return a part of a value, with both ends. Negative positions count from its end."""
+    return (await get(connection, key) or b"")[integer(first) : integer(last) + 1 or None]
+
+
+async def set_(connection: Connection, key: bytes, word: bytes, *rest: bytes) -> Reply:
+    """Set a key. Return OK, nil if the condition is not met, or with GET the previous value."""
+    options = options_of(rest, (b"NX", b"XX", b"GET", b"KEEPTTL"), TIME_UNITS)
+    condition, ttl = one_of(options, b"NX", b"XX"), _ttl_in(options)
+    db, value, keep_ttl = connection.db, value_of(word), b"KEEPTTL" in options
+    has_expired = ttl is not None and ttl <= 0
+    if b"GET" not in options and not has_expired:
+        is_set = await db.set(key, value, ttl=ttl, keep_ttl=keep_ttl, nx=condition == b"NX", xx=condition == b"XX")
+        return OK if is_set else None
+    async for old, version in _attempts(connection, key):
+        if condition == (b"NX" if version else b"XX"):
+            return old if b"GET" in options else None
+        if has_expired:
+            is_set = not version or await db.delete(key, if_version=version)
+        else:
+            is_set = await db.set(key, value, ttl=ttl, keep_ttl=keep_ttl, if_version=version)
+        if is_set:
+            return old if b"GET" in options else OK
+    raise _contended()
+
+
+async def setex(unit: bytes, connection: Connection, key: bytes, ttl: bytes, word: bytes) -> Reply:
+    """Set a key with a time to live."""
+    return await set_(connection, key, word, unit, ttl)
+
+
+async def setnx(connection: Connection, key: bytes, word: bytes) -> Reply:
+    """Set a key; return 0 if it exists."""
+    return await connection.db.set(key, value_of(word), nx=True)
+
+
+async def mset(connection: Connection, key: bytes, word: bytes, *more: bytes) -> Reply:
+    """Set several keys, atomically for each partition."""
+    if len(more) % 2:
+        raise ReplyError("ERR wrong number of arguments for 'mset' command")
+    pairs = [(key, word), *zip(more[::2], more[1::2], strict=True)]
+    await connection.db.set_many({name: value_of(given) for name, given in pairs})
+    return OK
+
+
+async def getset(connection: Connection, key: bytes, word: bytes) -> Reply:
+    """Set a key and return its previous value."""
+    return await set_(connection, key, word, b"GET")
+
+
+async def getdel(connection: Connection, key: bytes) -> Reply:
+    """Delete a key and return its value."""
+    async for old, version in _attempts(connection, key):
+        if not version or await connection.db.delete(key, if_version=version):
+            return old
+    raise _contended()
+
+
+async def delex(connection: Connection, key: bytes, *rest: bytes) -> Reply:
+    """Delete a key, with IFEQ only if it has this value; return whether it was deleted."""
+    expected = options_of(rest, (), (b"IFEQ",)).get(b"IFEQ")
+    if expected is None:
+        return await connection.db.delete(key)
+    async for old, version in _attempts(connection, key):
+        if old != expected or await connection.db.delete(key, if_version=version):
+            return old == expected
+    raise _contended()
+
+
+async def getex(connection: Connection, key: bytes, *rest: bytes) -> Reply:
+    """Return a value, and change its expiry."""
+    options = options_of(rest, (b"PERSIST",), TIME_UNITS)
+    ttl = _ttl_in(options)
+    async for old, version in _attempts(connection, key):
+        if old is None or not options:
+            return old
+        if ttl is None:  # `persist` has no condition
+            is_changed = await connection.db.set(key, value_of(old), if_version=version)
+        else:
+            is_changed = await expire_in(connection, key, ttl, version)
+        if is_changed:
+            return old
+    raise _contended()
+
+
+async def append(connection: Connection, key: bytes, word: bytes) -> Reply:
+    """Append to a value and return its length."""
+    async for old, version in _attempts(connection, key):
+        new = (old or b"") + word
+        if await connection.db.set(key, value_of(new), keep_ttl=True, if_version=version):
+            return len(new)
+    raise _contended()
+
+
+async def incr(sign: int, connection: Connection, key: bytes) -> Reply:
+    """Add 1 or -1 to a counter and return it."""
+    return await connection.db.incr(key, sign)
+
+
+async def incrby(sign: int, connection: Connection, key: bytes, amount: bytes) -> Reply:
+    """Add to a counter, or subtract from it, and return it."""
+    return await connection.db.incr(key, sign * integer(amount))
+
+
+async def incrbyfloat(connection: Connection, key: bytes, amount: bytes) -> Reply:
+    """Add to a decimal number of up to 19 significant digits and return it."""
+    async for old, version in _attempts(connection, key):
+        total = _FLOATS.add(_decimal(b"0" if old is None else old), _decimal(amount))
+        if not total.is_finite():
+            raise ReplyError("ERR increment would produce NaN or Infinity")
+        new = f"{_FLOATS.normalize(total):f}".encode()
+        if await connection.db.set(key, value_of(new), keep_ttl=True, if_version=version):
+            return new
+    raise _contended()
+
+
+def _decimal(word: bytes) -> decimal.Decimal:
+    if not _FLOAT.fullmatch(word):
+        raise ReplyError("ERR value is not a valid float")
+    return decimal.Decimal(word.decode())
+
+
+def _ttl_in(options: Mapping[bytes, bytes]) -> float | None:
+    """Return the time to live that the options of SET or GETEX give, or None."""
+    unit = one_of(options, *TIME_UNITS, b"KEEPTTL", b"PERSIST")
+    if unit is None or unit not in TIME_UNITS:
+        return None
+    if integer(options[unit]) <= 0:
+        raise ReplyError("ERR invalid expire time: use a number above 0")
+    return seconds_until(unit, options[unit])
+
+
+async def _attempts(connection: Connection, key: bytes) -> AsyncIterator[tuple[bytes | None, int]]:
+    """Yield the present value and version of a key for each attempt to change it; None and 0 if it is missing."""
+    for attempt in range(_ATTEMPTS_MAX):
+        value, version = await connection.db.get_versioned(key) or (None, 0)
+        yield word_of(value), version
+        await asyncio.sleep(backoff_s(attempt, _PAUSE_FIRST_S, _PAUSE_MAX_S, _rng))
+
+
+def _contended() -> ReplyError:
+    return ReplyError(f"TRYAGAIN cannot change the key: other clients were first in {_ATTEMPTS_MAX} attempts; retry")

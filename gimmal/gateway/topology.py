@@ -1,0 +1,38 @@
+"""Commands for clients of Redis Cluster, which has the same slots as gimmal.
+
+Every gateway serves every key and never replies MOVED. An outdated map of slots only costs one hop in the network.
+"""
+
+from hashlib import sha256
+from itertools import groupby
+
+from gimmal.gateway.connection import Connection
+from gimmal.gateway.resp import Reply
+from gimmal.gateway.settings import host_and_port
+from gimmal.hashing.slots import SLOTS, key_slot
+
+
+async def slots(connection: Connection) -> Reply:
+    """Return ranges of slots, each with the gateway beside its leader, or with this one if there is none."""
+    partitions = (await connection.db.cluster()).partitions
+    gateways = {node: host_and_port(address) for node, address in connection.settings.gateway_by_node.items()}
+    own = connection.writer.get_extra_info("sockname")[:2]
+    ranges: list[Reply] = []
+    start = 0
+    for (host, port), adjacent in groupby(gateways.get(partition.leader or "", own) for partition in partitions):
+        end = start + len(list(adjacent)) * SLOTS // len(partitions)
+        node_id = sha256(f"{host}:{port}".encode()).hexdigest()[:40]
+        ranges.append([start, end - 1, [host.encode(), port, node_id.encode()]])
+        start = end
+    return ranges
+
+
+async def keyslot(connection: Connection, key: bytes) -> Reply:
+    """Return the slot of a key."""
+    return key_slot(key)
+
+
+async def info(connection: Connection) -> Reply:
+    """Return whether all partitions have a leader."""
+    is_ok = all(partition.leader for partition in (await connection.db.cluster()).partitions)
+    return b"cluster_state:%b\r\ncluster_slots_assigned:%d\r\n" % (b"ok" if is_ok else b"fail", SLOTS)

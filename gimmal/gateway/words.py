@@ -1,0 +1,74 @@
+"""Converts between the words of Redis commands and the values and times of the client.
+
+Redis has only byte strings. A word that is the usual form of a 64-bit integer is stored as an integer, so the nodes can
+add to it. Every word is read back unchanged.
+"""
+
+import re
+import time
+from collections.abc import Collection, Iterable
+from typing import Any, Final
+
+from gimmal.gateway.resp import ReplyError, shown
+from gimmal.wire import limits
+
+TIME_UNITS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
+NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
+
+_INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+
+
+def value_of(word: bytes) -> bytes | int:
+    """Return the value that is stored for a word."""
+    is_integer = _INTEGER.fullmatch(word) and limits.INTEGER_MIN <= int(word) <= limits.INTEGER_MAX
+    return int(word) if is_integer else word
+
+
+def has_word(value: Any) -> bool:
+    """Return whether Redis clients can read a value. Python clients also store other types."""
+    return type(value) in (bytes, str, int, float)
+
+
+def word_of(value: Any) -> bytes | None:
+    """Return the word for a stored value. None, for a missing key, stays None."""
+    if value is None or isinstance(value, bytes):
+        return value
+    if not has_word(value):
+        raise ReplyError(f"WRONGTYPE cannot read a value of type {type(value).__name__}: store text, bytes or a number")
+    return str(value).encode()
+
+
+def integer(word: bytes) -> int:
+    """Return an argument as an integer."""
+    if isinstance(value := value_of(word), bytes):
+        raise ReplyError(NOT_AN_INTEGER)
+    return value
+
+
+def seconds_until(unit: bytes, word: bytes) -> float:
+    """Return the time to live for a time in one of `TIME_UNITS`; at most 0 if it has passed."""
+    seconds = integer(word) / (1000 if unit.startswith(b"P") else 1)
+    return seconds - time.time() if unit.endswith(b"AT") else seconds
+
+
+def options_of(words: Iterable[bytes], flags: Collection[bytes], named: Collection[bytes]) -> dict[bytes, bytes]:
+    """Return options by their names in capitals. Those in `named` are followed by a value."""
+    options = {}
+    rest = iter(words)
+    for word in rest:
+        name = word.upper()
+        if name not in flags and name not in named:
+            raise ReplyError(f"ERR syntax error: the gimmal gateway has no option '{shown(word)}' for this command")
+        value = next(rest, None) if name in named else b""
+        if value is None:
+            raise ReplyError(f"ERR syntax error: option '{shown(word)}' needs a value")
+        options[name] = value
+    return options
+
+
+def one_of(options: Collection[bytes], *names: bytes) -> bytes | None:
+    """Return the given one of options that exclude each other, or None."""
+    given = [name for name in names if name in options]
+    if len(given) > 1:
+        raise ReplyError(f"ERR syntax error: {b' and '.join(given).decode()} exclude each other")
+    return given[0] if given else None

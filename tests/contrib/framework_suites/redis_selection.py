@@ -1,0 +1,46 @@
+"""A pytest plugin that selects the tests of redis-py for the scope of the gateway.
+
+A test in `test_commands.py` is selected if it is named after a command of the gateway. All tests of the other files are
+selected, unless they need Redis Cluster or bring their own client. `SKIPPED` has the reason for each exception.
+"""
+
+import re
+
+import pytest
+
+from gimmal.gateway.scope import COMMANDS
+
+NAMES = [name.decode().lower().replace(" ", "_") for name in COMMANDS]
+NAMES += ["delete", "delitem", "getitem", "binary_get_set", "large_responses", "case_insensitive", "never_decode"]
+IN_SCOPE = re.compile(rf"test_({'|'.join(NAMES)})(_|$)")
+
+SKIPPED = {
+    "needs sharded channels": r"(?i:shard)|ssubscribe|test_ignore_(all|individual)_subscribe",
+    "needs other types than strings": (
+        r"test_(type|scan_type|get_set_bit|list_encoding|command_on_invalid_key_type|pipeline|pipeline_with_bitfield)$"
+        r"|test_(exec|parse|callback)_error_|send_set_commands"
+    ),
+    "needs CONFIG, ACL or CLIENT KILL": r"test_auth$|errorstat|ConnectionKilled",
+    "needs statistics in INFO": r"info_multi_sections",
+    "needs other databases": r"test_select$",
+    "needs 100 commands, or subcommands of COMMAND": r"test_command(_count|_docs|_list|_getkeys\w*)?$",
+    "needs WATCH": r"watch|transaction_callable",
+    "needs NX, XX, GT or LT of EXPIRE": r"_option_(nx|xx|gt|lt)$",
+    "needs PUBSUB": r"TestPubSubSubcommands|numsub",
+    "uses no server": r"MetricsRecording|RetryChecker|RedisDown|TestClusterPubSub|test_cluster_(info|keyslot)",
+}
+
+
+def is_selected(item):
+    if item.get_closest_marker("onlycluster") or item.get_closest_marker("fixed_client"):
+        return False
+    return item.path.name != "test_commands.py" or bool(IN_SCOPE.match(item.originalname))
+
+
+def pytest_collection_modifyitems(config, items):
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
+    items[:] = filter(is_selected, items)
+    for item in items:
+        for reason, pattern in SKIPPED.items():
+            if re.search(pattern, f"{item.parent.name}::{item.originalname}"):
+                item.add_marker(pytest.mark.skip(reason=reason))

@@ -1,0 +1,240 @@
+"""The gateway for Redis clients: its scope, access, limits, and behaviour with failed nodes."""
+
+import contextlib
+import re
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+import gimmal
+from gimmal.cli import main
+from gimmal.gateway.dispatch import error_text
+from gimmal.gateway.resp import encode
+from gimmal.gateway.scans import SCANS_MAX
+from gimmal.gateway.settings import Settings
+from gimmal.testing import LocalCluster
+from gimmal.testing.ports import free_ports
+from tests.cluster.waiting import wait_until
+from tests.contrib.gateway_process import gateway
+from tests.doc_pages import ROOT
+
+PASSWORD = "0123456789abcdef"
+MIB = b"x" * 2**20
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(nodes=1, partitions=16) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def port(cluster: LocalCluster) -> Iterator[int]:
+    with gateway(cluster.seeds) as port:
+        yield port
+
+
+@pytest.fixture
+def client(port: int) -> Iterator[Any]:
+    with connect(port) as client:
+        client.flushdb()
+        yield client
+
+
+def connect(port: int, **options: Any) -> Any:
+    return redis.Redis("127.0.0.1", port, socket_timeout=60, retry=Retry(NoBackoff(), 0), **options)
+
+
+def raw(port: int) -> socket.socket:
+    return socket.create_connection(("127.0.0.1", port), timeout=60)
+
+
+def requests(script: str) -> bytes:
+    return b"".join(encode(command.encode().split(b" "), 2) for command in script.split("; "))
+
+
+def exchange(port: int, data: bytes) -> str:
+    """Send bytes, and return all lines of the replies with `|` between them."""
+    with raw(port) as connection, connection.makefile("rb") as replies:
+        connection.sendall(data)
+        connection.shutdown(socket.SHUT_WR)
+        return "|".join(replies.read().decode().splitlines())
+
+
+def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
+    page = (ROOT / "docs/integrations/redis.md").read_text(encoding="utf-8")
+    table = page.partition("## Scope\n\n")[2].partition("\n\n")[0]
+    assert main(["redis", "--commands"]) == 0
+    assert capsys.readouterr().out.splitlines() == sorted(re.findall(r"`(.+?)`", table))
+
+
+@pytest.mark.usefixtures("client")
+@pytest.mark.parametrize(
+    ("script", "replies"),
+    [
+        ("LPUSH a 1; ping", "-ERR unknown command 'LPUSH': the gimmal gateway has...|+PONG"),
+        ("CLIENT KILL a", "-ERR unknown command 'CLIENT KILL'..."),
+        ("X\r\n+OK", "-ERR unknown command..."),
+        ("GET; GET a b; MSET a 1 b", "-ERR wrong number...|-ERR wrong number...|-ERR wrong number..."),
+        ("EXPIRE a 1 NX; SELECT 1", "-ERR ... no option 'NX'...|-ERR DB index..."),
+        ("SET a 1 NX XX; SET a 1 EX; SET a 1 EX 0; GET a", "-ERR syntax...|-ERR syntax...|-ERR invalid expire...|$-1"),
+        ("SET a 1; SET a 2 NX GET; SET a 3 EXAT 1 GET; TYPE a", "+OK|$1|1|$1|1|+none"),
+        ("SET a 1; EXPIRE a -1; EXISTS a", "+OK|:1|:0"),
+        ("SET a 1; DELEX a IFEQ 2; TYPE a; DELEX a IFEQ 1; GET a", "+OK|:0|+string|:1|$-1"),
+        ("SET a 9223372036854775807; INCR a; APPEND a 0; INCR a", "+OK|-ERR ...overflow|:20|-ERR value is not an..."),
+        ("INCRBYFLOAT a 0.1; INCRBYFLOAT a 0.2; INCRBYFLOAT a 99.7; INCR a", "$3|0.1|$3|0.3|$3|100|:101"),
+        ("INCRBYFLOAT a nan; INCRBYFLOAT a 1e999", "-ERR ...valid float|-ERR ...Infinity"),
+        ("MULTI; SET a x; INCR a; GET a; EXEC", "+OK|+QUEUED|+QUEUED|+QUEUED|*3|+OK|-ERR value...|$1|x"),
+        ("MULTI; SET a 1; HSET b c d; EXEC; GET a", "+OK|+QUEUED|-ERR unknown...|-EXECABORT...|$-1"),
+        ("MULTI; SET a 1; DISCARD; EXEC; GET a", "+OK|+QUEUED|+OK|-ERR EXEC without MULTI|$-1"),
+        ("GET ; QUIT; PING", "-ERR InvalidArgument...|+OK"),
+    ],
+)
+def test_replies(port: int, script: str, replies: str) -> None:
+    assert re.fullmatch(re.escape(replies).replace(r"\.\.\.", "[^|]*"), exchange(port, requests(script)))
+
+
+@pytest.mark.parametrize(
+    "data", [b"POST / HTTP/1.1\r\n\r\n", b"*-1\r\n", b"*1\r\n*1\r\n", b"*1\r\n$999999999\r\n", b"*1\r\n$1\r\nabc\r\n"]
+)
+def test_a_malformed_request_ends_the_connection(port: int, data: bytes) -> None:
+    assert re.fullmatch(r"\+PONG\|-ERR Protocol error[^|]*", exchange(port, b"PING\r\n" + data + requests("PING")))
+
+
+def test_python_clients_share_values_and_channels(cluster: LocalCluster, client: Any) -> None:
+    words = [b"7", b"007", b"-0", b"+OK\r\n", b"", b"\xff", b"9" * 19]
+    client.mset({b"k" + word: word for word in words})
+    assert client.mget([b"k" + word for word in words]) == words
+    with cluster.connect(timeout=30) as db, client.pubsub() as subscriber:
+        assert db.incr("k7") == 8
+        db.set_many({"text": "ä", "list": [1]})
+        with pytest.raises(redis.ResponseError, match="type list"):
+            client.getdel("list")
+        assert client.mget("text", "list") == ["ä".encode(), None]
+        assert db.exists("list")
+        subscriber.psubscribe("news.*")
+        assert subscriber.get_message(timeout=30)["type"] == "psubscribe"
+        db.publish_many("news.sport", [[1], "goal"])
+        assert subscriber.get_message(timeout=30)["data"] == b"goal"
+        subscriber.close()
+        wait_until(lambda: db.publish("news.sport", "") == 0, "the subscription has ended")
+
+
+def test_concurrent_changes_are_atomic(client: Any) -> None:
+    with ThreadPoolExecutor(5) as pool:
+        assert sorted(pool.map(lambda _: client.append("a", "x"), range(30))) == list(range(1, 31))
+        assert list(pool.map(client.getdel, "aaaaa")).count(None) == 4
+
+
+def test_a_scan_continues_on_another_connection_until_it_is_dropped(port: int, client: Any) -> None:
+    client.mset({f"k{number}": 1 for number in range(30)})
+    cursor, first = client.scan(0, match="k[^2]?", count=5)
+    with connect(port) as other:
+        cursor, rest = other.scan(cursor, count=100)
+    assert (cursor, sorted(first + rest)) == (0, [b"k%d" % number for number in range(10, 20)])
+    cursors = [client.scan(0, count=1)[0] for _ in range(SCANS_MAX + 1)]
+    with pytest.raises(redis.ResponseError, match="invalid cursor"):
+        client.scan(cursors[0])
+    assert client.scan(cursors[1])[1]
+
+
+def test_replies_and_batches_are_limited(client: Any) -> None:
+    client.set("a", MIB)
+    with pytest.raises(redis.ResponseError, match="exceeds 32 MiB"):
+        client.mget(["a"] * 40)
+    batch = client.pipeline()
+    for _ in range(17):
+        batch.set("b", MIB)
+    with pytest.raises(redis.ResponseError, match="MULTI holds 16 MiB"):
+        batch.execute()
+    assert not client.exists("b")
+
+
+@pytest.mark.slow
+def test_a_subscriber_that_does_not_read_is_disconnected(port: int, client: Any) -> None:
+    with raw(port) as subscriber:
+        subscriber.sendall(requests("SUBSCRIBE large"))
+        assert b"subscribe" in subscriber.recv(100)
+        assert client.publish("large", MIB) == 1
+        assert any(client.publish("large", MIB) == 0 for _ in range(300))
+
+
+def test_a_write_that_may_be_applied_is_not_retried() -> None:
+    assert error_text(gimmal.OperationTimeout("late", maybe_applied=True)) == "ERR OperationTimeout: late"
+    assert error_text(gimmal.OperationTimeout("late", maybe_applied=False)) == "TRYAGAIN late"
+
+
+@pytest.mark.parametrize(
+    ("option", "error"),
+    [
+        ("--listen=0.0.0.0:6379", "without a password"),
+        ("--listen=[::]:6379", "without a password"),
+        ("--listen=6379", "use host:port"),
+        ("--password-file=/dev/null", "16 to 512 bytes"),
+        ("--password-file=/", "cannot read"),
+        ("--gateway=n1", "NODE=HOST:PORT"),
+    ],
+)
+def test_unsafe_and_invalid_options_are_refused(option: str, error: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["redis", "--seeds=127.0.0.1:1", option]) == 2
+    assert error in capsys.readouterr().err
+
+
+def test_other_addresses_need_a_password_or_insecure() -> None:
+    assert str(Settings(listen="0.0.0.0:1", password=PASSWORD.encode()).endpoint()) == "0.0.0.0:1"
+    assert str(Settings(listen="0.0.0.0:1", is_insecure=True).endpoint()) == "0.0.0.0:1"
+
+
+def test_clients_without_the_password_can_do_nothing(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GIMMAL_REDIS_PASSWORD", PASSWORD)
+    with contextlib.ExitStack() as stack, gateway(cluster.seeds, "--max-clients=2") as port:
+        script = f"AUTH x; AUTH ada {PASSWORD}; HELLO 3 AUTH default x; HELLO 3; MULTI; SUBSCRIBE a; GET a"
+        assert re.findall(r"-([A-Z]+)", exchange(port, requests(script))) == ["WRONGPASS"] * 3 + ["NOAUTH"] * 4
+        assert exchange(port, requests("AUTH x") * 20).count("WRONGPASS") == 16
+        assert "exceeds 4,096 bytes" in exchange(port, b"*1\r\n$5000\r\n")
+        idle = [stack.enter_context(raw(port)) for _ in range(2)]
+        for protocol in (2, 3):
+            assert stack.enter_context(connect(port, password=PASSWORD, protocol=protocol)).set("a", 1)
+        assert [connection.recv(1) for connection in idle] == [b"", b""]
+        assert exchange(port, b"") == "-ERR max number of clients reached"
+
+
+@pytest.mark.slow
+def test_clients_have_the_rights_of_the_gateway(tmp_path: Path) -> None:
+    (file := tmp_path / "password").write_text(f"{PASSWORD}\n", encoding="utf-8")
+    with LocalCluster(nodes=1, partitions=16, keys=True) as cluster:
+        key = cluster.new_key("gateway", read=["page:*"], write=["page:*"])
+        with gateway(f"gimmal://{cluster.seeds}/?key={key}", f"--password-file={file}") as port:
+            replies = exchange(port, requests(f"AUTH {PASSWORD}; SET page:1 a; GET secret; FLUSHDB"))
+    assert [reply.split()[0] for reply in replies.split("|")] == ["+OK", "+OK", "-NOPERM", "-NOPERM"]
+
+
+@pytest.mark.slow
+def test_a_cluster_client_routes_to_leaders_and_continues_after_a_failure() -> None:
+    with LocalCluster(nodes=3, partitions=16) as cluster, contextlib.ExitStack() as stack:
+        ports = dict(zip(cluster.names, free_ports(3), strict=True))
+        options = [f"--gateway={name}=127.0.0.1:{port}" for name, port in ports.items()]
+        for port in ports.values():
+            stack.enter_context(gateway(cluster.seeds, *options, port=port))
+        client: Any = stack.enter_context(redis.RedisCluster("127.0.0.1", ports["n1"], socket_timeout=60))
+        keys = [f"k{number}" for number in range(20)]
+
+        def routes_to_leaders() -> bool:
+            client.nodes_manager.initialize()
+            return all(client.get_node_from_key(key).port == ports[cluster.owner_of(key)] for key in keys)
+
+        wait_until(routes_to_leaders, "each key goes to the gateway beside its leader")
+        assert {client.incr(key) for key in keys} == {1}
+        subscriber = stack.enter_context(raw(ports["n1"]))
+        subscriber.sendall(requests("PSUBSCRIBE *"))
+        assert b"psubscribe" in subscriber.recv(100)
+        cluster.kill(cluster.owner_of("k0"))
+        assert {client.incr(key) for key in keys} == {2}
+        assert subscriber.recv(100) == b"", "it may have missed messages"
