@@ -193,14 +193,14 @@ def test_requests_for_queues_leave_no_reference_cycles() -> None:
         return gc.collect()
 
     with LocalCluster(1, partitions=16) as cluster:
-        view = QueueView(cluster.seeds, "")
+        view = QueueView(cluster.seeds, lambda: "")
         asyncio.run(view.groups())
         assert view._client is not None
         gc.disable()
         try:
             counts = [asyncio.run(cycles_of(view))]
             cluster.kill("n1")
-            counts += [asyncio.run(cycles_of(each)) for each in (view, QueueView(cluster.seeds, ""))]
+            counts += [asyncio.run(cycles_of(each)) for each in (view, QueueView(cluster.seeds, lambda: ""))]
         finally:
             gc.enable()
             view._client.close()

@@ -84,6 +84,6 @@ if "POWER_LEDGER" in os.environ:
     _ledger = os.open(_directory / "ledger", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
     os.fsync, os.fdatasync = _recording(_fsync), _recording(_fdatasync)
     os.rename = _record_rename  # type: ignore[assignment]
-    os.open = _record_open  # type: ignore[assignment]
+    os.open = _record_open
     os.write, os.statvfs = _write_if_free, _space
     Path.read_text = _read  # type: ignore[method-assign, assignment]
