@@ -152,6 +152,7 @@ class Server:
         finally:
             for socket, _ in self._readers():
                 self._loop.remove_reader(socket.fileno())
+            for socket, _ in self._readers():  # a bound socket also closes that of its monitor
                 socket.close()
             for timer in (safety, self._timer):
                 if timer is not None:

@@ -112,6 +112,7 @@ def test_a_paused_node_can_be_stopped_and_killed(pair: LocalCluster) -> None:
     for name in pair.names:
         pair.pause(name)
     pair.stop("n1")
+    assert pair.logs("n1").endswith("node n1 stopped\n")
     pair.kill("n2")
     assert [state_of(pid) for pid in pids.values()] == ["", ""]
     assert "node n1 stopped" in pair.logs("n1")
