@@ -14,7 +14,7 @@ from gimmal.node.relay import Relay
 from gimmal.node.transport import KeyedClientSocket
 from gimmal.security.access import Client
 from gimmal.security.curve import CLIENTS, SUBSCRIBERS
-from gimmal.types import Instant
+from gimmal.types import Instant, Operation
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import (
     Disconnect,
@@ -27,12 +27,14 @@ from gimmal.wire.messages import (
     Request,
     Subscribe,
 )
+from gimmal.wire.queue_commands import DECLARE
 from gimmal.wire.rights import ADMIN, RIGHTS_BY_CODE
 
 if TYPE_CHECKING:
     from gimmal.node.core import NodeCore
 
 _TEXT_MAX: Final = 300
+_LOWEST_VERSION: Final = 1
 _FOR_ALL: Final = frozenset([FetchTable, FetchStatus, KeepAlive, Disconnect])
 """Messages that need no right."""
 
@@ -107,13 +109,28 @@ class Guard:
 
     def _permitted(self, peer: bytes, request: Request, client: Client, now: Instant) -> Request:
         """Refuse the operations that the client may not send; return a request with the others."""
-        permitted = tuple([operation for operation in request.operations if client.may(operation[-1])])
-        if len(permitted) == len(request.operations):
+        if client.is_admin:
+            return request
+        permitted = tuple(
+            [
+                _without_update(operation) if operation[-1][0] == DECLARE else operation
+                for operation in request.operations
+                if client.may(operation[-1])
+            ]
+        )
+        if permitted == request.operations:
             return request
         refused = [operation for operation in request.operations if not client.may(operation[-1])]
         texts = [(number, self._explain(client, RIGHTS_BY_CODE[command[0]])) for number, *_, command in refused]
-        self._core.forbid(peer, texts, now)
+        if texts:
+            self._core.forbid(peer, texts, now)
         return replace(request, operations=permitted)
 
     def _explain(self, client: Client, rights: Sequence[str]) -> str:
         return f"{client.explain(rights)[:_TEXT_MAX]} (access file of node {self._core.name})"
+
+
+def _without_update(operation: Operation) -> Operation:
+    """Return a DECLARE that can only create a shard. Settings with a higher version would replace the stored ones."""
+    code, shard, (*settings, version) = operation[-1]
+    return operation if version is None else (*operation[:-1], (code, shard, (*settings, _LOWEST_VERSION)))

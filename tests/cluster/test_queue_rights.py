@@ -1,0 +1,25 @@
+"""Only an administrator changes the settings of a queue, whatever commands other clients send."""
+
+from gimmal.client.calls import Call
+from gimmal.store.queues.settings import Settings
+from gimmal.testing import LocalCluster
+from gimmal.wire import limits
+from gimmal.wire.queue_commands import DECLARE, DESCRIBE
+
+CALL_S = 30.0
+
+
+def test_a_producer_cannot_replace_settings_with_a_declaration() -> None:
+    with (
+        LocalCluster(1, keys=True, partitions=1) as cluster,
+        cluster.connect(timeout=CALL_S) as ops,
+        cluster.connect(key=cluster.new_key("web", produce=["jobs"]), timeout=CALL_S) as web,
+    ):
+        web.queue("jobs", shards=2, max_retries=5).produce("kept")
+        shards, before = (b"{jobs/0}", b"{jobs/1}"), ops.queues()[0].settings
+        deleting = tuple(Settings(idle_ttl_ms=1, version=limits.INTEGER_MAX))
+        web._run(Call([(0, (DECLARE, shard, deleting)) for shard in shards], list), None)
+        assert [queue.settings for queue in ops.queues()] == [before]
+        ops.queue("jobs").update(max_retries=7)
+        found = ops._run(Call([(0, (DESCRIBE, shard)) for shard in shards], list), None)
+        assert [Settings(*settings).max_retries for settings, _ in found] == [7, 7]
