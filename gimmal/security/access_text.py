@@ -67,4 +67,9 @@ def _quoted(text: str) -> str:
 def _add_key(text: str, name: str, key: str) -> str:
     """Add a key to the list behind the name of a client, if it has the usual form."""
     pattern = rf"(^{re.escape(_table(name))}.*(?:\n(?!\[).*)*?\n{KEYS}\s*=\s*\[[^\]]*?)(\s*,?\s*\])"
-    return re.sub(pattern, lambda found: f'{found[1]}, "{key}"]', text, count=1, flags=re.MULTILINE)
+
+    def extended(found: re.Match[str]) -> str:
+        separator = "" if found[1].endswith("[") else ", "
+        return f'{found[1]}{separator}"{key}"]'
+
+    return re.sub(pattern, extended, text, count=1, flags=re.MULTILINE)

@@ -171,3 +171,11 @@ def test_a_replaced_file_keeps_its_mode(directory: Path) -> None:
     finally:
         os.umask(umask)
     assert file.stat().st_mode & 0o777 == 0o640
+
+
+def test_a_client_gets_a_new_key_after_its_only_one_was_deleted(directory: Path) -> None:
+    main(["keys", "new", "cluster"])
+    (directory / "access.toml").write_text('[clients.web]\nkeys = []\nread = ["page:*"]\n')
+    assert main(["keys", "new", "web"]) == 0
+    key = parse_client_key((directory / "web.key").read_text(), "web.key")
+    assert Access.parse((directory / "access.toml").read_text()).clients["web"].keys == (key.pair.public,)
