@@ -82,6 +82,7 @@ def new(
         check_name(name)
     except ValueError as reason:
         raise InvalidArgument(f"cannot make a key for {name!r}: {reason}") from None
+    from gimmal.security.access import Access  # noqa: PLC0415 - see gimmal.cli
     from gimmal.security.access_text import with_key  # noqa: PLC0415 - see gimmal.cli
     from gimmal.security.key_files import (  # noqa: PLC0415
         client_key_text,
@@ -105,6 +106,8 @@ def new(
         return
     print_text(f"{file}: the key of client {name!r}")
     rights = "its rights" if any(given.values()) else "it has no rights yet: grant some there"
+    if name in Access.parse(text).clients:
+        rights = "one more key, with the same rights"
     print_text(f"{access_file}: {rights}. Then copy the file to all nodes")
 
 

@@ -179,3 +179,11 @@ def test_a_client_gets_a_new_key_after_its_only_one_was_deleted(directory: Path)
     assert main(["keys", "new", "web"]) == 0
     key = parse_client_key((directory / "web.key").read_text(), "web.key")
     assert Access.parse((directory / "access.toml").read_text()).clients["web"].keys == (key.pair.public,)
+
+
+def test_a_second_key_is_reported_with_the_same_rights(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    main(["keys", "new", "cluster"])
+    main(["keys", "new", "ops", "--admin"])
+    (directory / "ops.key").unlink()
+    assert main(["keys", "new", "ops"]) == 0
+    assert "one more key, with the same rights" in capsys.readouterr().out
