@@ -11,7 +11,7 @@ from dramatiq.results import Missing, ResultBackend
 
 import gimmal
 from gimmal.contrib.prefetch import LEASE_S, TRANSIENT_ERRORS, Delivery, Leases, Prefetcher
-from gimmal.errors import QueueNotFound
+from gimmal.errors import GimmalError, QueueNotFound
 
 _JOIN_POLL_S: Final = 0.1
 
@@ -43,10 +43,18 @@ class GimmalBroker(dramatiq.Broker):
         """Add a message that is delivered after `delay` milliseconds, by its option `broker_priority` (0 to 9)."""
         self.emit_before("enqueue", message, delay)
         delay_s, priority = max(delay or 0, 0) / 1000, message.options.get("broker_priority") or 0
+        # If a retry cannot be enqueued, a worker only logs the error and acknowledges the message.
+        retried: Delivery | None = getattr(message, "delivery", None)
         try:
             self._queue(message.queue_name).produce(message.encode(), delay=delay_s, priority=priority)
         except TRANSIENT_ERRORS as error:
+            if retried is not None:
+                retried.release()
             raise dramatiq.ConnectionFailed(str(error)) from error
+        except GimmalError as error:
+            if retried is not None:
+                retried.reject(f"cannot enqueue the retry: {error!r}")
+            raise
         self.emit_after("enqueue", message, delay)
         return message
 

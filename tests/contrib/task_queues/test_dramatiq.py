@@ -1,6 +1,7 @@
 """The broker and the result backend with dramatiq's worker."""
 
 import os
+from unittest import mock
 
 import dramatiq
 import pytest
@@ -57,3 +58,17 @@ def test_an_unreachable_cluster_is_a_connection_error() -> None:
     actor = dramatiq.actor(broker=GimmalBroker("gimmal://127.0.0.1:1/?timeout=0.05", middleware=[]))(os.getpid)
     with pytest.raises(dramatiq.ConnectionFailed):
         actor.send()
+
+
+@pytest.mark.parametrize(("error", "state"), [(gimmal.NoRoute, "pending"), (gimmal.QueueFull, "dead_letter")])
+def test_a_message_whose_retry_is_refused_is_kept(url: str, name: str, error: type[Exception], state: str) -> None:
+    broker = GimmalBroker(url, namespace=name, middleware=[dramatiq.middleware.Retries()])
+    dramatiq.actor(broker=broker)(os.getpid).send()
+    consumer, queue = broker.consume("default"), gimmal.shared(url).queue(f"{name}:default")
+    message = next(consumer)
+    assert message is not None
+    consumer.close()
+    with mock.patch.object(gimmal.Queue, "produce", side_effect=error("injected")):
+        broker.emit_after("process_message", message, exception=ValueError())
+    consumer.ack(message)  # as the worker does
+    assert (queue.stats()["completed"], queue.stats()[state]) == (0, 1)
