@@ -72,6 +72,19 @@ class Backend(KeyValueStoreBackend):
         """Count a finished task of a chord."""
         return self._db.incr(key, ttl=self.expires or None)
 
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
+        """Count a task of a chord, unless an earlier delivery was counted.
+
+        The mark is stored last. Otherwise a worker that fails before it counts would leave the chord unfinished.
+        """
+        mark = self.get_key_for_chord(request.group, f".{request.id}") if request.group and request.id else None
+        if mark and self._ensure_retryable(self.get, mark):
+            return
+        super().on_chord_part_return(request, state, result, **options)
+        if mark:
+            with suppress(gimmal.GimmalError):  # the task was counted, so it must not fail
+                self.set(mark, state)
+
     def expire(self, key: bytes, value: float | None) -> None:
         """Set the time to live of a key; 0 and None remove it."""
         if value:
