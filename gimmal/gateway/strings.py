@@ -118,8 +118,8 @@ async def getex(connection: Connection, key: bytes, *rest: bytes) -> Reply:
     async for old, version in _attempts(connection, key):
         if old is None or not options:
             return old
-        if ttl is None:  # `persist` has no condition
-            is_changed = await connection.db.set(key, value_of(old), if_version=version)
+        if ttl is None:  # `persist` has no condition, and `old` lacks the type that a Python client has stored
+            is_changed = await connection.db.set(key, await connection.db.get(key), if_version=version)
         else:
             is_changed = await expire_in(connection, key, ttl, version)
         if is_changed:

@@ -127,6 +127,14 @@ def test_python_clients_share_values_and_channels(cluster: LocalCluster, client:
         wait_until(lambda: db.publish("news.sport", "") == 0, "the subscription has ended")
 
 
+def test_removing_an_expiry_keeps_the_type_of_a_value(cluster: LocalCluster, client: Any) -> None:
+    with cluster.connect(timeout=30) as db:
+        for value in "text", "7", 1.5, b"7":
+            db.set("a", value, ttl=600)
+            assert client.getex("a", persist=True) == client.get("a")
+            assert (db.get("a"), db.ttl("a")) == (value, -1)
+
+
 def test_concurrent_changes_are_atomic(client: Any) -> None:
     with ThreadPoolExecutor(5) as pool:
         assert sorted(pool.map(lambda _: client.append("a", "x"), range(30))) == list(range(1, 31))
