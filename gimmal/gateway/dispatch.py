@@ -4,6 +4,7 @@ MULTI collects commands, and EXEC executes them in order. This is a batch, not a
 can run between them. Many libraries use MULTI for each pipeline. WATCH, which depends on isolation, is refused.
 """
 
+import asyncio
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -83,6 +84,7 @@ class Dispatcher:
         for command in batch.commands:
             room = max(REPLY_BYTES_MAX - len(replies), _SMALL_REPLY_BYTES)
             replies += encode(await self._execute(*command), self._connection.protocol, room)
+            await asyncio.sleep(0)  # commands such as PING never wait
         return bytes(replies)
 
     async def _execute(self, name: bytes, arguments: list[bytes]) -> Reply:

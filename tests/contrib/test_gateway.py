@@ -1,5 +1,6 @@
 """The gateway for Redis clients: its scope, access, limits, and behaviour with failed nodes."""
 
+import asyncio
 import contextlib
 import re
 import socket
@@ -7,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import redis
@@ -15,7 +17,7 @@ from redis.retry import Retry
 
 import gimmal
 from gimmal.cli import main
-from gimmal.gateway.dispatch import error_text
+from gimmal.gateway.dispatch import Dispatcher, error_text
 from gimmal.gateway.resp import encode
 from gimmal.gateway.scans import SCANS_MAX
 from gimmal.gateway.settings import Settings
@@ -172,6 +174,19 @@ def test_a_subscriber_that_does_not_read_is_disconnected(port: int, client: Any)
         assert b"subscribe" in subscriber.recv(100)
         assert client.publish("large", MIB) == 1
         assert any(client.publish("large", MIB) == 0 for _ in range(300))
+
+
+def test_other_connections_are_served_during_a_batch() -> None:
+    async def check() -> None:
+        dispatcher = Dispatcher(mock.Mock(protocol=2, is_subscriber_only=False))
+        for name in [b"MULTI", *[b"PING"] * 100]:
+            await dispatcher.reply_to([name])
+        batch = asyncio.create_task(dispatcher.reply_to([b"EXEC"]))
+        await asyncio.sleep(0)
+        assert not batch.done()
+        assert (await batch).count(b"PONG") == 100
+
+    asyncio.run(check())
 
 
 def test_a_write_that_may_be_applied_is_not_retried() -> None:
