@@ -27,7 +27,7 @@ from gimmal.node.descriptor_view import DescriptorView
 from gimmal.node.handshake_log import FAILURES, HandshakeLog
 from gimmal.node.inflow import Inflow
 from gimmal.node.peer_transport import LINKS_MAX
-from gimmal.node.transport import BoundSocket, ReceivingSocket
+from gimmal.node.transport import NO_CONNECTION, BoundSocket, ReceivingSocket
 
 logger = logging.getLogger("gimmal.node")
 
@@ -39,6 +39,7 @@ _TIMES: Final = struct.Struct("=44xI4xI")
 """Of `struct tcp_info` in linux/tcp.h: milliseconds since data was last sent, and received."""
 _IPV4_IN_IPV6: Final = "::ffff:"
 _IPV6_NETWORK_BYTES: Final = 8
+_SILENT_S: Final = 3.0
 _SLOW_BYTES: Final = 64 * 1024
 _DESCRIPTORS_PER_LINK: Final = 5
 _OTHER_DESCRIPTORS: Final = 64
@@ -113,6 +114,7 @@ class ConnectionMonitor(ReceivingSocket):
     ) -> None:
         super().__init__(bound.events)
         self._bound = bound
+        self._check_at_s: dict[bytes, float] = {}  # by peer that has sent a keepalive
         self._handshakes = HandshakeLog(bound.domain)
         self._limits = limits
         self._view = view
@@ -172,6 +174,25 @@ class ConnectionMonitor(ReceivingSocket):
         """The descriptors of all connections of this socket."""
         return list(self._connection_by_descriptor)
 
+    def on_keepalive(self, peer: bytes, now_s: float) -> None:
+        """Expect ZeroMQ heartbeats from a peer."""
+        self._check_at_s[peer] = now_s + _SILENT_S
+
+    def end_silent(self, now_s: float) -> None:
+        """End the connections whose heartbeats have stopped: their clients hang.
+
+        libzmq does so only if the last frame was a heartbeat. Any other one cancels its timer.
+        """
+        for peer in [peer for peer, at_s in self._check_at_s.items() if at_s <= now_s]:
+            del self._check_at_s[peer]
+            descriptor = self._open_connections.descriptor_by_peer.get(peer, NO_CONNECTION)
+            if (connection := self._connection_by_descriptor.get(descriptor)) is None:
+                continue
+            if (idle_s := connection.idle_s()) >= _SILENT_S:
+                connection.shut_down()
+            else:
+                self._check_at_s[peer] = now_s + _SILENT_S - idle_s
+
     def shut_down(self, descriptor: int) -> None:
         """End a connection of this socket."""
         connection = self._connection_by_descriptor.get(descriptor)
@@ -214,10 +235,10 @@ class Connections:
         self._view = DescriptorView()
         requests, subscribers = for_clients
         self._inflow = Inflow(requests.progress, subscribers.progress)
-        self._requests = ConnectionMonitor(requests, self._clients, self._view, self._inflow.add_client)
+        self.requests = ConnectionMonitor(requests, self._clients, self._view, self._inflow.add_client)
         self._subscribers = ConnectionMonitor(subscribers, self._clients, self._view, self._inflow.add_subscriber)
         self._from_nodes = ConnectionMonitor(for_nodes, self._nodes, self._view, lambda descriptor: None)
-        self.monitors = self._requests, self._subscribers, self._from_nodes
+        self.monitors = self.requests, self._subscribers, self._from_nodes
 
     def slow_subscribers(self, relayed: Iterable[int]) -> list[int]:
         """Return the descriptors of the subscribers for which messages wait in the operating system."""
@@ -226,7 +247,7 @@ class Connections:
 
     def end_client(self, descriptor: int) -> None:
         """End the connection of a client for requests."""
-        self._requests.shut_down(descriptor)
+        self.requests.shut_down(descriptor)
 
     def end_subscriber(self, descriptor: int) -> None:
         """End the connection of a subscriber."""

@@ -41,7 +41,7 @@ from gimmal.node.transport import ReceivingSocket
 from gimmal.types import Instant
 from gimmal.wire.codec import decode, encode, frames
 from gimmal.wire.kinds import FROM_CLIENTS, FROM_NODES
-from gimmal.wire.messages import Fault, Message, Problem
+from gimmal.wire.messages import Fault, KeepAlive, Message, Problem
 from gimmal.wire.peer_messages import PeerMessage
 
 logger = logging.getLogger("gimmal.node")
@@ -49,6 +49,7 @@ logger = logging.getLogger("gimmal.node")
 _SAFETY_TICK_S: Final = 0.1
 _LOG_EVERY_S: Final = 60.0
 _DISK_SPACE_EVERY_S: Final = 1.0
+_SILENCE_EVERY_S: Final = 1.0
 _ACCESS_EVERY_S: Final = 1.0
 _LEAVES_WITHIN_S: Final = 3.0
 _REDIRECTS_FOR_S: Final = 0.3
@@ -142,6 +143,7 @@ class Server:
         self._loop.set_exception_handler(self._on_failure)
         self._add_readers()
         safety = self._loop.call_later(_SAFETY_TICK_S, self._find_missed_signals)
+        self._end_silent_clients()
         if self._log is not None:
             self._log.restore(self._core.control.cluster, self._core.on_loading, self._on_restored)
         if self._guard is not None:
@@ -227,6 +229,8 @@ class Server:
             except RemoteProtocolError as error:
                 self._core.reject(peer, error, now)
                 continue
+            if type(message) is KeepAlive:
+                self._connections.requests.on_keepalive(peer, now.seconds)
             receive(peer, message, now)
         self._end_turn(now, clients_have_more=has_more)
 
@@ -304,6 +308,11 @@ class Server:
                     monitor.use_secret(secret)
                 self._add_readers()
             self._loop.call_later(_ACCESS_EVERY_S, self._update_access, guard)
+
+    def _end_silent_clients(self) -> None:
+        if not self._stopped.is_set():
+            self._connections.requests.end_silent(read_clocks().seconds)
+            self._loop.call_later(_SILENCE_EVERY_S, self._end_silent_clients)
 
     def _on_client_ended(self, peer: bytes) -> None:
         """Report the end of a client's connection in the next turn. The core may have found it, within its own turn."""

@@ -9,11 +9,14 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 import pytest
+import zmq
 
 import gimmal
 from gimmal.client.admin import ask_status
 from gimmal.node.config import NodeConfig
 from gimmal.testing import LocalCluster
+from gimmal.wire.codec import encode
+from gimmal.wire.messages import KeepAlive
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
 FIRST_NUMBER = 0x6B8B4567
@@ -98,3 +101,15 @@ def test_5000_idle_connections_of_another_address(port: str, report: Callable[[s
         ask_status(cluster.addresses["n1"], 60, cluster._key)  # it waits behind the new connections
         connect_s, restart_s = measure()
         report(f" connect: {connect_s:.2f} s (target: 1 s); restart: {restart_s:.2f} s (target: {usual_s:.2f} s + 1 s)")
+
+
+@pytest.mark.slow
+def test_a_client_that_hangs_right_after_a_keepalive_is_disconnected(gimmal_cluster: LocalCluster) -> None:
+    with zmq.Context() as context, context.socket(zmq.DEALER) as client:
+        client.setsockopt(zmq.LINGER, 0)
+        with client.get_monitor_socket(zmq.EVENT_DISCONNECTED) as events:
+            client.connect(f"tcp://{gimmal_cluster.addresses['n1']}")
+            client.send(encode(KeepAlive(b"", 0, 0, 0, bytes(16))))
+            has_ended = events.poll(30_000)
+            client.disable_monitor()
+    assert has_ended
