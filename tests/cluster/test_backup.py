@@ -6,8 +6,10 @@ from typing import Any
 import pytest
 
 from gimmal.client.backup import files
-from gimmal.client.backup.file_format import BackupWriter
+from gimmal.client.backup.file_format import BackupError, BackupWriter
+from gimmal.client.backup.files import back_up, restore
 from gimmal.client.sync import Client
+from gimmal.store.snapshot import Assembly
 from gimmal.testing import LocalCluster
 from tests.cluster.shell import Shell
 
@@ -105,3 +107,13 @@ def test_a_failed_backup_leaves_the_earlier_file(directories: Path, monkeypatch:
         assert file.read_text() == "earlier"
         files.back_up(client, file, 5.0)
     assert files.check(file).keys == 0
+
+
+def test_a_malformed_state_is_found_before_anything_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with LocalCluster(1, partitions=4) as cluster, cluster.connect() as db:
+        db.set("key", 1)
+        back_up(db, tmp_path / "backup", 30.0)
+        monkeypatch.setattr(Assembly, "finish", lambda *_: int("malformed"))
+        with pytest.raises(BackupError, match="malformed"):
+            restore(db, tmp_path / "backup", 30.0, replace=True)
+        assert db.get("key") == 1

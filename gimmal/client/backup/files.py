@@ -69,6 +69,7 @@ def restore(client: Client, path: Path, timeout: float, *, replace: bool = False
         BackupError: the file is no complete backup that this version can read. Nothing was changed.
         CommandError: the cluster is not empty.
     """
+    check(path)  # before anything is deleted
     core = client._current_core()
     with _opened(path) as backup:
         return client._carry_out(
