@@ -1,6 +1,7 @@
 """`gimmal keys ...` makes the keys of a cluster and of its clients, and explains rights."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -131,7 +132,12 @@ def _replace(file: Path, text: str) -> None:
         mode = file.stat().st_mode if file.exists() else _PUBLIC_MODE
         new_file.touch(mode)
         new_file.chmod(mode)  # whatever the umask is: a node may run as another user
-        new_file.write_text(text, encoding="utf-8")
+        with suppress(FileNotFoundError, PermissionError):  # only root can keep another owner
+            os.chown(new_file, file.stat().st_uid, file.stat().st_gid)
+        with new_file.open("w", encoding="utf-8") as opened:
+            opened.write(text)
+            opened.flush()
+            os.fsync(opened.fileno())
         os.replace(new_file, file)
     except OSError as reason:
         raise ConfigError(f"cannot write {file}: {reason.strerror}") from None
