@@ -1,5 +1,9 @@
 """Real clusters are backed up, and restored into clusters of other sizes."""
 
+import subprocess
+import sys
+import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -117,3 +121,30 @@ def test_a_malformed_state_is_found_before_anything_is_deleted(tmp_path: Path, m
         with pytest.raises(BackupError, match="malformed"):
             restore(db, tmp_path / "backup", 30.0, replace=True)
         assert db.get("key") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_many_keys_are_backed_up_under_load(tmp_path: Path, full: bool, report: Callable[[str], None]) -> None:
+    file, count = tmp_path / "backup", 1_000_000 if full else 20_000
+    batches = [{f"key:{at}": b"%100d" % at for at in range(first, first + 5_000)} for first in range(0, count, 5_000)]
+
+    def writes_per_s(client: Client, is_over: Callable[[float], bool]) -> float:
+        began_s, writes = time.monotonic(), 0
+        while not is_over(took_s := time.monotonic() - began_s):
+            writes += client.set_many({f"load:{at}": writes for at in range(100)})
+        return writes / took_s
+
+    with LocalCluster(3) as cluster, cluster.connect(timeout=60.0) as db:
+        for batch in batches:
+            db.set_many(batch)
+        before = writes_per_s(db, lambda took_s: took_s > 5)
+        with subprocess.Popen([sys.executable, "-m", "gimmal", "backup", file, "--seeds", cluster.seeds]) as backup:
+            during = writes_per_s(db, lambda _: backup.poll() is not None)
+        after = writes_per_s(db, lambda took_s: took_s > 5)
+    with LocalCluster(5) as other, other.connect(timeout=60.0) as db:
+        restore(db, file, 60.0)
+        assert all(db.get_many(batch) == batch for batch in batches)
+    report(
+        f"\n{count:,} keys: {before:,.0f} writes a second before the backup, {during:,.0f} during, {after:,.0f} after"
+    )

@@ -17,7 +17,7 @@ from gimmal.client.queues.queue import Queue
 from gimmal.client.sync import Client
 
 ONLY_SYNC = {"map"}
-WITHOUT_TRIPS = {"queue", "lock"}
+WITHOUT_TRIPS = {"queue", "lock", "is_closed"}
 FOR_EACH = {"subscribe": (Subscription, AsyncSubscription)}
 """Methods whose results differ between the clients."""
 
