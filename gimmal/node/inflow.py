@@ -29,7 +29,11 @@ SUBSCRIBER_BYTES_MAX: Final = 128 * 1024
 """Subscriptions of one connection that wait in the node: up to 50 ms of work."""
 
 _CHECK_S: Final = 0.05
-_CHECK_PAUSED_S: Final = 0.005
+_CHECK_SOON_S: Final = 0.005
+_FLOOD_BYTES: Final = 4 * SHARE_BYTES
+_FLOOD_CHECKS: Final = 100
+"""Checks that follow soon after one that found `_FLOOD_BYTES`: loopback delivers 50 MB within `_CHECK_S`."""
+
 _RECEIVED: Final = struct.Struct("=128xQ")
 """`tcpi_bytes_received` of `struct tcp_info` in linux/tcp.h."""
 
@@ -133,9 +137,9 @@ class Inflow:
     # -- the thread -----------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        times_empty = processed_bytes = 0
+        times_empty = processed_bytes = flood_checks = 0
         while not self._is_closed:
-            arrivals = self._arrivals.poll(_CHECK_PAUSED_S if self._paused else _CHECK_S)
+            arrivals = self._arrivals.poll(_CHECK_SOON_S if self._paused or flood_checks else _CHECK_S)
             while self._accepted:
                 connections, descriptor = self._accepted.popleft()
                 with suppress(OSError):
@@ -145,6 +149,8 @@ class Inflow:
             for descriptor in [descriptor for descriptor, _ in arrivals] or list(missed):
                 self._check_subscriber(descriptor)
             clients = self._clients
+            is_flood = clients.processed_bytes - processed_bytes > _FLOOD_BYTES
+            flood_checks = _FLOOD_CHECKS if is_flood else max(0, flood_checks - 1)
             if clients.times_empty != times_empty or not clients.is_behind:
                 times_empty, processed_bytes = clients.times_empty, clients.processed_bytes
             else:
