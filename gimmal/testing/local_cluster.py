@@ -192,7 +192,7 @@ class LocalCluster:
 
     def _launch(self, name: str, cluster_flags: list[str]) -> None:
         """Start a new node. `cluster_flags` are the flags by which it bootstraps or joins the cluster."""
-        addresses = [f"--{setting}={address}" for setting, address in self._places[name]._asdict().items()]
+        addresses = [f"--{setting}={address}" for setting, address in self._places[name].by_setting().items()]
         data_dir = [f"--data-dir={self._data_dir(name)}"] if self._has_data_dirs else []
         zone = [f"--zone=z{(int(name[1:]) - 1) % self._zones + 1}"] if self._zones else []
         testing = f"--testing-faults={self._faults.file}"

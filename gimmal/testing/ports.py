@@ -17,6 +17,10 @@ class NodeAddresses(NamedTuple):
     pubsub: str
     http: str = ""
 
+    def by_setting(self) -> dict[str, str]:
+        """Return the addresses that are set."""
+        return {setting: address for setting, address in self._asdict().items() if address}
+
 
 def free_places(count: int, *, http: bool = False) -> list[NodeAddresses]:
     """Return free addresses for `count` nodes."""

@@ -160,7 +160,7 @@ def test_an_invalid_access_file_changes_nothing(cluster: LocalCluster) -> None:
 
 def test_a_node_without_the_key_of_the_cluster_logs_why_it_cannot_join(cluster: LocalCluster, tmp_path: Path) -> None:
     (place,) = free_places(1)
-    addresses = [f"--{name}={address}" for name, address in place._asdict().items()]
+    addresses = [f"--{name}={address}" for name, address in place.by_setting().items()]
     log = tmp_path / "stranger.log"
     stranger = cluster._group.start_node([*addresses, "--name=stranger", f"--join={cluster.peers['n1']}"], log)
     wait_until(lambda: "refuses connections of this node: give both the same cluster key" in log.read_text(), "the log")

@@ -58,15 +58,15 @@ def recording_proxy(target: str, streams: list[bytearray]) -> Iterator[str]:
 def test_a_proxy_finds_keys_and_values_only_without_encryption(tmp_path: Path, *, has_keys: bool) -> None:
     keys, places = ClusterKeys(tmp_path), free_places(3)
     key = keys.add("web", {"admin": True}) if has_keys else NO_KEY
-    traffic: dict[str, list[bytearray]] = {port: [] for port in NodeAddresses._fields}
+    traffic: dict[str, list[bytearray]] = {port: [] for port in places[0].by_setting()}
     with ExitStack() as stack:
         proxies = [
             NodeAddresses(*map(stack.enter_context, map(recording_proxy, place, traffic.values()))) for place in places
         ]
         shared = ["--bootstrap", "--expect=3", "--partitions=16", f"--join={','.join(one.peer for one in proxies)}"]
         for number, (place, proxy) in enumerate(zip(places, proxies, strict=True)):
-            flags = [f"--{port}={address}" for port, address in place._asdict().items()]
-            flags += [f"--advertise-{port}={address}" for port, address in proxy._asdict().items()]
+            flags = [f"--{port}={address}" for port, address in place.by_setting().items()]
+            flags += [f"--advertise-{port}={address}" for port, address in proxy.by_setting().items()]
             stack.enter_context(node(tmp_path, f"--name=n{number}", *shared, *flags, *(keys.flags if has_keys else ())))
         with gimmal.connect(proxies[0].client, key=key, timeout=LONG_S) as db:
             db.set_many(VALUES)

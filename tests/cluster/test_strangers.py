@@ -123,7 +123,7 @@ def test_clients_are_refused(cluster: LocalCluster, port: str) -> None:
 def test_nodes_are_refused(cluster: LocalCluster, tmp_path: Path, *, has_key: bool) -> None:
     addresses = cluster._places["n1"]
     flags = ClusterKeys(tmp_path).flags if has_key else []
-    with node(tmp_path, "--name=stranger", f"--join={','.join(addresses)}", *flags) as stranger:
+    with node(tmp_path, "--name=stranger", f"--join={','.join(addresses.by_setting().values())}", *flags) as stranger:
         for port in DOMAINS:
             wait_for_line(cluster, "refused: .* another cluster key" if has_key else "(refused|ended).*", port)
         wait_until(lambda: f"{addresses.peer} refuses connections" in stranger.log(), "the stranger logs the reason")
