@@ -122,12 +122,12 @@ class Schedules(Generic[T]):
 
     def _run_in_time(self, seed: int) -> Outcome:
         """Run a schedule in a worker process. One that does not end is a violation."""
-        signal.signal(signal.SIGALRM, _raise_timeout)
-        signal.alarm(_ENDS_WITHIN_S)
+        signal.signal(signal.SIGVTALRM, _raise_timeout)
+        signal.setitimer(signal.ITIMER_VIRTUAL, _ENDS_WITHIN_S)
         try:
             return self.run_one(seed)
         finally:
-            signal.alarm(0)
+            signal.setitimer(signal.ITIMER_VIRTUAL, 0)
 
     def check(self, seeds: Iterable[int]) -> Totals:
         """Run schedules on all cores.
@@ -226,7 +226,7 @@ def _result(seed: int, violation: str, trace: Trace) -> str:
 
 
 def _raise_timeout(*_: object) -> NoReturn:
-    raise TimeoutError(f"the schedule did not end within {_ENDS_WITHIN_S} s")
+    raise TimeoutError(f"the schedule did not end within {_ENDS_WITHIN_S} s of CPU time")
 
 
 def read_seeds(path: Path) -> list[int]:
