@@ -197,7 +197,7 @@ class ListeningSocket(BoundSocket):
     """A ROUTER, which receives each message with the identity of its sender."""
 
     def __init__(self, context: _Context, address: str, keys: Options = _NO_KEYS) -> None:
-        size_max = limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES
+        size_max = limits.MESSAGE_BYTES_MAX + (limits.ENCRYPTION_BYTES if keys else 0)
         options = {zmq.ROUTER_MANDATORY: 1, zmq.MAXMSGSIZE: size_max, zmq.SNDHWM: 1_000}
         super().__init__(context, address, zmq.ROUTER, {**options, **keys})
 

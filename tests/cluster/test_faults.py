@@ -196,7 +196,7 @@ def test_a_node_that_lives_and_one_that_was_killed_are_started_again_as_the_same
         for name in ("n2", "n3"):
             assert after[name][0] != before[name][0]
             assert after[name][1] > before[name][1]
-            assert "is registered" in cluster.logs(name)
+            assert f"was registered as incarnation {after[name][1]}" in cluster.logs(name)
         assert cluster.addresses == addresses
 
 
