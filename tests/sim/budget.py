@@ -99,13 +99,14 @@ class Budget:
         """Return whether each partition keeps a replica with all data if this process loses its memory.
 
         The newest table may be outdated: in-sync replicas may be about to leave the set, but at least two remain. So
-        one of them may be down and not yet replaced, but never two.
+        one of them may be down and not yet replaced, but never two. A node counts as down if another machine has its
+        name, even one that has not started yet: it may replace the node at any time.
         """
         checks = self._world.checks
         table = checks.tables.newest(HOME)
         if table is None:
             return True
-        names = [host.name for host in self._world.hosts if host.is_up]  # one of two with a name may replace the other
+        names = [host.name for host in self._world.hosts if not host.retired]
         host_by_incarnation = {}
         for host in self._world.hosts:
             row = table.node(host.name)  # a node may be in the table before it knows that

@@ -278,6 +278,21 @@ def test_the_second_of_two_replicas_may_not_crash_before_the_first_is_replaced()
     assert not simulation.budget.may_crash(one)
 
 
+def test_a_replica_may_not_crash_if_a_machine_that_starts_later_may_replace_the_other() -> None:
+    simulation = start_toy_cluster(is_durable=True, may_lose=False)
+    one, other, _ = simulation.world.hosts
+    tables = simulation.world.checks.tables
+    newest = tables.newest("home")
+    assert newest is not None
+    in_sync = tuple(Incarnation(host.name, host.identity.incarnation) for host in (one, other))
+    tables.history(newest.cluster).newest = replace(
+        newest, partitions=(newest.partitions[0]._replace(in_sync=in_sync),)
+    )
+    assert simulation.budget.may_crash(one)
+    simulation.world.attach(Host(replace(other.settings, address="late.sim:7701"), HostClock(0.0, 0, 1.0)))
+    assert not simulation.budget.may_crash(one)
+
+
 def test_unregistered_nodes_must_stay_too_few_to_bootstrap() -> None:
     simulation = start_toy_cluster(is_durable=False)
     _, one, other = simulation.world.hosts
