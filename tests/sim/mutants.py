@@ -63,7 +63,7 @@ def _with_half_the_nodes(original: Any) -> Any:
 
 
 def _one_entry_per_append(original: Any) -> Any:
-    return lambda: original(entries_per_append_max=1)
+    return lambda **others: original(entries_per_append_max=1, **others)
 
 
 # -- workloads ------------------------------------------------------------------------------------------------------
@@ -263,7 +263,7 @@ MUTANTS: Final = (
         (LeaderState, "_update_required_acks", _without_pending_isr),
         _replica_faults,
         _LOST_WRITES,
-        detected_at=7,
+        detected_at=43,
     ),
     Mutant(
         "commit with fewer in-sync replicas than required",
