@@ -1,11 +1,12 @@
 """Turns the arguments of a user's call into a `Call`, and its results into Python values.
 
 Both clients build every call here. Invalid arguments raise an error here, before anything is sent.
+So their type is `object`: with any other, the compiled module would convert or refuse them before these checks.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 from gimmal.client.calls import Call
 from gimmal.client.numbers import integer, milliseconds
@@ -22,10 +23,10 @@ _T = TypeVar("_T")
 Key: TypeAlias = str | bytes
 Consistency: TypeAlias = Literal["linearizable", "any"]
 
-_VERSION_BYTES = 8
+_VERSION_BYTES: Final = 8
 
 
-def encode_key(key: Key) -> bytes:
+def encode_key(key: object) -> bytes:
     """Return a key's bytes. Raises InvalidArgument for a wrong length, TypeError for a wrong type."""
     if isinstance(key, str):
         try:
@@ -41,22 +42,22 @@ def encode_key(key: Key) -> bytes:
     return data
 
 
-def prefix_bytes(prefix: Key) -> bytes:
+def prefix_bytes(prefix: object) -> bytes:
     """Return the bytes of a key prefix, which may be empty."""
     return b"" if not prefix and isinstance(prefix, str | bytes) else encode_key(prefix)
 
 
-def ttl_to_ms(ttl: float) -> int:
+def ttl_to_ms(ttl: object) -> int:
     """Return a time to live in whole milliseconds, rounded up. Raises InvalidArgument."""
     return milliseconds("ttl", ttl, above_zero=True)
 
 
-def _new_ttl_to_ms(ttl: float | None) -> int:
+def _new_ttl_to_ms(ttl: object) -> int:
     """Return the time to live of a new value in milliseconds; 0 for none."""
     return 0 if ttl is None else ttl_to_ms(ttl)
 
 
-def _condition(if_version: int | None) -> int | None:
+def _condition(if_version: object) -> int | None:
     return None if if_version is None else integer("if_version", if_version, 0, limits.INTEGER_MAX)
 
 
@@ -77,7 +78,7 @@ def _check_set_many_size(pairs: list[bytes]) -> None:
         )
 
 
-def _with_consistency(call: Call[_T], consistency: Consistency) -> Call[_T]:
+def _with_consistency(call: Call[_T], consistency: object) -> Call[_T]:
     """Allow any replica to reply to a call, if the consistency is "any"."""
     if consistency == "any":
         call.may_read_any_replica = True
@@ -104,81 +105,76 @@ class Commands:
 
     def __init__(self, partitions: int, values: Values) -> None:
         self._slots_per_partition = SLOTS // partitions
-        self._encode = values.encode
-        self._decode = values.decode
+        self._values = values
 
     # -- one key ----------------------------------------------------------------------------------------------
 
-    def get(self, key: Key, default: Any, consistency: Consistency) -> Call[Any]:
+    def get(self, key: object, default: Any, consistency: object) -> Call[Any]:
         """Return the call for the value of a key, or the default."""
-        call = self._one(wire.GET, key, decode=partial(self._value, key, default))
+        call = self._one((wire.GET, encode_key(key)), partial(self._value, key, default))
         return call if consistency == "linearizable" else _with_consistency(call, consistency)
 
-    def get_versioned(self, key: Key) -> Call[tuple[Any, int] | None]:
+    def get_versioned(self, key: object) -> Call[tuple[Any, int] | None]:
         """Return the call for a key's value and version."""
-        return self._one(wire.GET, key, decode=partial(self._versioned, key))
+        return self._one((wire.GET, encode_key(key)), partial(self._versioned, key))
 
     def set(
         self,
-        key: Key,
+        key: object,
         value: Any,
-        ttl: float | None,
-        flags: tuple[bool, bool, bool],
-        if_version: int | None,
+        ttl: object,
+        flags: tuple[object, object, object],
+        if_version: object,
     ) -> Call[bool]:
         """Return the call that sets a key. `flags` are (nx, xx, keep_ttl)."""
-        bits = 0
-        if any(flags):
-            bits = self._flags(flags, ttl)
-        if if_version is not None:
-            if_version = _condition(if_version)
-        ttl_ms = _new_ttl_to_ms(ttl)
-        return self._one(wire.SET, key, self._encode(value), ttl_ms, bits, if_version)
+        nx, xx, keep_ttl = flags
+        bits = self._flags(flags, ttl) if nx or xx or keep_ttl else 0
+        version = None if if_version is None else _condition(if_version)
+        return self._one((wire.SET, encode_key(key), self._values.encode(value), _new_ttl_to_ms(ttl), bits, version))
 
-    def claim(self, key: Key, owner: str, ttl: float) -> Call[int]:
+    def claim(self, key: object, owner: str, ttl: object) -> Call[int]:
         """Return the call that sets an absent key, and returns its version; 0 if the key exists."""
-        return self._one(
-            wire.SET, key, pack_value(owner), ttl_to_ms(ttl), wire.NX | wire.VERSION, None, decode=_version
-        )
+        command = wire.SET, encode_key(key), pack_value(owner), ttl_to_ms(ttl), wire.NX | wire.VERSION, None
+        return self._one(command, _version)
 
-    def delete(self, key: Key, if_version: int | None = None) -> Call[bool]:
+    def delete(self, key: object, if_version: object = None) -> Call[bool]:
         """Return the call that deletes a key."""
-        return self._one(wire.DELETE, key, _condition(if_version))
+        return self._one((wire.DELETE, encode_key(key), _condition(if_version)))
 
-    def exists(self, key: Key, consistency: Consistency) -> Call[bool]:
+    def exists(self, key: object, consistency: object) -> Call[bool]:
         """Return the call that checks whether a key exists."""
-        return _with_consistency(self._one(wire.EXISTS, key), consistency)
+        return _with_consistency(self._one((wire.EXISTS, encode_key(key))), consistency)
 
-    def ttl(self, key: Key, consistency: Consistency) -> Call[float]:
+    def ttl(self, key: object, consistency: object) -> Call[float]:
         """Return the call for the time to live of a key in seconds: -1 without expiry, -2 without such a key."""
-        return _with_consistency(self._one(wire.TTL, key, decode=_seconds), consistency)
+        return _with_consistency(self._one((wire.TTL, encode_key(key)), _seconds), consistency)
 
-    def expire(self, key: Key, ttl: float, if_version: int | None = None) -> Call[bool]:
+    def expire(self, key: object, ttl: object, if_version: object = None) -> Call[bool]:
         """Return the call that sets the time to live of a key."""
-        return self._one(wire.SET_TTL, key, ttl_to_ms(ttl), _condition(if_version))
+        return self._one((wire.SET_TTL, encode_key(key), ttl_to_ms(ttl), _condition(if_version)))
 
-    def persist(self, key: Key) -> Call[bool]:
+    def persist(self, key: object) -> Call[bool]:
         """Return the call that removes the time to live of a key."""
-        return self._one(wire.PERSIST, key)
+        return self._one((wire.PERSIST, encode_key(key)))
 
-    def incr(self, key: Key, amount: int, ttl: float | None = None, *, xx: bool = False) -> Call[int | None]:
+    def incr(self, key: object, amount: object, ttl: object = None, *, xx: object = False) -> Call[int | None]:
         """Return the call that adds to a counter. `ttl` is for a new one, `xx` creates none."""
         if xx and ttl is not None:
             raise InvalidArgument("xx (only if present) and ttl (of a new counter) exclude each other")
         flags = wire.XX if xx else 0
-        return self._one(wire.INCR, key, integer("amount", amount), _new_ttl_to_ms(ttl), flags)
+        return self._one((wire.INCR, encode_key(key), integer("amount", amount), _new_ttl_to_ms(ttl), flags))
 
-    def decr(self, key: Key, amount: int, ttl: float | None = None, *, xx: bool = False) -> Call[int | None]:
+    def decr(self, key: object, amount: object, ttl: object = None, *, xx: object = False) -> Call[int | None]:
         """Return the call that subtracts from a counter; otherwise as `incr`."""
         return self.incr(key, integer("-amount", -integer("amount", amount)), ttl, xx=xx)
 
     # -- many keys --------------------------------------------------------------------------------------------
 
-    def get_many(self, keys: Iterable[Key], consistency: Consistency) -> Call[dict[Any, Any]]:
+    def get_many(self, keys: Iterable[object], consistency: object) -> Call[dict[Any, Any]]:
         """Return the call for the values of many keys."""
         groups = self._by_partition(keys)
         parts = [(partition, _get_command(group)) for partition, group in groups.items()]
-        decode_value = self._decode
+        values = self._values
 
         def decode(results: list[Any]) -> dict[Any, Any]:
             found: dict[Any, Any] = {}
@@ -189,7 +185,7 @@ class Commands:
                     for key, record in zip(group.values(), records, strict=True):
                         if record is not None:
                             try:
-                                found[key] = decode_value(record[_VERSION_BYTES:])
+                                found[key] = values.decode(record, _VERSION_BYTES)
                             except Exception as reason:  # noqa: BLE001 - a user's serializer may raise anything
                                 failed[key] = unreadable(f"key {key!r}", reason)
             if failed:
@@ -200,24 +196,23 @@ class Commands:
 
         return _with_consistency(Call(parts, decode, groups.values()), consistency)
 
-    def set_many(self, mapping: Mapping[Key, Any], ttl: float | None) -> Call[int]:
+    def set_many(self, mapping: Mapping[Any, Any], ttl: object) -> Call[int]:
         """Return the call that sets many keys."""
         ttl_ms = _new_ttl_to_ms(ttl)
         groups = self._by_partition(mapping)
-        encode = self._encode
         parts: list[tuple[int, Command]] = []
         for partition, group in groups.items():
             pairs: list[bytes] = []
             for data, key in group.items():
-                pairs += (data, encode(mapping[key]))
+                pairs += (data, self._values.encode(mapping[key]))
             if len(pairs) == 2:
-                parts.append((partition, (wire.SET, *pairs, ttl_ms, 0, None)))
+                parts.append((partition, (wire.SET, pairs[0], pairs[1], ttl_ms, 0, None)))
             else:
                 _check_set_many_size(pairs)
                 parts.append((partition, (wire.SET_MANY, tuple(pairs), ttl_ms)))
         return Call(parts, sum, groups.values())
 
-    def delete_many(self, keys: Iterable[Key]) -> Call[int]:
+    def delete_many(self, keys: Iterable[object]) -> Call[int]:
         """Return the call that deletes many keys."""
         groups = self._by_partition(keys)
         parts = [(partition, _delete_command(group)) for partition, group in groups.items()]
@@ -227,7 +222,7 @@ class Commands:
 
     def publish(self, channel: bytes, messages: Iterable[Any]) -> Call[int]:
         """Return the call that publishes messages on a channel, all at once."""
-        payloads = tuple([self._encode(message) for message in messages])
+        payloads = tuple([self._values.encode(message) for message in messages])
         if len(payloads) > limits.PUBLISH_MAX:
             raise InvalidArgument(f"publish of {len(payloads)} messages: at most {limits.PUBLISH_MAX} at once")
         size_bytes = sum(map(len, payloads))
@@ -238,16 +233,16 @@ class Commands:
 
     # -- shared ---------------------------------------------------------------------------------------------
 
-    def _one(self, code: int, key: Key, *rest: Any, decode: Callable[[list[Any]], Any] = _first) -> Call[Any]:
-        data = encode_key(key)
-        return Call(((key_slot(data) // self._slots_per_partition, (code, data, *rest)),), decode)
+    def _one(self, command: Command, decode: Callable[[list[Any]], Any] = _first) -> Call[Any]:
+        """Return the call for a command whose first argument is its key."""
+        return Call(((key_slot(command[1]) // self._slots_per_partition, command),), decode)
 
-    def _by_partition(self, keys: Iterable[Key]) -> dict[int, dict[bytes, Key]]:
+    def _by_partition(self, keys: Iterable[object]) -> dict[int, dict[bytes, object]]:
         """Return partition -> key's bytes -> key as given."""
         if isinstance(keys, str | bytes):
             raise TypeError(f"expected several keys, not the one key {keys!r}")
         slots_per_partition = self._slots_per_partition
-        groups: dict[int, dict[bytes, Key]] = {}
+        groups: dict[int, dict[bytes, object]] = {}
         for key in keys:
             data = encode_key(key)
             partition = key_slot(data) // slots_per_partition
@@ -264,22 +259,22 @@ class Commands:
                 )
         return groups
 
-    def _value(self, key: Key, default: Any, results: list[Any]) -> Any:
+    def _value(self, key: object, default: Any, results: list[Any]) -> Any:
         record = results[0]
         if record is None:
             return default
         try:
-            return self._decode(record[_VERSION_BYTES:])
+            return self._values.decode(record, _VERSION_BYTES)
         except GimmalError as error:
             raise unreadable(f"key {key!r}", error) from error
 
-    def _versioned(self, key: Key, results: list[Any]) -> tuple[Any, int] | None:
+    def _versioned(self, key: object, results: list[Any]) -> tuple[Any, int] | None:
         record = results[0]
         if record is None:
             return None
         return self._value(key, None, results), int.from_bytes(record[:_VERSION_BYTES], "big")
 
-    def _flags(self, flags: tuple[bool, bool, bool], ttl: float | None) -> int:
+    def _flags(self, flags: tuple[object, object, object], ttl: object) -> int:
         nx, xx, keep_ttl = flags
         if nx and xx:
             raise InvalidArgument("nx (only if absent) and xx (only if present) exclude each other")

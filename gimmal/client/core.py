@@ -19,6 +19,7 @@ from gimmal.client.refusals import ErrorBuilder
 from gimmal.client.routing import Link, Routes
 from gimmal.client.table_refresh import RefreshWaiters, TableRefresh
 from gimmal.cluster.table import NodeRow, Table
+from gimmal.compilation import mypyc_attr
 from gimmal.errors import ClientClosed, GimmalError, RemoteProtocolError
 from gimmal.types import Operation
 from gimmal.wire import limits
@@ -32,6 +33,7 @@ _STUCK_AFTER_S: Final = 0.3
 _CONNECTS_WITHIN_S: Final = 1.0
 
 
+@mypyc_attr(weakrefs=True)
 class ClientCore:
     """The state of one client: the cluster table, the links to nodes, and all operations without a reply."""
 

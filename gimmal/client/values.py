@@ -4,7 +4,6 @@ A stored value is one msgpack object. The default serializer is msgpack itself. 
 stored as msgpack binary. Integers of 64 bits are stored as integers with every serializer, so `incr` works on them.
 """
 
-from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from gimmal.errors import CommandError, GimmalError, IntegerOverflow, InvalidArgument, TooLarge
@@ -38,9 +37,7 @@ class Values:
     def __init__(self, serializer: Serializer | None = None) -> None:
         if serializer is not None and not all(callable(getattr(serializer, name, None)) for name in ("dumps", "loads")):
             raise TypeError(f"a serializer has functions dumps and loads, such as the module json, not {serializer!r}")
-        self._serializer = serializer
-        self.decode: Callable[[bytes], Any] = unpack_value if serializer is None else self._load
-        """Returns the value of stored bytes."""
+        self._serializer: Any = serializer  # its results are checked here
 
     def encode(self, value: Any) -> bytes:
         """Return the stored bytes of a value.
@@ -69,8 +66,9 @@ class Values:
             check_value(data)
         return data
 
-    def _load(self, data: bytes) -> Any:
-        value = unpack_value(data)
+    def decode(self, data: bytes, start: int = 0) -> Any:
+        """Return the value of the stored bytes from `start` on. Raises the errors of `unpack_value` and of `loads`."""
+        value = unpack_value(data, start)
         if self._serializer is not None and type(value) is bytes:
             return self._serializer.loads(value)
         return value

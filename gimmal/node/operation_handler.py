@@ -228,7 +228,7 @@ class OperationHandler:
 
     def on_operation(self, peer: bytes, operation: Operation) -> bool:
         """Execute one operation, now or later; return whether it left work besides its reply."""
-        number, partition, epoch, *_, command = operation
+        number, partition, epoch, _, _, command = operation
         replica = self.partitions.served.get(partition)
         code = command[0]
         if replica is None or (epoch and epoch != replica.epoch):
@@ -317,7 +317,7 @@ class OperationHandler:
 
     def _on_not_served(self, peer: bytes, operation: Operation) -> None:
         """Delay an operation until this node is ready to lead its partition; refuse it if another node leads."""
-        number, partition, epoch, *_, command = operation
+        number, partition, epoch, _, _, command = operation
         replica = self.replica_manager.replicas.get(partition)
         if replica is None or (epoch and epoch != replica.epoch):
             self.partitions.refuse_moved(peer, number, partition)

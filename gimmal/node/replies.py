@@ -101,8 +101,8 @@ class Replies:
         pending = self._pending_by_peer.pop(peer)
         if pending.numbers or pending.refusals:
             receipt = self._clients.on_reply(peer, pending.size_bytes)
-            parts = (tuple(pending.numbers), tuple(pending.results), tuple(pending.refusals))
-            self._outbox.append((peer, Reply(*self._header(), receipt, *parts)))
+            numbers, results, refusals = tuple(pending.numbers), tuple(pending.results), tuple(pending.refusals)
+            self._outbox.append((peer, Reply(*self._header(), receipt, numbers, results, refusals)))
 
 
 def size_of(result: tuple[Any, ...]) -> int:

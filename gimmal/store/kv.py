@@ -127,7 +127,8 @@ def version_of(record: bytes) -> int:
 # -- writes -----------------------------------------------------------------------------------------------------
 
 
-def _set(keys: Keys, seq: int, now_ms: int, command: Command) -> bool | int:
+def _set(keys: Keys, seq: int, now_ms: int, command: Command) -> object:
+    """Return whether the key was set, or its version. In one type or expression, mypyc would turn True into 1."""
     _, key, value, ttl_ms, flags, if_version = command
     old = keys.live(key, now_ms) if keys.expires_at_ms else keys.records.get(key)
     if flags & (commands.XX if old is None else commands.NX):
@@ -139,7 +140,9 @@ def _set(keys: Keys, seq: int, now_ms: int, command: Command) -> bool | int:
         keys.set_expiry(key, now_ms + ttl_ms)
     elif keys.expires_at_ms and not flags & commands.KEEP_TTL:
         keys.clear_expiry(key)
-    return seq if flags & commands.VERSION else True
+    if flags & commands.VERSION:
+        return seq
+    return True
 
 
 def _has_version(record: bytes | None, if_version: int | None) -> bool:

@@ -11,7 +11,7 @@ own (`gimmal.wire.limits`) and do not count as memory of a node. `gimmal.leader.
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from gimmal.store.kv import Refused
 from gimmal.types import Command, Entry
@@ -37,10 +37,10 @@ _NUMBER_BYTES: Final = 9
 _PACKED_FROM: Final = 16
 
 
-class PackedReply(bytes):
+class PackedReply(NamedTuple):
     """A long list of numbers, packed: it takes 9 bytes for each number instead of 40."""
 
-    __slots__ = ()
+    data: bytes
 
 
 class Window:
@@ -117,6 +117,8 @@ def bytes_of(reply: Any) -> int:
     """Return the size of a reply as the limits count it: that of a text, a byte string or a list of numbers, else 0."""
     if type(reply) is Refused:
         return len(reply.text)
+    if type(reply) is PackedReply:
+        return len(reply.data)
     if type(reply) is tuple:
         return _NUMBER_BYTES * len(reply)
     return len(reply) if isinstance(reply, bytes | str) else 0
@@ -129,7 +131,7 @@ def packed(reply: Any) -> Any:
 
 def unpacked(kept: Any) -> Any:
     """Return the reply that `packed` returned in another form."""
-    return unpack_tree(kept) if type(kept) is PackedReply else kept
+    return unpack_tree(kept.data) if type(kept) is PackedReply else kept
 
 
 class Sessions:

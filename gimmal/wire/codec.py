@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import msgpack
 
+from gimmal.compilation import mypyc_attr
 from gimmal.errors import LocalProtocolError, RemoteProtocolError, TooLarge
 from gimmal.wire import limits
 from gimmal.wire.items import has_more_items
@@ -28,6 +29,8 @@ _HEADER_BYTES: Final = 2
 SMALL_VALUE_BYTES: Final = 16 * 1024
 """Size of a value that is decoded directly: it cannot take more than some megabytes of memory."""
 
+_LONG_STRING_MARKERS: Final = b"\xc5\xc6\xda\xdb"  # of bytes and texts, which have no items
+
 _DECODERS: Final = {kind: (message_class, tuple(fields.values())) for kind, (message_class, fields) in KINDS.items()}
 _ENCODERS: Final = {
     message_class: (_VERSION_BYTE + bytes([kind]), attrgetter(*fields))
@@ -38,6 +41,7 @@ _ENCODERS[PreviousProblem] = bytes([VERSION - 1]) + _ENCODERS[Problem][0][1:], _
 _pack: Final[Callable[[Any], bytes]] = msgpack.Packer(use_bin_type=True).pack
 
 
+@mypyc_attr(native_class=False)
 class UnsupportedVersion(RemoteProtocolError):
     """The sender uses another protocol version."""
 
@@ -161,23 +165,24 @@ def pack_value(value: Any) -> bytes:
     return _pack(value)
 
 
-def check_value(data: bytes) -> None:
+def check_value(data: bytes, start: int = 0) -> None:
     """Raise `TooLarge` if the msgpack bytes of a value have too many items. Up to `SMALL_VALUE_BYTES` cannot."""
-    if has_more_items(data, limits.VALUE_ITEMS_MAX):
+    if data[start] not in _LONG_STRING_MARKERS and has_more_items(data, limits.VALUE_ITEMS_MAX, start):
         raise TooLarge(f"the value has more than {limits.VALUE_ITEMS_MAX:,} items in its lists and dicts")
 
 
-def unpack_value(data: bytes) -> Any:
-    """Return the value of msgpack bytes.
+def unpack_value(data: bytes, start: int = 0) -> Any:
+    """Return the value of the msgpack bytes from `start` on.
 
     Raises:
         RemoteProtocolError: they are not one value.
         TooLarge: the value has too many items.
     """
-    if len(data) > SMALL_VALUE_BYTES:
-        check_value(data)
+    is_large = len(data) > SMALL_VALUE_BYTES
+    if is_large:
+        check_value(data, start)
     try:
-        return msgpack.unpackb(data, strict_map_key=False)
+        return msgpack.unpackb(memoryview(data)[start:] if is_large else data[start:], strict_map_key=False)
     except (ValueError, TypeError, msgpack.UnpackException) as reason:
         raise RemoteProtocolError(f"the stored value is not msgpack: {reason or type(reason).__name__}") from None
 

@@ -130,7 +130,7 @@ def test_a_ttl_is_a_number(ttl: Any) -> None:
 
 def test_expire_needs_a_ttl() -> None:
     with pytest.raises(TypeError, match="ttl"):
-        COMMANDS.expire("k", None)  # type: ignore[arg-type] # that is the point
+        COMMANDS.expire("k", None)
 
 
 @pytest.mark.parametrize("number", [0, 1, -1, 2**63 - 1, -(2**63)])

@@ -1,6 +1,7 @@
 """How a client consumes: the number of requests, waiting, retries and late replies."""
 
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -9,9 +10,9 @@ from gimmal.client.calls import UNANSWERED, Call, GatherCall
 from gimmal.client.pending import LateReplies
 from gimmal.client.queues import admin
 from gimmal.client.queues.consume import Consume
-from gimmal.client.values import Values
 from gimmal.errors import ClientClosed, NoRoute, OperationTimeout
 from gimmal.wire import queue_commands as wire
+from gimmal.wire.codec import unpack_value
 from gimmal.wire.messages import Message, Reply
 from tests.unit.fake_network import DROP, only_towards
 from tests.unit.queue_world import VALUES, Interrupt, QueueClient, QueueWorld, fill, payloads
@@ -317,13 +318,8 @@ def test_an_unreadable_payload_is_nacked_and_the_other_messages_are_returned(
     queue = client.queue("q", backoff=0.0)
     queue.now(queue.produce_many(["good", "bad", "better"]))
 
-    class Picky(Values):
-        def __init__(self) -> None:
-            super().__init__()
-            plain = self.decode
-            self.decode = lambda data: 1 // 0 if plain(data) == "bad" else plain(data)
-
-    client.values = Picky()
+    picky: Any = SimpleNamespace(decode=lambda data: 1 // 0 if unpack_value(data) == "bad" else unpack_value(data))
+    client.values = picky
     assert payloads(queue.now(queue.consume(most=3))) == ["good", "better"]
     for _ in range(2):
         trip = queue.consume(most=3)

@@ -4,13 +4,14 @@ import heapq
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator
-from itertools import chain
+from itertools import chain, filterfalse
 from typing import Any, Final
 
 _REBUILD_ABOVE: Final = 32
 
-_NOTHING: Final[Any] = ()
-"""Stands for containers that are empty. It saves most of the memory of an empty group."""
+_NO_QUEUE: Final[Any] = ()
+_NO_SET: Final[set[int]] = set()
+"""Shared by all containers that are empty, and never changed. They save most of the memory of an empty group."""
 
 
 class ReadyMessages:
@@ -26,9 +27,9 @@ class ReadyMessages:
     __slots__ = ("_heaps", "_others", "_removed", "fresh")
 
     def __init__(self) -> None:
-        self.fresh: deque[int] = _NOTHING
-        self._removed: set[int] = _NOTHING
-        self._others: set[int] = _NOTHING
+        self.fresh: deque[int] = _NO_QUEUE
+        self._removed: set[int] = _NO_SET
+        self._others: set[int] = _NO_SET
         self._heaps: dict[int, list[int]] = {}
 
     def __len__(self) -> int:
@@ -36,17 +37,17 @@ class ReadyMessages:
 
     def __iter__(self) -> Iterator[int]:
         """Yield all numbers, in no order."""
-        return chain((number for number in self.fresh if number not in self._removed), self._others)
+        return chain(filterfalse(self._removed.__contains__, self.fresh), self._others)
 
     def open_fresh(self) -> deque[int]:
         """Return `fresh`, to add messages to it."""
-        if self.fresh is _NOTHING:
+        if self.fresh is _NO_QUEUE:
             self.fresh = deque()
         return self.fresh
 
     def add(self, number: int, priority: int) -> None:
         """Add a message that has a priority, or was delayed or delivered before."""
-        if self._others is _NOTHING:
+        if not self._others:
             self._others = set()
         self._others.add(number)
         heap = self._heaps.get(priority)
