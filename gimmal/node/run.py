@@ -11,9 +11,9 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from random import SystemRandom
 from typing import Final, TypeAlias
 
+from gimmal.allocator import reuse_large_buffers
 from gimmal.cluster.raft import read_journal
 from gimmal.errors import ConfigError
 from gimmal.node.access_control import AccessControl, open_access
@@ -26,6 +26,7 @@ from gimmal.node.journal_recovery import confirm_sync, recover_journal
 from gimmal.node.log_files import LogFiles
 from gimmal.node.log_scrub import scrub
 from gimmal.node.metered_core import MeteredCore
+from gimmal.node.random_source import BufferedRandom
 from gimmal.node.replica_log import ReplicaLog
 from gimmal.node.server import Server
 
@@ -54,6 +55,7 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     """
     logging.basicConfig(level=config.log_level.upper(), format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     _raise_descriptor_limit()
+    reuse_large_buffers()
     access = open_access(config, os.environ)
     faults = FaultFile(config.name, faults_file) if faults_file is not None else None
     journal = JournalFile(config.data_dir) if config.data_dir is not None else None
@@ -64,9 +66,9 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
         settings = replace(settings, boot_id=_read_boot_id())
     services: list[_Service] = []
     if open_http is None:
-        core = NodeCore(settings, content, SystemRandom(), read_clocks())
+        core = NodeCore(settings, content, BufferedRandom(), read_clocks())
     else:
-        core = MeteredCore(settings, content, SystemRandom(), read_clocks())
+        core = MeteredCore(settings, content, BufferedRandom(), read_clocks())
         services.append(open_http(config, core, access))
     server = Server(core, config, journal, faults, log, access)
     limit_collections()

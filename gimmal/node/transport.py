@@ -221,7 +221,7 @@ class ListeningSocket(BoundSocket):
         received: list[tuple[bytes, bytes | None]] = []
         receive_peer, receive, get = self._receive_peer, self._socket.recv, self._socket.getsockopt
         known = self.connections.descriptor_by_peer
-        size_bytes = 0
+        size_bytes, has_more = 0, True
         self.progress.begin()
         try:
             while len(received) < _RECEIVE_FRAMES_MAX and size_bytes < _RECEIVE_BYTES_MAX:
@@ -233,11 +233,13 @@ class ListeningSocket(BoundSocket):
                     frame = None
                 received.append((peer, frame))
                 size_bytes += len(frame or b"")
+                if len(received) == 1 and not self.has_more():  # the usual case, and cheaper than the exception
+                    has_more = False
+                    break
         except zmq.Again:
-            self.progress.end(size_bytes, has_more=False)
-            return received, False
-        self.progress.end(size_bytes, has_more=True)
-        return received, True
+            has_more = False
+        self.progress.end(size_bytes, has_more=has_more)
+        return received, has_more
 
     def _receive_first(self, peer: bytes) -> bytes:
         """Receive the first frame of a peer, and with it the descriptor of its connection."""
