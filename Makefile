@@ -6,11 +6,18 @@ BIN := $(VENV)/bin
 PYTHON ?=
 ARGS ?=
 
+# With COMPILED=1, a target runs the package from the compiled wheel instead of the source. `make bench` does by default.
+COMPILED ?= $(if $(filter bench,$(MAKECMDGOALS)),1)
+INSTALLED := build/compiled
+PACKAGE := $(if $(COMPILED),$(INSTALLED)/.installed)
+RUN := $(if $(COMPILED),PYTHONSAFEPATH=1 PYTHONPATH='$(CURDIR)/$(INSTALLED):$(CURDIR)' PYTEST_ADDOPTS='-o pythonpath=') \
+    $(BIN)/python
+
 # With PYTHONDONTWRITEBYTECODE, each of the many test processes would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
 # `make test` skips tests marked as slow; `make test-all` runs all.
-PURE_TESTS := tests/unit tests/properties tests/transcripts tests/small tests/leases tests/sim
+PURE_TESTS := tests/unit tests/properties tests/transcripts tests/small tests/leases tests/sim tests/test_compiled.py
 # These tests start processes and mostly wait for them, so three run in parallel. The longest are first.
 PROCESS_TESTS := tests/test_docs.py tests/cluster tests/contrib
 CONTAINER_TESTS := tests/docker/test_containers.py
@@ -22,7 +29,7 @@ RULE_TESTS := tests/test_tidy.py tests/test_architecture.py tests/test_unasync.p
 # $(call group,name,tests and options) runs a group of tests and records its time. pytest exits with 5 if ARGS selects
 # none of them.
 group = started=$$(date +%s); echo; echo "$(1)"; \
-    $(BIN)/python -m pytest $(2) $(ARGS) || $(if $(ARGS),[ $$? -eq 5 ],false) || failed=1; \
+    $(RUN) -m pytest $(2) $(ARGS) || $(if $(ARGS),[ $$? -eq 5 ],false) || failed=1; \
     times="$$times$$(printf '%6d s  %s' $$(($$(date +%s) - started)) '$(1)')\n"
 
 # Options of the simulators: number of schedules, first seed and duration, or the seed to replay.
@@ -40,6 +47,12 @@ docker compose version >/dev/null 2>&1 || command -v docker-compose >/dev/null |
     echo "docker-compose is not installed: apt-get install docker-compose"; exit 1; }
 endef
 
+define needs_compiler
+command -v $(CC) >/dev/null && test -e "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" || { \
+    echo "a C compiler or Python.h is not installed: apt-get install gcc python3-dev, or use the source with COMPILED="; \
+    exit 1; }
+endef
+
 define needs_redis
 command -v redis-server >/dev/null || { \
     echo "redis-server is not installed: apt-get install redis-server"; exit 1; }
@@ -47,7 +60,7 @@ endef
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-all base-image check sim small leases ablations faults faults-docker channels rebalancing \
-    security up down logs bench failover placement scale membership contrib screenshots unasync clean
+    security up down logs bench failover placement scale membership contrib screenshots unasync wheel clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -83,7 +96,7 @@ test: SELECTED := -m "not slow" --hypothesis-profile=quick
 test: ## run the tests for every change, in five minutes (ARGS="-k queue" selects tests)
 test-all: PURE_TESTS += $(RULE_TESTS)
 test-all: ## run all tests, in half an hour
-test test-all: $(VENV)/.dev base-image
+test test-all: $(VENV)/.dev $(PACKAGE) base-image
 	@trap 'exit 130' INT; failed=0; times=; \
 	$(call group,unit tests and schedules,$(PURE_TESTS) $(SELECTED) -n 2 --dist worksteal); \
 	$(call group,real processes,$(PROCESS_TESTS) $(SELECTED) -n 3 --dist worksteal); \
@@ -101,58 +114,60 @@ check: $(VENV)/.dev ## check lint, format, types, architecture and house rules
 	@echo "lint-imports" && $(BIN)/lint-imports --no-logo
 	@$(BIN)/python -m pytest $(RULE_TESTS)
 
-sim: $(VENV)/.dev ## simulate whole clusters with faults (SEEDS=1000 or MINUTES=8, FIRST=1; SEED=7 replays one)
-	@$(BIN)/python -m tests.sim $(call schedules,100) $(ARGS)
+sim: $(VENV)/.dev $(PACKAGE) ## simulate whole clusters with faults (SEEDS=1000 or MINUTES=8, FIRST=1; SEED=7 replays one)
+	@$(RUN) -m tests.sim $(call schedules,100) $(ARGS)
 
-small: $(VENV)/.dev ## simulate only replication (SEEDS=10000 or MINUTES=8, FIRST=1; SEED=7 replays one)
-	@$(BIN)/python -m tests.small $(call schedules,10000) $(ARGS)
+small: $(VENV)/.dev $(PACKAGE) ## simulate only replication (SEEDS=10000 or MINUTES=8, FIRST=1; SEED=7 replays one)
+	@$(RUN) -m tests.small $(call schedules,10000) $(ARGS)
 
-leases: $(VENV)/.dev ## simulate only leases (SEEDS=1000 or MINUTES=8, FIRST=1; SEED=7 replays one)
-	@$(BIN)/python -m tests.leases $(call schedules,1000) $(ARGS)
+leases: $(VENV)/.dev $(PACKAGE) ## simulate only leases (SEEDS=1000 or MINUTES=8, FIRST=1; SEED=7 replays one)
+	@$(RUN) -m tests.leases $(call schedules,1000) $(ARGS)
 
 ablations: $(VENV)/.dev ## disable each rule of replication, and count the schedules until that is detected (ARGS=--write updates the page)
 	@$(BIN)/python -m tests.small --ablations $(ARGS)
 
-faults: $(VENV)/.dev ## inject faults into real nodes, and check keys and queues (MINUTES=10 each; SEED=7 repeats a plan)
-	@$(BIN)/python -m pytest tests/cluster/faults --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
+faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes, and check keys and queues (MINUTES=10 each; SEED=7 repeats a plan)
+	@$(RUN) -m pytest tests/cluster/faults --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
 	@# ARGS may select only tests of the first command; pytest then exits with 5.
-	@$(if $(SEED),,$(BIN)/python -m pytest tests/cluster/test_meta_group.py --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS) \
+	@$(if $(SEED),,$(RUN) -m pytest tests/cluster/test_meta_group.py --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS) \
 	    || [ $$? -eq 5 ])
 
-channels: $(VENV)/.dev ## test channels on real nodes at full size, with time limits (TRIES=30)
-	@$(BIN)/python -m pytest $(wildcard tests/cluster/test_channels*.py) --full --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS)
+channels: $(VENV)/.dev $(PACKAGE) ## test channels on real nodes at full size, with time limits (TRIES=30)
+	@$(RUN) -m pytest $(wildcard tests/cluster/test_channels*.py) --full --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS)
 
-rebalancing: $(VENV)/.dev ## test clusters that grow, heal and shrink at full size (ARGS="-k drained" selects tests)
-	@$(BIN)/python -m pytest tests/cluster/test_rebalancing.py --full --timeout 1800 -v $(ARGS)
+rebalancing: $(VENV)/.dev $(PACKAGE) ## test clusters that grow, heal and shrink at full size (ARGS="-k drained" selects tests)
+	@$(RUN) -m pytest tests/cluster/test_rebalancing.py --full --timeout 1800 -v $(ARGS)
 
-security: $(VENV)/.dev ## test keys, rights and attacks at full size, and print the measured times (ARGS="-k strangers" selects tests)
-	@$(BIN)/python -m pytest $(SECURITY_TESTS) --full -v $(ARGS)
+security: $(VENV)/.dev $(PACKAGE) ## test keys, rights and attacks at full size, and print the measured times (ARGS="-k strangers" selects tests)
+	@$(RUN) -m pytest $(SECURITY_TESTS) --full -v $(ARGS)
 
-faults-docker: $(VENV)/.dev ## inject faults into containers and their network (TRIES=10, MINUTES=5 each; SEED=7 repeats a plan)
-	@$(BIN)/python -m pytest tests/docker --tries $(or $(TRIES),10) --minutes $(or $(MINUTES),5) \
+faults-docker: $(VENV)/.dev $(PACKAGE) ## inject faults into containers and their network (TRIES=10, MINUTES=5 each; SEED=7 repeats a plan)
+	@$(RUN) -m pytest tests/docker --tries $(or $(TRIES),10) --minutes $(or $(MINUTES),5) \
 	    $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
 
-bench: $(VENV)/.bench ## compare gimmal with Redis and message queues (needs redis-server, nats-server, rabbitmq-server)
-	@$(BIN)/python -m benchmarks $(ARGS)
+bench: $(VENV)/.bench $(PACKAGE) ## compare gimmal with Redis and message queues (needs redis-server, nats-server, rabbitmq-server)
+	@$(RUN) -m benchmarks $(ARGS)
 
-contrib: $(VENV)/.dev ## test the adapters, also with the suites of their frameworks (ARGS="-k django" selects one)
-	@$(BIN)/python -m pytest tests/contrib -v $(ARGS)
+contrib: $(VENV)/.dev $(PACKAGE) ## test the adapters, also with the suites of their frameworks (ARGS="-k django" selects one)
+	@$(RUN) -m pytest tests/contrib -v $(ARGS)
 
-failover: $(VENV)/.bench ## measure the time without writes after node failures, also for Redis (TRIES=30; needs redis-server)
+failover: $(VENV)/.bench $(PACKAGE) ## measure the time without writes after node failures, also for Redis (TRIES=30; needs redis-server)
 	@$(needs_redis)
-	@$(BIN)/python -m benchmarks.failover $(if $(TRIES),--tries $(TRIES)) $(ARGS)
+	@$(RUN) -m benchmarks.failover $(if $(TRIES),--tries $(TRIES)) $(ARGS)
 
-screenshots: $(VENV)/.dev ## test the live page in a browser, and write its images (needs chromium-driver, pngquant)
-	@SCREENSHOTS=docs/images $(BIN)/python -m pytest tests/cluster/monitoring/test_page.py $(ARGS)
+screenshots: $(VENV)/.dev $(PACKAGE) ## test the live page in a browser, and write its images (needs chromium-driver, pngquant)
+	@SCREENSHOTS=docs/images $(RUN) -m pytest tests/cluster/monitoring/test_page.py $(ARGS)
 
-placement: $(VENV)/.bench ## measure the placement of partitions, and write its page
-	@$(BIN)/python -m benchmarks.placement --write $(ARGS)
+placement: $(VENV)/.bench $(PACKAGE) ## measure the placement of partitions, and write its page
+	@$(RUN) -m benchmarks.placement --write $(ARGS)
 
-scale: $(VENV)/.bench ## measure clusters of 1 to 9 nodes, and growing under load, and write their page (15 minutes)
-	@$(BIN)/python -m benchmarks.scale $(ARGS)
+scale: $(VENV)/.bench $(PACKAGE) ## measure clusters of 1 to 9 nodes, and growing under load, and write their page (15 minutes)
+	@$(RUN) -m benchmarks.scale $(ARGS)
 
-membership: $(VENV)/.bench ## simulate failure detection with up to 1,000 nodes, and write its page (an hour)
-	@$(BIN)/python -m benchmarks.membership --write $(ARGS)
+membership: $(VENV)/.bench $(PACKAGE) ## simulate failure detection with up to 1,000 nodes, and write its page (an hour)
+	@$(RUN) -m benchmarks.membership --write $(ARGS)
+
+wheel: $(INSTALLED)/.installed ## build a wheel with compiled modules into dist (needs a C compiler and the headers of Python)
 
 unasync: $(VENV)/.dev ## write the calls for threads from those for asyncio
 	@$(BIN)/python tools/unasync.py
@@ -160,6 +175,14 @@ unasync: $(VENV)/.dev ## write the calls for threads from those for asyncio
 clean: ## remove .venv, caches and build products
 	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 	find gimmal tests benchmarks -name __pycache__ -type d -prune -exec rm -rf {} +
+
+$(INSTALLED)/.installed: $(VENV)/.created pyproject.toml tools/compile_wheel.py $(shell find gimmal -type f -not -name '*.pyc')
+	@$(needs_compiler)
+	@echo "Compiling gimmal into dist and $(INSTALLED) (about a minute) ..."
+	@rm -rf dist $(INSTALLED)
+	@HATCH_BUILD_HOOKS_ENABLE=true $(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --target $(INSTALLED) dist/*.whl
+	@touch $@
 
 # Stamp files: .created marks an empty virtual environment, and each of the others a set of packages installed into it.
 # Packages are installed again when pyproject.toml is newer than their stamp.

@@ -10,6 +10,8 @@ from collections.abc import Callable
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.compiled import is_compiled, skip_replacements
+
 settings.register_profile(
     "default",
     max_examples=100,
@@ -38,6 +40,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="write the output of the transcripts' commands into tests/transcripts; then read the diff",
     )
+
+
+def pytest_report_header() -> str:
+    """Show which form of the package the tests use."""
+    return f"gimmal: {'compiled' if is_compiled() else 'source'}"
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Skip the tests that cannot run on compiled modules."""
+    skip_replacements(items)
 
 
 @pytest.fixture

@@ -107,6 +107,7 @@ def run_node(log: FaultLog, scenario: Callable[[Server, Recorder], Awaitable[Non
     asyncio.run(run())
 
 
+@pytest.mark.source_only
 def test_what_was_on_its_way_when_the_cut_began_is_dropped_by_the_receiver(log: FaultLog, context: Context) -> None:
 
     async def scenario(server: Server, core: Recorder) -> None:
@@ -123,6 +124,7 @@ def test_what_was_on_its_way_when_the_cut_began_is_dropped_by_the_receiver(log: 
     run_node(log, scenario)
 
 
+@pytest.mark.source_only
 def test_an_answer_that_was_not_sent_when_the_cut_began_is_lost(log: FaultLog, context: Context) -> None:
     async def scenario(server: Server, core: Recorder) -> None:
         def answer(text: str) -> None:
@@ -142,6 +144,7 @@ def test_an_answer_that_was_not_sent_when_the_cut_began_is_lost(log: FaultLog, c
     run_node(log, scenario)
 
 
+@pytest.mark.source_only
 def test_a_node_is_not_told_of_a_death_behind_a_cut_and_is_when_it_is_healed(
     log: FaultLog, context: Context, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -205,6 +208,7 @@ def test_a_slow_link_delivers_in_order_after_the_delay_and_at_once_when_it_is_he
     faults.close()
 
 
+@pytest.mark.source_only
 def test_a_node_reads_no_file_while_it_serves_without_faults(
     log: FaultLog, context: Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,6 +243,7 @@ def test_a_node_reads_no_file_while_it_serves_without_faults(
     run_node(log, scenario)
 
 
+@pytest.mark.source_only
 def test_a_node_for_production_has_links_without_a_filter() -> None:
     server = Server(Recorder(), anywhere(), None)
     assert type(server._links) is PeerLinks

@@ -38,6 +38,7 @@ class Garrulous(NodeCore):
         return [("127.0.0.1:1", View(*BLANK, False, (("n1", 1, 0, 0, TOO_LONG, 0, None),)))]
 
 
+@pytest.mark.source_only
 def test_what_is_too_long_is_dropped_and_told_of_once_and_the_node_goes_on(caplog: pytest.LogCaptureFixture) -> None:
     (place,) = free_places(1)
     config = NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub)
@@ -97,6 +98,7 @@ class Listening(NodeCore):
         self.ended.append(peer)
 
 
+@pytest.mark.source_only
 def test_the_core_is_told_of_an_end_that_was_found_between_the_events_of_the_loop() -> None:
     (place,) = free_places(1)
     core = Listening()

@@ -11,5 +11,6 @@ NAMES = sorted((mutant.name for mutant in MUTANTS), key=lambda name: name not in
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", slow_after(len(SAMPLE), NAMES))
+@pytest.mark.source_only
 def test_a_mutant_is_detected_and_the_original_passes(name: str) -> None:
     assert check_mutant(name) == []

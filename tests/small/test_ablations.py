@@ -12,6 +12,7 @@ ROWS = [ablation for registry in REGISTRIES for ablation in registry.ablations i
 
 
 @pytest.mark.parametrize("ablation", ROWS, ids=lambda ablation: ablation.title)
+@pytest.mark.source_only
 def test_the_transcript_differs_without_the_rule(ablation: Ablation) -> None:
     text = (HERE / f"{ablation.transcript}.txt").read_text(encoding="utf-8")
     script = without_output(text)

@@ -62,6 +62,7 @@ def test_many_schedules_hold_and_cover_all_events(report: Callable[[str], None])
 
 
 @pytest.mark.parametrize("rule", slow_after(11, QUICK))
+@pytest.mark.source_only
 def test_a_missing_rule_is_detected(rule: str) -> None:
     assert first_detection(RULES[rule].changes, range(1, QUICK[rule] + 1)) is not None
 
@@ -72,6 +73,7 @@ def test_a_seed_gives_the_same_trace_for_any_hash_seed() -> None:
     assert SCHEDULES.replay(9)[1].digest != SCHEDULES.replay(10)[1].digest
 
 
+@pytest.mark.source_only
 def test_the_page_says_of_each_rule_how_it_is_noticed() -> None:
     caught, stuck = (
         search_schedules(Search("Sessions", "deduplication only at receipt", 1, 60.0)),
@@ -85,6 +87,7 @@ def test_the_page_says_of_each_rule_how_it_is_noticed() -> None:
     assert "## Snapshots" not in text
 
 
+@pytest.mark.source_only
 def test_a_report_has_the_command_that_replays_the_schedule() -> None:
     rule = "deduplication only at receipt"
     changes = RULES[rule].changes

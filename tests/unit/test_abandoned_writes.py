@@ -143,6 +143,7 @@ def test_a_call_that_was_never_started_drops_nothing(trio: Trio) -> None:
     assert [outcome.result() for outcome in outcomes] == [True] * 5
 
 
+@pytest.mark.source_only
 def test_many_calls_are_given_up_in_linear_time(trio: Trio) -> None:
     """Each queue is searched once, not once for each call."""
     client = trio.writer()

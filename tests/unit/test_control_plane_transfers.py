@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.autopilot import AutopilotParameters
 from gimmal.cluster.meta.commands import Outcome
@@ -37,6 +39,7 @@ def suggested_to(node: Node) -> list[Any]:
     return suggested
 
 
+@pytest.mark.source_only
 def test_valid_suggestions_are_passed_to_the_data_plane_once() -> None:
     node, meta = leader_state()
     row, suggested = meta.row(0), suggested_to(node)
@@ -47,6 +50,7 @@ def test_valid_suggestions_are_passed_to_the_data_plane_once() -> None:
     assert suggested == [suggestion]
 
 
+@pytest.mark.source_only
 def test_suggestions_to_another_incarnation_are_ignored() -> None:
     node, meta = leader_state()
     row, suggested = meta.row(0), suggested_to(node)
@@ -56,6 +60,7 @@ def test_suggestions_to_another_incarnation_are_ignored() -> None:
     assert len(suggested) == 1
 
 
+@pytest.mark.source_only
 def test_a_leader_requests_a_transfer_and_gets_the_result() -> None:
     node, _ = leader_state()
     control = node.core.control

@@ -87,6 +87,7 @@ def test_keys_are_deleted_in_steps_of_one_turn_each(client: FakeClient, monkeypa
     assert max(steps) <= 100
 
 
+@pytest.mark.source_only
 def test_a_partition_that_two_nodes_return_counts_once(client: FakeClient) -> None:
     class TwoLeaders(ClientCore):
         """The routes of a client while a leadership moves."""

@@ -1,0 +1,61 @@
+"""The compiled modules behave as their source does."""
+
+import ast
+import importlib
+import os
+import subprocess
+import sys
+
+import pytest
+
+from gimmal import errors
+from tests.compiled import ROOT, is_compiled, listed_modules
+from tests.sim.runner import SCHEDULES
+from tests.slow import slow_after
+
+SOURCE = {"PYTHONPATH": str(ROOT)}
+
+
+def unsafe_constructs(source: str) -> list[str]:
+    """Return the constructs that mypyc compiles without a warning, but with another meaning."""
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.BinOp) and {"bool", "int"} <= set(ast.unparse(node).split(" | ")):
+            found.append(f"line {node.lineno}: `bool | int` turns True into 1; use `object`")
+        elif isinstance(node, ast.IfExp) and {"True", "False"} & {ast.unparse(node.body), ast.unparse(node.orelse)}:
+            found.append(f"line {node.lineno}: an expression with a number turns True into 1; use a statement")
+        elif isinstance(node, ast.ClassDef) and _is_native_exception(node):
+            found.append(f"line {node.lineno}: a native exception corrupts memory; use `native_class=False`")
+    return found
+
+
+def _is_native_exception(node: ast.ClassDef) -> bool:
+    is_exception = any(ast.unparse(base).endswith("Error") or ast.unparse(base) in vars(errors) for base in node.bases)
+    return is_exception and "mypyc_attr(native_class=False)" not in map(ast.unparse, node.decorator_list)
+
+
+@pytest.mark.parametrize(
+    "source", ["def f() -> int | None | bool: ...", "x = n if n else True", "class Late(NoRoute): ..."]
+)
+def test_an_unsafe_construct_is_found(source: str) -> None:
+    assert unsafe_constructs(source)
+
+
+def test_compiled_modules_have_no_unsafe_constructs() -> None:
+    sources = {name: (ROOT / f"{name.replace('.', '/')}.py").read_text("utf-8") for name in listed_modules()}
+    assert [f"{name}, {text}" for name, source in sources.items() for text in unsafe_constructs(source)] == []
+
+
+def test_the_tests_use_the_wheel_if_it_is_on_the_path() -> None:
+    is_on_path = "build/compiled" in os.environ.get("PYTHONPATH", "")
+    assert {is_compiled(importlib.import_module(name)) for name in listed_modules()} == {is_on_path}
+
+
+@pytest.mark.skipif(not is_compiled(), reason="it needs the compiled wheel: make test COMPILED=1")
+@pytest.mark.parametrize("seed", slow_after(3, [40, 82, 265, *range(1, 40)]))
+def test_a_schedule_has_the_same_trace_as_with_the_source(seed: int) -> None:
+    command = [sys.executable, "-m", "tests.sim", "--seed", str(seed)]
+    with_source = subprocess.run(command, env=os.environ | SOURCE, capture_output=True, text=True, check=True)
+    violation, trace = SCHEDULES.replay(seed)
+    assert not violation
+    assert f"trace {trace.digest}" in with_source.stdout, f"compare the output of make sim SEED={seed} ARGS=--trace"
