@@ -15,10 +15,14 @@ from gimmal.node.fault_injection import STAMP_BYTES
 
 
 class FaultLog:
-    """A new file of faults. When a method returns, its fault applies to all nodes."""
+    """A new file of faults. When a method returns, its fault applies to all nodes that were started with `flags`.
 
-    def __init__(self, file: Path) -> None:
+    Without `is_enabled`, there are no flags, and each fault raises `InvalidArgument`.
+    """
+
+    def __init__(self, file: Path, *, is_enabled: bool = True) -> None:
         self.file = file
+        self.flags = [f"--testing-faults={file}"] if is_enabled else []
         file.touch(mode=0o600)
         file.write_bytes(bytes(STAMP_BYTES))
 
@@ -62,6 +66,10 @@ class FaultLog:
         self._write(FaultKind.HEAL)
 
     def _write(self, word: FaultKind, *rest: object) -> None:
+        if not self.flags and word is not FaultKind.NODE:
+            raise InvalidArgument(
+                "cannot change network faults: the nodes run without fault injection; use network_faults=True"
+            )
         # Each is one unbuffered write, so that a forked process can write faults too.
         try:
             with self.file.open("ab", buffering=0) as file:

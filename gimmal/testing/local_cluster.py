@@ -49,6 +49,7 @@ class LocalCluster:
     replicas, at most one per node. With `zones`, the nodes belong to that many zones in turn: n1 to z1, n2 to z2. With
     `data_dir`, each node has a data directory, which it finds again after a restart. With `keys`, connections are
     encrypted, and `connect` uses the key of the cluster, which has all rights. With `http`, nodes serve `urls`.
+    Without `network_faults`, nodes run as in production, and `isolate`, `partition`, `slow` and `heal` are refused.
 
     Raises:
         InvalidArgument: an argument is out of range.
@@ -73,6 +74,7 @@ class LocalCluster:
         fsync: Literal["always", "interval"] | None = None,
         keys: bool = False,
         http: bool = False,
+        network_faults: bool = True,
         log_level: Literal["debug", "info", "warning", "error"] = "info",
     ) -> None:
         if nodes < 1:
@@ -115,7 +117,7 @@ class LocalCluster:
         self._key = self._keys.cluster.as_client() if self._keys is not None else NO_KEY
         self._flags += self._keys.flags if self._keys is not None else []
         self._checks = NodeChecks(self._places, self._processes, self._logs.shown, self._key)
-        self._faults = FaultLog(self._group.directory / "faults")
+        self._faults = FaultLog(self._group.directory / "faults", is_enabled=network_faults)
         atexit.register(self.close)
         try:
             self._start_all()
@@ -195,8 +197,8 @@ class LocalCluster:
         addresses = [f"--{setting}={address}" for setting, address in self._places[name].by_setting().items()]
         data_dir = [f"--data-dir={self._data_dir(name)}"] if self._has_data_dirs else []
         zone = [f"--zone=z{(int(name[1:]) - 1) % self._zones + 1}"] if self._zones else []
-        testing = f"--testing-faults={self._faults.file}"
-        self._arguments[name] = [f"--name={name}", *addresses, *cluster_flags, *data_dir, *zone, *self._flags, testing]
+        flags = [*cluster_flags, *data_dir, *zone, *self._flags, *self._faults.flags]
+        self._arguments[name] = [f"--name={name}", *addresses, *flags]
         self._faults.add_node(name, self._places[name].peer)
         self._run(name)
 

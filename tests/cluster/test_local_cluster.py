@@ -4,6 +4,7 @@ import os
 import signal
 import socket
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -301,3 +302,19 @@ def test_a_node_of_another_cluster_is_not_taken_for_ours(
         assert len(attempts) == 2
         with cluster.connect() as db:
             assert len(db.cluster().nodes) == 1
+
+
+def test_without_network_faults_nodes_serve_and_faults_are_refused() -> None:
+    with LocalCluster(nodes=2, network_faults=False) as cluster, cluster.connect() as db:
+        assert db.set("key", "value")
+        for pid in cluster.pids.values():
+            assert b"--testing-faults" not in Path(f"/proc/{pid}/cmdline").read_bytes()
+        faults: list[Callable[[], None]] = [
+            lambda: cluster.isolate("n1"),
+            lambda: cluster.partition(["n1"], ["n2"]),
+            lambda: cluster.slow("n1", "n2", 0.1),
+            cluster.heal,
+        ]
+        for fault in faults:
+            with pytest.raises(InvalidArgument, match="use network_faults=True"):
+                fault()
