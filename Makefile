@@ -162,7 +162,7 @@ placement: $(VENV)/.bench $(PACKAGE) ## measure the placement of partitions, and
 	@$(RUN) -m benchmarks.placement --write $(ARGS)
 
 scale: $(VENV)/.bench $(PACKAGE) ## measure clusters of 1 to 9 nodes, and growing under load, and write their page (15 minutes)
-	@$(RUN) -m benchmarks.scale $(ARGS)
+	@$(RUN) -m benchmarks.scale --write $(ARGS)
 
 membership: $(VENV)/.bench $(PACKAGE) ## simulate failure detection with up to 1,000 nodes, and write its page (an hour)
 	@$(RUN) -m benchmarks.membership --write $(ARGS)

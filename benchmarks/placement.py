@@ -1,27 +1,20 @@
-"""Measure balance and data movement of the placement: `python -m benchmarks.placement [--write]`.
-
-Prints two tables in Markdown, one for load and one for moves; with `--write` puts them into
-docs/placement.md, between its markers. The counts are the same on every machine; only the seconds differ.
-"""
+"""Measures balance and data movement of the placement. Only the seconds depend on the machine."""
 
 import argparse
 import platform
-import sys
-import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction
 from math import ceil, floor
-from pathlib import Path
+from time import perf_counter
 
+from benchmarks.harness.report import table, table_of
+from benchmarks.pages import DOCS, replace_section
 from gimmal.hashing import Assignment, Member, Ring, plan
 from gimmal.hashing.quotas import copy_quotas, zone_bounds
 
 PARTITIONS = 1024
-COPIES = 3
-COUNTS = (3, 10, 30, 100)
-PAGE = Path(__file__).parent.parent / "docs" / "placement.md"
-BEGIN, END = "<!-- tables: begin -->\n", "<!-- tables: end -->\n"
-
+REPLICAS = 3
+SIZES = (3, 10, 30, 100)
 SCENARIOS = {
     "no zones": ("", (1,)),
     "3 equal zones": ("abc", (1,)),
@@ -30,54 +23,58 @@ SCENARIOS = {
     "weights 1, 2, 4": ("", (1, 2, 4)),
     "5 zones and weights": ("aaaabbcde", (1, 4, 2, 1)),
 }
-"""For each scenario the zones and the weights that members get in turn."""
+"""The zones and the weights that members get in turn."""
 
 
-def member(scenario: str, number: int) -> Member:
-    zones, weights = SCENARIOS[scenario]
-    zone = zones[number % len(zones)] if zones else ""
-    return Member(f"node-{number:03}", weights[number % len(weights)], zone)
+def timed_plan(members: Sequence[Member], previous: Assignment | None = None) -> tuple[Assignment, str]:
+    """Return a plan, and the seconds that it took."""
+    started = perf_counter()
+    return plan(members, PARTITIONS, REPLICAS, previous), f"{perf_counter() - started:.2f}"
 
 
-def spread(values: Iterable[int]) -> str:
-    values = list(values)
-    return f"{min(values)} to {max(values)}"
-
-
-def deviants(counts: dict[str, int], fair: dict[str, Fraction]) -> int:
-    """Return how many members hold neither the floor nor the ceiling of what is fair."""
-    return sum(not floor(share) <= counts.get(name, 0) <= ceil(share) for name, share in fair.items())
-
-
-def fair_leads(members: Sequence[Member]) -> dict[str, Fraction]:
-    total = sum(one.weight for one in members)
-    return {one.name: Fraction(PARTITIONS * one.weight, total) for one in members}
-
-
-def peak(led: dict[str, int], fair: dict[str, Fraction]) -> float:
-    """Return the largest load of a leader relative to its fair one: max/mean when weights are equal."""
-    return max(float(led.get(name, 0) / share) for name, share in fair.items())
-
-
-def ring_walks(members: Sequence[Member]) -> Assignment:
+def balance(members: Sequence[Member]) -> dict[str, object]:
+    """Return the cells about the first plan for these members."""
+    assignment, seconds = timed_plan(members)
+    held, led = assignment.copies_held(), assignment.partitions_led()
+    quotas = copy_quotas(members, PARTITIONS, REPLICAS)
+    shares = {one.name: Fraction(PARTITIONS * one.weight, sum(each.weight for each in members)) for one in members}
     ring = Ring(members)
-    return Assignment(tuple(ring.preference(partition)[:COPIES] for partition in range(PARTITIONS)))
+    ring_only = Assignment(tuple(ring.preference(partition)[:REPLICAS] for partition in range(PARTITIONS)))
+
+    def spread(counts: Mapping[str, int], fair: Mapping[str, Fraction]) -> str:
+        allowed = f"{floor(min(fair.values()))} to {ceil(max(fair.values()))}"
+        return f"{min(counts.values())} to {max(counts.values())} ({allowed})"
+
+    def off_quota(counts: Mapping[str, int], fair: Mapping[str, Fraction]) -> int:
+        return sum(not floor(share) <= counts.get(name, 0) <= ceil(share) for name, share in fair.items())
+
+    def busiest(counts: Mapping[str, int]) -> str:
+        return f"{float(max(count / shares[name] for name, count in counts.items())):.2f}"
+
+    return {
+        "replicas per node (allowed)": spread(held, quotas),
+        "partitions led (allowed)": spread(led, shares),
+        "off quota": off_quota(held, quotas) + off_quota(led, shares),
+        "busiest leader, ring": busiest(ring_only.partitions_led()),
+        "busiest leader, plan": busiest(led),
+        "seconds": seconds,
+    }
 
 
 def least_moves(before: Assignment, members: Sequence[Member]) -> int:
-    """Return a lower bound of the copies any balanced plan must move: what must be received, or replaced."""
-    copies = min(COPIES, len(members))
-    quotas = copy_quotas(members, PARTITIONS, copies)
+    """Return a lower bound of the replicas that a balanced plan moves: those to be received, or replaced."""
+    replicas = min(REPLICAS, len(members))
+    quotas = copy_quotas(members, PARTITIONS, replicas)
     had = before.copies_held()
     zone_of = {one.name: one.zone for one in members}
-    bounds = zone_bounds(members, copies)
+    bounds = zone_bounds(members, replicas)
     must_receive = sum(max(0, floor(quota) - had.get(name, 0)) for name, quota in quotas.items())
 
     gaps = 0
     fillable = dict.fromkeys(bounds, 0)
     for names in before.replicas:
         zones = [zone_of[name] for name in names if name in zone_of]
-        gaps_here = max(0, copies - len(zones))
+        gaps_here = max(0, replicas - len(zones))
         gaps += gaps_here
         for zone, bound in bounds.items():
             fillable[zone] += max(0, min(gaps_here, bound.most - zones.count(zone)))
@@ -89,75 +86,40 @@ def least_moves(before: Assignment, members: Sequence[Member]) -> int:
     return max(must_receive, gaps + room_made)
 
 
-def timed_plan(members: Sequence[Member], previous: Assignment | None = None) -> tuple[Assignment, float]:
-    start = time.perf_counter()
-    assignment = plan(members, PARTITIONS, COPIES, previous)
-    return assignment, time.perf_counter() - start
-
-
-def table(head: str, rows: Iterable[Sequence[object]]) -> str:
-    columns = head.count("|") - 1
-    lines = [head, "|" + "---|" * columns]
-    lines += ["| " + " | ".join(str(cell) for cell in row) + " |" for row in rows]
-    return "\n".join(lines) + "\n"
-
-
-def measure() -> str:
-    load_rows: list[Sequence[object]] = []
-    move_rows: list[Sequence[object]] = []
-    for scenario in SCENARIOS:
-        for count in COUNTS:
-            members = [member(scenario, number) for number in range(count)]
-            founded, seconds = timed_plan(members)
-            quotas = copy_quotas(members, PARTITIONS, COPIES)
-            leads = fair_leads(members)
-            held, led = founded.copies_held(), founded.partitions_led()
-            allowed = f"{floor(min(quotas.values()))} to {ceil(max(quotas.values()))}"
-            allowed_leads = f"{floor(min(leads.values()))} to {ceil(max(leads.values()))}"
-            load_rows.append(
-                (
-                    scenario,
-                    count,
-                    f"{spread(held.values())} ({allowed})",
-                    f"{spread(led.values())} ({allowed_leads})",
-                    deviants(held, quotas) + deviants(led, leads),
-                    f"{peak(ring_walks(members).partitions_led(), leads):.2f}",
-                    f"{peak(led, leads):.2f}",
-                    f"{seconds:.2f}",
-                )
-            )
-            more = [*members, member(scenario, count)]
-            fewer = members[: count // 2] + members[count // 2 + 1 :]
-            row: list[object] = [scenario, count]
-            for now in (more, fewer):
-                after, seconds = timed_plan(now, founded)
-                moved, least = after.copies_moved_from(founded), least_moves(founded, now)
-                handed_over = sum(c.leader != c.leader_before for c in after.changes_from(founded))
-                ratio = f"{moved / least:.3f}" if least else "-"
-                row += [f"{moved} / {least}", ratio, handed_over, f"{seconds:.2f}"]
-            move_rows.append(row)
-    load_head = (
-        "| scenario | nodes | replicas per node (allowed) | partitions led (allowed) | off quota "
-        "| busiest leader, ring | busiest leader, plan | seconds |"
-    )
-    move_head = (
-        "| scenario | nodes | join: moved / minimum | ratio | leaders changed | seconds "
-        "| leave: moved / minimum | ratio | leaders changed | seconds |"
-    )
-    machine = f"CPython {platform.python_version()}, {platform.system()} {platform.machine()}, one core."
-    return f"{table(load_head, load_rows)}\n{table(move_head, move_rows)}\n{machine}\n"
+def movement(before: Assignment, members: Sequence[Member]) -> Iterator[object]:
+    """Yield the cells about a change to these members."""
+    after, seconds = timed_plan(members, before)
+    moved, least = after.copies_moved_from(before), least_moves(before, members)
+    yield f"{moved} / {least}"
+    yield f"{moved / least:.3f}" if least else "-"
+    yield sum(change.leader != change.leader_before for change in after.changes_from(before))
+    yield seconds
 
 
 def main() -> None:
+    """Print the tables."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.placement", description=__doc__)
-    parser.add_argument("--write", action="store_true", help=f"put the tables into {PAGE.name}")
-    arguments = parser.parse_args()
-    tables = measure()
-    sys.stdout.write(tables)
-    if arguments.write:
-        before, rest = PAGE.read_text(encoding="utf-8").split(BEGIN)
-        _, after = rest.split(END)
-        PAGE.write_text(f"{before}{BEGIN}\n{tables}\n{END}{after}", encoding="utf-8")
+    parser.add_argument("--write", action="store_true", help="update docs/placement.md")
+    options = parser.parse_args()
+    balances, moves = [], []
+    for scenario, (zones, weights) in SCENARIOS.items():
+        for size in SIZES:
+            *members, joining = (
+                Member(f"node-{number:03}", weights[number % len(weights)], zones[number % len(zones)] if zones else "")
+                for number in range(size + 1)
+            )
+            balances.append({"scenario": scenario, "nodes": size, **balance(members)})
+            before, remaining = plan(members, PARTITIONS, REPLICAS), members[: size // 2] + members[size // 2 + 1 :]
+            moves.append([scenario, size, *movement(before, [*members, joining]), *movement(before, remaining)])
+    change = ["ratio", "leaders changed", "seconds"]
+    parts = (
+        table_of(balances),
+        table(["scenario", "nodes", "join: moved / minimum", *change, "leave: moved / minimum", *change], moves),
+        f"CPython {platform.python_version()}, {platform.system()} {platform.machine()}, one core.",
+    )
+    print(*parts, sep="\n\n")
+    if options.write:
+        replace_section(DOCS / "placement.md", "tables", *parts)
 
 
 if __name__ == "__main__":

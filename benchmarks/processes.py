@@ -1,78 +1,80 @@
-"""Child processes of the benchmarks, and what /proc says about a process.
+"""Starts child processes, and reads their CPU time and memory.
 
-Every child is started in a session of its own, so that Ctrl-C reaches only the benchmark, which then stops
-them by pid. Where `setpriv` is there (Debian's util-linux), the kernel stops them if the benchmark is killed.
+A child inherits the environment and the working directory. It has its own session, so Ctrl-C reaches only the
+benchmark, which then stops it. If `setpriv` is installed, the kernel stops the child when the benchmark is killed.
 """
 
 import os
 import shutil
 import socket
 import subprocess
+import sys
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
-from typing import IO
 
-STOP_TIMEOUT_S = 5.0
-PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 LOOPBACK = "127.0.0.1"
-_CPU_CLOCK = 2
-"""Linux: with the inverted process id in the higher bits, the clock of a process's CPU time."""
+STOP_TIMEOUT_S = 5.0
 
 
-def start_child(command: Sequence[str], *, stdout: int | IO[bytes] = subprocess.DEVNULL) -> subprocess.Popen[bytes]:
-    """Start a child that ends with this process at the latest; the pid is that of `command` itself."""
-    setpriv = shutil.which("setpriv")
-    guard = [setpriv, "--pdeathsig", "TERM"] if setpriv else []
-    return subprocess.Popen(
-        [*guard, *command],
-        stdin=subprocess.DEVNULL,
-        stdout=stdout,
-        start_new_session=True,
-    )
+def start_child(command: Sequence[str], stdout: int = subprocess.DEVNULL) -> subprocess.Popen[bytes]:
+    """Start a child that ends with this process at the latest."""
+    guard = ["setpriv", "--pdeathsig", "TERM"] if shutil.which("setpriv") else []
+    return subprocess.Popen([*guard, *command], stdin=subprocess.DEVNULL, stdout=stdout, start_new_session=True)
 
 
-def stop_children(children: Sequence[subprocess.Popen[bytes]]) -> None:
-    """Ask all children to end, then insist; returns when none of them is left."""
-    for child in children:
-        if child.poll() is None:
-            child.terminate()
-    for child in children:
-        try:
-            child.wait(STOP_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
-            child.kill()
-            child.wait()
-        if child.stdout is not None:
-            child.stdout.close()
+def spawn(stack: ExitStack | AsyncExitStack, command: Sequence[str], stdout: int = subprocess.DEVNULL) -> int:
+    """Start a child that ends with the stack, and return its process id."""
+    child = start_child(command, stdout)
+    stack.callback(_stop, child)
+    return child.pid
+
+
+def _stop(child: subprocess.Popen[bytes]) -> None:
+    child.terminate()
+    try:
+        child.wait(STOP_TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        child.kill()
+        child.wait()
+
+
+def python_call(module: str, function: str, *arguments: object) -> list[str]:
+    """Return the command that calls a function in a new interpreter. The arguments are literals."""
+    return [sys.executable, "-c", f"from {module} import {function}; {function}(*{arguments!r})"]
 
 
 def free_ports(count: int) -> list[int]:
-    """Return different TCP ports that are free on loopback now (another process may still take one)."""
+    """Return different loopback ports that are free now."""
     with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind((LOOPBACK, 0))
-        return [int(each.getsockname()[1]) for each in sockets]
+        return [stack.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1] for _ in range(count)]
 
 
-def cpu_seconds(pids: Sequence[int]) -> float:
-    """Return the CPU time that the processes, with all their threads, have used so far, in seconds."""
-    return sum(time.clock_gettime(~pid << 3 | _CPU_CLOCK) for pid in pids)
+def wait_until(condition: Callable[[], object], what: str, timeout_s: float = 60.0) -> None:
+    """Poll until the condition holds, or raise `TimeoutError`."""
+    deadline = time.monotonic() + timeout_s
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"waited {timeout_s:.0f} s until {what}")
+        time.sleep(0.05)
 
 
-def resident_bytes(pids: Sequence[int]) -> int:
-    """Return the sum of the resident set sizes, in bytes."""
-    return sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids) * PAGE_BYTES
+def wait_for_ports(*ports: int) -> None:
+    """Wait until each of the ports accepts connections."""
+
+    def listens(port: int) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex((LOOPBACK, port)) == 0
+
+    wait_until(lambda: all(map(listens, ports)), f"the servers at {ports} accept connections", 120.0)
 
 
-@contextmanager
-def redis_server() -> Iterator[tuple[str, int]]:
-    """Start one Redis server without persistence; yield its URL and its process id."""
-    (port,) = free_ports(1)
-    server = start_child(["redis-server", "--bind", LOOPBACK, "--port", str(port), "--save", ""])
-    try:
-        yield f"redis://{LOOPBACK}:{port}", server.pid
-    finally:
-        stop_children([server])
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process with all its threads."""
+    return time.clock_gettime(~pid << 3 | 2)  # the id of this clock in Linux, as from clock_getcpuclockid(3)
+
+
+def resident_bytes(pids: Iterable[int]) -> int:
+    """Return the resident memory of processes."""
+    return sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids) * os.sysconf("SC_PAGE_SIZE")

@@ -1,0 +1,1 @@
+"""Measures rows in alternating rounds, and reports them. The suites define what a row does."""

@@ -1,0 +1,63 @@
+"""The clients of the key rows. Each uses the fastest batch call of its library."""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import glide
+import glide_sync
+
+from benchmarks.connections import connect_gimmal, connect_redis, pipelined, redis_calls
+from benchmarks.harness.rows import Session
+from benchmarks.processes import LOOPBACK
+
+GLIDE_TIMEOUT_MS = 5_000
+
+
+class KeyClient(NamedTuple):
+    """The calls of a connected client. `set` returns a true value, and `get_many` values in the order of the keys."""
+
+    get: Callable[[str], Awaitable[bytes | None]]
+    set: Callable[[str, bytes], Awaitable[object]]
+    get_many: Callable[[list[str]], Awaitable[Sequence[bytes | None]]]
+    set_many: Callable[[Mapping[str, bytes]], Awaitable[object]]
+
+
+async def gimmal_keys(session: Session) -> KeyClient:
+    """Connect gimmal."""
+    client = await connect_gimmal(session)
+    get, set_, find, set_many = map(session.awaitable, (client.get, client.set, client.get_many, client.set_many))
+
+    async def get_many(keys: list[str]) -> list[bytes | None]:
+        return list(map((await find(keys)).get, keys))
+
+    return KeyClient(get, set_, get_many, set_many)
+
+
+async def redis_keys(session: Session) -> KeyClient:
+    """Connect redis-py. In a cluster, its calls with one MGET or MSET per slot are faster than a pipeline."""
+    client = await connect_redis(session)
+    is_cluster = len(session.servers.ports) > 1
+    batches = (client.mget_nonatomic, client.mset_nonatomic) if is_cluster else (client.mget, client.mset)
+    return KeyClient(*redis_calls(session, client.get, client.set, *batches))
+
+
+async def redis_keys_with_wait(session: Session, followers: int) -> KeyClient:
+    """Connect a blocking redis-py whose `set` sends SET and WAIT to the master in one round trip."""
+    client = await connect_redis(session)
+
+    async def set_and_wait(key: str, value: bytes) -> bool:
+        master = client.get_node_from_key(key).redis_connection
+        is_set, confirmed = pipelined(master, [("SET", key, value), ("WAIT", followers, 0)])
+        return bool(is_set and confirmed >= followers)
+
+    return (await redis_keys(session))._replace(set=set_and_wait)
+
+
+async def glide_keys(session: Session) -> KeyClient:
+    """Connect valkey-glide to a cluster. It splits MGET and MSET by slot."""
+    library: Any = glide_sync if session.is_blocking else glide
+    addresses = [library.NodeAddress(LOOPBACK, port) for port in session.servers.ports]
+    configuration = library.GlideClusterClientConfiguration(addresses, request_timeout=GLIDE_TIMEOUT_MS)
+    client = await session.awaitable(library.GlideClusterClient.create)(configuration)
+    session.stack.push_async_callback(session.awaitable(client.close))
+    return KeyClient(*map(session.awaitable, (client.get, client.set, client.mget, client.mset)))

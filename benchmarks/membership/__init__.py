@@ -1,0 +1,1 @@
+"""Measures speed, traffic and false positives of failure detection in simulated clusters."""

@@ -1,0 +1,1 @@
+"""The suite about queues: gimmal beside NATS JetStream, RabbitMQ and Redis Streams."""

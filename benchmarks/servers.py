@@ -1,0 +1,221 @@
+"""Starts the servers of all measured systems, on free loopback ports and in temporary directories."""
+
+import os
+import secrets
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Hashable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, Protocol
+
+import redis
+
+from benchmarks.processes import LOOPBACK, free_ports, spawn, wait_for_ports, wait_until
+from gimmal.hashing import PARTITIONS_DEFAULT
+from gimmal.testing import LocalCluster
+
+NODES = 3
+SLOTS = 16_384
+RIGHTS: Mapping[str, Mapping[str, object]] = {
+    "admin key": {"admin": True},
+    "rights": {  # the last prefix matches
+        **dict.fromkeys(("read", "write"), ("page:*", "user:*", "key:*")),
+        **dict.fromkeys(("produce", "consume", "publish"), ("emails-*", "news-*", "secure-*")),
+        "subscribe": True,
+    },
+}
+
+
+class NotInstalledError(Exception):
+    """A program is missing. The message is its name."""
+
+
+class Servers(NamedTuple):
+    """Running server processes. `commands` start them again."""
+
+    pids: Sequence[int]
+    ports: Sequence[int] = ()
+    url: str = ""
+    commands: Sequence[Sequence[str]] = ()
+
+
+class Deployment(Hashable, Protocol):
+    """The settings of some servers."""
+
+    def start(self, stack: ExitStack) -> Servers:
+        """Start servers that end with the stack, and return when they accept clients."""
+
+
+def find_program(name: str) -> str:
+    """Return the path of a program. Debian's scripts for RabbitMQ in /usr/sbin would change the user."""
+    found = shutil.which(name, path=os.pathsep.join(["/usr/lib/rabbitmq/bin", *os.get_exec_path(), "/usr/sbin"]))
+    if found is None:
+        raise NotInstalledError(name)
+    return found
+
+
+def _directory(stack: ExitStack) -> Path:
+    return Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
+
+
+def _flags(options: Mapping[str, object]) -> list[str]:
+    return [word for name, value in options.items() for word in (f"--{name}", str(value))]
+
+
+@dataclass(frozen=True)
+class Gimmal:
+    """Nodes without fault injection. With `fsync` they use a disk; `access` names the `RIGHTS` of the clients' key."""
+
+    replicas: int = NODES
+    nodes: int = NODES
+    partitions: int = PARTITIONS_DEFAULT
+    fsync: Literal["always", "interval"] | None = None
+    access: str = ""
+
+    def start(self, stack: ExitStack) -> Servers:
+        """Start the nodes. The URL contains the key."""
+        cluster = LocalCluster(
+            self.nodes,
+            replicas=self.replicas,
+            partitions=self.partitions,
+            data_dir=self.fsync is not None,
+            fsync=self.fsync,
+            keys=self.access in RIGHTS,
+            network_faults=False,
+        )
+        stack.enter_context(cluster)
+        key = f"?key={cluster.new_key('bench', **RIGHTS[self.access])}" if self.access in RIGHTS else ""
+        return Servers(list(cluster.pids.values()), url=f"gimmal://{cluster.seeds}{key}")
+
+
+def _redis_command(stack: ExitStack, port: int, settings: Mapping[str, object]) -> list[str]:
+    options = {"bind": LOOPBACK, "port": port, "dir": _directory(stack), "save": "", **settings}
+    return [find_program("redis-server"), *_flags(options)]
+
+
+@dataclass(frozen=True)
+class RedisServer:
+    """One server without persistence. It does not disconnect slow subscribers."""
+
+    def start(self, stack: ExitStack) -> Servers:
+        """Start the server."""
+        (port,) = free_ports(1)
+        pid = spawn(stack, _redis_command(stack, port, {"client-output-buffer-limit": "pubsub 0 0 0"}))
+        wait_for_ports(port)
+        return Servers([pid], [port], f"redis://{LOOPBACK}:{port}")
+
+
+@dataclass(frozen=True)
+class RedisCluster:
+    """Three masters. As in gimmal, `replicas` includes the master. With `appendfsync` they use an append-only file."""
+
+    replicas: int = 1
+    appendfsync: str = ""
+    node_timeout_ms: int = 5_000
+
+    def start(self, stack: ExitStack) -> Servers:
+        """Start the servers, and form the cluster."""
+        count = NODES * self.replicas
+        free = free_ports(2 * count)
+        ports, bus_ports = free[:count], free[count:]
+        settings = {
+            "cluster-enabled": "yes",
+            "cluster-node-timeout": self.node_timeout_ms,
+            "repl-diskless-sync-delay": 0,
+            "repl-ping-replica-period": 1,  # CLUSTER SLOTS omits a replica until it has received something
+            **({"appendonly": "yes", "appendfsync": self.appendfsync} if self.appendfsync else {}),
+        }
+        addresses = dict(zip(ports, bus_ports, strict=True))
+        commands = [_redis_command(stack, port, {**settings, "cluster-port": bus}) for port, bus in addresses.items()]
+        pids = [spawn(stack, command) for command in commands]
+        wait_for_ports(*ports)
+        nodes: list[Any] = [stack.enter_context(redis.Redis(LOOPBACK, port)) for port in ports]
+        for index, node in enumerate(nodes):
+            node.execute_command("CLUSTER SET-CONFIG-EPOCH", index + 1)
+        for index, node in enumerate(nodes[:NODES]):
+            node.execute_command("CLUSTER ADDSLOTSRANGE", index * SLOTS // NODES, (index + 1) * SLOTS // NODES - 1)
+            for port, bus_port in addresses.items():
+                node.execute_command("CLUSTER MEET", LOOPBACK, port, bus_port)
+        wait_until(lambda: all(_knows_replicas(node, 1) for node in nodes), "the nodes of Redis have met")
+        for index, node in enumerate(nodes[NODES:]):
+            node.execute_command("CLUSTER REPLICATE", nodes[index % NODES].execute_command("CLUSTER MYID"))
+        wait_until(lambda: is_redis_healthy(nodes), "the replicas of Redis are in sync")
+        return Servers(pids, ports, commands=commands)
+
+
+def _knows_replicas(node: Any, replicas: int) -> bool:
+    """Return whether a node serves, and knows this many replicas for the slots of each master."""
+    counts = [len(addresses) for _first, _last, *addresses in node.execute_command("CLUSTER", "SLOTS")]
+    return counts == [replicas] * NODES and node.execute_command("CLUSTER INFO")["cluster_state"] == "ok"
+
+
+def is_redis_healthy(nodes: Sequence[Any]) -> bool:
+    """Return whether all nodes of a Redis Cluster serve, know each other, and are in sync."""
+    try:
+        are_in_sync = all(node.info("replication").get("master_link_status", "up") == "up" for node in nodes)
+        return are_in_sync and all(_knows_replicas(node, len(nodes) // NODES) for node in nodes)
+    except redis.ConnectionError:
+        return False
+
+
+@dataclass(frozen=True)
+class JetStream:
+    """Three NATS servers, each named by its index."""
+
+    def start(self, stack: ExitStack) -> Servers:
+        """Start the servers. They accept streams after an election."""
+        home, ports = _directory(stack), free_ports(2 * NODES)
+        routes = [f"nats://{LOOPBACK}:{port}" for port in ports[NODES:]]
+        pids = []
+        for index, route in enumerate(routes):
+            server = {"addr": LOOPBACK, "port": ports[index], "name": index, "log": os.devnull}
+            cluster = {"cluster_name": "bench", "cluster": route, "routes": ",".join(routes)}
+            flags = _flags({**server, **cluster, "store_dir": home / str(index)})
+            pids.append(spawn(stack, [find_program("nats-server"), "--jetstream", *flags]))
+        wait_for_ports(*ports)
+        return Servers(pids, ports[:NODES])
+
+
+@dataclass(frozen=True)
+class RabbitMQ:
+    """Three nodes with their own `epmd` and configuration, which share nothing with an installed service."""
+
+    def start(self, stack: ExitStack) -> Servers:
+        """Start the nodes one after another; each joins those before it."""
+        server, home = find_program("rabbitmq-server"), _directory(stack)
+        epmd_port, *ports = free_ports(1 + 2 * NODES)
+        names = [f"bench-{port}@localhost" for port in ports[:NODES]]
+        peers = [f"classic_config.nodes.{number} = {name}" for number, name in enumerate(names, 1)]
+        formation = ["peer_discovery_backend = classic_config", *peers]
+        (home / "rabbitmq.conf").write_text("".join(f"cluster_formation.{line}\n" for line in formation))
+        (home / "plugins").write_text("[].\n")
+        (home / ".erlang.cookie").write_text(secrets.token_hex(16))
+        (home / ".erlang.cookie").chmod(0o400)
+        spawn(stack, [find_program("epmd"), "-port", str(epmd_port), "-address", LOOPBACK])
+        pids = []
+        for index, name in enumerate(names):
+            variables = {
+                "HOME": home,
+                "ERL_EPMD_PORT": epmd_port,
+                "RABBITMQ_NODENAME": name,
+                "RABBITMQ_NODE_IP_ADDRESS": LOOPBACK,
+                "RABBITMQ_NODE_PORT": ports[index],
+                "RABBITMQ_DIST_PORT": ports[NODES + index],
+                "RABBITMQ_CONF_ENV_FILE": home / "none",
+                "RABBITMQ_CONFIG_FILE": home / "rabbitmq.conf",
+                "RABBITMQ_ADVANCED_CONFIG_FILE": home / "none.config",
+                "RABBITMQ_ENABLED_PLUGINS_FILE": home / "plugins",
+                "RABBITMQ_MNESIA_BASE": home / "data",
+                "RABBITMQ_LOG_BASE": home / "log",
+                "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}",
+                "RUNNING_UNDER_SYSTEMD": "true",  # the script replaces itself with the server
+            }
+            env = ["env", "--unset=NOTIFY_SOCKET", *(f"{variable}={value}" for variable, value in variables.items())]
+            pids.append(spawn(stack, [*env, server]))
+            wait_for_ports(ports[index])
+        control = [*env, find_program("rabbitmqctl"), "await_online_nodes", str(NODES), "--timeout", "60"]
+        subprocess.run(control, check=True, stdout=subprocess.DEVNULL)
+        return Servers(pids, ports[:NODES])
