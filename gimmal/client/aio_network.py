@@ -19,7 +19,7 @@ from gimmal.client.deliveries import Deliveries
 from gimmal.client.first_table import FirstTable
 from gimmal.client.keepalive import Keepalive
 from gimmal.client.plans import ASIDE_TIMEOUT_S, BackgroundStep, Plan, StepTimeout
-from gimmal.client.zmq_transport import ZmqTransport
+from gimmal.client.transport import Transport
 from gimmal.cluster.table import Table
 from gimmal.compilation import mypyc_attr
 from gimmal.errors import ClientClosed, GimmalError
@@ -42,7 +42,7 @@ class AsyncNetworkClient:
     def __init__(self, seeds: tuple[str, ...], network: str | None, key: ClientKey | None = None) -> None:
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
-        self._transport = ZmqTransport(seeds, network, partial(_wake, weakref.ref(self)), key)
+        self._transport = Transport(seeds, network, partial(_wake, weakref.ref(self)), key)
         self.key = key
         self.core = self._transport.core
         self._watched: dict[int, str] = {}  # the address of each socket, by descriptor

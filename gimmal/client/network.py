@@ -25,11 +25,10 @@ from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.first_table import FirstTable
 from gimmal.client.keepalive import Keepalive
-from gimmal.client.plain_transport import PlainTransport
 from gimmal.client.plans import ASIDE_TIMEOUT_S, BackgroundStep, CancelToken, Plan, PlanCancelled, StepTimeout
 from gimmal.client.poller import Poller
 from gimmal.client.sockets import check_descriptors
-from gimmal.client.zmq_transport import ZmqTransport
+from gimmal.client.transport import Transport
 from gimmal.cluster.table import Table
 from gimmal.errors import ClientClosed, GimmalError, LocalProtocolError, OperationTimeout
 from gimmal.security.key_pairs import ClientKey
@@ -52,10 +51,7 @@ class NetworkClient:
     def __init__(
         self, seeds: tuple[str, ...], network: str | None, timeout: float, key: ClientKey | None = None
     ) -> None:
-        wake = partial(_wake, weakref.ref(self))
-        self._transport = (
-            PlainTransport(seeds, network, wake) if key is None else ZmqTransport(seeds, network, wake, key)
-        )
+        self._transport = Transport(seeds, network, partial(_wake, weakref.ref(self)), key)
         self.key = key
         self.core = self._transport.core
         self._lock = threading.RLock()  # reentrant only to know its owner
@@ -306,7 +302,6 @@ class NetworkClient:
                 raise ClientClosed(self._why_closed)
             self._update_sockets()  # a reply that `_wait_briefly` read may name new nodes
             self._transport.update_readiness()
-            self._poller.watch(self._transport.address_by_descriptor)
             self._unread.update(self._transport.address_by_descriptor.values())
             if self._reader is not None:
                 self._poller.wake()
@@ -367,9 +362,9 @@ class NetworkClient:
                 self._receive_all(self._unread)
                 self._unread.update(self._transport.flush())
                 return
-            poller, sending = self._poller, self._transport.sending_descriptors()
-            until = self._waits_until = min(wait_until, self._transport.next_deadline())
-        addresses = poller.wait(until, sending)
+            poller = self._poller
+            until = self._waits_until = min(wait_until, core.next_deadline())
+        addresses = poller.wait(until)
         with self._lock:
             if self._reader is not reader or self._why_closed is not None:
                 return

@@ -11,7 +11,7 @@ import select
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 _WAKES_MAX: Final = 4_096
@@ -62,18 +62,12 @@ class Poller:
         with contextlib.suppress(BlockingIOError):  # the pipe is full: the thread will wake up
             os.write(self._wake_writer, b"!")
 
-    def wait(self, until: float, sending: Sequence[int] = ()) -> set[str]:
-        """Wait until a time of `time.monotonic`; return the nodes whose sockets are ready, or all after `wake`.
-
-        The descriptors in `sending` are also ready when they are writable.
-        """
-        poll = self._poll_of(self._address_by_descriptor) if sending else self._poll
-        for descriptor in sending:
-            poll.register(descriptor, select.POLLIN | select.POLLOUT)
+    def wait(self, until: float) -> set[str]:
+        """Wait until a time of `time.monotonic`; return the nodes whose sockets are ready, or all after `wake`."""
         pause_ms = None if until == math.inf else max(0.0, (until - time.monotonic()) * 1000 + 0.5)
         self.waiting_thread = threading.get_ident()
         try:
-            events = poll.poll(pause_ms)
+            events = self._poll.poll(pause_ms)
         finally:
             self.waiting_thread = None
         descriptors = [descriptor for descriptor, _ in events]

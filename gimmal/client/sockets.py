@@ -51,11 +51,7 @@ _HANDSHAKE_EVENTS: Final = (
 _SOCKETS_MAX: Final = 16_384
 _CONTEXT_DESCRIPTORS: Final = 8
 _CHECK_EVERY_S: Final = 0.005
-
-
-def reconnect_pause_s() -> float:
-    """Return the pause before another attempt to connect. It is random, so that many clients do not come at once."""
-    return random.uniform(0.2, 0.4)  # noqa: S311
+_SEARCH_PAUSE_S: Final = (0.2, 0.4)
 
 
 def check_descriptors(count: int, purpose: str) -> None:
@@ -281,7 +277,7 @@ def _search(
         if sockets is None or sockets.end_search(address, found):
             return
         del sockets
-        time.sleep(reconnect_pause_s())
+        time.sleep(random.uniform(*_SEARCH_PAUSE_S))  # noqa: S311 - many clients shall not come at once
 
 
 def _find_key(endpoint: Endpoint, kind: int, key: ClientKey | None) -> Found | None:

@@ -57,7 +57,7 @@ def test_a_signal_handler_that_closes_the_client_in_the_middle_of_a_step_ends_it
         signal.signal(signal.SIGUSR1, previous)
         gimmal_cluster.resume(name)
     assert time.monotonic() - started_at_s < 15.0  # well before the deadline
-    wait_until(lambda: not exchange._transport._received_by_address, "the sockets are closed")
+    wait_until(lambda: exchange._transport._sockets.is_closed, "the sockets are closed")
 
 
 def test_a_signal_handler_that_closes_the_client_while_a_lock_is_held_does_not_wait_for_itself(
@@ -81,4 +81,4 @@ def test_a_signal_handler_that_closes_the_client_while_a_lock_is_held_does_not_w
             queue.consume(timeout=20.0)
     finally:
         signal.signal(signal.SIGUSR1, previous)
-    wait_until(lambda: not db._network_client._transport._received_by_address, "the sockets are closed")
+    wait_until(lambda: db._network_client._transport._sockets.is_closed, "the sockets are closed")

@@ -4,7 +4,6 @@ import errno
 import os
 import threading
 import time
-from collections.abc import Sequence
 from queue import SimpleQueue
 from typing import Any
 
@@ -57,9 +56,6 @@ class SilentNodes:
     def flush(self) -> list[str]:
         return []
 
-    def sending_descriptors(self) -> list[int]:
-        return []
-
     def update_sockets(self) -> None:
         return None
 
@@ -72,10 +68,10 @@ class ObservedPoller(Poller):
         self.waits: SimpleQueue[None] = SimpleQueue()
         self.delay = threading.Lock()
 
-    def wait(self, until: float, sending: Sequence[int] = ()) -> set[str]:
+    def wait(self, until: float) -> set[str]:
         self.waits.put(None)
         try:
-            return super().wait(until, sending)
+            return super().wait(until)
         finally:
             with self.delay:
                 pass
@@ -182,7 +178,7 @@ def test_a_replaced_reader_does_not_read_sockets() -> None:
     client, call, late = SilentNetworkClient(), call_of(), call_of()
 
     class TakenOverPoller(Poller):
-        def wait(self, until: float, sending: Sequence[int] = ()) -> set[str]:
+        def wait(self, until: float) -> set[str]:
             client._take_over_reading(late)
             return {"n1"}
 

@@ -10,7 +10,7 @@ import zmq
 
 from gimmal.client.aio_network import AsyncNetworkClient
 from gimmal.client.sockets import NodeSockets
-from gimmal.client.zmq_transport import ZmqTransport
+from gimmal.client.transport import Transport
 from gimmal.errors import NoRoute
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import Reply
@@ -41,7 +41,7 @@ class LateSocket:
 
 @pytest.mark.parametrize(("is_watched", "is_ready"), [(True, True), (False, False)])
 def test_a_frame_that_arrives_while_the_state_is_read_is_received(*, is_watched: bool, is_ready: bool) -> None:
-    pump, socket = ZmqTransport([NODE], None, lambda: None), LateSocket()
+    pump, socket = Transport([NODE], None), LateSocket()
     sockets: dict[str, Any] = {NODE: socket}
     pump._socket_by_address, pump._received_by_address = sockets, {NODE: deque()}
     link = pump.core.links[NODE]
@@ -62,7 +62,7 @@ def test_a_client_connects_later_if_there_are_no_free_descriptors(
         tried.append(address)
         raise NoRoute(f"cannot connect to {address}")
 
-    pump = ZmqTransport([NODE], None, lambda: None)
+    pump = Transport([NODE], None)
     table: Any = object()
     pump.core.table = table
     monkeypatch.setattr(NodeSockets, "open", fail)
@@ -78,7 +78,7 @@ def test_a_client_connects_later_if_there_are_no_free_descriptors(
 
 
 def test_a_link_counts_as_new_from_the_time_its_socket_opens() -> None:
-    transport = ZmqTransport([NODE], None, lambda: None)
+    transport = Transport([NODE], None)
     link = transport.core.links[NODE]
     link.opened_at -= 60.0  # the client was idle
     began_at = time.monotonic()

@@ -8,7 +8,7 @@ import pytest
 from gimmal.cli import main
 from gimmal.client.diagnosis import Diagnosis
 from gimmal.client.first_table import no_table
-from gimmal.client.zmq_transport import ZmqTransport
+from gimmal.client.transport import Transport
 from gimmal.leader.memory import MemoryLimits
 from gimmal.node.data_plane import DataPlane
 from gimmal.types import Instant
@@ -57,7 +57,7 @@ def test_any_other_version_gets_a_problem_reply_of_this_version() -> None:
 
 
 def test_the_error_of_a_client_names_the_version_of_the_nodes() -> None:
-    transport = ZmqTransport([NODE], None, lambda: None)
+    transport = Transport([NODE], None)
     problem = encode(Problem(b"", 0, 0, 0, int(Fault.MALFORMED), "unsupported protocol version"))
     transport._received_by_address = {NODE: deque([bytes([VERSION - 1]) + problem[1:]])}
     assert transport._take(NODE) == []
