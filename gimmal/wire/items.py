@@ -14,6 +14,7 @@ _DECLARED_MAX: Final = 16 * 1024 * 1024
 
 _LIST_16: Final = b"\xdc"
 _LIST_32: Final = b"\xdd"
+_SEARCHES_MAX: Final = 512
 
 _ONE_BYTE: Final = rb"[\x00-\x80\x90\xa0\xc0-\xc3\xe0-\xff]"  # small integers, None, booleans, and empty items
 _NUMBERS: Final = rb"[\xcc\xd0].|[\xcd\xd1]..|[\xca\xce\xd2].{4}|[\xcb\xcf\xd3].{8}"
@@ -39,7 +40,7 @@ def has_more_items(data: bytes, most: int, start: int = 0) -> bool:
     Malformed data is read up to the first error, where msgpack stops as well.
     """
     end, position, items, seen = len(data), start, 0, 0
-    if end <= most and (data.count(_LIST_16) + data.count(_LIST_32)) * end <= _DECLARED_MAX:
+    if end <= most and not _has_more_long_lists(data, _DECLARED_MAX // max(end, 1)):
         return False  # an item takes at least one byte
     read = _runs().match
     while position < end and seen <= items <= most:  # more items than declared follow the object
@@ -66,6 +67,17 @@ def has_more_items(data: bytes, most: int, start: int = 0) -> bool:
         if position == begin:
             break
     return items > most
+
+
+def _has_more_long_lists(data: bytes, most: int) -> bool:
+    """Return whether more than `most` bytes of the data could be markers of long lists."""
+    if most > _SEARCHES_MAX:
+        return data.count(_LIST_16) + data.count(_LIST_32) > most
+    for marker in (_LIST_16, _LIST_32):  # in large data, `count` would take longer than decoding
+        position = -1
+        while most >= 0 and (position := data.find(marker, position + 1)) >= 0:
+            most -= 1
+    return most < 0
 
 
 @cache  # it takes 10 ms to compile, and most processes never need it

@@ -191,3 +191,11 @@ def test_a_message_that_cannot_be_read_is_a_gap(caplog: pytest.LogCaptureFixture
     events = [take_event(inbox, Values()) for _ in range(4)]
     assert events == [ChannelMessage("news", 1), Gap("news", 1), ChannelMessage("news", 2), None]
     assert "cannot read a message of channel 'news': the value has more than" in caplog.text
+
+
+@pytest.mark.parametrize("most", [0, 2, 512, 513])
+def test_markers_of_long_lists_are_counted_exactly(most: int) -> None:
+    data = b"\xdd" * (most // 2) + b"other" + b"\xdc" * (most - most // 2)
+    assert not items._has_more_long_lists(data, most)
+    assert items._has_more_long_lists(b"\xdc" + data, most)
+    assert items._has_more_long_lists(data + b"\xdd", most)
