@@ -178,7 +178,7 @@ clean: ## remove .venv, caches and build products
 
 $(INSTALLED)/.installed: $(VENV)/.created pyproject.toml tools/compile_wheel.py $(shell find gimmal -type f -not -name '*.pyc')
 	@$(needs_compiler)
-	@echo "Compiling gimmal into dist and $(INSTALLED) (about a minute) ..."
+	@echo "Compiling gimmal into dist and $(INSTALLED) (one or two minutes) ..."
 	@rm -rf dist $(INSTALLED)
 	@HATCH_BUILD_HOOKS_ENABLE=true $(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --target $(INSTALLED) dist/*.whl

@@ -95,7 +95,7 @@ class Deliver(QueueLoad):
     The producer does not wait for replies, and the consumer does not wait for those to its acknowledgements.
     """
 
-    rate_per_s: int = 1_000
+    rate_per_s: int = 300  # on two cores, a consumer of gimmal that takes single messages cannot keep up with 1,000
     length = 2.0
 
     async def open(self, session: Session) -> None:
