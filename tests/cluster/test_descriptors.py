@@ -53,5 +53,7 @@ def test_a_lack_of_descriptors_is_an_error_and_never_ends_the_process() -> None:
     with LocalCluster(nodes=1, partitions=16) as cluster:
         command = [sys.executable, "-W", "error", "-c", PROGRAM, cluster.seeds]
         program = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-        assert (program.returncode, program.stderr) == (0, "")
+        # A connection that is opened in the background has no caller, so its error is logged.
+        unexpected = [line for line in program.stderr.splitlines() if not line.endswith("Too many open files")]
+        assert (program.returncode, unexpected) == (0, [])
         assert int(program.stdout) >= 5
