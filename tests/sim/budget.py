@@ -9,6 +9,7 @@
   complete replica: the others would wait for it.
 - Before the bootstrap has finished, one member may lose its memory, if the meta group will have three voters or more.
 - Before the bootstrap, no machine may be lost for good if fewer than `--expect` would remain.
+- The last seed of a node may not be lost for good: a node that has not joined yet could not find the cluster.
 - Nodes outside the cluster must stay fewer than any `--expect`, or they would bootstrap a second cluster.
 """
 
@@ -50,7 +51,8 @@ class Budget:
 
     def may_lose(self, host: Host) -> bool:
         """Return whether the process of a machine may end now, and the machine be removed permanently."""
-        return self.may_crash(host) and self.may_retire(host) and (self._may_lose or self._keeps_replicas_without(host))
+        keeps_data = self._may_lose or self._keeps_replicas_without(host)
+        return self.may_crash(host) and self.may_retire(host) and keeps_data and self._keeps_a_seed_without(host)
 
     def may_join(self) -> bool:
         """Return whether one more process may join from outside without enabling a second bootstrap."""
@@ -73,6 +75,11 @@ class Budget:
         """Return whether enough nodes remain to bootstrap a cluster: `--expect` of them."""
         hosts = [host for host in self._world.hosts if host.group == HOME and not (host.retired or host.is_impostor)]
         return victim not in hosts or len(hosts) > max(host.settings.expect for host in hosts)
+
+    def _keeps_a_seed_without(self, victim: Host) -> bool:
+        others = [host for host in self._world.hosts if host.group == HOME and host is not victim and not host.retired]
+        addresses = {host.address for host in others}
+        return all(addresses.intersection(host.settings.seeds) for host in others)
 
     def _may_clear_member(self, host: Host) -> bool:
         expected = max(other.settings.expect for other in self._world.hosts if other.group == HOME)
