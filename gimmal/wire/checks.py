@@ -95,6 +95,7 @@ def are_operations(operations: Any) -> bool:
     for number, partition, epoch, session, floor, command in operations:
         if not (
             type(number) is type(partition) is type(epoch) is type(session) is type(command[0]) is int
+            and type(command) is tuple
             and 0 < number <= highest
             and 0 <= partition < highest
             and 0 <= epoch <= highest
@@ -148,6 +149,7 @@ def are_sections(sections: Any) -> bool:
                 and 0 <= session <= highest
                 and 0 <= number <= highest
                 and (0 <= floor <= highest if type(floor) is int else _is_long_floor(floor))
+                and type(command) is tuple
                 and type(command[0]) is int
                 and MAY_BE_LOGGED[command[0]](command)
             ):

@@ -10,7 +10,7 @@ import pytest
 
 from gimmal.errors import LocalProtocolError, RemoteProtocolError
 from gimmal.types import Command
-from gimmal.wire import commands, limits
+from gimmal.wire import checks, commands, limits
 from gimmal.wire.codec import VERSION, decode, encode, frames, integer_of, pack_integer, pack_value, unpack_value
 from gimmal.wire.kinds import FROM_CLIENTS, FROM_NODES, KINDS, TO_CLIENTS, TO_SUBSCRIBERS
 from gimmal.wire.messages import (
@@ -273,6 +273,14 @@ LONG_KEY = b"k" * (limits.KEY_BYTES_MAX + 1)
 )  # fmt: skip
 def test_a_bad_command_is_refused(command: Any) -> None:
     assert "malformed Request" in refusal_of(request_of(command))
+
+
+def test_a_command_is_an_array_and_not_a_string_of_bytes() -> None:
+    command = commands.SKIP_NUMBERS, 100
+    assert checks.are_operations(((1, 0, 0, 0, 0, command),))
+    assert not checks.are_operations(((1, 0, 0, 0, 0, bytes(command)),))
+    assert checks.are_sections(((0, 1, 0, 0, 0, ((1, 0, 0, 0, 0, command),)),))
+    assert not checks.are_sections(((0, 1, 0, 0, 0, ((1, 0, 0, 0, 0, bytes(command)),)),))
 
 
 @pytest.mark.parametrize("code", [True, 1.0, 16.0])
