@@ -95,8 +95,8 @@ class Deliver(QueueLoad):
     The producer does not wait for replies, and the consumer does not wait for those to its acknowledgements.
     """
 
-    rate_per_s: int = 300  # on two cores, a consumer of gimmal that takes single messages cannot keep up with 1,000
-    length = 2.0
+    rate_per_s: int = 100  # far below the limit of one consumer that takes single messages, so there is no backlog
+    length = 4.0
 
     async def open(self, session: Session) -> None:
         """Connect producer and consumer."""

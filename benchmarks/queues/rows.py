@@ -34,7 +34,7 @@ ROWS = (
     Row("produce-many", "produce_many of 100", Produce(batch=BATCH), SYSTEMS, [Target(4, "jetstream")]),
     Row("consume", "consume + ack, serial", Consume(), CONSUMERS, [Target(1.3, "jetstream")], [TIME]),
     Row("consume-many", "consume_many + ack_many of 100", Consume(batch=BATCH), CONSUMERS, [Target(4, "jetstream")]),
-    Row("queue-latency", "produce to consume at 300/s", Deliver(tasks=1), SYSTEMS, metrics=LATENCY),
+    Row("queue-latency", "produce to consume at 100/s", Deliver(tasks=1), SYSTEMS, metrics=LATENCY),
     Row("queue-idle", "busiest node, 10,000 waiting", Wait(tasks=10_000), SYSTEMS[:2], [Target(0.05)], [BUSIEST]),
 )
 SUITE = Suite("queues", ROWS, NOTES)
