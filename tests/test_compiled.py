@@ -26,6 +26,8 @@ def unsafe_constructs(source: str) -> list[str]:
             found.append(f"line {node.lineno}: an expression with a number turns True into 1; use a statement")
         elif isinstance(node, ast.ClassDef) and _is_native_exception(node):
             found.append(f"line {node.lineno}: a native exception corrupts memory; use `native_class=False`")
+        elif isinstance(node, ast.AsyncFunctionDef):
+            found.append(f"line {node.lineno}: an error in a coroutine causes a DeprecationWarning from Python 3.12 on")
     return found
 
 
@@ -35,7 +37,8 @@ def _is_native_exception(node: ast.ClassDef) -> bool:
 
 
 @pytest.mark.parametrize(
-    "source", ["def f() -> int | None | bool: ...", "x = n if n else True", "class Late(NoRoute): ..."]
+    "source",
+    ["x: int | None | bool", "x = n if n else True", "class Late(NoRoute): ...", "async def f(): ..."],
 )
 def test_an_unsafe_construct_is_found(source: str) -> None:
     assert unsafe_constructs(source)

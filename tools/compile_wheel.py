@@ -59,6 +59,7 @@ def compile_modules(modules: dict[str, list[str]]) -> list[Path]:
         extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden"]  # for direct calls
     build = _ParallelBuild(Distribution({"ext_modules": extensions, "packages": []}))
     build.build_lib, build.build_temp = str(_BUILD / "lib"), str(_BUILD / "objects")
+    build.force = True  # objects of an earlier build may have other options
     build.ensure_finalized()
     build.run()
     return [Path(file) for file in build.get_outputs()]

@@ -31,9 +31,10 @@ from gimmal.client.queues.aio_consumer import AsyncConsumer, stop_all
 from gimmal.client.queues.aio_queue import AsyncQueue
 from gimmal.client.queues.consume_any import consume_any
 from gimmal.client.queues.shards import QueueCache, QueueShards
+from gimmal.client.serializer import Serializer
 from gimmal.client.transport import check_timeout
 from gimmal.client.types import Message, QueueSummary
-from gimmal.client.values import Serializer, Values
+from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
 
 T = TypeVar("T")

@@ -21,7 +21,6 @@ from gimmal.client.keepalive import Keepalive
 from gimmal.client.plans import ASIDE_TIMEOUT_S, BackgroundStep, Plan, StepTimeout
 from gimmal.client.transport import Transport
 from gimmal.cluster.table import Table
-from gimmal.compilation import mypyc_attr
 from gimmal.errors import ClientClosed, GimmalError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire.queue_commands import CLIENT_BYTES
@@ -35,7 +34,6 @@ _ELSEWHERE = "this client belongs to another event loop or process: connect a ne
 _running_loop = asyncio._get_running_loop
 
 
-@mypyc_attr(weakrefs=True)
 class AsyncNetworkClient:
     """The core and the sockets of one client, for one event loop."""
 

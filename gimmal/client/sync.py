@@ -31,9 +31,10 @@ from gimmal.client.queues.consume_any import consume_any
 from gimmal.client.queues.consumer import Consumer, stop_all
 from gimmal.client.queues.queue import Queue
 from gimmal.client.queues.shards import QueueCache, QueueShards
+from gimmal.client.serializer import Serializer
 from gimmal.client.transport import check_timeout
 from gimmal.client.types import Message, QueueSummary
-from gimmal.client.values import Serializer, Values
+from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
 
 T = TypeVar("T")

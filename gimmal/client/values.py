@@ -4,8 +4,9 @@ A stored value is one msgpack object. The default serializer is msgpack itself. 
 stored as msgpack binary. Integers of 64 bits are stored as integers with every serializer, so `incr` works on them.
 """
 
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
+from gimmal.client.serializer import Serializer
 from gimmal.errors import CommandError, GimmalError, IntegerOverflow, InvalidArgument, TooLarge
 from gimmal.wire import limits
 from gimmal.wire.codec import SMALL_VALUE_BYTES, check_value, pack_value, unpack_value
@@ -14,21 +15,6 @@ _PLAIN_TYPES: Final = frozenset([str, bytes, int, float, bool, type(None)])
 _KEY_TYPES: Final = (str, bytes, int)
 _DEPTH_MAX: Final = 100
 _ACCEPTED: Final = "None, bool, int, float, str, bytes, list, tuple, and dict with str, bytes or int keys"
-
-
-class Serializer(Protocol):
-    """A serializer for `connect(serializer=...)`, such as the `json` module.
-
-    Values come from every client that can write. So do not use `pickle`: its `loads` runs code that the bytes contain.
-    """
-
-    def dumps(self, value: Any, /) -> bytes | str:
-        """Return the value as bytes, or as text that is stored in UTF-8."""
-        ...
-
-    def loads(self, data: bytes, /) -> Any:
-        """Return the value of these bytes."""
-        ...
 
 
 class Values:

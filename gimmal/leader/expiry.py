@@ -7,7 +7,7 @@ when it is due. The heap is rebuilt when such items outnumber the others, so its
 import heapq
 import math
 from collections.abc import Iterator, Mapping
-from typing import Final
+from typing import Any, Final
 
 from gimmal.store.kv import Keys, version_of
 from gimmal.types import Command
@@ -21,7 +21,7 @@ class Expiry:
 
     def __init__(self, led: Mapping[int, Keys]) -> None:
         self._led = led
-        self._heap: list[tuple[int, int, bytes]] = []
+        self._heap: list[tuple[Any, int, bytes]] = []
         self._live_at_rebuild = 0
 
     def __len__(self) -> int:
@@ -29,7 +29,7 @@ class Expiry:
 
     def on_led(self, partition: int) -> None:
         """Add the expiry times of a partition that this node leads from now on."""
-        for key, at_ms in self._led[partition].expires_at_ms.items():
+        for key, at_ms in _times_of(self._led[partition]).items():
             heapq.heappush(self._heap, (at_ms, partition, key))
 
     def on_committed(self, partition: int, command: Command) -> None:
@@ -43,7 +43,7 @@ class Expiry:
                 return
         elif code not in (commands.SET_TTL, commands.LOAD):
             return
-        expires_at_ms = self._led[partition].expires_at_ms
+        expires_at_ms = _times_of(self._led[partition])
         for key in commands.keys_of(command):
             at_ms = expires_at_ms.get(key)
             if at_ms is not None:
@@ -53,7 +53,7 @@ class Expiry:
 
     def next_ms(self) -> float:
         """Return the next expiry time in Unix milliseconds; infinity if there is none."""
-        return self._heap[0][0] if self._heap else math.inf
+        return float(self._heap[0][0]) if self._heap else math.inf
 
     def due(self, now_ms: int, count_max: int) -> Iterator[tuple[int, Command]]:
         """Yield (partition, EXPIRE command) for expired keys, after examining at most `count_max` heap items."""
@@ -69,12 +69,15 @@ class Expiry:
 
     def _rebuild(self) -> None:
         self._heap = [
-            (at_ms, partition, key)
-            for partition, keys in self._led.items()
-            for key, at_ms in keys.expires_at_ms.items()
+            (at_ms, partition, key) for partition, keys in self._led.items() for key, at_ms in _times_of(keys).items()
         ]
         heapq.heapify(self._heap)
         self._live_at_rebuild = len(self._heap)
+
+
+def _times_of(keys: Keys) -> dict[bytes, Any]:
+    """Return the expiry times for the heap. With the type `int`, compiled code would allocate each of them again."""
+    return keys.expires_at_ms
 
 
 def expire_if_due(keys: Keys, key: bytes, now_ms: int) -> Command | None:
