@@ -3,7 +3,7 @@
 - **Hello** of a new node: the reply is ClusterInfo, with the cluster id and peer addresses. If the node belongs to the
   bootstrap of this cluster, the reply is the Genesis, which it may have missed, as long as this member has it.
 - **Invitations**: the leader of the meta group sends ClusterInfo to fenced nodes every `_INVITE_EVERY_S`, so that a
-  node that has restarted without seeds finds its cluster.
+  node that has restarted without seeds finds its cluster. It also invites removed voters that request votes.
 - Nodes of other clusters also get ClusterInfo. Each address gets at most one per `_INFO_EVERY_S`.
 """
 

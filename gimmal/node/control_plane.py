@@ -341,6 +341,8 @@ class ControlPlane:
 
     def _on_raft(self, message: messages.RaftMessage, now: float) -> None:
         self.addresses.on_raft_message(message)
+        if self.meta.is_leader and isinstance(message, messages.VoteRequest):
+            self.lifecycle.on_vote_request(message, self.addresses.of_meta_leader(now), now)
         self._on_meta(self.meta.receive(message, now), now)
 
     def _on_heartbeat(self, message: messages.Heartbeat, now: float) -> None:

@@ -184,11 +184,18 @@ class NodeLifecycle:
         return []
 
     def on_belonging(self, message: messages.ClusterInfo, now: float) -> list[Event]:
-        """Process the reply of a node that belongs to a cluster."""
+        """Process the reply or the invitation of a node that belongs to a cluster."""
         if not self.cluster:
             return self.on_founding(message, now)
         self._known_peers = self._known_peers or message.peers
+        if message.leader and not self.incarnation:  # all nodes that this one knows may have left the cluster
+            self.meta_client.on_leader_hint(message.leader, now)
         return []
+
+    def on_vote_request(self, message: messages.VoteRequest, leader: str, now: float) -> None:
+        """Invite a candidate that was removed from the cluster while it was down. It registers as a new node."""
+        if self.join_responder is not None and self._table is not None and self._table.node(message.sender) is None:
+            self.join_responder.tell(message.peer, self._table, leader, now)
 
     def on_genesis(self, message: messages.Genesis, now: float) -> list[Event]:
         """Process the first state of a new cluster. A node that knows a later one ignores it."""
