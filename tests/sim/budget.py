@@ -9,6 +9,7 @@
   complete replica: the others would wait for it.
 - Before the bootstrap has finished, one member may lose its memory, if the meta group will have three voters or more.
 - Before the bootstrap, no machine may be lost for good if fewer than `--expect` would remain.
+- A node that may coordinate a bootstrap is not lost for good before it has joined: its locks would last a minute.
 - The last seed of a node may not be lost for good: a node that has not joined yet could not find the cluster.
 - Nodes outside the cluster must stay fewer than any `--expect`, or they would bootstrap a second cluster.
 """
@@ -51,6 +52,8 @@ class Budget:
 
     def may_lose(self, host: Host) -> bool:
         """Return whether the process of a machine may end now, and the machine be removed permanently."""
+        if host.settings.expect and not host.identity.incarnation:
+            return False
         keeps_data = self._may_lose or self._keeps_replicas_without(host)
         return self.may_crash(host) and self.may_retire(host) and keeps_data and self._keeps_a_seed_without(host)
 

@@ -16,6 +16,7 @@ from tests.sim.host import Host, Settings
 from tests.sim.network import Network, NetworkConditions, Refused, Unreachable
 from tests.sim.plan import draw_plan
 from tests.sim.simulation import Simulation
+from tests.sim.subject import UNREGISTERED
 from tests.sim.toy_core import start_toy
 
 # -- clocks -----------------------------------------------------------------------------------------------------------
@@ -298,6 +299,14 @@ def test_the_last_seed_may_not_be_lost_for_good() -> None:
     _, one, other = simulation.world.hosts
     assert simulation.budget.may_lose(one)
     other.settings.seeds = (one.address,)
+    assert not simulation.budget.may_lose(one)
+
+
+def test_a_coordinator_may_not_be_lost_for_good_before_it_has_joined() -> None:
+    simulation = start_toy_cluster(is_durable=True)
+    _, one, _ = simulation.world.hosts
+    one.identity = UNREGISTERED
+    assert simulation.budget.may_crash(one)
     assert not simulation.budget.may_lose(one)
 
 
