@@ -11,7 +11,7 @@ def reuse_large_buffers() -> None:
     """Let glibc keep freed blocks of up to 8 MiB, and up to 16 MiB of free memory at the end of each heap.
 
     By default it returns them to the kernel, and each large message then pays for new pages: a GET of 1 MB takes about
-    twice as long. glibc raises both thresholds when a program frees a large block, see "dynamic mmap threshold" in
+    three times as long. glibc raises both thresholds when a program frees a large block: "dynamic mmap threshold" in
     mallopt(3). Unlike a call of `mallopt`, this keeps thresholds that the user has set, and is harmless with other
     allocators. The pages of the block are never touched.
     """
