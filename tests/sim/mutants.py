@@ -263,7 +263,7 @@ MUTANTS: Final = (
         (LeaderState, "_update_required_acks", _without_pending_isr),
         _replica_faults,
         _LOST_WRITES,
-        detected_at=43,
+        detected_at=8,
     ),
     Mutant(
         "commit with fewer in-sync replicas than required",
