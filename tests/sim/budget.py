@@ -10,7 +10,7 @@
 - Before the bootstrap has finished, one member may lose its memory, if the meta group will have three voters or more.
 - Before the bootstrap, no machine may be lost for good if fewer than `--expect` would remain.
 - A node that may coordinate a bootstrap is not lost for good before it has joined: its locks would last a minute.
-- The last seed of a node may not be lost for good: a node that has not joined yet could not find the cluster.
+- The last seed of a node may not be drained or lost for good: a node without a journal could not find the cluster.
 - Nodes outside the cluster must stay fewer than any `--expect`, or they would bootstrap a second cluster.
 """
 
@@ -55,7 +55,15 @@ class Budget:
         if host.settings.expect and not host.identity.incarnation:
             return False
         keeps_data = self._may_lose or self._keeps_replicas_without(host)
-        return self.may_crash(host) and self.may_retire(host) and keeps_data and self._keeps_a_seed_without(host)
+        return self.may_crash(host) and self.may_retire(host) and keeps_data and self.may_leave(host.name)
+
+    def may_leave(self, name: str) -> bool:
+        """Return whether each node keeps a seed if this one and all drained ones are removed from the cluster."""
+        table = self._world.checks.tables.newest(HOME)
+        leaving = {name, *(row.name for row in (table.nodes if table is not None else ()) if not row.effective_weight)}
+        hosts = [host for host in self._world.hosts if host.group == HOME and not host.retired]
+        staying = {host.address for host in hosts if host.name not in leaving}
+        return all(staying.intersection(host.settings.seeds) for host in hosts)
 
     def may_join(self) -> bool:
         """Return whether one more process may join from outside without enabling a second bootstrap."""
@@ -78,11 +86,6 @@ class Budget:
         """Return whether enough nodes remain to bootstrap a cluster: `--expect` of them."""
         hosts = [host for host in self._world.hosts if host.group == HOME and not (host.retired or host.is_impostor)]
         return victim not in hosts or len(hosts) > max(host.settings.expect for host in hosts)
-
-    def _keeps_a_seed_without(self, victim: Host) -> bool:
-        others = [host for host in self._world.hosts if host.group == HOME and host is not victim and not host.retired]
-        addresses = {host.address for host in others}
-        return all(addresses.intersection(host.settings.seeds) for host in others)
 
     def _may_clear_member(self, host: Host) -> bool:
         expected = max(other.settings.expect for other in self._world.hosts if other.group == HOME)

@@ -52,6 +52,8 @@ class Operator:
         if len(names) <= COPIES:
             return  # the others could not take its replicas
         name = self._rng.choice(names)
+        if not self._budget.may_leave(name):
+            return
         self._world.counts["drains"] += 1
         self._set_weight(name, 0)
         if self._rng.random() < 0.7:

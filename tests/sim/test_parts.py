@@ -294,11 +294,12 @@ def test_a_replica_may_not_crash_if_a_machine_that_starts_later_may_replace_the_
     assert not simulation.budget.may_crash(one)
 
 
-def test_the_last_seed_may_not_be_lost_for_good() -> None:
+def test_the_last_seed_may_not_leave_the_cluster() -> None:
     simulation = start_toy_cluster(is_durable=True)
     _, one, other = simulation.world.hosts
     assert simulation.budget.may_lose(one)
     other.settings.seeds = (one.address,)
+    assert not simulation.budget.may_leave(one.name)
     assert not simulation.budget.may_lose(one)
 
 
