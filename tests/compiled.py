@@ -1,7 +1,8 @@
 """Support for running the tests on the compiled wheel: `make test COMPILED=1`.
 
 Compiled modules call each other directly and contain the values of constants, so tests cannot replace their parts. A
-test that tries this with `monkeypatch` is skipped. Tests that do it in another way have the mark `source_only`.
+test that tries this with `monkeypatch` is skipped. Tests that do it in another way, or that would leave a
+client open by that, have the mark `source_only`.
 """
 
 import sys

@@ -34,6 +34,7 @@ def test_a_signal_handler_that_uses_the_client_it_interrupted_gets_a_clear_error
         assert db.set("key", 1)
 
 
+@pytest.mark.source_only
 def test_a_signal_handler_that_closes_the_client_in_the_middle_of_a_step_ends_its_call(
     gimmal_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

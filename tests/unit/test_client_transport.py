@@ -87,6 +87,7 @@ def test_a_link_counts_as_new_from_the_time_its_socket_opens() -> None:
     transport.close()
 
 
+@pytest.mark.source_only
 def test_an_asyncio_client_connects_when_descriptors_are_free_again(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(sockets: object, address: str) -> None:
         raise NoRoute(f"cannot connect to {address}")

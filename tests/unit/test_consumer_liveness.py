@@ -8,6 +8,8 @@ import pytest
 from gimmal.leader.consumer_liveness import RECONNECT_S, ConsumerLiveness
 from gimmal.wire import limits
 
+pytestmark = pytest.mark.source_only  # compiled code accepts no stand-ins for the queues
+
 ANNA, BEN = b"a" * 16, b"b" * 16
 
 
