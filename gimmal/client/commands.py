@@ -129,8 +129,8 @@ class Commands:
         """Return the call that sets a key. `flags` are (nx, xx, keep_ttl)."""
         nx, xx, keep_ttl = flags
         bits = self._flags(flags, ttl) if nx or xx or keep_ttl else 0
-        version = None if if_version is None else _condition(if_version)
-        return self._one((wire.SET, encode_key(key), self._values.encode(value), _new_ttl_to_ms(ttl), bits, version))
+        ttl_ms, version = _new_ttl_to_ms(ttl), _condition(if_version)
+        return self._one((wire.SET, encode_key(key), self._values.encode(value), ttl_ms, bits, version))
 
     def claim(self, key: object, owner: str, ttl: object) -> Call[int]:
         """Return the call that sets an absent key, and returns its version; 0 if the key exists."""
