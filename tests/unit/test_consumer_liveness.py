@@ -1,22 +1,24 @@
 """Detection of lost consumers, with queues that only list the clients with deliveries."""
 
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from gimmal.leader.consumer_liveness import RECONNECT_S, ConsumerLiveness
+from gimmal.store.footprint import Footprint
+from gimmal.store.queues.settings import Settings
+from gimmal.store.queues.shard import Queues
 from gimmal.wire import limits
-
-pytestmark = pytest.mark.source_only  # compiled code accepts no stand-ins for the queues
 
 ANNA, BEN = b"a" * 16, b"b" * 16
 
 
-def held_by(*clients: bytes) -> Any:
+def held_by(*clients: bytes) -> Queues:
     """Return queues with one shard, in which these clients have deliveries."""
-    group = SimpleNamespace(by_client=dict.fromkeys(clients))
-    return SimpleNamespace(shards={b"s": SimpleNamespace(groups={b"g": group})})
+    queues = Queues(Footprint())
+    (group,) = queues.create(b"s", Settings(), 1).groups.values()
+    group.by_client.update({client: {} for client in clients})
+    return queues
 
 
 @pytest.fixture
