@@ -1,6 +1,7 @@
 """Clocks, disk and links of a simulated machine, plans of schedules, and the crash budget."""
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
@@ -264,16 +265,23 @@ def test_the_only_replica_may_not_crash() -> None:
     assert simulation.budget.may_crash(follower)
 
 
-def test_the_second_of_two_replicas_may_not_crash_before_the_first_is_replaced() -> None:
-    simulation = start_toy_cluster(is_durable=True, may_lose=False)
-    one, other, third = simulation.world.hosts
+def set_replicas(simulation: Simulation, in_sync: Sequence[Host], eligible: Sequence[Host] = ()) -> None:
+    """Give the newest table one partition with these replicas."""
     tables = simulation.world.checks.tables
     newest = tables.newest("home")
     assert newest is not None
-    members = tuple(Incarnation(host.name, host.identity.incarnation) for host in (one, other, third))
-    for in_sync, eligible in ((members[:2], ()), (members[:1], members[1:2]), (members, ())):
-        row = newest.partitions[0]._replace(in_sync=in_sync, eligible=eligible)
-        tables.history(newest.cluster).newest = replace(newest, partitions=(row,))
+    isr, elr = (
+        tuple(Incarnation(host.name, host.identity.incarnation) for host in each) for each in (in_sync, eligible)
+    )
+    row = newest.partitions[0]._replace(in_sync=isr, eligible=elr)
+    tables.history(newest.cluster).newest = replace(newest, partitions=(row,))
+
+
+def test_the_second_of_two_replicas_may_not_crash_before_the_first_is_replaced() -> None:
+    simulation = start_toy_cluster(is_durable=True, may_lose=False)
+    one, other, third = simulation.world.hosts
+    for in_sync, eligible in (([one, other], []), ([one], [other]), ([one, other, third], [])):
+        set_replicas(simulation, in_sync, eligible)
         assert simulation.budget.may_crash(one)
     simulation.world.kill(third)
     assert not simulation.budget.may_crash(one)
@@ -282,13 +290,7 @@ def test_the_second_of_two_replicas_may_not_crash_before_the_first_is_replaced()
 def test_a_replica_may_not_crash_if_a_machine_that_starts_later_may_replace_the_other() -> None:
     simulation = start_toy_cluster(is_durable=True, may_lose=False)
     one, other, _ = simulation.world.hosts
-    tables = simulation.world.checks.tables
-    newest = tables.newest("home")
-    assert newest is not None
-    in_sync = tuple(Incarnation(host.name, host.identity.incarnation) for host in (one, other))
-    tables.history(newest.cluster).newest = replace(
-        newest, partitions=(newest.partitions[0]._replace(in_sync=in_sync),)
-    )
+    set_replicas(simulation, [one, other])
     assert simulation.budget.may_crash(one)
     simulation.world.attach(Host(replace(other.settings, address="late.sim:7701"), HostClock(0.0, 0, 1.0)))
     assert not simulation.budget.may_crash(one)

@@ -2,7 +2,7 @@
 
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.peer_messages import BLANK
-from tests.unit.test_control_plane import OTHER_CLUSTER, Node, kinds, lone
+from tests.unit.test_control_plane import OTHER_CLUSTER, Node, joined, kinds, lone
 
 
 def test_an_unregistered_node_follows_an_invitation() -> None:
@@ -11,6 +11,12 @@ def test_an_unregistered_node_follows_an_invitation() -> None:
     assert {address for address, _ in node.wait(2)} == {"b:7701"}
     node.take(messages.ClusterInfo(*BLANK, "c:7701", ("c:7701",)), sender="c")
     assert {address for address, message in node.wait(1) if isinstance(message, messages.MetaRequest)} == {"c:7701"}
+
+
+def test_a_registered_node_ignores_a_late_invitation() -> None:
+    node = joined()
+    node.take(messages.ClusterInfo(*BLANK, "old:7701", ("old:7701",)), sender="c")
+    assert "old:7701" not in {address for address, _ in node.wait(1)}
 
 
 def test_the_leader_invites_a_removed_voter_that_requests_votes() -> None:
