@@ -188,16 +188,12 @@ class Assembly:
 
 
 def _read_reply(refusal: Wire, value: Wire) -> Any:
+    """Return a stored reply. Its value is not checked: only the client reads it, and each command has its own form."""
     _check(type(refusal) is int, "malformed reply")
     if refusal:
-        _check(type(value) is bytes and len(value) <= limits.TEXT_BYTES_MAX, "malformed refusal")
+        _check(type(value) is bytes, "malformed refusal")
         return Refused(Refusal(refusal), value.decode())
-    is_list_of_numbers = type(value) is tuple and len(value) > 0 and all(map(_is_natural, value))
-    _check(type(value) in _PLAIN or is_list_of_numbers, "unknown type of reply")
     return value
-
-
-_PLAIN: Final = frozenset([bool, int, bytes, type(None)])
 
 
 def _is_natural(value: Wire) -> bool:

@@ -293,11 +293,7 @@ MALFORMED: list[list[Any]] = [
     *[[with_session(3, highest)] for highest in (-1, None, 1)],
     *[[with_session(4, last_ms)] for last_ms in (-1, None)],
     *[[with_session(5, replies)] for replies in (None, b"", 7, (7,), ((1,),), ((1, 0),), ((1, 0, True), (1, 0, True)))],
-    *[
-        [with_session(5, ((1, *reply),))]
-        for reply in ((0, "text"), (0, ()), (0, (True,)), (0, (-1,)), (0, ((1,),)), (4, None), (99, b""), (-1, b""))
-    ],
-    *[[with_session(5, ((1, *reply),))] for reply in ((4, b"\xff"), (4, bytes(limits.TEXT_BYTES_MAX + 1)))],
+    *[[with_session(5, ((1, *reply),))] for reply in ((4, None), (99, b""), (-1, b""), (4, b"\xff"))],
     [with_session(5, tuple((1 + number, 0, True) for number in range(limits.SESSION_REPLIES_MAX + 2)))],
 ]
 

@@ -488,3 +488,17 @@ def test_a_process_that_is_registered_again_replaces_its_stored_replicas() -> No
     node.log.append(node.core.control.cluster, write)
     stored = read_log(node.segments, node.core.control.cluster).replicas
     assert all(replica.last == 1 and not replica.engine.keys.records for replica in stored.values())
+
+
+def test_a_deleted_prefix_as_the_last_write_of_a_session_outlives_two_restarts() -> None:
+    node = StoredNode()
+    node.ask(set_(b"other"))
+    home = partition_of(key_slot(b"other"), PARTITIONS)
+    session = node.ask((commands.OPEN_SESSION,), partition=home)
+    delete = (commands.DELETE_PREFIX, b"page:", 0, 0)
+    assert node.ask(delete, session, number=100, partition=home) == (-1, 0, 0)
+    for _ in range(2):  # the first start writes a snapshot, and the second one reads it
+        node.kill()
+        node.start()
+    assert node.ask((commands.EXISTS, b"other")) is True
+    assert node.ask(delete, session, number=100, partition=home) == (-1, 0, 0)
