@@ -433,9 +433,9 @@ class OperationHandler:
                 partition, ticket, command = proposal
                 self._propose(self.partitions.served[partition], ticket, _TIMER, command)
 
-    def _on_committed(self, replica: Replica, ticket: Any, command: Command, result: Any) -> None:
+    def _on_committed(self, replica: Replica, ticket: Any, command: Command | None, result: Any) -> None:
         partition = replica.partition
-        if command[0] >= commands.FIRST_OWN and result:
+        if command is not None and command[0] >= commands.FIRST_OWN and result:
             self._counters[commands.NAMES[command[0]]] += 1
         if ticket is None:
             pass
@@ -448,6 +448,8 @@ class OperationHandler:
             if self.partitions.serve(replica):
                 self._run_delayed(partition)
             return
+        if command is None:
+            return  # a duplicate gets its stored reply and has no other effect
         if command[0] == commands.OPEN_SESSION and type(ticket) is tuple:
             for _, close in tuple(self._session_shares.on_opened(partition, ticket[0], result)):
                 self._propose(replica, None, _TIMER, close)

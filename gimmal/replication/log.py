@@ -107,6 +107,10 @@ class Log:
         """Return the approximate size of the entries after `seq`, in bytes."""
         return _bytes_of(self.entries[seq - self.base :])
 
+    def bytes_between(self, seq: int, last: int) -> int:
+        """Return the approximate size of the entries after `seq` up to `last`, in bytes."""
+        return _bytes_of(self.entries[seq - self.base : last - self.base])
+
     def history(self) -> History:
         """Return where each epoch ends in this log."""
         return (*self._ends.items(), (self.last_epoch, self.last))

@@ -27,10 +27,13 @@ from gimmal.wire import commands
 _UNFOLLOWED_BYTES: Final = 32 * 1024
 _NUMBERS_PER_EPOCH: Final = 2**40
 
-Committed: TypeAlias = tuple["Replica", Any, Command, Any]
+Committed: TypeAlias = tuple["Replica", Any, Command | None, Any]
 """An event, `(replica, ticket, command, result)`: this leader has committed and applied a command.
 
 The ticket is an object that the caller passed to `propose`; None if no caller waits for the result.
+
+The command is None if the entry is a duplicate: its write session has seen its number before. Nothing was executed
+then, and the result is the stored reply, which may be that of another command.
 """
 
 
@@ -194,9 +197,12 @@ class Replica:
             return []
         committed: list[Committed] = []
         entries, base, apply, tickets = log.entries, log.base, self.engine.apply, self._tickets
+        sessions = self.engine.sessions
         for seq in range(self.commit + 1, commit + 1):
-            entry = entries[seq - base - 1]
-            committed.append((self, tickets.pop(seq, None), entry[5], apply(seq, entry)))
+            entry, duplicates = entries[seq - base - 1], sessions.duplicates
+            result = apply(seq, entry)
+            executed = entry[5] if sessions.duplicates == duplicates else None
+            committed.append((self, tickets.pop(seq, None), executed, result))
         self.commit = commit
         return committed
 

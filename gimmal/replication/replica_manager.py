@@ -336,11 +336,12 @@ class ReplicaManager:
 
     def _advance(self, replica: Replica, now: float) -> None:
         """Commit the entries that have enough acknowledgements."""
+        before = replica.commit
         committed = replica.advance()
         if committed:
             self._count(replica)
             self._committed += committed
-            self.uncommitted_bytes -= sum(size_of(command) for _, _, command, _ in committed)
+            self.uncommitted_bytes -= replica.log.bytes_between(before, replica.commit)
             if replica.leader_state is not None and replica.leader_state.followers:
                 if not self._unsent_commits:
                     self._send_commits_at_s = now + COMMIT_AFTER_S

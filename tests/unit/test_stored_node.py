@@ -502,3 +502,13 @@ def test_a_deleted_prefix_as_the_last_write_of_a_session_outlives_two_restarts()
         node.start()
     assert node.ask((commands.EXISTS, b"other")) is True
     assert node.ask(delete, session, number=100, partition=home) == (-1, 0, 0)
+
+
+def test_a_number_that_is_used_for_another_command_only_gets_the_stored_reply() -> None:
+    node = StoredNode()
+    node.ask((queue_commands.DECLARE, QUEUE, SETTINGS))
+    home = partition_of(key_slot(QUEUE), PARTITIONS)
+    session = node.ask((commands.OPEN_SESSION,), partition=home)
+    assert node.ask((queue_commands.CREATE_GROUP, QUEUE, b"audit"), session, number=100) is True
+    extend = (queue_commands.EXTEND, QUEUE, b"audit", CLIENT, ((1, 1),), 1_000)
+    assert node.ask(extend, session, number=100) is True
