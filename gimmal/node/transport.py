@@ -48,6 +48,9 @@ _monitor_numbers: Final = count()
 _NO_KEYS: Final[Options] = {}
 _OPTIONS: Final[Options] = {
     zmq.LINGER: 0,
+    # Without a domain, libzmq reads a connection that has no greeting as ZMTP 1.0, in which HTTP headers are valid
+    # frames. Any web page could then send commands to a node on loopback. Sockets with keys set a domain of their own.
+    zmq.ZAP_DOMAIN: b"gimmal",
     zmq.HANDSHAKE_IVL: 3_000,
     zmq.BACKLOG: 1_024,
     zmq.TCP_KEEPALIVE: 1,
@@ -144,7 +147,7 @@ class BoundSocket(ReceivingSocket):
         for option, value in self._options.items():
             socket.setsockopt(option, value)
         endpoint = f"inproc://connections-{next(_monitor_numbers)}"
-        socket.monitor(endpoint, _CONNECTION_EVENTS | (FAILURES if zmq.ZAP_DOMAIN in self._options else 0))
+        socket.monitor(endpoint, _CONNECTION_EVENTS | (FAILURES if zmq.CURVE_SERVER in self._options else 0))
         self.events: zmq.Socket[bytes] = socket.context.socket(zmq.PAIR)
         self.events.setsockopt(zmq.LINGER, 0)
         self.events.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq would stop all connections until events are read
@@ -189,7 +192,7 @@ class BoundSocket(ReceivingSocket):
 
     @property
     def domain(self) -> str:
-        """The ZAP domain; empty without keys."""
+        """The ZAP domain, which names the port in log lines."""
         return self._socket.getsockopt_string(zmq.ZAP_DOMAIN)
 
 

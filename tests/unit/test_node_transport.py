@@ -1,13 +1,15 @@
 """The sockets of a node with real ZeroMQ connections."""
 
 import struct
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from functools import partial
+from socket import create_connection
 
 import pytest
 import zmq
 
-from gimmal.node.transport import ClientSocket
+from gimmal.node.transport import ClientSocket, ListeningSocket, SubscriberSocket
 from gimmal.testing.ports import free_places
 
 Socket = zmq.Socket[bytes]
@@ -68,3 +70,19 @@ def test_a_turn_receives_few_bytes_however_many_have_arrived(context: zmq.Contex
             turns.append(len(messages))
             assert has_more or len(messages) < 2
     assert max(turns) <= 2
+
+
+@pytest.mark.parametrize("bind", [ClientSocket, ListeningSocket, partial(SubscriberSocket, waiting_max=10)])
+def test_a_connection_without_a_greeting_is_ended(
+    context: zmq.Context[Socket], bind: Callable[[zmq.Context[Socket], str], ClientSocket]
+) -> None:
+    """A web page can send a POST to loopback. In ZMTP 1.0 its headers are frames, and its body is a message."""
+    (place,) = free_places(1)
+    host, port = place.client.split(":")
+    body = b"\x01" * 256 + b"\x01\x00\x07\x00\x01hello"
+    with closing(bind(context, place.client)) as node, create_connection((host, int(port)), timeout=30) as page:
+        page.sendall(b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % len(body) + body)
+        with suppress(ConnectionResetError):
+            while page.recv(1_024):
+                pass
+        assert node.receive() == ([], False)
