@@ -1,6 +1,6 @@
 """The files of a node's log: the segments in the folder `log` of its data directory (`gimmal.storage`).
 
-Files are created, appended to and deleted, never renamed. Appended data is on the disk after `sync`; only the last
+Segments are created, appended to and deleted, never changed. Appended data is on the disk after `sync`; only the last
 segment can have other data. After an error the node has to stop: when fsync fails, the kernel may drop the data, and a
 second fsync succeeds nevertheless. The file `failed` in the data directory says so to the next process.
 """
@@ -8,7 +8,9 @@ second fsync succeeds nevertheless. The file `failed` in the data directory says
 import contextlib
 import os
 import re
+import shutil
 from collections.abc import Callable, Iterable, Iterator
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -70,7 +72,7 @@ class LogFiles:
             return False
         with self._fatal("write"):
             self.directory.mkdir(mode=0o700)
-            _sync_directory(self.directory.parent)
+            _sync_file(self.directory.parent)
         return True
 
     def create(self, first: int, data: bytes) -> None:
@@ -87,7 +89,7 @@ class LogFiles:
                 self._last = os.open(self._path(first), _FLAGS, 0o600)
                 self._write(data)
             os.fdatasync(self._last)
-            _sync_directory(self.directory)
+            _sync_file(self.directory)
 
     def append(self, data: bytes) -> None:
         """Append to the segment that was created last, and return when the operating system has the data.
@@ -120,6 +122,31 @@ class LogFiles:
         with self._fatal("delete"):
             for first in segments:
                 self._path(first).unlink()
+
+    def set_aside(self, segments: Iterable[int]) -> Path:
+        """Give segments a second name in a new folder of the data directory, and return it. `delete` leaves those.
+
+        This is a rename in two steps. The segments have to stay in the log until new ones replace them, and a process
+        that ends in between must not leave them to the next one as obsolete files.
+
+        Raises:
+            LogError: the folder cannot be written.
+        """
+        with self._fatal("keep"):
+            folders = (self.directory.with_name(f"unreadable-{number}") for number in count(1))
+            folder = next(folder for folder in folders if not folder.exists())
+            folder.mkdir(mode=0o700)
+            for path in map(self._path, segments):
+                try:
+                    os.link(path, folder / path.name)
+                except FileNotFoundError:
+                    continue  # a rewrite has replaced it
+                except OSError:  # a file system without hard links
+                    shutil.copy(path, folder)
+                    _sync_file(folder / path.name)
+            _sync_file(folder)
+            _sync_file(folder.parent)
+        return folder
 
     def has_failed(self) -> bool:
         """Return whether the disk had an error, in this process or since `clear_failure`."""
@@ -206,16 +233,17 @@ class LogFiles:
             self.is_broken = True
             with contextlib.suppress(OSError):
                 self._failed.touch(mode=0o600)
-                _sync_directory(self._failed.parent)
+                _sync_file(self._failed.parent)
             raise LogError(
                 f"cannot {action} the stored replicas in {self.directory}: {reason.strerror}. The node stops. Check "
                 "the disk, then restart the node"
             ) from reason
 
 
-def _sync_directory(path: Path) -> None:
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+def _sync_file(path: Path) -> None:
+    """Return when a file, or the names in a directory, are on the disk."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        os.fsync(directory)
+        os.fsync(descriptor)
     finally:
-        os.close(directory)
+        os.close(descriptor)

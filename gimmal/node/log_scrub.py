@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from gimmal.node.log_files import LogFiles
 from gimmal.storage.frames import HEADER_BYTES, read_header
 from gimmal.storage.log_reader import LogReader
 
@@ -17,31 +18,41 @@ SCRUB_EVERY_S: Final = 24 * 3600.0
 _BYTES_PER_S: Final = 8 * 1024 * 1024
 
 
-async def scrub(list_segments: Callable[[], dict[int, Path]], on_damage: Callable[[], None]) -> None:
+async def scrub(files: LogFiles, on_damage: Callable[[], None]) -> None:
     """Check the segments every `SCRUB_EVERY_S`, until the task is cancelled."""
     while True:
         await asyncio.sleep(SCRUB_EVERY_S)
-        damage = await find_damage(list_segments())
+        segment, damage = await find_damage(files.paths())
         if damage:
-            logger.error("log damaged, all replicas are written anew: %s. Check the disk", damage)
+            folder = await asyncio.to_thread(files.set_aside, [segment])
+            logger.error(
+                "log damaged, all replicas are written anew: %s. The segment is kept in %s. Check the disk",
+                damage,
+                folder,
+            )
             on_damage()
 
 
-async def find_damage(segments: dict[int, Path]) -> str:
-    """Return where a synced frame is missing; an empty text if none is. The node may write the log meanwhile."""
+async def find_damage(segments: dict[int, Path]) -> tuple[int, str]:
+    """Return the first damaged segment and its fault; (0, "") if there is none. The node may write meanwhile."""
+    first = 0
     try:
-        starts = {first: await asyncio.to_thread(_read, path, HEADER_BYTES) for first, path in segments.items()}
-        reader = LogReader({first: read_header(start) for first, start in starts.items()})
+        headers = {}
+        for first, path in segments.items():
+            headers[first] = read_header(await asyncio.to_thread(_read, path, HEADER_BYTES))
+        reader = LogReader(headers)
         for first, path in segments.items():
             if first >= reader.oldest:
                 content = await asyncio.to_thread(_read, path)
                 await asyncio.to_thread(deque, reader.payloads(first, content), 0)
+                if reader.damage:  # missing frames at the end of a segment show only in the next one
+                    return max([one for one in segments if one <= reader.first_missing], default=first), reader.damage
                 await asyncio.sleep(len(content) / _BYTES_PER_S)
     except FileNotFoundError:
-        return ""  # a rewrite has replaced these segments
+        pass  # a rewrite has replaced these segments
     except OSError as reason:
-        return str(reason)
-    return reader.damage
+        return first, str(reason)
+    return 0, ""
 
 
 def _read(path: Path, size_bytes: int = -1) -> bytes:

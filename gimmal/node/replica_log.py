@@ -3,7 +3,7 @@
 A process reads the page cache, which may have data that is not on the disk: `gimmal.node.journal_recovery`. So a node
 first writes and syncs all that it has read. The new segments replace the earlier ones when a later header says that
 those are not needed any more. Until then, a start that is interrupted leaves the earlier ones valid, and the next
-start deletes its incomplete copy.
+start deletes its incomplete copy. Segments that the node could not read are never deleted: it sets them aside.
 """
 
 import contextlib
@@ -56,6 +56,9 @@ class SegmentStorage(Protocol):
 
     def delete(self, segments: Iterable[int]) -> None:
         """Delete segments."""
+
+    def set_aside(self, segments: Iterable[int]) -> Path:
+        """Keep segments in a new folder, also after `delete`, and return the folder."""
 
     def space(self) -> tuple[int, int]:
         """Return the free space for the node, and the size of the disk, in bytes."""
@@ -119,6 +122,7 @@ class ReplicaLog:
         """
         for percent in self.read():
             yield percent * _READING_PERCENT // 100
+        self._set_aside_unreadable()
         if not (self.is_damaged or self.has_failed):  # else a start may have registered the replicas in its copy
             self._delete_incomplete_copies()
         if self.replicas:
@@ -237,6 +241,27 @@ class ReplicaLog:
         self._writer, self._must_drop = writer, False
         self._files.delete([first for first in self._files.segments() if first < writer.oldest])
         self._files.clear_failure()
+
+    def _set_aside_unreadable(self) -> None:
+        """Keep what this version could not read: the fault may be its own, and another version may read it.
+
+        The segments of a damaged log are of use only together. A segment without a valid header is kept in any case,
+        because nothing shows whether it had been synced.
+        """
+        files = self._files
+        unreadable = [
+            first
+            for first in files.segments()
+            if self.is_damaged or ((start := files.read(first, HEADER_BYTES)) and read_header(start) is None)
+        ]
+        if unreadable:
+            logger.error(
+                "log %s: kept %d segments that cannot be read completely in %s. Delete that folder when the data is "
+                "not needed",
+                files.directory,
+                len(unreadable),
+                files.set_aside(unreadable),
+            )
 
     def _delete_incomplete_copies(self) -> None:
         """Delete what interrupted starts have written. The header after a complete copy says that it was synced."""

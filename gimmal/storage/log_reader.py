@@ -20,6 +20,7 @@ class LogReader:
     - `synced`: the last frame that is known to have been synced.
     - `skipped_bytes`: the size of the incomplete writes.
     - `damage`: where the first missing frame should be; empty if no synced frame is missing.
+    - `first_missing`: the number of that frame.
     - `cluster`: the cluster id in the headers; empty if there is none.
 
     Raises:
@@ -39,6 +40,7 @@ class LogReader:
         self.synced = max((header.synced for header in valid), default=0)
         self.skipped_bytes = 0
         self.damage = ""
+        self.first_missing = 0
         self.cluster = clusters.pop() if clusters else b""
         self._headers = headers
 
@@ -73,4 +75,6 @@ class LogReader:
                 yield frame.payload
 
     def _on_damage(self, first: int, position: int) -> None:
-        self.damage = self.damage or f"frame {self.next} is missing at offset {position} of segment {first:020}"
+        if not self.damage:
+            self.damage = f"frame {self.next} is missing at offset {position} of segment {first:020}"
+            self.first_missing = self.next

@@ -144,6 +144,7 @@ class SegmentDisk:
         self._rng = rng
         self._files: dict[int, _File] = {}
         self._deleted: dict[int, _File] = {}  # the folder was not synced since
+        self.unreadable: dict[int, bytes] = {}
         self._last = _File()
         self._has_failed = False
 
@@ -180,6 +181,10 @@ class SegmentDisk:
             if self._is_killed():
                 raise Killed
             self._deleted[first] = self._files.pop(first)
+
+    def set_aside(self, segments: Iterable[int]) -> Path:
+        self.unreadable |= {first: self.read(first) for first in segments}
+        return Path("data/unreadable-1")
 
     def space(self) -> tuple[int, int]:
         return max(0, self.disk_bytes - self.size_bytes()), self.disk_bytes

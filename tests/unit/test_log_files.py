@@ -3,6 +3,7 @@
 import errno
 import os
 import stat
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -128,3 +129,41 @@ def test_a_full_disk_leaves_the_log_as_it_was(tmp_path: Path, monkeypatch: pytes
     files.create(2, b"two")
     files.append(b"three")
     assert files.read(2) == b"twothree"
+
+
+def flip_a_frame(segment: bytes) -> bytes:
+    return segment.replace(b"first", b"frost")
+
+
+def zero_all(segment: bytes) -> bytes:
+    return bytes(len(segment))
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+@pytest.mark.parametrize("damage", [flip_a_frame, zero_all])
+def test_a_segment_that_cannot_be_read_is_set_aside(
+    tmp_path: Path,
+    damage: Callable[[bytes], bytes],
+    has_links: bool,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.EPERM, "no links")
+
+    if not has_links:
+        monkeypatch.setattr(os, "link", refuse)
+    log = restore_log(LogFiles(tmp_path), b"")
+    log.append(bytes(16), DiskWrite(1, [b"first"]))
+    log.close()
+    (path,) = LogFiles(tmp_path).paths().values()
+    content = damage(path.read_bytes())
+    path.write_bytes(content)
+    log = restore_log(LogFiles(tmp_path), bytes(16))
+    log.append(bytes(16), DiskWrite(1, []))
+    log.close()
+    assert not path.exists()
+    assert (tmp_path / "unreadable-1" / path.name).read_bytes() == content
+    assert str(tmp_path / "unreadable-1") in caplog.text
+    restore_log(LogFiles(tmp_path), bytes(16)).close()
+    assert not (tmp_path / "unreadable-2").exists()

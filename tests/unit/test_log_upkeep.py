@@ -74,14 +74,15 @@ def test_a_scrub_finds_damage_and_ignores_a_write_in_progress(tmp_path: Path, mo
     log.close()
     (path,) = files.paths().values()
     path.write_bytes(path.read_bytes() + b"a part of the next one")
-    assert asyncio.run(log_scrub.find_damage(files.paths())) == ""
+    assert asyncio.run(log_scrub.find_damage(files.paths())) == (0, "")
     path.write_bytes(path.read_bytes().replace(b"frame", b"flame"))
 
     def on_damage() -> None:
         raise LookupError
 
     with pytest.raises(LookupError):
-        asyncio.run(log_scrub.scrub(files.paths, on_damage))
+        asyncio.run(log_scrub.scrub(files, on_damage))
+    assert b"flame" in (tmp_path / "unreadable-1" / path.name).read_bytes()
 
 
 def test_a_restart_logs_no_warning(node: StoredNode) -> None:

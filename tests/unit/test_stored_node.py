@@ -21,6 +21,7 @@ from gimmal.storage import log_writer
 from gimmal.storage.frames import encode_frame
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
+from gimmal.store.snapshot import Assembly
 from gimmal.types import Incarnation
 from gimmal.wire import commands, queue_commands
 from gimmal.wire.codec import encode, pack_integer
@@ -512,3 +513,20 @@ def test_a_number_that_is_used_for_another_command_only_gets_the_stored_reply() 
     assert node.ask((queue_commands.CREATE_GROUP, QUEUE, b"audit"), session, number=100) is True
     extend = (queue_commands.EXTEND, QUEUE, b"audit", CLIENT, ((1, 1),), 1_000)
     assert node.ask(extend, session, number=100) is True
+
+
+@pytest.mark.source_only
+def test_a_log_with_a_snapshot_that_this_version_refuses_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise ValueError("invalid snapshot")
+
+    node = StoredNode()
+    node.ask(incr())
+    node.kill()
+    node.start()
+    node.kill()
+    written = {first: node.segments.read(first) for first in node.segments.segments()}
+    monkeypatch.setattr(Assembly, "take", refuse)
+    with pytest.raises(AssertionError, match="n1 does not serve"):
+        node.start()
+    assert node.segments.unreadable == written
