@@ -10,7 +10,7 @@ from time import perf_counter
 from benchmarks.harness.report import table, table_of
 from benchmarks.pages import DOCS, replace_section
 from gimmal.hashing import Assignment, Member, Ring, plan
-from gimmal.hashing.quotas import copy_quotas, zone_bounds
+from gimmal.hashing.replicas import copy_quotas, zone_bounds
 
 PARTITIONS = 1024
 REPLICAS = 3

@@ -14,21 +14,19 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from gimmal import errors
-    from gimmal.client.aio import AsyncClient, connect_async
-    from gimmal.client.aio_lock import AsyncLock
-    from gimmal.client.aio_shared import shared_async
+    from gimmal.client.aio.client import AsyncClient, connect_async, shared_async
+    from gimmal.client.aio.consumer import AsyncConsumer
+    from gimmal.client.aio.lock import AsyncLock
+    from gimmal.client.aio.queue import AsyncQueue
+    from gimmal.client.aio.subscription import AsyncSubscription
+    from gimmal.client.deliveries import DeadLetter, Message, MessageStatus
     from gimmal.client.hooks import FinishedCall, add_call_hook, remove_call_hook
-    from gimmal.client.lock import Lock
-    from gimmal.client.pubsub.aio_subscription import AsyncSubscription
-    from gimmal.client.pubsub.events import ChannelMessage, Gap
-    from gimmal.client.pubsub.subscription import Subscription
-    from gimmal.client.queues.aio_consumer import AsyncConsumer
-    from gimmal.client.queues.aio_queue import AsyncQueue
-    from gimmal.client.queues.consumer import Consumer
-    from gimmal.client.queues.queue import Queue
-    from gimmal.client.shared import shared
-    from gimmal.client.sync import Client, connect
-    from gimmal.client.types import DeadLetter, Message, MessageStatus
+    from gimmal.client.pubsub.inbox import ChannelMessage, Gap
+    from gimmal.client.sync.client import Client, connect, shared
+    from gimmal.client.sync.consumer import Consumer
+    from gimmal.client.sync.lock import Lock
+    from gimmal.client.sync.queue import Queue
+    from gimmal.client.sync.subscription import Subscription
     from gimmal.errors import (
         AuthenticationFailed,
         ClientClosed,
@@ -116,28 +114,28 @@ __all__ = [
 ]
 
 _MODULE_BY_NAME = {
-    "AsyncClient": "gimmal.client.aio",
-    "connect_async": "gimmal.client.aio",
-    "AsyncLock": "gimmal.client.aio_lock",
-    "Lock": "gimmal.client.lock",
-    "Client": "gimmal.client.sync",
-    "connect": "gimmal.client.sync",
-    "shared": "gimmal.client.shared",
-    "shared_async": "gimmal.client.aio_shared",
+    "AsyncClient": "gimmal.client.aio.client",
+    "connect_async": "gimmal.client.aio.client",
+    "AsyncLock": "gimmal.client.aio.lock",
+    "Lock": "gimmal.client.sync.lock",
+    "Client": "gimmal.client.sync.client",
+    "connect": "gimmal.client.sync.client",
+    "shared": "gimmal.client.sync.client",
+    "shared_async": "gimmal.client.aio.client",
     "FinishedCall": "gimmal.client.hooks",
     "add_call_hook": "gimmal.client.hooks",
     "remove_call_hook": "gimmal.client.hooks",
-    "AsyncConsumer": "gimmal.client.queues.aio_consumer",
-    "AsyncQueue": "gimmal.client.queues.aio_queue",
-    "Consumer": "gimmal.client.queues.consumer",
-    "DeadLetter": "gimmal.client.types",
-    "Message": "gimmal.client.types",
-    "MessageStatus": "gimmal.client.types",
-    "Queue": "gimmal.client.queues.queue",
-    "AsyncSubscription": "gimmal.client.pubsub.aio_subscription",
-    "ChannelMessage": "gimmal.client.pubsub.events",
-    "Gap": "gimmal.client.pubsub.events",
-    "Subscription": "gimmal.client.pubsub.subscription",
+    "AsyncConsumer": "gimmal.client.aio.consumer",
+    "AsyncQueue": "gimmal.client.aio.queue",
+    "Consumer": "gimmal.client.sync.consumer",
+    "DeadLetter": "gimmal.client.deliveries",
+    "Message": "gimmal.client.deliveries",
+    "MessageStatus": "gimmal.client.deliveries",
+    "Queue": "gimmal.client.sync.queue",
+    "AsyncSubscription": "gimmal.client.aio.subscription",
+    "ChannelMessage": "gimmal.client.pubsub.inbox",
+    "Gap": "gimmal.client.pubsub.inbox",
+    "Subscription": "gimmal.client.sync.subscription",
     "AuthenticationFailed": "gimmal.errors",
     "ClientClosed": "gimmal.errors",
     "CommandError": "gimmal.errors",

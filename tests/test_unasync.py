@@ -15,6 +15,6 @@ def test_the_code_for_threads_is_generated_from_that_for_asyncio(source: Path) -
 
 def test_async_and_await_are_removed_and_the_code_is_formatted() -> None:
     source = "class AsyncQueue:\n    async def get(\n        self,\n    ) -> int:\n        return await self.run(1)\n"
-    header, _, code = unasync(source, "aio_x.py").partition("\n")
+    header, _, code = unasync(source, "x.py").partition("\n")
     assert "make unasync" in header
     assert code.lstrip() == "class Queue:\n    def get(\n        self,\n    ) -> int:\n        return self.run(1)\n"

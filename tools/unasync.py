@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 CLIENT = Path(__file__).resolve().parent.parent / "gimmal" / "client"
-SOURCES = (CLIENT / "queues" / "aio_queue.py", CLIENT / "aio_keys.py", CLIENT / "aio_lock.py")
+SOURCES = tuple(CLIENT / "aio" / name for name in ("keys.py", "lock.py", "queue.py"))
 
-HEADER = "# Generated from {name} by `make unasync`. Change that file, not this one.\n"
+HEADER = "# Generated from aio/{name} by `make unasync`. Change that file, not this one.\n"
 REPLACEMENTS = (
     (r"\basync (?=def\b|with\b)", ""),
     (r"\bAwaitable\[(\w+)\]", r"\1"),
@@ -21,7 +21,7 @@ REPLACEMENTS = (
     (r"\basyncio\.sleep\b", "time.sleep"),
     (r"\bawait ", ""),
     (r"\bAsync(?=[A-Z])", ""),
-    (r"\baio_(?=[a-z])", ""),
+    (r"\bgimmal\.client\.aio\b", "gimmal.client.sync"),
     (r"\bawaits=True\b", "awaits=False"),
     (r"\bfor asyncio\b", "for threads"),
     (r"\btask(?=s?\b)", "thread"),
@@ -30,7 +30,7 @@ REPLACEMENTS = (
 
 def target_of(source: Path) -> Path:
     """Return the file that is generated from a source."""
-    return source.with_name(source.name.removeprefix("aio_"))
+    return CLIENT / "sync" / source.name
 
 
 def unasync(text: str, name: str) -> str:
@@ -51,7 +51,7 @@ def _ruff(command: str, text: str, *options: str) -> str:
         *options,
         "--quiet",
         "--stdin-filename",
-        str(CLIENT / "sync.py"),
+        str(CLIENT / "sync" / "client.py"),
         "-",
     ]
     return subprocess.run(line, input=text, capture_output=True, text=True, check=True).stdout

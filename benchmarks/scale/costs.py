@@ -16,7 +16,7 @@ from benchmarks.harness.rounds import Runner
 from benchmarks.harness.rows import Idle, Load, Row, Session, System, WrongReplyError
 from benchmarks.pages import GREEN, GREY, RED, chart
 from benchmarks.servers import Gimmal
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.hashing import Member, key_slot, partition_of, plan
 
 SIZES = {1: (1, 2, 3, 5, 7, 9), 3: (3, 5, 7, 9)}  # numbers of nodes, by the number of replicas

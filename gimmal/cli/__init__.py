@@ -14,24 +14,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if not all(map(find_spec, ("typer", "rich"))):
         sys.stderr.write("cannot run the gimmal command: its packages are not installed. pip install 'gimmal[cli]'\n")
         return 2
-    from gimmal.cli import (  # noqa: PLC0415 - each adds its commands to the app
-        app,
-        backup,  # noqa: F401
-        channels,  # noqa: F401
-        cluster,  # noqa: F401
-        doctor,  # noqa: F401
-        json_lines,  # noqa: F401
-        key_files,  # noqa: F401
-        keys,  # noqa: F401
-        node,  # noqa: F401
-        nodes,  # noqa: F401
-        queue_admin,  # noqa: F401
-        queues,  # noqa: F401
-        rebalance,  # noqa: F401
-        recover,  # noqa: F401
-        redis,  # noqa: F401
-        verify,  # noqa: F401
-    )
+    from gimmal.cli import app, backup, channels, json_lines, key_files, keys, node, queues, redis  # noqa: F401, PLC0415
+    from gimmal.cli.admin import nodes, recover, status  # noqa: F401, PLC0415
     from gimmal.cli.demo import command  # noqa: F401, PLC0415
 
     return app.run(arguments)

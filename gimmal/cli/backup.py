@@ -29,8 +29,8 @@ def backup(
     FILE gets its name when it is complete, and replaces an earlier one then. Each partition is consistent; partitions
     are read one after the other, while clients may write. --check reads the whole file and contacts no cluster.
     """
-    from gimmal.client.backup import files  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.client.sync import connect  # noqa: PLC0415
+    from gimmal.client.admin import backup as files  # noqa: PLC0415
+    from gimmal.client.sync.client import connect  # noqa: PLC0415
 
     if not check:
         with connect(seeds, timeout=timeout) as client:
@@ -62,8 +62,8 @@ def restore(
     Stop producers and consumers first. After an interrupted restore, begin again with --replace. Exit status 1: the
     cluster is not empty, or FILE is incomplete or damaged; then nothing was changed.
     """
-    from gimmal.client.backup import files  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.client.sync import connect  # noqa: PLC0415
+    from gimmal.client.admin import backup as files  # noqa: PLC0415
+    from gimmal.client.sync.client import connect  # noqa: PLC0415
 
     with connect(seeds, timeout=timeout) as client:
         loaded = files.restore(client, file, timeout, replace=replace)

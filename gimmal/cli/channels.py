@@ -24,7 +24,7 @@ from gimmal.cli.app import (
 from gimmal.cli.keys import TakesNegativeNumbers, connected, given, value_of
 
 if TYPE_CHECKING:
-    from gimmal.client.pubsub.events import ChannelMessage, Gap
+    from gimmal.client.pubsub.inbox import ChannelMessage, Gap
 
 _TIMEOUT_S: Final = 5.0
 
@@ -91,7 +91,7 @@ def subscribe(
 
 def _print_event(event: "ChannelMessage | Gap", *, with_channel: bool, as_json: bool) -> bool:
     """Print an event; return whether it is a message."""
-    from gimmal.client.pubsub.events import Gap  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.client.pubsub.inbox import Gap  # noqa: PLC0415
 
     is_message = not isinstance(event, Gap)
     if as_json:

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Any, Final
 
 from gimmal.cli.app import print_json
-from gimmal.client.aio import AsyncClient, connect_async
+from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.errors import InvalidArgument
 
 _KEYS_AT_ONCE: Final = 200

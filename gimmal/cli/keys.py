@@ -27,7 +27,7 @@ from gimmal.errors import InvalidArgument
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from gimmal.client.sync import Client
+    from gimmal.client.sync.client import Client
 
 _TIMEOUT_S: Final = 5.0
 _INTEGER = re.compile(r"0|-?[1-9][0-9]*")
@@ -68,7 +68,7 @@ class TakesNegativeNumbers(TyperCommand):
 @contextmanager
 def connected(seeds: str, timeout: float) -> "Iterator[Client]":
     """Return a context manager with a connected client."""
-    from gimmal.client.sync import connect  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.client.sync.client import connect  # noqa: PLC0415
 
     with connect(seeds, timeout=timeout) as client:
         yield client

@@ -148,7 +148,10 @@ def node(
     Order of precedence: flag, environment variable (GIMMAL_MAX_ENTRIES for --max-entries), file (--config or
     GIMMAL_CONFIG), default.
     """
-    from gimmal.node.config import NAMES, load_config  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.node.config import (  # noqa: PLC0415
+        NAMES,
+        load_config,
+    )
     from gimmal.node.run import run_node  # noqa: PLC0415
 
     # Every name in NAMES is a parameter of this function.

@@ -1,7 +1,7 @@
-"""The client: `core` decides without I/O, `network` and `aio_network` do the I/O for threads and for asyncio.
+"""The client: `core` decides without I/O, `net` has the sockets, `sync` and `aio` the public classes and their loops.
 
-`sync.Client` and `aio.AsyncClient` are thin: they build a `Call` with `commands` and run it. `queues` and `pubsub`
-contain queues and subscriptions. The design is described in `docs/client.md`.
+`Client` and `AsyncClient` are thin: they build a `Call` with `commands` and run it. `queues` and `pubsub` contain
+queues and subscriptions. The design is described in `docs/client.md`.
 """
 
 import logging

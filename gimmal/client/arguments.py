@@ -4,8 +4,10 @@ An invalid value raises `InvalidArgument`, a value of the wrong type `TypeError`
 numbers are in `gimmal.client.numbers`.
 """
 
+import inspect
+from collections.abc import AsyncGenerator, Coroutine, Generator
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, NoReturn, SupportsIndex, TypeAlias
 
 from gimmal.client.commands import Key
 from gimmal.client.numbers import integer, milliseconds, seconds
@@ -15,7 +17,7 @@ from gimmal.wire import limits
 DEFAULT_GROUP: Final = "default"
 
 Settings: TypeAlias = tuple[int | None, ...]
-"""The settings of a DECLARE or UPDATE (`gimmal.store.queues.settings`). None: as the queue has it."""
+"""The settings of a DECLARE or UPDATE (`gimmal.store.queues.shard`). None: as the queue has it."""
 
 
 class QueueName(NamedTuple):
@@ -134,3 +136,45 @@ def settings_of(
         else count_of("max_lost_consumers", max_lost_consumers, limits.RETRIES_MAX, least=0),
         None,
     )
+
+
+# Checks of users' handlers and callbacks.
+#
+# Calling a coroutine or generator function only creates an object. Without these checks, the client would acknowledge a
+# message that was never handled.
+
+
+def check_function(name: str, function: object, *, awaits: bool) -> None:
+    """Raise TypeError for a handler that cannot be called, or does nothing when called. `awaits`: coroutines run."""
+    if not callable(function):
+        raise TypeError(f"{name} is a function, not {type(function).__name__}")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"{name} is a generator function, which does not run when called: use return instead of yield")
+    if inspect.iscoroutinefunction(function) and not awaits:
+        raise TypeError(
+            f"{name} is a coroutine function, which needs an event loop: use connect_async or a plain function"
+        )
+
+
+def check_outcome(outcome: object) -> None:
+    """Raise TypeError if a handler returned a coroutine or generator, which never runs."""
+    if isinstance(outcome, Coroutine | Generator | AsyncGenerator):
+        if isinstance(outcome, Coroutine):
+            outcome.close()  # prevents the warning about a coroutine that was never awaited
+        raise TypeError(
+            f"the handler returned a {type(outcome).__name__}, which does not run: the message was not handled"
+        )
+
+
+# The base class of objects that cannot leave their process, because they use its connections and threads.
+
+
+class ProcessBound:
+    """An object that cannot be pickled or copied. The error says what to do instead."""
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> NoReturn:
+        name = type(self).__name__
+        raise TypeError(
+            f"cannot pickle or copy {name!r} object: it uses connections of this process. Within the process, use the "
+            "object itself. In another process, connect there (gimmal.connect) and create the object again"
+        )

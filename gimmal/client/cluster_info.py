@@ -4,7 +4,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
-from gimmal.client.core import ClientCore
+from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.table import ALIVE, REBALANCE_ALL, Addresses
 
 VOTER: Final = "voter"

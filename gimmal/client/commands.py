@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
-from gimmal.client.calls import Call
+from gimmal.client.core.calls import Call
 from gimmal.client.numbers import integer, milliseconds
 from gimmal.client.values import Values, unreadable
 from gimmal.errors import GimmalError, InvalidArgument, TooLarge

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from gimmal.client.calls import Call
-from gimmal.client.core import ClientCore
+from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
 
 T = TypeVar("T")
 

@@ -1,13 +1,134 @@
 """Combines the arguments of `connect` with the options in a URL. An argument takes precedence."""
 
-from collections.abc import Iterable
-from typing import Final, NamedTuple
+import os
+import re
+from collections.abc import Iterable, Mapping
+from ipaddress import IPv6Address
+from pathlib import Path
+from typing import Final, NamedTuple, TypeAlias
+from urllib.parse import unquote
 
-from gimmal.client.key_source import KeySource, find_key
-from gimmal.client.seeds import options_in, parse_seeds
-from gimmal.client.transport import check_timeout
+from gimmal.client.net.transport import check_timeout
 from gimmal.errors import InvalidArgument
-from gimmal.security.key_pairs import ClientKey
+from gimmal.security.key_files import parse_client_key, read_text
+from gimmal.security.key_pairs import SECRET_PREFIX, ClientKey, hide_secrets
+
+# Reads the addresses of seeds: `host:port,host:port`, optionally as a URL `gimmal://...` with options.
+
+
+SCHEME: Final = "gimmal://"
+_OPTIONS: Final = ("timeout", "network", "key")
+_PORT: Final = 7700
+
+
+def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
+    """Return the addresses in `"host:port,host:port"`, in a URL, or in an iterable of these.
+
+    Raises:
+        InvalidArgument: there is none, or one is not `host:port`. The error has the right form.
+    """
+    given = [seeds] if isinstance(seeds, str) or not isinstance(seeds, Iterable) else list(seeds)
+    if not all(isinstance(text, str) for text in given):
+        raise TypeError(f"seeds are str, such as '127.0.0.1:{_PORT}', not {seeds!r}")
+    addresses = [address for text in given for address in _split(text.strip())]
+    for address in addresses:
+        if not _is_address(address):
+            shown = re.sub(r"[^/@]*@", "***@", hide_secrets(address))  # it may have a password
+            raise InvalidArgument(f"a seed is host:port, such as 127.0.0.1:{_PORT}, not {shown!r}{_advice(shown)}")
+    if not addresses:
+        raise InvalidArgument("no seeds: pass the client address of at least one node")
+    return tuple(dict.fromkeys(addresses))
+
+
+def options_in(seeds: str | Iterable[str]) -> dict[str, str]:
+    """Return the options of a URL such as `gimmal://host:port/?timeout=2&key=FILE`, by name.
+
+    Raises:
+        InvalidArgument: an option is unknown or empty. The error does not repeat it: it may be a password.
+    """
+    texts = [text.strip() for text in ([seeds] if isinstance(seeds, str) else seeds)]
+    queries = [text.partition("?")[2] for text in texts if text.startswith(SCHEME)]
+    fields = [field.partition("=") for query in queries for field in query.split("&") if field]
+    if not all(name in _OPTIONS and value for name, _, value in fields):
+        raise InvalidArgument(f"the URL has an unknown or empty option: the options are {', '.join(_OPTIONS)}")
+    return {name: unquote(value) for name, _, value in fields}
+
+
+def _split(text: str) -> list[str]:
+    if text.startswith(SCHEME):
+        text = text.removeprefix(SCHEME).partition("?")[0].removesuffix("/")
+    return [address.strip() for address in text.split(",")]
+
+
+def _is_address(address: str) -> bool:
+    """Return whether a text is `host:port`, with brackets around an IPv6 host."""
+    host, _, port = address.rpartition(":")
+    is_host = bool(host) and host.isprintable() and not re.search(r"[\s/@?#]", host)
+    if is_host and (":" in host or host[0] == "["):
+        is_host = host[0] == "[" and host[-1] == "]" and _is_ipv6(host[1:-1])
+    return is_host and port.isascii() and port.isdigit() and 0 < int(port[:6]) < 65_536
+
+
+def _is_ipv6(host: str) -> bool:
+    try:
+        IPv6Address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _advice(address: str) -> str:
+    """Return the right form of an address, if it can be guessed."""
+    bare = re.sub(r"^\w+://", "", address)
+    bare = re.sub(r"^.*@|[/?#].*$", "", bare).strip().rstrip(":")
+    if bare.isdigit():
+        bare = f"127.0.0.1:{bare}"
+    host, _, port = bare.rpartition(":")
+    for guess in (bare, re.sub(r"[\s;]+", ",", bare), f"[{host}]:{port}", f"[{bare}]:{_PORT}", f"{bare}:{_PORT}"):
+        if all(map(_is_address, guess.split(","))):
+            return f": use {guess}"
+    return ""
+
+
+# Finds the key of a client: an argument, the URL of the cluster, or the environment.
+
+
+KeySource: TypeAlias = str | os.PathLike[str] | ClientKey | None
+"""A key file, or a key. With `NO_KEY`, a client uses no key, whatever the environment has."""
+
+NO_KEY: Final = ""
+_FILES: Final = ("GIMMAL_KEY_FILE", "GIMMAL_CLUSTER_KEY_FILE")
+_CONTENTS: Final = ("GIMMAL_KEY", "GIMMAL_CLUSTER_KEY")
+
+
+def find_key(
+    given: KeySource, seeds: str | Iterable[str] = (), environment: Mapping[str, str] = os.environ
+) -> ClientKey | None:
+    """Return the key for a cluster; None for a cluster without keys.
+
+    The sources are `given`, then `?key=FILE` in a URL, then the variables GIMMAL_KEY_FILE and GIMMAL_KEY (the content),
+    then those of a node, so that `gimmal health` works in its container.
+
+    Raises:
+        ConfigError: the file cannot be read, or has no valid key.
+        InvalidArgument: a secret was given instead of a file.
+    """
+    if isinstance(given, ClientKey):
+        return given
+    if given is None:
+        given = options_in(seeds).get("key")
+    if given is None:
+        for file, content in zip(_FILES, _CONTENTS, strict=True):
+            if environment.get(file):
+                return parse_client_key(read_text(Path(environment[file]), "key file"), environment[file])
+            if environment.get(content):
+                return parse_client_key(environment[content], content)
+    if not given:
+        return None
+    if SECRET_PREFIX in os.fspath(given):
+        raise InvalidArgument("a key is the name of a key file: a secret in an argument or a URL appears in logs")
+    return parse_client_key(read_text(Path(given), "key file"), str(given))
+
 
 _TIMEOUT_S: Final = 5.0
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Generator
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from gimmal.client.calls import Call
+from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError

@@ -8,8 +8,8 @@ from collections import Counter
 from itertools import accumulate
 from typing import Any, Final
 
-from gimmal.client.calls import Call
-from gimmal.client.core import ClientCore
+from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
 from gimmal.client.plans import Plan
 from gimmal.wire import commands, limits
 
@@ -21,8 +21,8 @@ _DELETED_AT_ONCE: Final = 4_096
 class Sweep:
     """A read of all keys with a prefix that is under way. `code` is one of `commands.PAGED`.
 
-    Each partition that is not finished has a cursor: (position, removals). `gimmal.store.kv` explains why it misses no
-    key.
+    Each partition that is not finished has a cursor: (position, removals). `gimmal.store.keys` explains why it misses
+    no key.
     """
 
     def __init__(self, code: int, prefix: bytes, core: ClientCore) -> None:

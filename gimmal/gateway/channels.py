@@ -7,8 +7,8 @@ import asyncio
 import logging
 from typing import Final
 
-from gimmal.client.pubsub.aio_subscription import AsyncSubscription
-from gimmal.client.pubsub.events import Gap
+from gimmal.client.aio.subscription import AsyncSubscription
+from gimmal.client.pubsub.inbox import Gap
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.resp import Reply, ReplyError
 from gimmal.gateway.words import has_word, word_of

@@ -4,8 +4,8 @@ import asyncio
 import logging
 from dataclasses import dataclass, field
 
-from gimmal.client.aio import AsyncClient
-from gimmal.client.pubsub.aio_subscription import AsyncSubscription
+from gimmal.client.aio.client import AsyncClient
+from gimmal.client.aio.subscription import AsyncSubscription
 from gimmal.gateway.resp import REPLY_BYTES_MAX, Push, Reply, encode
 from gimmal.gateway.scans import Scans
 from gimmal.gateway.settings import Settings

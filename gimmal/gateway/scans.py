@@ -9,9 +9,9 @@ import re
 import secrets
 from typing import Final
 
-from gimmal.client.aio import AsyncClient
+from gimmal.client.aio.client import AsyncClient
 from gimmal.gateway.resp import ReplyError
-from gimmal.pubsub.patterns import Patterns
+from gimmal.node.pubsub.patterns import Patterns
 from gimmal.wire import limits
 
 SCANS_MAX: Final = 128

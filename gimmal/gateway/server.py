@@ -14,7 +14,7 @@ import socket
 from collections.abc import Callable
 from typing import Final
 
-from gimmal.client.aio import AsyncClient
+from gimmal.client.aio.client import AsyncClient
 from gimmal.endpoints import Endpoint
 from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.gateway.channels import end_subscriptions

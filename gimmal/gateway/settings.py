@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Final
 
-from gimmal.client.seeds import parse_seeds
+from gimmal.client.options import parse_seeds
 from gimmal.endpoints import NO_ADDRESS, Endpoint, look_up
 from gimmal.errors import ConfigError
 

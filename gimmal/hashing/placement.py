@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from fractions import Fraction
 from itertools import chain
 
-from gimmal.hashing.copies import place_copies
 from gimmal.hashing.leaders import choose_leaders
+from gimmal.hashing.replicas import place_copies
 from gimmal.hashing.ring import Member, Ring
 from gimmal.hashing.slots import check_partitions
 from gimmal.hashing.steps import WORK_PER_STEP, Steps, run

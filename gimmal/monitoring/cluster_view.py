@@ -5,8 +5,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-from gimmal.client.admin import ask_status
-from gimmal.client.key_source import KeySource
+from gimmal.client.admin.requests import ask_status
+from gimmal.client.options import KeySource
 from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow
 from gimmal.errors import GimmalError
 from gimmal.node.clocks import read_clocks

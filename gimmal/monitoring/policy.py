@@ -15,8 +15,8 @@ from typing import Final
 
 from gimmal.errors import ConfigError
 from gimmal.monitoring.http_server import HttpError, Request
-from gimmal.node.access_control import AccessControl
 from gimmal.node.config import NodeConfig, is_loopback
+from gimmal.node.net.authenticator import AccessControl
 from gimmal.security.key_files import parse_client_key, read_text
 from gimmal.security.key_pairs import encode
 from gimmal.types import Command

@@ -13,10 +13,10 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
-from gimmal.client.admin import ask_status
-from gimmal.client.key_source import KeySource
+from gimmal.client.admin.requests import ask_status
+from gimmal.client.options import KeySource
 from gimmal.client.queues.admin import sample_dead_letters
-from gimmal.client.sync import Client
+from gimmal.client.sync.client import Client
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound
 from gimmal.monitoring.http_server import HttpError
 from gimmal.monitoring.metrics import shown_name

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from gimmal.client.arguments import name_bytes, parse_queue_name
-from gimmal.client.key_source import NO_KEY, KeySource
+from gimmal.client.options import NO_KEY, KeySource
 from gimmal.errors import InvalidArgument
 from gimmal.monitoring import metrics
 from gimmal.monitoring.cluster_view import ClusterView
@@ -20,10 +20,10 @@ from gimmal.monitoring.http_server import Handler, HttpError, Request, Response,
 from gimmal.monitoring.policy import Policy
 from gimmal.monitoring.queue_view import QueueView
 from gimmal.monitoring.readiness import risk_of_stopping
-from gimmal.node.access_control import AccessControl
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.metered_core import MeteredCore
+from gimmal.node.net.authenticator import AccessControl
 from gimmal.wire.queue_commands import DEAD_LETTERS, REDRIVE
 
 logger = logging.getLogger("gimmal.node")

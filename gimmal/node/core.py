@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING
 from gimmal.cluster.raft import Save
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.cluster_clock import FAR_MS, TIMED, ClusterClock, describe_offset
-from gimmal.node.control_plane import ControlPlane
-from gimmal.node.data_plane import DataPlane
+from gimmal.node.config import NodeSettings
+from gimmal.node.control.plane import ControlPlane
+from gimmal.node.data.plane import DataPlane
 from gimmal.node.event_log import Level
-from gimmal.node.settings import NodeSettings
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.types import Instant

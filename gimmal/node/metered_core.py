@@ -10,8 +10,8 @@ from random import Random
 from typing import Final
 
 from gimmal.node.clocks import read_clocks
+from gimmal.node.config import NodeSettings
 from gimmal.node.core import NodeCore
-from gimmal.node.settings import NodeSettings
 from gimmal.types import Instant
 from gimmal.wire.commands import FIRST_OWN
 from gimmal.wire.messages import Message, Reply, Request

@@ -11,24 +11,45 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from random import SystemRandom
 from typing import Final, TypeAlias
 
 from gimmal.allocator import reuse_large_buffers
 from gimmal.cluster.raft import read_journal
 from gimmal.errors import ConfigError
-from gimmal.node.access_control import AccessControl, open_access
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
-from gimmal.node.fault_injection import FaultFile
-from gimmal.node.journal_file import JournalFile
-from gimmal.node.journal_recovery import confirm_sync, recover_journal
-from gimmal.node.log_files import LogFiles
-from gimmal.node.log_scrub import scrub
 from gimmal.node.metered_core import MeteredCore
-from gimmal.node.random_source import BufferedRandom
-from gimmal.node.replica_log import ReplicaLog
+from gimmal.node.net.authenticator import AccessControl, open_access
+from gimmal.node.net.faults import FaultFile
 from gimmal.node.server import Server
+from gimmal.node.storage.files import LogFiles
+from gimmal.node.storage.journal import JournalFile, confirm_sync, recover_journal
+from gimmal.node.storage.wal import ReplicaLog, scrub
+
+# Unpredictable random numbers without a system call for each. Every reply needs one for its receipt.
+
+
+_WORD_BITS: Final = 64
+_BUFFER_BYTES: Final = 4_096
+
+
+class BufferedRandom(SystemRandom):
+    """A `SystemRandom` that reads ahead. Only one thread may use it, and the process must not fork."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._words: list[int] = []
+
+    def getrandbits(self, k: int, /) -> int:
+        """Return an integer of `k` random bits."""
+        if not 0 <= k <= _WORD_BITS:
+            return super().getrandbits(k)
+        if not self._words:
+            self._words = memoryview(os.urandom(_BUFFER_BYTES)).cast("Q").tolist()
+        return self._words.pop() >> (_WORD_BITS - k)
+
 
 logger = logging.getLogger("gimmal.node")
 
@@ -44,7 +65,7 @@ _OpenHttp: TypeAlias = Callable[[NodeConfig, MeteredCore, AccessControl | None],
 
 
 def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _OpenHttp | None = None) -> None:
-    """Run a node until SIGTERM or SIGINT. A `faults_file` enables fault injection (`gimmal.node.fault_injection`).
+    """Run a node until SIGTERM or SIGINT. A `faults_file` enables fault injection (`gimmal.node.net.faults`).
 
     `open_http` returns the service for the setting `http`. It uses a client, which this package cannot import.
 

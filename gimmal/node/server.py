@@ -20,24 +20,21 @@ from typing import Any, Final, TypeAlias
 import zmq
 
 from gimmal.errors import GimmalError, LocalProtocolError, RemoteProtocolError
-from gimmal.node.access_control import AccessControl
 from gimmal.node.clocks import drained, read_clocks
 from gimmal.node.config import ALWAYS, DISK, MEMORY, NodeConfig
-from gimmal.node.connection_monitor import ConnectionMonitor, Connections
 from gimmal.node.core import NodeCore
-from gimmal.node.fault_injection import FaultFile, FaultyLinks
-from gimmal.node.guard import Guard
-from gimmal.node.journal_file import JournalFile
-from gimmal.node.listeners import open_listeners
-from gimmal.node.log_schedule import LogSchedule
-from gimmal.node.log_worker import LogWorker
-from gimmal.node.peer_transport import PeerLinks
-from gimmal.node.relay import Relay
-from gimmal.node.replica_log import ReplicaLog
-from gimmal.node.subscriber_backlog import CHECK_AFTER_BYTES, SubscriberBacklog
-from gimmal.node.subscription_shares import SubscriptionShares
-from gimmal.node.topic_memory import TopicMemory
-from gimmal.node.transport import ReceivingSocket
+from gimmal.node.net.authenticator import AccessControl
+from gimmal.node.net.authorizer import Guard
+from gimmal.node.net.connections import ConnectionMonitor, Connections
+from gimmal.node.net.faults import FaultFile, FaultyLinks
+from gimmal.node.net.listeners import open_listeners
+from gimmal.node.net.peers import PeerLinks
+from gimmal.node.net.relay import Relay
+from gimmal.node.net.sockets import ReceivingSocket
+from gimmal.node.net.subscribers import CHECK_AFTER_BYTES, SubscriberBacklog, SubscriptionShares, TopicMemory
+from gimmal.node.storage.flusher import LogSchedule, LogWorker
+from gimmal.node.storage.journal import JournalFile
+from gimmal.node.storage.wal import ReplicaLog
 from gimmal.types import Instant
 from gimmal.wire.codec import decode, encode, frames
 from gimmal.wire.kinds import FROM_CLIENTS, FROM_NODES

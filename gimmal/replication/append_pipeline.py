@@ -18,8 +18,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from gimmal.backoff import backoff_s
+from gimmal.replication.leader_state import Progress
 from gimmal.replication.log import Batch, Section
-from gimmal.replication.progress import Progress
 from gimmal.replication.replica import Replica
 from gimmal.types import Incarnation
 from gimmal.wire.peer_messages import BLANK, Append, AppendAck
@@ -102,7 +102,7 @@ class AppendPipeline:
     def retry_now(self, progress: Progress) -> None:
         """Queue a refused partition without waiting for the retry timeout, because its alignment has changed.
 
-        Alignment finds the last entry that both logs have: `gimmal.replication.progress`.
+        Alignment finds the last entry that both logs have: `gimmal.replication.leader_state`.
         """
         replica = self._refused.pop(progress, None)
         if replica is not None:

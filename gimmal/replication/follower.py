@@ -10,8 +10,8 @@ from math import inf
 from typing import Final
 
 from gimmal.errors import RemoteProtocolError
+from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.log import History, Section
-from gimmal.replication.partition_state import PartitionState
 from gimmal.replication.replica import Replica
 from gimmal.replication.snapshot_transfer import RESEND_AFTER_S, IncomingSnapshot
 from gimmal.store.footprint import Footprint

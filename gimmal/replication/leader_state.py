@@ -12,9 +12,97 @@
 
 from typing import NamedTuple
 
-from gimmal.replication.partition_state import PartitionState
-from gimmal.replication.progress import Progress
 from gimmal.types import Incarnation
+
+# The leader's view of one follower's log in one leader epoch, like `Progress` in etcd's Raft.
+#
+#     ALIGNING    the leader searches the last common entry; the follower truncates its log there
+#     STREAMING   the logs agree up to `match`; the leader sends entries without waiting for acknowledgements
+#     INSTALLING  the log no longer has the next entry; the leader sends a snapshot and no entries
+#
+#         ALIGNING --acknowledged--> STREAMING
+#         ALIGNING, STREAMING --next entry compacted--> INSTALLING --complete--> STREAMING
+#
+# The leader also sends entries in ALIGNING: its first guess, the end of the log when the epoch began, is mostly right.
+# Invariants: `match < next`, and `match` never decreases. A new epoch starts with a new `Progress`.
+
+
+class Progress:
+    """The progress of `member`, a follower of one partition.
+
+    - `match`: the follower's log equals the leader's up to this sequence number; -1 if unknown.
+    - `next`: the next sequence number to send.
+    - `aligns_at`: where the follower has to truncate its log; None once it has acknowledged that.
+    - `sent_commit`: the highest commit position sent to the follower.
+    - `is_installing`: whether a snapshot is in progress.
+    """
+
+    __slots__ = ("aligns_at", "is_installing", "match", "member", "next", "sent_commit")
+
+    def __init__(self, member: Incarnation, guess: int) -> None:
+        self.member = member
+        self.match = -1
+        self.aligns_at: int | None = guess
+        self.next = guess + 1
+        self.sent_commit = 0
+        self.is_installing = False
+
+    def align(self, common: int) -> None:
+        """Truncate the follower's log to the entry `common`, and send the entries after it."""
+        self.aligns_at = common
+        self.next = common + 1
+        self.sent_commit = 0
+
+    def on_acknowledged(self, seq: int) -> bool:
+        """Record that the logs agree up to `seq`; return whether `match` has increased."""
+        self.aligns_at = None
+        if seq <= self.match:
+            return False
+        self.match = seq
+        if seq >= self.next:
+            self.next = seq + 1
+        return True
+
+    def rewind(self) -> None:
+        """Treat all unacknowledged entries as lost: send them again."""
+        self.sent_commit = 0
+        if self.aligns_at is not None:
+            self.next = self.aligns_at + 1
+        else:
+            self.next = self.match + 1
+
+    def on_installed(self, seq: int) -> None:
+        """Record that the follower has installed the snapshot taken at `seq`."""
+        self.is_installing = False
+        self.aligns_at = None
+        self.match = max(self.match, seq)
+        self.next = self.match + 1
+
+
+# The state of one partition in the cluster table, in the form that its replicas need.
+
+
+class PartitionState(NamedTuple):
+    """One partition row of the cluster table, with the incarnations of the nodes it names.
+
+    - `epoch`: the leader epoch; increases with each change of leader (Kafka KIP-101).
+    - `version`: increases with each change of the row (Kafka's partition epoch).
+    - `holders`: the nodes that are assigned a replica and are not fenced, in their registered incarnation.
+    - `in_sync`: the in-sync replicas (ISR). Nothing commits while there are fewer than `min_in_sync`.
+    - `reset_epoch`: entries of lower epochs are void, because an operator or the configuration accepted data loss.
+      Only the log of node `survivor` still counts; if that is empty, the partition has started empty.
+    - `is_under_replicated`: fewer replicas are in sync than the partition has, without those that are being added.
+    """
+
+    epoch: int
+    version: int
+    leader: Incarnation | None
+    holders: tuple[Incarnation, ...]
+    in_sync: tuple[Incarnation, ...]
+    min_in_sync: int
+    reset_epoch: int = 0
+    survivor: str = ""
+    is_under_replicated: bool = False
 
 
 class PendingIsr(NamedTuple):

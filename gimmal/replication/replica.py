@@ -14,13 +14,11 @@ applied. Rules for followers and for data loss: `docs/consensus.md`.
 from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
-from gimmal.replication.leader_state import LeaderState
+from gimmal.replication.leader_state import LeaderState, PartitionState, Progress
 from gimmal.replication.log import Batch, History, Log, LogMemory, Section
-from gimmal.replication.partition_state import PartitionState
-from gimmal.replication.progress import Progress
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.holdings import Holdings
+from gimmal.store.memory import Holdings
 from gimmal.types import Command, Entry, Incarnation, Origin
 from gimmal.wire import commands
 

@@ -15,7 +15,7 @@ from itertools import count
 from math import inf
 from typing import Final, NamedTuple, TypeAlias
 
-from gimmal.replication.progress import Progress
+from gimmal.replication.leader_state import Progress
 from gimmal.replication.replica import Replica
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint

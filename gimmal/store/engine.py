@@ -9,16 +9,19 @@ one of them. An entry with a session passes `Sessions.apply` first, which skips 
 `freeze` copies the state for a `snapshot`; `digest` compares the states of two replicas.
 """
 
+from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Any, Final
 
-from gimmal.store import kv, queues, sessions, snapshot
-from gimmal.store.deleted import Deleted
-from gimmal.store.footprint import Footprint
-from gimmal.store.queues.queue_snapshot import freeze as freeze_queues
+from gimmal.store import keys as kv
+from gimmal.store import queues, sessions, snapshot
+from gimmal.store.footprint import Deleted, Footprint
+from gimmal.store.queues.snapshot import DELIVERY
+from gimmal.store.queues.snapshot import freeze as freeze_queues
 from gimmal.types import Command, Entry
-from gimmal.wire import commands, limits
+from gimmal.wire import commands, limits, queue_commands
 from gimmal.wire.codec import pack_tree
+from gimmal.wire.messages import Wire
 
 _DIGEST_BYTES: Final = 8
 _DIGEST_CHUNK_BYTES: Final = 64 * 1024  # part of the digest's definition: another size gives another digest
@@ -167,3 +170,30 @@ class Engine:
 
     def _write_sessions(self) -> dict[int, sessions.Window]:
         return {session: window.copy() for session, window in self.sessions.write_sessions.items()}
+
+
+# The state of a partition in a backup: a snapshot without secrets.
+#
+# Every client may read it. So it has no write sessions, and no ids of clients that have messages in flight: these ids
+# give the right to settle the messages.
+
+
+_NO_CLIENT: Final = bytes(queue_commands.CLIENT_BYTES)
+
+
+def backup_chunks(engine: Engine, bytes_max: int, items_max: int) -> Iterator[Wire]:
+    """Yield the chunks of the present state, as `snapshot.chunks` does. `snapshot.Assembly` reads them."""
+    frozen = engine.freeze()._replace(write_sessions={})
+    for position, items in snapshot.chunks(frozen, bytes_max, items_max):
+        yield position, tuple([_without_client(item) if item[0] == DELIVERY else item for item in items])
+
+
+def highest_number(engine: Engine, seq: int) -> int:
+    """Return the highest version, message number or token that a partition has used up to entry `seq`."""
+    queues = engine.queues
+    return max(seq + engine.numbers.offset, queues.deleted_last, *(shard.last for shard in queues.shards.values()))
+
+
+def _without_client(item: Wire) -> Wire:
+    kind, number, place, counts, (client, consumer, request), failures = item
+    return kind, number, place, counts, (_NO_CLIENT if client else b"", consumer, request), failures

@@ -6,14 +6,14 @@ the session that has no reply yet. The partition keeps a `Window` of replies per
 floor also names higher numbers that the client has given up, which the partition then refuses, however late they come.
 
 Sessions are replicated state: all replicas have the same windows, and snapshots contain them. They have limits of their
-own (`gimmal.wire.limits`) and do not count as memory of a node. `gimmal.leader.idle_sessions` closes idle sessions.
+own (`gimmal.wire.limits`) and do not count as memory of a node. `gimmal.node.data.sessions` closes idle sessions.
 """
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from gimmal.store.kv import Refused
+from gimmal.store.keys import Refused
 from gimmal.types import Command, Entry
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import pack_tree, unpack_tree

@@ -2,7 +2,7 @@
 
 The sender calls `Engine.freeze` and `chunks`, the receiver `Assembly` and `Engine.assembled`. A chunk is `(position of
 its first item, items)`. Items have the order of the state, so scan positions stay valid. They are those of queue shards
-(`gimmal.store.queues.queue_snapshot`) and
+(`gimmal.store.queues.snapshot`) and
 
     HEAD      removals, `Queues.deleted_last`, number of records, of sessions, of shards    the first item
     RECORD    key, record, expires_at_ms | 0
@@ -17,9 +17,9 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from gimmal.store.footprint import Footprint
-from gimmal.store.kv import VERSION_BYTES, Refused
+from gimmal.store.keys import VERSION_BYTES, Refused
 from gimmal.store.queues import Queues
-from gimmal.store.queues import queue_snapshot as queues
+from gimmal.store.queues import snapshot as queues
 from gimmal.store.sessions import Window, bytes_of, window_of
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal, Wire

@@ -10,13 +10,13 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from gimmal.testing.channel_ledger import ChannelLedger, ChannelResult
-    from gimmal.testing.history import History, Operation
-    from gimmal.testing.ledgers import CounterLedger, CounterResult, SetLedger, SetResult
-    from gimmal.testing.linearizability import KeyViolation, Linearizability, check_linearizability
+    from gimmal.testing.checkers.channel_ledger import ChannelLedger, ChannelResult
+    from gimmal.testing.checkers.history import History, Operation
+    from gimmal.testing.checkers.ledgers import CounterLedger, CounterResult, SetLedger, SetResult
+    from gimmal.testing.checkers.linearizability import KeyViolation, Linearizability, check_linearizability
+    from gimmal.testing.checkers.queue_ledger import QueueLedger, QueueResult
+    from gimmal.testing.checkers.violation import ConsistencyViolation, Undecided
     from gimmal.testing.local_cluster import LocalCluster
-    from gimmal.testing.queue_ledger import QueueLedger, QueueResult
-    from gimmal.testing.violation import ConsistencyViolation, Undecided
 
 __all__ = [
     "ChannelLedger",
@@ -38,13 +38,13 @@ __all__ = [
 ]
 
 _NAMES_BY_MODULE = {
-    "channel_ledger": ("ChannelLedger", "ChannelResult"),
-    "history": ("History", "Operation"),
-    "ledgers": ("CounterLedger", "CounterResult", "SetLedger", "SetResult"),
-    "linearizability": ("KeyViolation", "Linearizability", "check_linearizability"),
+    "checkers.channel_ledger": ("ChannelLedger", "ChannelResult"),
+    "checkers.history": ("History", "Operation"),
+    "checkers.ledgers": ("CounterLedger", "CounterResult", "SetLedger", "SetResult"),
+    "checkers.linearizability": ("KeyViolation", "Linearizability", "check_linearizability"),
     "local_cluster": ("LocalCluster",),
-    "queue_ledger": ("QueueLedger", "QueueResult"),
-    "violation": ("ConsistencyViolation", "Undecided"),
+    "checkers.queue_ledger": ("QueueLedger", "QueueResult"),
+    "checkers.violation": ("ConsistencyViolation", "Undecided"),
 }
 _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 

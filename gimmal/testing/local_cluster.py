@@ -5,33 +5,186 @@ cluster ends, even if it is killed. Forked processes can use the cluster, but no
 """
 
 import atexit
+import json
+import math
 import os
 import shutil
 import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Literal, Self
 
-from gimmal.client.aio import AsyncClient, connect_async
+from gimmal.client.admin.requests import CopiesReport, compare_copies
+from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.arguments import count_of, parse_queue_name
 from gimmal.client.commands import Key, encode_key
-from gimmal.client.copies import CopiesReport, compare_copies
-from gimmal.client.key_source import NO_KEY
-from gimmal.client.sync import Client, connect
+from gimmal.client.options import NO_KEY
+from gimmal.client.sync.client import Client, connect
 from gimmal.errors import ClientClosed, InvalidArgument, NoRoute
 from gimmal.hashing import PARTITIONS_DEFAULT, check_partitions, key_slot, partition_of
-from gimmal.testing.cluster_keys import ClusterKeys
-from gimmal.testing.faults import FaultLog
+from gimmal.node.net.faults import DELAY_MAX_S, STAMP_BYTES, FaultKind
+from gimmal.security.access import Access
+from gimmal.security.access_text import with_key
+from gimmal.security.key_files import client_key_text, cluster_key_text, write_new
+from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_name
 from gimmal.testing.node_checks import NodeChecks, check_balanced, check_left
-from gimmal.testing.node_logs import NodeLogs, tail_of
-from gimmal.testing.ports import NodeAddresses, free_places
-from gimmal.testing.processes import ProcessGroup
+from gimmal.testing.processes import NodeAddresses, ProcessGroup, free_places
 from gimmal.wire.limits import SHARDS_MAX
+
+# The log files of the nodes of a `LocalCluster`.
+
+
+_TAIL_LINES: Final = 20
+
+
+class NodeLogs:
+    """One file for each node, by name."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def file(self, name: str) -> Path:
+        """Return the file that the output of a node goes to."""
+        return self._directory / f"{name}.log"
+
+    def read(self, name: str) -> str:
+        """Return the complete log of a node; empty if it has none."""
+        file = self.file(name)
+        return file.read_text(errors="backslashreplace") if file.exists() else ""
+
+    def tail(self, name: str, lines: int = _TAIL_LINES) -> str:
+        """Return the last lines of a log."""
+        return tail_of(self.read(name), lines)
+
+    def shown(self, name: str) -> str:
+        """Return the end of a log, for error messages."""
+        tail = self.tail(name)
+        return f"its log ends with:\n{tail}" if tail else "its log is empty"
+
+
+def tail_of(log: str, lines: int = _TAIL_LINES) -> str:
+    """Return the last lines of a log."""
+    return "\n".join(log.splitlines()[-lines:])
+
+
+# The keys and the access file of a `LocalCluster`.
+
+
+HTTP_PASSWORD: Final = "gimmal-local-cluster"  # noqa: S105 - for tests on loopback
+
+
+class ClusterKeys:
+    """A key that the nodes share, and clients with keys of their own. `flags` are those of every node."""
+
+    def __init__(self, directory: Path) -> None:
+        self.cluster = ClusterKey((KeyPair.create(),))
+        self.access_file = directory / "access.toml"
+        self._directory = directory
+        write_new(directory / "cluster.key", cluster_key_text(self.cluster))
+        self.access_file.touch()
+        self.flags = [f"--cluster-key-file={directory / 'cluster.key'}", f"--access-file={self.access_file}"]
+        write_new(directory / "http.password", HTTP_PASSWORD)
+        self.flags.append(f"--http-password-file={directory / 'http.password'}")
+
+    def add(self, name: str, rights: dict[str, Sequence[str] | bool]) -> Path:
+        """Make a key for a client, and add it to the access file; return the key file."""
+        key = ClientKey(name, KeyPair.create(), self.cluster.publics)
+        try:
+            check_name(name)
+            text = with_key(self.access_file.read_text(encoding="utf-8"), name, key.pair.public, rights)
+        except ValueError as reason:
+            raise InvalidArgument(f"cannot make a key for client {name!r}: {reason}") from None
+        file = self._directory / f"{name}.key"
+        write_new(file, client_key_text(key))
+        self.replace_access(text)
+        return file
+
+    def digest(self) -> str:
+        """Return the digest of the access file, which nodes report when they use it."""
+        return Access.parse(self.access_file.read_text(encoding="utf-8")).digest
+
+    def replace_access(self, text: str) -> None:
+        """Replace the content of the access file at once."""
+        changed = self.access_file.with_suffix(".new")
+        changed.write_text(text, encoding="utf-8")
+        changed.replace(self.access_file)
+
+
+# Writes the faults of a `LocalCluster` to the file that all its nodes read (`gimmal.node.net.faults`).
+#
+# The file keeps all faults since the cluster was created. So a node that is restarted, or that was paused when a fault
+# was written, applies the same faults as the others.
+
+
+class FaultLog:
+    """A new file of faults. When a method returns, its fault applies to all nodes that were started with `flags`.
+
+    Without `is_enabled`, there are no flags, and each fault raises `InvalidArgument`.
+    """
+
+    def __init__(self, file: Path, *, is_enabled: bool = True) -> None:
+        self.file = file
+        self.flags = [f"--testing-faults={file}"] if is_enabled else []
+        file.touch(mode=0o600)
+        file.write_bytes(bytes(STAMP_BYTES))
+
+    def add_node(self, name: str, peer: str) -> None:
+        """Write the peer address of a node; call it before the node starts."""
+        self._write(FaultKind.NODE, name, peer)
+
+    def isolate(self, name: str, *, clients: bool) -> None:
+        """Drop all messages between a node and the others; with `clients`, also those between it and clients."""
+        self._write(FaultKind.ISOLATE, name, clients)
+
+    def partition(self, first: tuple[str, ...], second: tuple[str, ...], *, one_way: bool) -> None:
+        """Drop all messages between two groups of nodes; with `one_way`, only those from the first to the second.
+
+        Raises:
+            InvalidArgument: a group is empty, or a node is in both.
+        """
+        for name in first:
+            if name in second:
+                raise InvalidArgument(f"cannot partition the cluster: node {name} is in both groups; name it in one")
+        if not first or not second:
+            raise InvalidArgument("cannot partition the cluster: a group is empty; name at least one node in each")
+        self._write(FaultKind.CUT, first, second, one_way)
+
+    def slow(self, sender: str, receiver: str, delay: float) -> None:
+        """Delay each message from one node to another by `delay` seconds.
+
+        Raises:
+            InvalidArgument: both are the same node, or the delay is not 0 to 60 s.
+        """
+        if sender == receiver:
+            raise InvalidArgument(
+                f"cannot delay messages from node {sender} to itself: name another node as the receiver"
+            )
+        if not math.isfinite(delay) or not 0 <= delay <= DELAY_MAX_S:
+            raise InvalidArgument(f"invalid delay {delay!r}: give 0 to {DELAY_MAX_S:g} seconds")
+        self._write(FaultKind.SLOW, sender, receiver, delay)
+
+    def heal(self) -> None:
+        """End all faults."""
+        self._write(FaultKind.HEAL)
+
+    def _write(self, word: FaultKind, *rest: object) -> None:
+        if not self.flags and word is not FaultKind.NODE:
+            raise InvalidArgument(
+                "cannot change network faults: the nodes run without fault injection; use network_faults=True"
+            )
+        # Each is one unbuffered write, so that a forked process can write faults too.
+        try:
+            with self.file.open("ab", buffering=0) as file:
+                file.write(json.dumps([word, *rest]).encode() + b"\n")
+        finally:  # nodes read the file only after a new stamp, also if a signal handler has raised
+            with self.file.open("r+b", buffering=0) as file:
+                file.write(os.urandom(STAMP_BYTES))
+
 
 START_TIMEOUT_S: Final = 60.0
 MOVE_TIMEOUT_S: Final = 120.0

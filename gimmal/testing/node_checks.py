@@ -7,16 +7,16 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from gimmal.client.admin import ask_status, send_admin_command
-from gimmal.client.balance import imbalance
+from gimmal.client.admin.balance import imbalance
+from gimmal.client.admin.requests import ask_status, send_admin_command
 from gimmal.client.cluster_info import Cluster
-from gimmal.client.key_source import KeySource
-from gimmal.client.sync import Client, connect
+from gimmal.client.options import KeySource
+from gimmal.client.sync.client import Client, connect
 from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome
 from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.table import Addresses
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute, OperationTimeout
-from gimmal.testing.ports import NodeAddresses
+from gimmal.testing.processes import NodeAddresses
 
 _ASK_TIMEOUT_S: Final = 2.0
 _ADMIN_TIMEOUT_S: Final = 5.0

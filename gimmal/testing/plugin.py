@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @pytest.fixture(scope="session")
 def gimmal_cluster() -> "Iterator[LocalCluster]":
     """A `LocalCluster` of three nodes, shared by all tests of the session."""
-    from gimmal.testing.local_cluster import LocalCluster  # noqa: PLC0415 - it loads ZeroMQ
+    from gimmal.testing.local_cluster import LocalCluster  # noqa: PLC0415
 
     with LocalCluster(nodes=3) as cluster:
         yield cluster

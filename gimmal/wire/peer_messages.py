@@ -301,7 +301,7 @@ class Rows(PeerMessage):
     table: Wire
 
 
-# -- leadership transfer: gimmal.node.operation_handler ------------------------------------------------------------
+# -- leadership transfer: gimmal.node.data.handler ------------------------------------------------------------
 
 
 @dataclass(slots=True)

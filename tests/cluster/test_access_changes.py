@@ -11,8 +11,8 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 import gimmal
-from gimmal.client.admin import ask_digests
-from gimmal.client.key_source import find_key
+from gimmal.client.admin.requests import ask_digests
+from gimmal.client.options import find_key
 from gimmal.security.curve import connecting_options
 from gimmal.testing import LocalCluster
 from gimmal.wire import rights

@@ -8,8 +8,8 @@ import time
 import pytest
 
 from gimmal.endpoints import Endpoint, numeric
-from gimmal.node import address_probe
-from gimmal.node.address_probe import ProbeResult, probe_address
+from gimmal.node.net import peers as address_probe
+from gimmal.node.net.peers import ProbeResult, probe_address
 from tests.cluster.test_peer_transport import free_address
 
 

@@ -9,10 +9,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.backup import files
-from gimmal.client.backup.file_format import BackupError, BackupWriter
-from gimmal.client.backup.files import back_up, restore
-from gimmal.client.sync import Client
+from gimmal.client.admin import backup as files
+from gimmal.client.admin.backup import BackupError, BackupWriter, back_up, restore
+from gimmal.client.sync.client import Client
 from gimmal.store.snapshot import Assembly
 from gimmal.testing import LocalCluster
 from tests.cluster.shell import Shell

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.client.admin import _ask, ask_status
+from gimmal.client.admin.requests import _ask, ask_status
 from gimmal.cluster.table import Table
 from gimmal.errors import OperationTimeout
 from gimmal.hashing import key_slot, partition_of

@@ -10,10 +10,9 @@ import pytest
 import zmq
 
 from gimmal import ChannelMessage, Gap, Subscription
-from gimmal.client.admin import ask_status
-from gimmal.client.key_source import find_key
-from gimmal.client.pubsub.receiver import Receiver
-from gimmal.client.pubsub.relay_links import RelayLink
+from gimmal.client.admin.requests import ask_status
+from gimmal.client.options import find_key
+from gimmal.client.pubsub.receiver import Receiver, RelayLink
 from gimmal.errors import Overloaded, PermissionDenied
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import KeyPair

@@ -14,10 +14,10 @@ import pytest
 import zmq
 
 import gimmal
-from gimmal.client.admin import ask_status
-from gimmal.node.transport import SubscriberSocket
+from gimmal.client.admin.requests import ask_status
+from gimmal.node.net.sockets import SubscriberSocket
 from gimmal.testing import LocalCluster
-from gimmal.testing.ports import free_places
+from gimmal.testing.processes import free_places
 from gimmal.wire import limits, topics
 from tests.cluster.test_hostile import MB, memory_bytes
 from tests.cluster.waiting import wait_until

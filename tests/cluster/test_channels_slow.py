@@ -8,7 +8,7 @@ from statistics import quantiles
 import pytest
 
 import gimmal
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.cluster.listener import accounts_of, listening
 from tests.cluster.test_hostile import MB, memory_bytes

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from gimmal.cli import app, main
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.errors import NoRoute
 from gimmal.testing import LocalCluster
 from tests.cluster.shell import Shell

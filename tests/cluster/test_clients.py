@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import gimmal
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.errors import ClientClosed, ConfigError, GimmalError, NoRoute, OperationTimeout
 from gimmal.testing import LocalCluster
 from tests.cluster.waiting import wait_until

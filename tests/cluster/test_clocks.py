@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.cluster.waiting import PATIENCE_S, wait_until
 

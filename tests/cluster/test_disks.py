@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.errors import GimmalError, OutOfDisk
 from gimmal.testing import LocalCluster
 from tests.cluster.power_loss import PowerLosses

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from gimmal.client.admin import ask_status, send_admin_command
+from gimmal.client.admin.requests import ask_status, send_admin_command
 from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster

@@ -14,11 +14,11 @@ import zmq
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
-from gimmal.node.fault_injection import FaultFile, FaultyLinks
-from gimmal.node.peer_transport import PeerLinks
+from gimmal.node.net.faults import FaultFile, FaultyLinks
+from gimmal.node.net.peers import PeerLinks
 from gimmal.node.server import Server
-from gimmal.testing.faults import FaultLog
-from gimmal.testing.ports import free_places
+from gimmal.testing.local_cluster import FaultLog
+from gimmal.testing.processes import free_places
 from gimmal.types import Instant
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import FetchStatus, Message, Status

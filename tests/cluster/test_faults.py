@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import gimmal
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute, OperationTimeout
 from gimmal.testing import LocalCluster
 from tests.cluster.test_node_process import node

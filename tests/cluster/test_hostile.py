@@ -17,7 +17,7 @@ import pytest
 import zmq
 
 import gimmal
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.errors import RemoteProtocolError
 from gimmal.testing import LocalCluster
 from gimmal.wire import commands

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.cli.redundancy import notes
-from gimmal.cli.status_requests import fetch_report
-from gimmal.client.admin import ask_digests, ask_status
+from gimmal.cli.admin.redundancy import notes
+from gimmal.cli.admin.report import fetch_report
+from gimmal.client.admin.requests import ask_digests, ask_status
 from gimmal.errors import AuthenticationFailed, PermissionDenied
 from gimmal.security.key_files import client_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, KeyPair
 from gimmal.testing import LocalCluster
-from gimmal.testing.ports import free_places
+from gimmal.testing.processes import free_places
 from tests.cluster.waiting import wait_until
 
 

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.errors import InvalidArgument, NoRoute
-from gimmal.testing import LocalCluster, ports
+from gimmal.testing import LocalCluster
+from gimmal.testing import processes as ports
 from tests.cluster.waiting import state_of, wait_until
 
 # --- a cluster that is well

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.cluster.test_catching_up import resident_mib
 from tests.cluster.test_copies import has_all_in_sync

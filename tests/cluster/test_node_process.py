@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.errors import GimmalError
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import FetchStatus

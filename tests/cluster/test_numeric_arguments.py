@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import gimmal
-from gimmal.client.lock import Lock
+from gimmal.client.sync.lock import Lock
 from gimmal.errors import InvalidArgument
 from gimmal.testing import LocalCluster
 

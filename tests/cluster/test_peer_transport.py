@@ -14,9 +14,10 @@ import pytest
 import zmq
 
 from gimmal.endpoints import Endpoint, numeric
-from gimmal.node import address_probe, peer_transport
-from gimmal.node.peer_transport import PeerLinks
-from gimmal.node.transport import ClientSocket, ListeningSocket
+from gimmal.node.net import peers as address_probe
+from gimmal.node.net import peers as peer_transport
+from gimmal.node.net.peers import PeerLinks
+from gimmal.node.net.sockets import ClientSocket, ListeningSocket
 from tests.cluster.waiting import PATIENCE_S
 
 Context = zmq.Context[zmq.Socket[bytes]]
@@ -24,7 +25,7 @@ Context = zmq.Context[zmq.Socket[bytes]]
 LISTENER = """
 import sys
 import zmq
-from gimmal.node.transport import ListeningSocket
+from gimmal.node.net.sockets import ListeningSocket
 
 socket = ListeningSocket(zmq.Context(), f"127.0.0.1:{sys.argv[1]}")
 print("listening", flush=True)

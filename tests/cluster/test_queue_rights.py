@@ -1,7 +1,7 @@
 """Only an administrator changes the settings of a queue, whatever commands other clients send."""
 
-from gimmal.client.calls import Call
-from gimmal.store.queues.settings import Settings
+from gimmal.client.core.calls import Call
+from gimmal.store.queues.shard import Settings
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits
 from gimmal.wire.queue_commands import DECLARE, DESCRIBE

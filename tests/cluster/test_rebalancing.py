@@ -14,9 +14,9 @@ from typing import Any, NamedTuple, TypeAlias
 
 import pytest
 
-from gimmal.client.admin import ask_status, send_admin_command
-from gimmal.client.balance import imbalance
-from gimmal.client.sync import Client
+from gimmal.client.admin.balance import imbalance
+from gimmal.client.admin.requests import ask_status, send_admin_command
+from gimmal.client.sync.client import Client
 from gimmal.cluster.meta import commands
 from gimmal.errors import GimmalError, InvalidArgument
 from gimmal.testing import LocalCluster

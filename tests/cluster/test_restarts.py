@@ -16,11 +16,11 @@ from typing import Literal, NamedTuple
 
 import pytest
 
-from gimmal.client.sync import Client
+from gimmal.client.sync.client import Client
 from gimmal.errors import OperationTimeout, StaleLease, Unavailable
 from gimmal.hashing import key_slot, partition_of
-from gimmal.storage.frames import HEADER_BYTES, encode_frame
 from gimmal.testing import LocalCluster, QueueLedger
+from gimmal.wire.segments import HEADER_BYTES, encode_frame
 from tests.cluster.power_loss import PowerLosses
 from tests.cluster.test_copies import has_all_in_sync
 from tests.cluster.waiting import wait_until

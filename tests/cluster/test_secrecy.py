@@ -14,11 +14,11 @@ import pytest
 from zmq.utils import z85
 
 import gimmal
-from gimmal.client.key_source import NO_KEY, find_key
+from gimmal.client.options import NO_KEY, find_key
 from gimmal.security.key_pairs import KeyPair, encode
 from gimmal.testing import LocalCluster
-from gimmal.testing.cluster_keys import ClusterKeys
-from gimmal.testing.ports import NodeAddresses, free_places
+from gimmal.testing.local_cluster import ClusterKeys
+from gimmal.testing.processes import NodeAddresses, free_places
 from tests.cluster.shell import Shell
 from tests.cluster.test_hostile import LONG_S
 from tests.cluster.test_node_process import node

@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 import zmq
 
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
-from gimmal.node.log_files import LogFiles
-from gimmal.node.replica_log import ReplicaLog
 from gimmal.node.server import Server
-from gimmal.testing.ports import free_places
+from gimmal.node.storage.files import LogFiles
+from gimmal.node.storage.wal import ReplicaLog
+from gimmal.testing.processes import free_places
 from gimmal.types import Instant
 from gimmal.wire import limits
 from gimmal.wire.messages import Message, Status

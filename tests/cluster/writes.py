@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import count
 
-from gimmal.client.pubsub.events import Gap
-from gimmal.client.pubsub.subscription import Subscription
-from gimmal.client.sync import Client
+from gimmal.client.pubsub.inbox import Gap
+from gimmal.client.sync.client import Client
+from gimmal.client.sync.subscription import Subscription
 from gimmal.errors import GimmalError
 from gimmal.testing import ChannelLedger
 

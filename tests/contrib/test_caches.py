@@ -19,7 +19,7 @@ import gimmal
 from gimmal.contrib import aiocache, cachelib, django, dogpile, limits
 from gimmal.contrib.entries import Namespace
 from gimmal.testing import LocalCluster
-from gimmal.testing.ports import free_ports
+from gimmal.testing.processes import free_ports
 
 
 @pytest.fixture(scope="module")

@@ -22,7 +22,7 @@ from gimmal.gateway.resp import encode
 from gimmal.gateway.scans import SCANS_MAX
 from gimmal.gateway.settings import Settings
 from gimmal.testing import LocalCluster
-from gimmal.testing.ports import free_ports
+from gimmal.testing.processes import free_ports
 from tests.cluster.waiting import wait_until
 from tests.contrib.gateway_process import gateway
 from tests.doc_pages import ROOT

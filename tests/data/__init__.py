@@ -6,7 +6,7 @@ Run `python -m tests.data` for a release, and add the new directory to the repos
 from io import BytesIO
 from pathlib import Path
 
-from gimmal.client.backup.file_format import BackupWriter
+from gimmal.client.admin.backup import BackupWriter
 from gimmal.hashing import key_slot, partition_of
 from gimmal.wire import commands, queue_commands
 from gimmal.wire.codec import pack_integer

@@ -19,11 +19,10 @@ from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
 import gimmal
-from gimmal.client.admin import ask_status
-from gimmal.client.copies import CopiesReport, compare_copies
+from gimmal.client.admin.requests import CopiesReport, ask_status, compare_copies
 from gimmal.errors import GimmalError
 from gimmal.hashing import key_slot, partition_of
-from gimmal.testing.ports import NodeAddresses, free_places
+from gimmal.testing.processes import NodeAddresses, free_places
 from tests.cluster.faults.budget import unhealthy_reason
 from tests.docker.network_faults import Machine, NetworkFaults, SlowLink
 

@@ -25,10 +25,9 @@ from gimmal.cluster.raft import Raft
 from gimmal.cluster.raft.raft_log import AppendResult
 from gimmal.cluster.table import Table
 from gimmal.node import clocks
-from gimmal.node.controlled_shutdown import LeadershipTransfer
-from gimmal.node.led_partitions import LedPartitions
-from gimmal.node.meta_member import MetaMember
-from gimmal.node.operation_handler import OperationHandler
+from gimmal.node.control.meta_member import MetaMember
+from gimmal.node.data.handler import LedPartitions, OperationHandler
+from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.replication.replica import Replica
 from gimmal.types import Incarnation
 from gimmal.wire.peer_messages import RAFT_BLANK, AppendEntries, AppendReply, Heartbeat, HeartbeatReply

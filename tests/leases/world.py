@@ -11,8 +11,8 @@ from math import inf
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from gimmal.node import meta_member
-from gimmal.node.controlled_shutdown import LeadershipTransfer, successors
+from gimmal.node.control import meta_member
+from gimmal.replication.controlled_shutdown import LeadershipTransfer, successors
 from gimmal.wire.messages import Reply
 from gimmal.wire.peer_messages import Heartbeat, HeartbeatReply, PeerMessage, RaftMessage
 from tests.changes import Change

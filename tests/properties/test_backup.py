@@ -3,9 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.client.backup.load_states import key_commands
-from gimmal.store.backup import backup_chunks, highest_number
-from gimmal.store.engine import Engine
+from gimmal.client.admin.backup import key_commands
+from gimmal.store.engine import Engine, backup_chunks, highest_number
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import Queues
 from gimmal.store.queues.loading import content_commands, queue_command

@@ -5,10 +5,8 @@ from collections.abc import Sequence
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from gimmal.client.pubsub.events import Gap
-from gimmal.client.pubsub.inbox import Inbox
-from gimmal.pubsub.broadcaster import REPEAT_MAX_S
-from gimmal.pubsub.stream import Stream
+from gimmal.client.pubsub.inbox import Gap, Inbox
+from gimmal.node.pubsub.broadcaster import REPEAT_MAX_S, Stream
 from gimmal.wire import limits, topics
 from tests.unit.channel_wire import Wire, partition_of, table_of
 

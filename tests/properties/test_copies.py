@@ -23,10 +23,8 @@ import pytest
 from gimmal.errors import RemoteProtocolError
 from gimmal.replication import snapshot_transfer
 from gimmal.replication.alter_partition import AlterPartitionQueue
-from gimmal.replication.leader_state import LeaderState
+from gimmal.replication.leader_state import LeaderState, PartitionState, Progress
 from gimmal.replication.log import Log
-from gimmal.replication.partition_state import PartitionState
-from gimmal.replication.progress import Progress
 from gimmal.replication.replica import Replica
 from gimmal.replication.snapshot_transfer import IncomingSnapshot
 from gimmal.types import Entry, Incarnation

@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.kv import Refused
+from gimmal.store.keys import Refused
 from gimmal.wire import limits
 from gimmal.wire import queue_commands as codes
 from gimmal.wire.codec import pack_tree, unpack_tree

@@ -32,7 +32,7 @@ from gimmal.cluster.raft import (
     Raft,
     RaftParameters,
 )
-from gimmal.cluster.raft.durability import Durability
+from gimmal.cluster.raft.raft_log import Durability
 from tests.slow import slow_after
 from tests.unit.raft_group import Group, Packet, Voter
 

@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.kv import VERSION_BYTES, Refused
+from gimmal.store.keys import VERSION_BYTES, Refused
 from gimmal.store.sessions import GIVEN_UP
 from gimmal.types import Entry, Floor
 from gimmal.wire import commands, limits

@@ -8,10 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.errors import ConfigError
-from gimmal.storage import frames, log_writer
-from gimmal.storage.frames import HEADER_BYTES, Header, encode_frame, encode_header, read_header
-from gimmal.storage.log_reader import LogReader
-from gimmal.storage.log_writer import LogWriter
+from gimmal.wire import segments as frames
+from gimmal.wire import segments as log_writer
+from gimmal.wire.segments import HEADER_BYTES, Header, LogReader, LogWriter, encode_frame, encode_header, read_header
 from tests.sim.disk import after_power_loss
 
 CLUSTER = bytes(range(16))

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.store.queues import timetable
-from gimmal.store.queues.timetable import Timetable
+from gimmal.store.queues import time_index as timetable
+from gimmal.store.queues.time_index import Timetable
 
 NUMBERS, TIMES = st.integers(1, 30), st.integers(0, 12)
 STEPS = st.lists(

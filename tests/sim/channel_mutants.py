@@ -5,13 +5,13 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.client.pubsub.feed import Feed
-from gimmal.pubsub.broadcaster import Broadcaster
+from gimmal.node.pubsub.broadcaster import Broadcaster
 from tests.sim import plan as kinds
 from tests.sim.mutant import Mutant
 from tests.sim.plan import Plan
 
 if TYPE_CHECKING:
-    from gimmal.pubsub.stream import Stream
+    from gimmal.node.pubsub.broadcaster import Stream
     from gimmal.wire.messages import Publication
 
 

@@ -11,10 +11,9 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.client.calls import Call
 from gimmal.client.commands import Commands
-from gimmal.client.pubsub.events import Gap
-from gimmal.client.pubsub.inbox import Inbox
+from gimmal.client.core.calls import Call
+from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.pubsub.subscriber import SubscriptionState
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, OperationTimeout

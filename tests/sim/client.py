@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from gimmal.client.calls import Call
-from gimmal.client.core import ClientCore
+from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
 from gimmal.errors import RemoteProtocolError
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.kinds import FROM_CLIENTS, TO_CLIENTS

@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple, Protocol
 
-from gimmal.node.log_files import DiskFull
+from gimmal.node.storage.files import DiskFull
 
 PAGE_BYTES: Final = 64
 """Much smaller than real pages, so that most writes have several."""

@@ -15,7 +15,7 @@ from gimmal.cluster.raft import (
     rewritten,
     save_of,
 )
-from gimmal.node import journal_recovery
+from gimmal.node.storage import journal as journal_recovery
 
 _N1 = Identity(b"0123456789abcdef", "n1/00ff")
 

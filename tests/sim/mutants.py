@@ -20,7 +20,7 @@ from gimmal.cluster.meta.fencing import Fencing
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.raft import Raft, journal
 from gimmal.cluster.raft.leadership import Leadership
-from gimmal.node import meta_member
+from gimmal.node.control import meta_member
 from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.replica import Replica
 from tests.sim import plan as kinds

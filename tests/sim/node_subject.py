@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cluster.raft import Role
 from gimmal.cluster.table import Addresses, Table
+from gimmal.node.config import NodeSettings
 from gimmal.node.core import NodeCore
-from gimmal.node.journal_recovery import recover_journal
-from gimmal.node.settings import NodeSettings
+from gimmal.node.storage.journal import recover_journal
 from gimmal.replication.log import Log
 from gimmal.replication.replica import Replica
 from gimmal.types import Entry as DataEntry

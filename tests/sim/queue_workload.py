@@ -11,11 +11,11 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.client.calls import Call
+from gimmal.client.core.calls import Call
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.testing import ConsistencyViolation
-from gimmal.testing.queue_ledger import QueueLedger
+from gimmal.testing.checkers.queue_ledger import QueueLedger
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire import queue_commands as q

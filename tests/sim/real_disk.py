@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from gimmal.cluster.raft import Save
-from gimmal.node.journal_file import JournalError, JournalFile
+from gimmal.node.storage.journal import JournalError, JournalFile
 from tests.sim.disk import after_power_loss
 
 _NEVER = 1 << 30

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from gimmal.client.calls import Call
+from gimmal.client.core.calls import Call
 from gimmal.client.pubsub.feed import MessageSink
 from gimmal.client.pubsub.subscriber import Action, Subscriber, SubscriptionState
 from gimmal.wire import topics

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from gimmal.cluster.raft import HardState, JournalCorrupt, Save, journal, read_journal
-from gimmal.node import journal_recovery
-from gimmal.node.journal_file import JournalFile
+from gimmal.node.storage import journal as journal_recovery
+from gimmal.node.storage.journal import JournalFile
 from tests.changes import Change, changed
 from tests.sim.disk import Disk
 from tests.sim.journal_history import Lost, Storage, run_processes

@@ -7,7 +7,7 @@ same plane sends it.
 import pytest
 
 from gimmal.node.core import NodeCore
-from gimmal.node.data_plane import DataPlane
+from gimmal.node.data.plane import DataPlane
 from gimmal.types import Instant
 from gimmal.wire.messages import Message, Request
 from tests.sim.runner import SCHEDULES

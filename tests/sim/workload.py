@@ -8,8 +8,8 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.client.calls import Call
 from gimmal.client.commands import Commands, encode_key
+from gimmal.client.core.calls import Call
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.hashing import SLOTS, key_slot

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from gimmal.store.kv import Refused
+from gimmal.store.keys import Refused
 from gimmal.types import Command
 from gimmal.wire import commands
 from gimmal.wire.codec import pack_value

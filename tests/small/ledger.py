@@ -18,7 +18,7 @@ from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.kv import Refused
+from gimmal.store.keys import Refused
 from gimmal.types import Entry, Incarnation
 from tests.sim.violation import Violation, require
 from tests.small.clients import SHARED, Ops

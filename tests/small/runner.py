@@ -5,7 +5,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from gimmal.replication import append_pipeline, disk_frames, log_rewrite, replica_manager, snapshot_transfer
+from gimmal.replication import append_pipeline, replica_manager, snapshot_transfer
+from gimmal.replication import disk_stream as disk_frames
+from gimmal.replication import disk_stream as log_rewrite
 from gimmal.replication.log import Log
 from tests.changes import Change, changed
 from tests.schedules import Outcome, Schedules

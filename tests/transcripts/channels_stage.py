@@ -13,9 +13,8 @@ run 2                                time passes
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from gimmal.client.pubsub.events import Gap
-from gimmal.client.pubsub.inbox import Inbox
-from gimmal.node.controlled_shutdown import LeadershipTransfer
+from gimmal.client.pubsub.inbox import Gap, Inbox
+from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.wire import commands, topics
 from gimmal.wire.messages import Message, Refusal
 from gimmal.wire.peer_messages import ChannelsLastSent

@@ -41,7 +41,7 @@ from typing import Any, NamedTuple
 from gimmal.replication.append_pipeline import BATCH_BYTES
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import LOG_BYTES
-from gimmal.store.kv import Refused
+from gimmal.store.keys import Refused
 from gimmal.wire import commands
 from tests.small import request_hooks
 from tests.transcripts.copies_saying import described, entry_text

@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from gimmal.cluster.table import FENCED
-from gimmal.node.controlled_shutdown import LeadershipTransfer
+from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.wire.commands import GET, SET
 from gimmal.wire.messages import Refusal, Reply, Request
 from gimmal.wire.peer_messages import PeerMessage

@@ -26,8 +26,8 @@ from typing import Any
 
 from gimmal.cluster.meta import commands
 from gimmal.cluster.table import Addresses
+from gimmal.node.config import NodeSettings
 from gimmal.node.core import NodeCore
-from gimmal.node.settings import NodeSettings
 from gimmal.types import Instant
 from gimmal.wire import peer_messages
 from gimmal.wire.peer_messages import PeerMessage

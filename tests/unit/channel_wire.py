@@ -11,7 +11,7 @@ from gimmal.client.pubsub.inbox import Inbox
 from gimmal.client.pubsub.subscriber import Action, Subscriber, SubscriptionState
 from gimmal.cluster.table import Table
 from gimmal.hashing import SLOTS, key_slot
-from gimmal.pubsub.broadcaster import Broadcaster
+from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.wire import topics
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.kinds import TO_SUBSCRIBERS

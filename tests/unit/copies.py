@@ -1,6 +1,6 @@
 """Replica managers of a few nodes. The test decides which node receives a partition state or a message."""
 
-from gimmal.replication.partition_state import PartitionState
+from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.types import Incarnation, Instant

@@ -14,8 +14,8 @@ from typing import Any
 
 from gimmal.cluster.table import ALIVE, FENCED, PartitionRow, Table
 from gimmal.hashing import key_slot, partition_of
-from gimmal.leader.memory import MemoryLimits
-from gimmal.node.data_plane import DataPlane
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.plane import DataPlane
 from gimmal.replication.replica import Replica
 from gimmal.types import Command, Incarnation, Instant
 from gimmal.wire import commands

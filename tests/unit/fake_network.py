@@ -13,14 +13,14 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, TypeVar
 
-from gimmal.client.calls import Call
 from gimmal.client.commands import Commands
-from gimmal.client.core import ClientCore
+from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
 from gimmal.client.values import Values
 from gimmal.cluster.table import Table
 from gimmal.errors import GimmalError, RemoteProtocolError
-from gimmal.leader.memory import MemoryLimits
-from gimmal.node.data_plane import DataPlane
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.plane import DataPlane
 from gimmal.types import Instant, Operation
 from gimmal.wire.codec import decode, frames
 from gimmal.wire.kinds import TO_CLIENTS

@@ -8,8 +8,8 @@ from typing import Any
 import zmq
 
 from gimmal.hashing import SLOTS, key_slot
-from gimmal.node.transport import SubscriberSocket
-from gimmal.pubsub.broadcaster import Broadcaster
+from gimmal.node.net.sockets import SubscriberSocket
+from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.wire.codec import encode
 from tests.unit.tables import DEFAULT_NETWORK, StaticNode, static_table
 

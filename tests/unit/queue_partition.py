@@ -5,7 +5,7 @@ from typing import Any
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.kv import Refused
+from gimmal.store.keys import Refused
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Shard
 from gimmal.wire import queue_commands as codes

@@ -11,7 +11,7 @@ from binascii import crc_hqx
 from typing import Any
 
 from gimmal.client.arguments import QueueName, parse_queue_name, settings_of
-from gimmal.client.calls import Call
+from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.plans import BackgroundStep, Plan
 from gimmal.client.queues import admin, produce, settle

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 from gimmal.cluster.meta import rows
 from gimmal.cluster.table import PartitionRow
-from gimmal.node.partition_states import partition_state
+from gimmal.node.data.handler import partition_state
 from gimmal.replication.alter_partition import AlterPartitionRequest
-from gimmal.replication.partition_state import PartitionState
+from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Committed, Replica
 from gimmal.replication.replica_manager import LOG_BYTES, ReplicaManager
 from gimmal.types import Command, Incarnation, Instant

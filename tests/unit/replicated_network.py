@@ -8,9 +8,9 @@ from dataclasses import replace
 from math import inf
 
 from gimmal.cluster.table import FENCED, Table
-from gimmal.leader.memory import MemoryLimits
-from gimmal.node.data_plane import DataPlane
-from gimmal.store.kv import VERSION_BYTES
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.plane import DataPlane
+from gimmal.store.keys import VERSION_BYTES
 from gimmal.types import Incarnation
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import decode, encode, integer_of

@@ -9,7 +9,7 @@ queue.fail_over()                        n1 fails, and n2 leads
 from itertools import product
 from typing import Any
 
-from gimmal.node.controlled_shutdown import LeadershipTransfer
+from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.store.queues import Settings
 from gimmal.wire import queue_commands as q
 from gimmal.wire.messages import KeepAlive

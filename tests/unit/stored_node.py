@@ -12,12 +12,12 @@ from typing import Any
 from gimmal.cluster.raft import read_journal
 from gimmal.cluster.table import Addresses
 from gimmal.hashing import key_slot, partition_of
+from gimmal.node.config import NodeSettings
 from gimmal.node.core import NodeCore
-from gimmal.node.journal_recovery import recover_journal
-from gimmal.node.log_files import DiskFull
-from gimmal.node.log_schedule import LogCall, LogSchedule
-from gimmal.node.replica_log import ReplicaLog, SegmentStorage
-from gimmal.node.settings import NodeSettings
+from gimmal.node.storage.files import DiskFull
+from gimmal.node.storage.flusher import LogCall, LogSchedule
+from gimmal.node.storage.journal import recover_journal
+from gimmal.node.storage.wal import ReplicaLog, SegmentStorage
 from gimmal.types import Command, Instant
 from gimmal.wire import commands
 from gimmal.wire.messages import AdminReply, Refusal, Reply, Request
@@ -154,7 +154,7 @@ class StoredNode:
             self.use_log()
 
     def use_log(self) -> bool:
-        """Make the calls that are due, as `gimmal.node.log_worker` does. Return whether there is work for a turn."""
+        """Make the calls that are due, as the flusher does. Return whether there is work for a turn."""
         has_work = False
         while self.call is not None or self.begin_call():
             assert self.call is not None

@@ -5,7 +5,7 @@ from itertools import product
 
 import pytest
 
-from gimmal.pubsub.patterns import Patterns as Matcher
+from gimmal.node.pubsub.patterns import Patterns as Matcher
 from gimmal.security.access import CLUSTER_CLIENT, Access, Client
 from gimmal.security.access_text import with_key
 from gimmal.security.key_pairs import SECRET_PREFIX, KeyPair, encode

@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from gimmal.cli import main, meta_group
-from gimmal.cli import recover as command
-from gimmal.client import admin
+from gimmal.cli import main
+from gimmal.cli.admin import meta_group
+from gimmal.cli.admin import recover as command
+from gimmal.client.admin import requests as admin
 from gimmal.client.cluster_info import PartitionInfo
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome

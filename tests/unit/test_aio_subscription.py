@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.pubsub import aio_subscription
-from gimmal.client.pubsub.aio_subscription import AsyncSubscription
-from gimmal.client.pubsub.events import ChannelMessage, Gap
-from gimmal.client.pubsub.inbox import Inbox
+from gimmal.client.aio import subscription as aio_subscription
+from gimmal.client.aio.subscription import AsyncSubscription
+from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox
 from gimmal.client.values import Values
 
 

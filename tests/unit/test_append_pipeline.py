@@ -15,8 +15,7 @@ from gimmal.replication.append_pipeline import (
     SLOW_AFTER_S,
     AppendPipeline,
 )
-from gimmal.replication.partition_state import PartitionState
-from gimmal.replication.progress import Progress
+from gimmal.replication.leader_state import PartitionState, Progress
 from gimmal.replication.replica import Replica
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint

@@ -16,13 +16,12 @@ from gimmal.client.arguments import (
     settings_of,
     wait_seconds,
 )
-from gimmal.client.calls import GatherCall
-from gimmal.client.deliveries import Deliveries
+from gimmal.client.core.calls import GatherCall
+from gimmal.client.deliveries import Deliveries, Receipt
 from gimmal.client.plans import CancelToken, StepTimeout
 from gimmal.client.queues import produce
 from gimmal.client.queues.consume import consume_request
 from gimmal.client.queues.consumer_core import ConsumerOptions, LeaseRenewals, settlement_for
-from gimmal.client.types import Receipt
 from gimmal.client.values import Values
 from gimmal.errors import InvalidArgument, NoRoute, TooLarge
 from gimmal.hashing import key_slot

@@ -7,16 +7,14 @@ from typing import Any, TypeVar
 import pytest
 
 from gimmal.cli import main
+from gimmal.client.admin.backup import Backup, BackupError, BackupWriter, Loaded, load_states, read_states
 from gimmal.client.arguments import QueueName
-from gimmal.client.backup.file_format import Backup, BackupError, BackupWriter
-from gimmal.client.backup.load_states import Loaded, load_states
-from gimmal.client.backup.read_states import read_states
-from gimmal.client.calls import Call
 from gimmal.client.commands import Commands
+from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.plans import Plan
 from gimmal.errors import CommandError, DataLost
-from gimmal.node import state_readers
+from gimmal.node.data import scans as state_readers
 from gimmal.wire import commands, queue_commands
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Refusal
@@ -263,7 +261,7 @@ def test_the_command_line_checks_a_file(tmp_path: Path, capsys: pytest.CaptureFi
 
 def test_a_backup_of_a_later_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("gimmal.client.backup.file_format._FORMAT", 2)
+        patch.setattr("gimmal.client.admin.backup._FORMAT", 2)
         data = small_backup()
     with pytest.raises(BackupError, match=r"it has format 2, and this version of gimmal reads format 1\. Use"):
         Backup(data)

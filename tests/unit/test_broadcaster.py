@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.pubsub.broadcaster import DROP_AFTER_S, Broadcaster
+from gimmal.node.pubsub.broadcaster import DROP_AFTER_S, Broadcaster
 from gimmal.wire import limits, topics
 
 

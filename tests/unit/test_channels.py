@@ -4,10 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from gimmal.client.pubsub.events import Gap
-from gimmal.client.pubsub.inbox import Inbox
+from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.pubsub.subscriber import LATE_S
-from gimmal.pubsub.broadcaster import DROP_AFTER_S, REPEAT_MAX_S, REPEAT_S, Broadcaster
+from gimmal.node.pubsub.broadcaster import DROP_AFTER_S, REPEAT_MAX_S, REPEAT_S, Broadcaster
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import Publication

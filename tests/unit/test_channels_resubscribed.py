@@ -2,8 +2,8 @@
 
 import pytest
 
-from gimmal.client.pubsub.events import Gap
-from gimmal.pubsub.broadcaster import REPEAT_MAX_S, REPEAT_S
+from gimmal.client.pubsub.inbox import Gap
+from gimmal.node.pubsub.broadcaster import REPEAT_MAX_S, REPEAT_S
 from gimmal.wire import topics
 from tests.unit.channel_wire import Wire, partition_of, table_of
 from tests.unit.test_channels import events_of, fail_over

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gimmal.client.pubsub.events import Gap
+from gimmal.client.pubsub.inbox import Gap
 from gimmal.client.pubsub.subscriber import LATE_S
 from gimmal.wire import topics
 from gimmal.wire.messages import Message

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from gimmal.cli import channels, main
-from gimmal.client.pubsub.events import ChannelMessage, Gap
+from gimmal.client.pubsub.inbox import ChannelMessage, Gap
 
 GOAL = ChannelMessage("news.sport", "Goal!")
 NUMBERS = ChannelMessage("news.sport", [1, 2])

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.client import admin
+from gimmal.client.admin import requests as admin
 from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.wire.messages import Digests, Message
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from gimmal.client.commands import Commands, encode_key, prefix_bytes, ttl_to_ms
-from gimmal.client.seeds import parse_seeds
-from gimmal.client.transport import check_timeout
+from gimmal.client.net.transport import check_timeout
+from gimmal.client.options import parse_seeds
 from gimmal.client.values import Values
 from gimmal.errors import InvalidArgument, TooLarge
 from gimmal.hashing import key_slot

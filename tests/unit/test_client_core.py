@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from gimmal.client.commands import Commands
-from gimmal.client.retry import ATTEMPTS_MAX
+from gimmal.client.core.retry import ATTEMPTS_MAX
 from gimmal.cluster.table import Addresses
 from gimmal.errors import (
     ClientClosed,

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from gimmal.client.calls import GatherCall
 from gimmal.client.commands import Commands
+from gimmal.client.core.calls import GatherCall
 from gimmal.errors import OperationTimeout, RemoteProtocolError, Unavailable
 from gimmal.wire import queue_commands as wire
 from gimmal.wire.messages import Request

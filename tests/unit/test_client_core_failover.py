@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from gimmal.client.retry import ATTEMPTS_MAX
+from gimmal.client.core.retry import ATTEMPTS_MAX
 from gimmal.cluster.table import ALIVE
 from gimmal.errors import NotEnoughReplicas, OperationTimeout, Overloaded, Unavailable
 from gimmal.wire import commands

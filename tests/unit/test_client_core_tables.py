@@ -6,9 +6,8 @@ from dataclasses import replace
 import pytest
 
 from gimmal.client.cluster_info import cluster_info
-from gimmal.client.core import ClientCore
-from gimmal.client.diagnosis import Diagnosis
-from gimmal.client.first_table import no_table
+from gimmal.client.core.machine import ClientCore
+from gimmal.client.net.diagnosis import Diagnosis, no_table
 from gimmal.cluster.table import Table
 from gimmal.errors import DataLost, NoRoute, RemoteProtocolError
 from gimmal.types import Incarnation

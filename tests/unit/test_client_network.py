@@ -9,10 +9,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.client import network
-from gimmal.client.calls import Call
-from gimmal.client.network import NetworkClient
-from gimmal.client.poller import Poller
+from gimmal.client.core.calls import Call
+from gimmal.client.sync import network
+from gimmal.client.sync.network import NetworkClient, Poller
 from gimmal.errors import GimmalError
 from gimmal.wire import commands
 

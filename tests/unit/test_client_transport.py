@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import zmq
 
-from gimmal.client.aio_network import AsyncNetworkClient
-from gimmal.client.sockets import NodeSockets
-from gimmal.client.transport import Transport
+from gimmal.client.aio.network import AsyncNetworkClient
+from gimmal.client.net.sockets import NodeSockets
+from gimmal.client.net.transport import Transport
 from gimmal.errors import NoRoute
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import Reply

@@ -4,8 +4,7 @@ import random
 
 import pytest
 
-from gimmal.leader.peer_memory import PeerMemory
-from gimmal.node.clients import Clients, ClientState
+from gimmal.node.clients import Clients, ClientState, PeerMemory
 from gimmal.types import Instant
 from gimmal.wire import limits
 

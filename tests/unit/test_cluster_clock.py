@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from gimmal.cluster.table import FENCED, Table
-from gimmal.leader.hybrid_clock import HybridClock
-from gimmal.node.cluster_clock import ClusterClock, describe_offset
+from gimmal.node.cluster_clock import ClusterClock, HybridClock, describe_offset
 from gimmal.types import Instant
 from gimmal.wire.peer_messages import BLANK, Heartbeat, HeartbeatReply, PeerMessage
 from tests.unit.fake_network import three_nodes

@@ -9,9 +9,8 @@ from hypothesis import strategies as st
 
 from gimmal.cluster.table import Addresses
 from gimmal.errors import ConfigError
-from gimmal.leader.memory import MemoryLimits
-from gimmal.node.config import NAMES, NodeConfig, load_config, parse_address
-from gimmal.node.settings import NodeSettings
+from gimmal.node.config import NAMES, NodeConfig, NodeSettings, load_config, parse_address
+from gimmal.node.data.memory import MemoryLimits
 
 UUID = bytes(range(16))
 

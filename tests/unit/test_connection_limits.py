@@ -6,10 +6,16 @@ from contextlib import closing
 
 import pytest
 
-from gimmal.node.connection_limits import IDLE_S, ConnectionLimits
-from gimmal.node.connection_monitor import AcceptedConnection, network_of, shares
-from gimmal.node.connection_rates import ADDRESSES_MAX, ConnectionRates
-from gimmal.node.descriptor_view import DescriptorView
+from gimmal.node.net.backpressure import DescriptorView
+from gimmal.node.net.connections import (
+    ADDRESSES_MAX,
+    IDLE_S,
+    AcceptedConnection,
+    ConnectionLimits,
+    ConnectionRates,
+    network_of,
+    shares,
+)
 
 
 class FakeConnection:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.queues.consume_any import consume_any
+from gimmal.client.queues.consume import consume_any
 from gimmal.errors import InvalidArgument
 from tests.slow import slow_after
 from tests.unit.queue_world import VALUES, Handle, Interrupt, QueueClient, QueueWorld, RunningPlan, payloads

@@ -10,15 +10,14 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.arguments import parse_queue_name
-from gimmal.client.calls import GatherCall
-from gimmal.client.handlers import check_function
+from gimmal.client.aio.consumer import AsyncConsumer
+from gimmal.client.arguments import check_function, parse_queue_name
+from gimmal.client.core.calls import GatherCall
+from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.plans import CancelToken, PlanCancelled
-from gimmal.client.queues.aio_consumer import AsyncConsumer
-from gimmal.client.queues.consumer import Consumer, stop_all
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions, LeaseRenewals, receipt_in
 from gimmal.client.queues.shards import QueueCache, QueueShards
-from gimmal.client.types import Message, Receipt
+from gimmal.client.sync.consumer import Consumer, stop_all
 from gimmal.client.values import Values
 from gimmal.errors import (
     ClientClosed,

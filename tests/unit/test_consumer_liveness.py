@@ -4,10 +4,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.leader.consumer_liveness import RECONNECT_S, ConsumerLiveness
+from gimmal.node.queues.liveness import RECONNECT_S, ConsumerLiveness
 from gimmal.store.footprint import Footprint
-from gimmal.store.queues.settings import Settings
-from gimmal.store.queues.shard import Queues
+from gimmal.store.queues.shard import Queues, Settings
 from gimmal.wire import limits
 
 ANNA, BEN = b"a" * 16, b"b" * 16

@@ -10,8 +10,8 @@ from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.meta.group import genesis
 from gimmal.cluster.raft import COMMAND, CONFIGURATION, Configuration, Entry, Identity, Stored, rewritten
 from gimmal.cluster.table import Addresses, Table
+from gimmal.node.config import NodeSettings
 from gimmal.node.core import NodeCore
-from gimmal.node.settings import NodeSettings
 from gimmal.types import Instant
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.commands import GET

@@ -9,9 +9,9 @@ import pytest
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import key_slot, partition_of
-from gimmal.leader.memory import MemoryLimits
-from gimmal.node.data_plane import DataPlane
-from gimmal.store.kv import record_bytes
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.plane import DataPlane
+from gimmal.store.keys import record_bytes
 from gimmal.types import Command, Instant
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import decode, frames, pack_value

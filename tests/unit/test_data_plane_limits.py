@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.leader.memory import MemoryLimits
 from gimmal.node.clients import Clients
-from gimmal.node.data_plane import DataPlane
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.plane import DataPlane
 from gimmal.types import Command, Instant
 from gimmal.wire import commands, limits, queue_commands
 from gimmal.wire.messages import (

@@ -2,8 +2,8 @@
 
 import pytest
 
-from gimmal.leader.memory import MemoryLimits
-from gimmal.node.delayed_operations import OPERATION_BYTES_MIN
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.purgatory import OPERATION_BYTES_MIN
 from gimmal.wire import commands, limits
 from gimmal.wire.messages import Refusal, Request
 from tests.unit.data_planes import CLUSTER, PARTITIONS, DataPlanes, home

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from gimmal.cluster.table import FENCED, Table
-from gimmal.leader.memory import MemoryLimits
-from gimmal.node.data_plane import DataPlane
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.plane import DataPlane
 from gimmal.types import Incarnation
 from gimmal.wire import commands
 from gimmal.wire.messages import FetchTable, Refusal, TableRows

@@ -1,8 +1,8 @@
 """Delayed operations: their order, timeouts and limits."""
 
-from gimmal.leader.peer_memory import PeerMemory
-from gimmal.node import delayed_operations as room
-from gimmal.node.delayed_operations import OPERATION_BYTES_MIN, DelayedOperations
+from gimmal.node.clients import PeerMemory
+from gimmal.node.data import purgatory as room
+from gimmal.node.data.purgatory import OPERATION_BYTES_MIN, DelayedOperations
 from gimmal.types import Operation
 from gimmal.wire import commands, limits
 

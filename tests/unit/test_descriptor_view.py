@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from gimmal.node.connection_monitor import AcceptedConnection
-from gimmal.node.descriptor_view import DescriptorView
+from gimmal.node.net.backpressure import DescriptorView
+from gimmal.node.net.connections import AcceptedConnection
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")

@@ -4,7 +4,7 @@ import pytest
 
 from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters
 from gimmal.cluster.raft import RaftParameters, Role
-from gimmal.cluster.raft.disk_grace import LASTS_S, DiskGrace
+from gimmal.cluster.raft.parameters import LASTS_S, DiskGrace
 from tests.unit.raft_group import Group
 from tests.unit.test_autopilot import SILENCE, SimulatedFencing
 

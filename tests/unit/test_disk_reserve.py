@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from gimmal.node.disk_reserve import PART_BYTES, RESERVE_BYTES
-from gimmal.node.journal_file import JournalError, JournalFile
+from gimmal.node.storage.files import PART_BYTES, RESERVE_BYTES
+from gimmal.node.storage.journal import JournalError, JournalFile
 
 
 class FullDisk:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.client.backup.file_format import Backup
+from gimmal.client.admin.backup import Backup
 from gimmal.wire import commands, queue_commands
 from gimmal.wire.codec import pack_integer
 from tests.data import CLIENT, GROUP, QUEUE, directories, started, write

@@ -9,9 +9,9 @@ from contextlib import ExitStack, suppress
 import pytest
 import zmq
 
-from gimmal.client.diagnosis import Diagnosis, explain, summary
-from gimmal.client.endpoint_search import find_endpoint
-from gimmal.client.sockets import NodeSockets
+from gimmal.client.net.diagnosis import Diagnosis, explain, summary
+from gimmal.client.net.resolver import find_endpoint
+from gimmal.client.net.sockets import NodeSockets
 from gimmal.endpoints import look_up
 from tests.unit.name_service import Names
 

@@ -7,10 +7,10 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.leader.expiry import Expiry, expire_if_due
+from gimmal.node.data.expiry import Expiry, expire_if_due
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.kv import version_of
+from gimmal.store.keys import version_of
 from gimmal.wire import commands
 
 ONE = b"\x01"

@@ -7,14 +7,14 @@ from typing import Any, get_args, get_origin
 import pytest
 
 import gimmal
-from gimmal.client.aio import AsyncClient
-from gimmal.client.pubsub.aio_subscription import AsyncSubscription
-from gimmal.client.pubsub.subscription import Subscription
-from gimmal.client.queues.aio_consumer import AsyncConsumer
-from gimmal.client.queues.aio_queue import AsyncQueue
-from gimmal.client.queues.consumer import Consumer
-from gimmal.client.queues.queue import Queue
-from gimmal.client.sync import Client
+from gimmal.client.aio.client import AsyncClient
+from gimmal.client.aio.consumer import AsyncConsumer
+from gimmal.client.aio.queue import AsyncQueue
+from gimmal.client.aio.subscription import AsyncSubscription
+from gimmal.client.sync.client import Client
+from gimmal.client.sync.consumer import Consumer
+from gimmal.client.sync.queue import Queue
+from gimmal.client.sync.subscription import Subscription
 
 ONLY_SYNC = {"map"}
 WITHOUT_TRIPS = {"queue", "lock", "is_closed"}

@@ -2,9 +2,9 @@
 
 import pytest
 
-from gimmal.leader.peer_memory import PeerMemory
-from gimmal.node.publisher import Publisher
-from gimmal.pubsub.broadcaster import Broadcaster
+from gimmal.node.clients import PeerMemory
+from gimmal.node.data.purgatory import Publisher
+from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.wire import commands, limits, topics
 from gimmal.wire.messages import Publication
 

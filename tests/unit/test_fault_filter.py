@@ -7,9 +7,8 @@ from pathlib import Path
 import pytest
 
 from gimmal.errors import ConfigError, InvalidArgument
-from gimmal.node.fault_filter import FaultFilter, FaultKind
-from gimmal.node.fault_injection import STAMP_BYTES, FaultFile
-from gimmal.testing.faults import FaultLog
+from gimmal.node.net.faults import STAMP_BYTES, FaultFile, FaultFilter, FaultKind
+from gimmal.testing.local_cluster import FaultLog
 
 NAMES = ("a", "b", "c")
 PEER = {name: f"{name}:1" for name in NAMES}

@@ -1,8 +1,7 @@
 """How a client uses the sequence numbers and epochs of one topic."""
 
-from gimmal.client.pubsub.events import Gap
 from gimmal.client.pubsub.feed import Feed
-from gimmal.client.pubsub.inbox import Inbox
+from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.wire import topics
 from gimmal.wire.messages import Group, Publication
 from tests.unit.channel_wire import Wire, partition_of, table_of

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from gimmal.hashing import key_slot, partition_of
-from gimmal.leader.memory import MemoryLimits
+from gimmal.node.data.memory import MemoryLimits
 from gimmal.wire import messages as client_messages
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.codec import pack_value

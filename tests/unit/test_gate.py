@@ -8,13 +8,13 @@ import pytest
 import zmq
 
 from gimmal.errors import ConfigError
-from gimmal.node.access_control import AccessControl, open_access
 from gimmal.node.config import NodeConfig
-from gimmal.node.listeners import Listeners, open_listeners
+from gimmal.node.net.authenticator import AccessControl, open_access
+from gimmal.node.net.listeners import Listeners, open_listeners
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_files import cluster_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, encode
-from gimmal.testing.ports import free_places
+from gimmal.testing.processes import free_places
 from gimmal.wire import limits
 from tests.slow import slow_after
 

@@ -3,7 +3,7 @@
 import pytest
 import zmq
 
-from gimmal.node.handshake_log import HandshakeLog
+from gimmal.node.net.handshake_log import HandshakeLog
 
 
 def refuse(log: HandshakeLog, host: str, now_s: float, *, is_late: bool = False) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from gimmal.cli import main
-from gimmal.client import admin
+from gimmal.client.admin import requests as admin
 from tests.unit.data_planes import DataPlanes
 
 FACTS = {

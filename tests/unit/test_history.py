@@ -7,7 +7,7 @@ import pytest
 
 from gimmal.errors import ClientClosed, DataLost, InvalidArgument, NoRoute, OperationTimeout, OutOfMemory
 from gimmal.testing import History, Operation
-from gimmal.testing.history import Ending, Row
+from gimmal.testing.checkers.history import Ending, Row
 
 
 def test_a_row_contains_the_recorded_operation() -> None:

@@ -7,8 +7,8 @@ import pytest
 from gimmal.errors import ConfigError
 from gimmal.monitoring.http_server import HttpError, Request
 from gimmal.monitoring.policy import Policy
-from gimmal.node.access_control import AccessControl
 from gimmal.node.config import NodeConfig
+from gimmal.node.net.authenticator import AccessControl
 from gimmal.security.key_files import cluster_key_text
 from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.wire.queue_commands import REDRIVE

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.leader.hybrid_clock import HybridClock
+from gimmal.node.cluster_clock import HybridClock
 from gimmal.types import Instant
 
 START_MS = 1_000_000

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from gimmal.store import deleted
+from gimmal.store import footprint as deleted
 from gimmal.store.queues import Settings
 from gimmal.wire import queue_commands as q
 from gimmal.wire.messages import Refusal

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import zmq
 
-from gimmal.node import inflow
-from gimmal.node.inflow import Inflow
-from gimmal.node.transport import BoundSocket, ClientSocket, SubscriberSocket
+from gimmal.node.net import backpressure as inflow
+from gimmal.node.net.backpressure import Inflow
+from gimmal.node.net.sockets import BoundSocket, ClientSocket, SubscriberSocket
 
 MANY = 2_000
 

@@ -10,10 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.client.calls import Call
 from gimmal.client.commands import Commands
-from gimmal.client.pubsub.events import ChannelMessage, Gap
-from gimmal.client.pubsub.inbox import Inbox, take_event
+from gimmal.client.core.calls import Call
+from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox, take_event
 from gimmal.client.values import Values
 from gimmal.errors import CommandError, OperationTimeout, TooLarge
 from gimmal.wire import items

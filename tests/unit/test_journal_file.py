@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from gimmal.errors import ConfigError
-from gimmal.node.journal_file import JournalError, JournalFile
+from gimmal.node.storage.journal import JournalError, JournalFile
 
 
 @pytest.fixture
@@ -161,7 +161,7 @@ def test_a_journal_that_is_truncated_while_it_is_read_is_an_error(
 HOLD = """
 import sys
 from pathlib import Path
-from gimmal.node.journal_file import JournalFile
+from gimmal.node.storage.journal import JournalFile
 
 journal = JournalFile(Path(sys.argv[1]))
 print("held", flush=True)

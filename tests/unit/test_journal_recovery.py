@@ -6,7 +6,7 @@ import pytest
 
 from gimmal.cluster.raft import HardState, Identity, Stored, Unsaved, read_journal, rewritten, save_of
 from gimmal.errors import ConfigError
-from gimmal.node.journal_recovery import recover_journal
+from gimmal.node.storage.journal import recover_journal
 
 N1 = Identity(b"0123456789abcdef", "n1/00ff")
 

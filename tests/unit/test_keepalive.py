@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 import zmq
 
-from gimmal.client.deliveries import Deliveries
-from gimmal.client.keepalive import EVERY_S, Keepalive
-from gimmal.client.types import Receipt
+from gimmal.client.deliveries import Deliveries, Receipt
+from gimmal.client.net.keepalive import EVERY_S, Keepalive
 from gimmal.wire.codec import decode
 from gimmal.wire.kinds import FROM_CLIENTS
 from gimmal.wire.messages import KeepAlive

@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from gimmal.cli import main
-from gimmal.client.key_source import KeySource, find_key
-from gimmal.client.seeds import parse_seeds
+from gimmal.client.options import KeySource, find_key, parse_seeds
 from gimmal.errors import ConfigError, InvalidArgument
 from gimmal.security.access import Access
 from gimmal.security.key_files import cluster_key_text, parse_client_key, parse_cluster_key

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from gimmal.leader.expiry import Expiry
+from gimmal.node.data.expiry import Expiry
 from gimmal.store import engine, queues
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Footprint
-from gimmal.store.kv import READS, VERSION_BYTES, Keys, Refused, record_bytes, version_of
+from gimmal.store.keys import READS, VERSION_BYTES, Keys, Refused, record_bytes, version_of
 from gimmal.wire import commands, limits, queue_commands
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal

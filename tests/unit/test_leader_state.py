@@ -2,9 +2,7 @@
 
 import pytest
 
-from gimmal.replication.leader_state import LeaderState, PendingIsr
-from gimmal.replication.partition_state import PartitionState
-from gimmal.replication.progress import Progress
+from gimmal.replication.leader_state import LeaderState, PartitionState, PendingIsr, Progress
 from gimmal.types import Incarnation
 
 LIVES = {name: Incarnation(name, number) for number, name in enumerate(("n1", "n2", "n3", "n4", "n5"), 1)}

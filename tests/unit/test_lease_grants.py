@@ -8,7 +8,7 @@ from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.meta.group import genesis
 from gimmal.cluster.meta.lease_grants import LeaseGrants, PendingHeartbeat
 from gimmal.cluster.raft import Configuration, Identity, Stored, rewritten
-from gimmal.node.meta_member import MetaMember
+from gimmal.node.control.meta_member import MetaMember
 from gimmal.types import Incarnation
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.peer_messages import PeerMessage

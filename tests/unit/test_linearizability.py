@@ -17,7 +17,7 @@ from gimmal.testing import (
     Undecided,
     check_linearizability,
 )
-from gimmal.testing.history import Ending, Kind, Row
+from gimmal.testing.checkers.history import Ending, Kind, Row
 from tests.slow import slow_after
 from tests.unit.histories import Line, history_of, is_linearizable_by_brute_force, random_history, with_result
 

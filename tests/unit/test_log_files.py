@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from gimmal.node.log_files import DiskFull, LogError, LogFiles
-from gimmal.node.replica_log import ReplicaLog
+from gimmal.node.storage.files import DiskFull, LogError, LogFiles
+from gimmal.node.storage.wal import ReplicaLog
 from gimmal.replication.disk_stream import DiskWrite
 from tests.unit.stored_node import restore_log
 

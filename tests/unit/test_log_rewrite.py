@@ -4,9 +4,9 @@ from itertools import count, islice
 
 import pytest
 
-from gimmal.replication import disk_frames, log_rewrite
-from gimmal.replication.disk_frames import append_frame, state_parts
-from gimmal.replication.disk_stream import DiskStream, DiskWrite
+from gimmal.replication import disk_stream as disk_frames
+from gimmal.replication import disk_stream as log_rewrite
+from gimmal.replication.disk_stream import DiskStream, DiskWrite, append_frame, state_parts
 from gimmal.replication.log import LogMemory
 from gimmal.replication.replica import Replica
 from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas

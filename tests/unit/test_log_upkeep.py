@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.node import log_scrub, replica_log
-from gimmal.node.log_files import LogFiles
+from gimmal.node.storage import wal as log_scrub
+from gimmal.node.storage import wal as replica_log
+from gimmal.node.storage.files import LogFiles
 from gimmal.replication.disk_stream import DiskWrite
-from gimmal.storage import log_writer
+from gimmal.wire import segments as log_writer
 from tests.sim.disk import NEVER, Killed
 from tests.unit.stored_node import StoredNode, read_log, restore_log
 from tests.unit.test_stored_node import set_large

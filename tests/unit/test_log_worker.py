@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.node import log_schedule, log_worker
-from gimmal.node.log_files import DiskFull, LogError, LogFiles
-from gimmal.node.log_schedule import CONFIRM_AFTER_S, SYNC_AFTER_S, UNSYNCED_S_MAX, LogCall, LogSchedule
-from gimmal.node.log_worker import LogWorker
-from gimmal.node.replica_log import ReplicaLog
+from gimmal.node.storage import flusher as log_schedule
+from gimmal.node.storage import flusher as log_worker
+from gimmal.node.storage.files import DiskFull, LogError, LogFiles
+from gimmal.node.storage.flusher import CONFIRM_AFTER_S, SYNC_AFTER_S, UNSYNCED_S_MAX, LogCall, LogSchedule, LogWorker
+from gimmal.node.storage.wal import ReplicaLog
 from gimmal.replication.disk_stream import DiskWrite
 
 CLUSTER = bytes(range(16))

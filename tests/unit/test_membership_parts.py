@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from gimmal.cluster.membership.dissemination import Dissemination
-from gimmal.cluster.membership.health import LocalHealth
 from gimmal.cluster.membership.members import Member, Members
 from gimmal.cluster.membership.parameters import MembershipParameters
+from gimmal.cluster.membership.prober import LocalHealth
 from gimmal.cluster.membership.rumor import REFUTATION_MAX, Profile, Rumor, State, read_rumor
 from gimmal.cluster.membership.suspicion import Suspicion, Terms, timeout_s
 from gimmal.cluster.table import Addresses

@@ -8,12 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.leader.memory import Memory, MemoryLimits, Policy
+from gimmal.node.data.memory import Memory, MemoryLimits, Policy
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Footprint
-from gimmal.store.growth import growth
-from gimmal.store.holdings import Holdings
-from gimmal.store.kv import Refused, record_bytes
+from gimmal.store.keys import Refused, record_bytes
+from gimmal.store.memory import Holdings, growth
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, dedup_bytes, message_bytes
 from gimmal.wire import commands, queue_commands
 from gimmal.wire.codec import pack_integer

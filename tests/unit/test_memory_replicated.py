@@ -6,8 +6,8 @@ import pytest
 
 from gimmal.client.commands import Commands
 from gimmal.errors import OutOfMemory
-from gimmal.leader.memory import MemoryLimits, Policy
-from gimmal.node.data_plane import DataPlane
+from gimmal.node.data.memory import MemoryLimits, Policy
+from gimmal.node.data.plane import DataPlane
 from tests.slow import slow_after
 from tests.unit import replicated_network
 from tests.unit.fake_network import FakeClient, Outcome

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
+from gimmal.cluster.bootstrap import founding_command
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import is_founding, is_well_formed, read_registration
-from gimmal.cluster.planner import founding_command
 from gimmal.cluster.table import Addresses
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode, pack_tree

@@ -9,8 +9,8 @@ from socket import create_connection
 import pytest
 import zmq
 
-from gimmal.node.transport import ClientSocket, ListeningSocket, SubscriberSocket
-from gimmal.testing.ports import free_places
+from gimmal.node.net.sockets import ClientSocket, ListeningSocket, SubscriberSocket
+from gimmal.testing.processes import free_places
 
 Socket = zmq.Socket[bytes]
 

@@ -5,9 +5,9 @@ import struct
 
 import pytest
 
-from gimmal.node.connection_monitor import AcceptedConnection
-from gimmal.node.descriptor_view import DescriptorView
-from gimmal.node.open_connections import OpenConnections
+from gimmal.node.net.backpressure import DescriptorView
+from gimmal.node.net.connections import AcceptedConnection
+from gimmal.node.net.sockets import OpenConnections
 
 
 def test_a_peer_is_connected_from_its_first_message_to_the_end_of_its_connection() -> None:

@@ -8,11 +8,15 @@ from typing import Any
 
 import pytest
 
-from gimmal.cli import doctor, main, nodes, rebalance
-from gimmal.cli.redundancy import notes
-from gimmal.cli.status_report import ClusterReport, NodeReport
-from gimmal.client import admin, sync
+from gimmal.cli import main
+from gimmal.cli.admin import nodes
+from gimmal.cli.admin import nodes as rebalance
+from gimmal.cli.admin import status as doctor
+from gimmal.cli.admin.redundancy import notes
+from gimmal.cli.admin.report import ClusterReport, NodeReport
+from gimmal.client.admin import requests as admin
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
+from gimmal.client.sync import client as sync
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.table import Addresses

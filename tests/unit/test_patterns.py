@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.node.data_plane import DataPlane
-from gimmal.pubsub.patterns import Patterns
+from gimmal.node.data.plane import DataPlane
+from gimmal.node.pubsub.patterns import Patterns
 from gimmal.types import Instant
 from gimmal.wire import commands, limits, topics
 from gimmal.wire.messages import Publication, Reply

@@ -2,7 +2,7 @@
 
 import sys
 
-from gimmal.leader.peer_memory import PeerMemory, Usage
+from gimmal.node.clients import PeerMemory, Usage
 from gimmal.store.queues import Settings
 from gimmal.store.sessions import window_of
 from gimmal.wire import commands, limits, queue_commands

@@ -5,9 +5,9 @@ from typing import Any, TypeVar
 import pytest
 
 from gimmal.client import prefixes
-from gimmal.client.calls import Call
 from gimmal.client.commands import Commands
-from gimmal.client.core import ClientCore
+from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
 from gimmal.client.plans import Plan
 from gimmal.wire import commands, limits
 from tests.unit.fake_network import FakeClient, World

@@ -7,18 +7,18 @@ from typing import Any, cast
 
 import pytest
 
-from gimmal.client.aio import AsyncClient
-from gimmal.client.aio_lock import AsyncLock
-from gimmal.client.lock import Lock
-from gimmal.client.mapping import KeyMap
-from gimmal.client.process_bound import ProcessBound
-from gimmal.client.pubsub.aio_subscription import AsyncSubscription
-from gimmal.client.pubsub.subscription import Subscription
-from gimmal.client.queues.aio_consumer import AsyncConsumer
-from gimmal.client.queues.aio_queue import AsyncQueue
-from gimmal.client.queues.consumer import Consumer
-from gimmal.client.queues.queue import Queue
-from gimmal.client.sync import Client
+from gimmal.client.aio.client import AsyncClient
+from gimmal.client.aio.consumer import AsyncConsumer
+from gimmal.client.aio.lock import AsyncLock
+from gimmal.client.aio.queue import AsyncQueue
+from gimmal.client.aio.subscription import AsyncSubscription
+from gimmal.client.arguments import ProcessBound
+from gimmal.client.sync.client import Client
+from gimmal.client.sync.consumer import Consumer
+from gimmal.client.sync.lock import Lock
+from gimmal.client.sync.mapping import KeyMap
+from gimmal.client.sync.queue import Queue
+from gimmal.client.sync.subscription import Subscription
 
 TYPES = [
     Client,

@@ -8,8 +8,8 @@ from gimmal.cluster.meta.commands import STARTS_MAX
 from gimmal.cluster.raft import Identity, Stored, read_journal, rewritten
 from gimmal.cluster.table import COMPLETE, DAMAGED, UNSYNCED
 from gimmal.errors import ConfigError
-from gimmal.node.journal_recovery import confirm_sync, recover_journal
-from gimmal.node.process_starts import ProcessStarts
+from gimmal.node.control.meta_member import ProcessStarts
+from gimmal.node.storage.journal import confirm_sync, recover_journal
 from tests.unit.test_journal_recovery import Storage
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.calls import UNANSWERED, Call, GatherCall
-from gimmal.client.pending import LateReplies
+from gimmal.client.core.calls import UNANSWERED, Call, GatherCall
+from gimmal.client.core.pending import LateReplies
 from gimmal.client.queues import admin
 from gimmal.client.queues.consume import Consume
 from gimmal.errors import ClientClosed, NoRoute, OperationTimeout

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.leader import wait_queue as rules
+from gimmal.node.queues import wait_queue as rules
 from gimmal.wire import limits
 from gimmal.wire import queue_commands as q
 from gimmal.wire.messages import Disconnect, KeepAlive, Refusal

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from gimmal.store import queues
-from gimmal.store.queues.settings import Settings
+from gimmal.store.queues.shard import Settings
 from gimmal.wire import limits
 from gimmal.wire import queue_commands as codes
 from gimmal.wire.messages import Refusal

@@ -4,11 +4,10 @@ from typing import Any
 
 import pytest
 
-from gimmal.store.backup import backup_chunks, highest_number
-from gimmal.store.engine import Engine
+from gimmal.store.engine import Engine, backup_chunks, highest_number
 from gimmal.store.footprint import Footprint
-from gimmal.store.growth import growth
-from gimmal.store.kv import Refused
+from gimmal.store.keys import Refused
+from gimmal.store.memory import growth
 from gimmal.store.queues import loading
 from gimmal.store.snapshot import Assembly
 from gimmal.types import Command

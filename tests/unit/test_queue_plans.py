@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.calls import Call
+from gimmal.client.core.calls import Call
 from gimmal.client.plans import Plan
 from gimmal.client.queues import admin
 from gimmal.errors import (

@@ -5,7 +5,8 @@ from typing import Any
 import pytest
 
 from gimmal.client.queues import admin
-from gimmal.leader import message_leases, wait_queue
+from gimmal.node.queues import timers as message_leases
+from gimmal.node.queues import wait_queue
 from gimmal.wire import limits
 from gimmal.wire import queue_commands as q
 from tests.unit.queue_partition import ADA, BOB, QueuePartition

@@ -6,8 +6,7 @@ import tracemalloc
 import pytest
 
 from gimmal.store.footprint import Footprint
-from gimmal.store.queues.settings import Settings
-from gimmal.store.queues.shard import dedup_bytes, message_bytes
+from gimmal.store.queues.shard import Settings, dedup_bytes, message_bytes
 from gimmal.wire import limits
 from gimmal.wire import queue_commands as codes
 from gimmal.wire.messages import Refusal

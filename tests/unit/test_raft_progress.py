@@ -1,6 +1,6 @@
 """A Raft leader's progress record of a follower, with late, duplicate and reordered replies."""
 
-from gimmal.cluster.raft.progress import Pace, Progress
+from gimmal.cluster.raft.leadership import Pace, Progress
 
 
 def replicating(match: int, sent: int) -> Progress:

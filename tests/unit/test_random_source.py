@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from gimmal.node.random_source import BufferedRandom
+from gimmal.node.run import BufferedRandom
 
 
 @pytest.mark.parametrize("bits", [0, 1, 48, 64, 65, 200])

@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.aio import AsyncClient
-from gimmal.client.aio_network import AsyncNetworkClient
+from gimmal.client.aio.client import AsyncClient
+from gimmal.client.aio.network import AsyncNetworkClient
+from gimmal.client.aio.subscription import AsyncSubscription
 from gimmal.client.pubsub import receiver, subscriber
-from gimmal.client.pubsub.aio_subscription import AsyncSubscription
 from gimmal.client.pubsub.inbox import Inbox
 from gimmal.client.pubsub.receiver import Receiver
 from gimmal.client.pubsub.subscriber import SubscriptionState
 from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
-from gimmal.pubsub import broadcaster
+from gimmal.node.pubsub import broadcaster
 from gimmal.wire import topics
 from tests.unit.publishing_node import TIMEOUT_S, UNUSED_ADDRESS, PublishingNode, StaticNetworkClient
 

@@ -5,10 +5,9 @@ from random import Random
 
 import pytest
 
-from gimmal.client import refused_links
-from gimmal.client.core import ClientCore
-from gimmal.client.diagnosis import WrongKey
-from gimmal.client.refused_links import RefusedLinks
+from gimmal.client.core.machine import ClientCore
+from gimmal.client.net import diagnosis as refused_links
+from gimmal.client.net.diagnosis import RefusedLinks, WrongKey
 from gimmal.security.key_pairs import ClientKey, KeyPair
 
 NODE = "127.0.0.1:7700"

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from gimmal.errors import RemoteProtocolError
-from gimmal.node import relay
-from gimmal.node.open_connections import OpenConnections
-from gimmal.node.subscription_shares import SubscriptionShares
+from gimmal.node.net import relay
+from gimmal.node.net.sockets import OpenConnections
+from gimmal.node.net.subscribers import SubscriptionShares
 from gimmal.security.access import Client, Patterns
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import decode, encode

@@ -4,10 +4,9 @@ import pytest
 
 from gimmal.cluster.membership import MemberJoined
 from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters, FencingInput
+from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters, FencingInput, removal_commands
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.meta.fencing import Fencing
-from gimmal.cluster.meta.removal import removal_commands
 from gimmal.cluster.raft import Configuration
 from gimmal.node.event_log import table_changes
 from gimmal.types import Incarnation

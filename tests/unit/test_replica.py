@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from gimmal.replication.partition_state import PartitionState
+from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Replica
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.kv import Refused, version_of
+from gimmal.store.keys import Refused, version_of
 from gimmal.types import Entry, Incarnation
 from gimmal.wire import commands, queue_commands
 from gimmal.wire.codec import pack_value

@@ -1,6 +1,6 @@
 """Schedules in which replication once stopped for ever; the simulation found them."""
 
-from gimmal.replication.partition_state import PartitionState
+from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.store.engine import Engine

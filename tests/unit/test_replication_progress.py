@@ -1,6 +1,6 @@
 """The progress of a follower: alignment, pipelined entries and lost messages."""
 
-from gimmal.replication.progress import Progress
+from gimmal.replication.leader_state import Progress
 from gimmal.types import Incarnation
 
 N2 = Incarnation("n2", 2)

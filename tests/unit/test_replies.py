@@ -2,8 +2,7 @@
 
 import random
 
-from gimmal.node.clients import Clients
-from gimmal.node.replies import RESULT_BYTES, Replies, size_of
+from gimmal.node.clients import RESULT_BYTES, Clients, Replies, size_of
 from gimmal.types import Instant
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal, Reply

@@ -2,8 +2,8 @@
 
 import pytest
 
-from gimmal.node import responders
-from gimmal.node.responders import TableResponder
+from gimmal.node.data import scans as responders
+from gimmal.node.data.scans import TableResponder
 from gimmal.wire.messages import FetchTable, TableRows
 from tests.unit.test_data_plane import CLUSTER, START, TABLE, later, new_core
 

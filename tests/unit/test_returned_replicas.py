@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from gimmal.cluster.meta import commands
+from gimmal.cluster.meta.autopilot import UnsyncedElections
 from gimmal.cluster.meta.commands import Outcome, Restored
 from gimmal.cluster.meta.parameters import AutopilotParameters
-from gimmal.cluster.meta.unsynced import UnsyncedElections
 from gimmal.cluster.table import COMPLETE, DAMAGED, UNSYNCED, Table
 from gimmal.errors import RemoteProtocolError
 from tests.unit.meta_states import Meta, registration

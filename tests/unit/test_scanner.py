@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.node.data_plane import DataPlane
+from gimmal.node.data.plane import DataPlane
 from gimmal.types import Command, Instant
 from gimmal.wire import commands, limits
 from tests.unit.test_data_plane import PARTITIONS, START, execute, get, home, new_core, operation_with, set_

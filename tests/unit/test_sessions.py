@@ -6,7 +6,7 @@ import pytest
 
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.kv import Refused
+from gimmal.store.keys import Refused
 from gimmal.types import Floor
 from gimmal.wire import commands, limits, queue_commands
 from gimmal.wire.codec import pack_value

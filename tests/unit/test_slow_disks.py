@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.replication import log_rewrite
+from gimmal.replication import disk_stream as log_rewrite
 from gimmal.replication.append_pipeline import SLOW_AFTER_S
 from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.replica_manager import ReplicaManager

@@ -13,8 +13,8 @@ import pytest
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.kv import VERSION_BYTES
-from gimmal.store.queues import queue_snapshot
+from gimmal.store.keys import VERSION_BYTES
+from gimmal.store.queues import snapshot as queue_snapshot
 from gimmal.wire import commands, limits, queue_commands
 from gimmal.wire.codec import pack_tree, pack_value, unpack_tree
 from gimmal.wire.messages import Refusal

@@ -5,7 +5,7 @@ from math import inf
 
 import pytest
 
-from gimmal.replication.progress import Progress
+from gimmal.replication.leader_state import Progress
 from gimmal.replication.snapshot_transfer import (
     CHUNK_ITEMS,
     RESEND_AFTER_S,

@@ -1,6 +1,6 @@
 """Snapshot transfers between two nodes with late, duplicate and reordered messages."""
 
-from gimmal.replication.progress import Progress
+from gimmal.replication.leader_state import Progress
 from gimmal.replication.snapshot_transfer import IncomingSnapshot, OutgoingSnapshot, checksum
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint

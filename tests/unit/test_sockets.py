@@ -10,7 +10,7 @@ import pytest
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from gimmal.client.sockets import NodeSockets
+from gimmal.client.net.sockets import NodeSockets
 
 ATTEMPTS = 6
 PAUSE_MAX_MS = 400

@@ -4,12 +4,12 @@ from typing import Any
 
 import pytest
 
-from gimmal.node import state_readers
-from gimmal.node.state_readers import KEPT_S, READERS_MAX, StateReaders
+from gimmal.node.data import scans as state_readers
+from gimmal.node.data.scans import KEPT_S, READERS_MAX, StateReaders
 from gimmal.replication.replica import Replica
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.kv import Refused
+from gimmal.store.keys import Refused
 from gimmal.types import Incarnation
 from gimmal.wire import commands
 from gimmal.wire.messages import Refusal

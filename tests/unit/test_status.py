@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from gimmal.cli import app, main, status_requests
+from gimmal.cli import app, main
+from gimmal.cli.admin import report as status_requests
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.cluster.table import Addresses
 

@@ -11,22 +11,21 @@ from gimmal.cluster.meta.commands import RECOVER
 from gimmal.cluster.meta.rows import started_empty
 from gimmal.errors import ConfigError
 from gimmal.hashing import key_slot, partition_of
-from gimmal.node.log_files import LogError
-from gimmal.node.replica_log import ReplicaLog
-from gimmal.replication import log_rewrite
-from gimmal.replication.disk_frames import state_parts
-from gimmal.replication.disk_stream import DiskWrite
+from gimmal.node.storage.files import LogError
+from gimmal.node.storage.wal import ReplicaLog
+from gimmal.replication import disk_stream as log_rewrite
+from gimmal.replication.disk_stream import DiskWrite, state_parts
 from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
-from gimmal.storage import log_writer
-from gimmal.storage.frames import encode_frame
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.snapshot import Assembly
 from gimmal.types import Incarnation
 from gimmal.wire import commands, queue_commands
+from gimmal.wire import segments as log_writer
 from gimmal.wire.codec import encode, pack_integer
 from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import BLANK, Append
+from gimmal.wire.segments import encode_frame
 from tests.sim.disk import NEVER, Killed, SegmentDisk
 from tests.unit.stored_node import PARTITIONS, StoredNode, read_log, restore_log
 

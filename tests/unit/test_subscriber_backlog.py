@@ -1,6 +1,6 @@
 """The messages that wait for slow subscribers are limited in total, and the slowest are disconnected first."""
 
-from gimmal.node.subscriber_backlog import PATIENCE_S, SubscriberBacklog
+from gimmal.node.net.subscribers import PATIENCE_S, SubscriberBacklog
 
 MB = 1024 * 1024
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.node.subscription_shares import SubscriptionShares
+from gimmal.node.net.subscribers import SubscriptionShares
 from gimmal.wire import limits, topics
 
 

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from gimmal.client.table_refresh import TableRefresh
+from gimmal.client.core.table_refresh import TableRefresh
 
 NODES = ["a", "b", "c"]
 START = 100.0

@@ -1,6 +1,6 @@
 """Replicas whose partition is assigned to other nodes now."""
 
-from gimmal.replication.partition_state import PartitionState
+from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica_manager import DELETE_AFTER_S, ReplicaManager
 from gimmal.types import Incarnation, Instant
 from tests.unit.replica_group import ReplicaGroup

@@ -1,7 +1,7 @@
 """Unclean leader elections: a partition that lost writes uses no index, session or version again."""
 
 from gimmal.cluster.meta import rows
-from gimmal.store.kv import version_of
+from gimmal.store.keys import version_of
 from gimmal.types import Incarnation
 from gimmal.wire import commands
 from gimmal.wire.codec import pack_value

@@ -6,11 +6,10 @@ from collections import deque
 import pytest
 
 from gimmal.cli import main
-from gimmal.client.diagnosis import Diagnosis
-from gimmal.client.first_table import no_table
-from gimmal.client.transport import Transport
-from gimmal.leader.memory import MemoryLimits
-from gimmal.node.data_plane import DataPlane
+from gimmal.client.net.diagnosis import Diagnosis, no_table
+from gimmal.client.net.transport import Transport
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.plane import DataPlane
 from gimmal.types import Instant
 from gimmal.wire.codec import VERSION, UnsupportedVersion, decode, encode, unpack_value
 from gimmal.wire.messages import Fault, FetchTable, Problem
@@ -45,7 +44,7 @@ def test_the_status_of_a_node_with_another_version_names_it(
     def ask(address: str, timeout: float) -> None:
         raise UnsupportedVersion(VERSION - 1)
 
-    monkeypatch.setattr("gimmal.client.admin.ask_status", ask)
+    monkeypatch.setattr("gimmal.client.admin.requests.ask_status", ask)
     assert main(["status", "--seeds", NODE]) == 1
     assert f"{NODE}: unsupported protocol version {VERSION - 1}" in capsys.readouterr().out
 

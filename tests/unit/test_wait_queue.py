@@ -4,8 +4,8 @@ from itertools import permutations
 
 import pytest
 
-from gimmal.leader.peer_memory import PeerMemory
-from gimmal.leader.wait_queue import GroupRef, WaitingRequest, WaitQueue
+from gimmal.node.clients import PeerMemory
+from gimmal.node.queues.wait_queue import GroupRef, WaitingRequest, WaitQueue
 
 GROUP = GroupRef(0, b"tasks", b"workers")
 

@@ -12,8 +12,8 @@ from itertools import pairwise
 from typing import Final
 
 from gimmal.cli.demo.report import Report
-from gimmal.client.pubsub.events import ChannelMessage, Gap
-from gimmal.client.pubsub.subscription import Subscription
+from gimmal.client.pubsub.inbox import ChannelMessage, Gap
+from gimmal.client.sync.subscription import Subscription
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.testing import LocalCluster
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from gimmal.cli.demo.keys import Increments
 from gimmal.cli.demo.report import Report
-from gimmal.client.sync import Client
+from gimmal.client.sync.client import Client
 from gimmal.testing import LocalCluster
 
 _REPLICAS: Final = 3

@@ -13,8 +13,8 @@ from itertools import pairwise
 from typing import Any, Final
 
 from gimmal.cli.demo.report import Report
-from gimmal.client.admin import ask_status
-from gimmal.client.sync import Client
+from gimmal.client.admin.requests import ask_status
+from gimmal.client.sync.client import Client
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
 

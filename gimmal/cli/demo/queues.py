@@ -7,11 +7,11 @@ from itertools import pairwise
 from typing import Any, Final
 
 from gimmal.cli.demo.report import Report
-from gimmal.client.queues.queue import Queue
-from gimmal.client.sync import Client
+from gimmal.client.sync.client import Client
+from gimmal.client.sync.queue import Queue
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
-from gimmal.testing.queue_ledger import QueueLedger
+from gimmal.testing.checkers.queue_ledger import QueueLedger
 
 _TIMEOUT_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.005

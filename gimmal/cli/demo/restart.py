@@ -5,7 +5,7 @@ from typing import Final
 
 from gimmal.cli.demo.keys import Increments
 from gimmal.cli.demo.report import Report
-from gimmal.client.queues.queue import Queue
+from gimmal.client.sync.queue import Queue
 from gimmal.testing import LocalCluster
 
 _TIMEOUT_S: Final = 60.0

@@ -9,16 +9,35 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import repeat
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from gimmal.client.arguments import name_bytes, name_text
+from gimmal.client.arguments import check_function, name_bytes, name_text
 from gimmal.client.commands import Key
-from gimmal.client.handlers import check_function
 from gimmal.client.numbers import integer
-from gimmal.client.pubsub.events import ChannelMessage, Gap
 from gimmal.client.values import Values, unreadable
 from gimmal.errors import InvalidArgument
 from gimmal.wire import limits, topics
+
+# The events of a subscription.
+
+
+class ChannelMessage(NamedTuple):
+    """A published message. `channel` is bytes if its name is not UTF-8."""
+
+    channel: str | bytes
+    payload: Any
+
+
+class Gap(NamedTuple):
+    """Published messages that this subscription missed: `missed` of them, or None if their number is unknown.
+
+    `channel` is the channel or pattern of the subscription. With None there may be no missed message: the leader has
+    failed, and its last messages may be lost.
+    """
+
+    channel: str | bytes
+    missed: int | None
+
 
 logger = logging.getLogger("gimmal.client")
 

@@ -9,10 +9,10 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final, Generic, TypeVar
 
+from gimmal.client.net.sockets import check_descriptors
 from gimmal.client.pubsub.inbox import Inbox
 from gimmal.client.pubsub.receiver import Receiver, TableSource
 from gimmal.client.pubsub.subscriber import SubscriptionState
-from gimmal.client.sockets import check_descriptors
 from gimmal.errors import ClientClosed
 
 T = TypeVar("T")

@@ -5,12 +5,11 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 from gimmal.client.arguments import name_text
-from gimmal.client.calls import GatherCall
-from gimmal.client.deliveries import Deliveries
+from gimmal.client.core.calls import GatherCall
+from gimmal.client.deliveries import DeadLetter, Deliveries, Failure, QueueSummary
 from gimmal.client.plans import Plan
 from gimmal.client.queues.headers import split
 from gimmal.client.queues.shards import QueueShards
-from gimmal.client.types import DeadLetter, Failure, QueueSummary
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound
 from gimmal.types import Command
 from gimmal.wire import limits

@@ -16,14 +16,13 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.backoff import backoff_s
 from gimmal.client.arguments import count_of, error_text, lease_to_ms, name_bytes, reason_bytes
-from gimmal.client.calls import GatherCall
 from gimmal.client.commands import Key
-from gimmal.client.deliveries import Deliveries
+from gimmal.client.core.calls import GatherCall
+from gimmal.client.deliveries import Deliveries, Message, Receipt
 from gimmal.client.plans import BackgroundStep, Plan, PlanFactory
 from gimmal.client.queues import settle
 from gimmal.client.queues.consume import Consume, consume_request
 from gimmal.client.queues.shards import QueueShards
-from gimmal.client.types import Message, Receipt
 from gimmal.client.values import Values
 from gimmal.errors import (
     ClientClosed,

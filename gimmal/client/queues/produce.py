@@ -14,13 +14,12 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from gimmal.client.arguments import count_of, delay_to_ms, key_bytes
-from gimmal.client.deliveries import Deliveries
+from gimmal.client.deliveries import Deliveries, Message
 from gimmal.client.numbers import milliseconds
 from gimmal.client.plans import Plan
 from gimmal.client.queues.headers import encode_headers, join
 from gimmal.client.queues.settle import check_queue
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
-from gimmal.client.types import Message
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, InvalidArgument, QueueNotFound
 from gimmal.types import Command

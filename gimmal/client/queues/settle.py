@@ -8,10 +8,9 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from gimmal.client.arguments import name_text
-from gimmal.client.deliveries import Deliveries
+from gimmal.client.deliveries import Deliveries, Message, Receipt
 from gimmal.client.plans import Plan
 from gimmal.client.queues.shards import QueueShards
-from gimmal.client.types import Message, Receipt
 from gimmal.errors import GimmalError, GroupNotFound, InvalidArgument, QueueNotFound, StaleLease
 from gimmal.types import Command
 from gimmal.wire import limits

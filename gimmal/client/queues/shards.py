@@ -14,7 +14,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from gimmal.client.arguments import DEFAULT_GROUP, QueueName, Settings, name_text
-from gimmal.client.calls import GatherCall
+from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.plans import Plan
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch

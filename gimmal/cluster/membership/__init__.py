@@ -5,15 +5,15 @@ timeouts. `prober` sends pings, `suspicion` times accusations, `health` measures
 spreads `rumor`s by gossip.
 """
 
-from gimmal.cluster.membership.events import (
+from gimmal.cluster.membership.machine import (
     Event,
     LaterLifeRumored,
     MemberAlive,
     MemberDead,
     MemberJoined,
+    Membership,
     MemberSuspected,
 )
-from gimmal.cluster.membership.machine import Membership
 from gimmal.cluster.membership.members import Member
 from gimmal.cluster.membership.parameters import MembershipParameters
 from gimmal.cluster.membership.rumor import Profile, Rumor, State

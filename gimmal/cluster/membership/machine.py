@@ -15,21 +15,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from gimmal.cluster.membership.events import (
-    Event,
-    LaterLifeRumored,
-    MemberAlive,
-    MemberDead,
-    MemberJoined,
-    MemberSuspected,
-)
-from gimmal.cluster.membership.health import LocalHealth
+from gimmal.cluster.membership.dissemination import UNAWAITED, Outbox
 from gimmal.cluster.membership.members import Member, Members
-from gimmal.cluster.membership.outbox import UNAWAITED, Outbox
 from gimmal.cluster.membership.parameters import MembershipParameters
-from gimmal.cluster.membership.prober import Prober
+from gimmal.cluster.membership.prober import LocalHealth, Prober
 from gimmal.cluster.membership.rumor import REFUTATION_MAX, Profile, Rumor, State, read_rumor
 from gimmal.cluster.membership.suspicion import Suspicion, Terms
 from gimmal.wire import limits
@@ -37,6 +28,49 @@ from gimmal.wire.peer_messages import Ack, Gossip, Nack, PeerMessage, Ping, Ping
 
 if TYPE_CHECKING:
     from random import Random
+
+# The events that membership reports to the node.
+
+
+class MemberJoined(NamedTuple):
+    """A new member, or a new incarnation of one. It is alive unless another event follows."""
+
+    name: str
+    incarnation: int
+
+
+class MemberAlive(NamedTuple):
+    """A suspected or dead member has refuted that."""
+
+    name: str
+    incarnation: int
+
+
+class MemberSuspected(NamedTuple):
+    """A member is suspected. Reported for the first accuser and for each further one (`Membership.accusers`)."""
+
+    name: str
+    incarnation: int
+
+
+class MemberDead(NamedTuple):
+    """A suspected member has not refuted in time. It stays in the view, and may still refute."""
+
+    name: str
+    incarnation: int
+
+
+class LaterLifeRumored(NamedTuple):
+    """A rumor names a later incarnation of this node than any before.
+
+    Only the cluster table decides whether it exists.
+    """
+
+    incarnation: int
+
+
+Event: TypeAlias = MemberJoined | MemberAlive | MemberSuspected | MemberDead | LaterLifeRumored
+
 
 _VIEW_EVERY_S: Final = 1.0
 _REFUTATION_STEP_MAX: Final = 2**32

@@ -7,15 +7,79 @@ command takes effect when its log entry is applied by `MetaState`. The autopilot
 
 from collections.abc import Mapping
 
+from gimmal.cluster.meta import commands, rows
 from gimmal.cluster.meta.balance import Move
 from gimmal.cluster.meta.fencing import Fencing, FencingInput, Suspicions
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.meta.rebalancer import Rebalancer
-from gimmal.cluster.meta.removal import removal_commands
-from gimmal.cluster.meta.unsynced import UnsyncedElections
 from gimmal.cluster.meta.voters import Voters, voters_wanted
 from gimmal.cluster.raft import Configuration, Raft
-from gimmal.cluster.table import Table
+from gimmal.cluster.table import ALIVE, FENCED, NodeRow, Table
+
+# Decides, on the leader of the meta group, which nodes are removed from the cluster table.
+#
+# A node is removed if it is fenced and has neither replicas nor a vote:
+#
+# - after `forget_after_s`;
+# - if an operator has given it weight 0, when its process has ended, or after `remove_after_s`.
+#
+# `MetaState` checks the state again. A removed node may return: it registers as a new node.
+
+
+def removal_commands(
+    view: FencingInput, configuration: Configuration, fencing: Fencing, parameters: AutopilotParameters, now: float
+) -> list[tuple[object, ...]]:
+    """Return the REMOVE_NODE commands to propose now."""
+    if not view.is_settled:  # an earlier proposal may be in progress
+        return []
+
+    def is_due(row: NodeRow) -> bool:
+        if row.status != FENCED or row.voter in configuration.members:
+            return False
+        fenced_for_s = now - fencing.fenced_since.get(row.name, now)
+        if row.effective_weight:
+            return fenced_for_s >= parameters.forget_after_s
+        return fencing.has_ended(row) or fenced_for_s >= parameters.remove_after_s
+
+    return [
+        (commands.REMOVE_NODE, row.name, row.incarnation)
+        for row in view.table.nodes
+        if is_due(row) and not any(row.name in partition.holders for partition in view.table.partitions)
+    ]
+
+
+# Decides, on the leader of the meta group, when partitions continue without writes that were not synced.
+#
+# After a power loss, replicas that were not synced wait for the others, which may have the missing writes. If more than
+# half of the replicas are back, the wait ends after `unsynced_after_s`.
+
+
+class UnsyncedElections:
+    """Active between `start` and the end of this node's leadership. Times are seconds."""
+
+    def __init__(self, parameters: AutopilotParameters) -> None:
+        self._parameters = parameters
+        self._idle_version = 0  # of the last table without waiting partitions
+        self._waiting: tuple[int, float] | None = None  # a version of the table, and when partitions waited in it
+
+    def start(self) -> None:
+        """Start after an election."""
+        self._idle_version, self._waiting = 0, None
+
+    def due_command(self, table: Table, now: float) -> tuple[object, ...] | None:
+        """Return the ELECT_UNSYNCED command to propose now, or None."""
+        if table.version == self._idle_version:
+            return None
+        may_lead = frozenset(row.name for row in table.nodes if row.status == ALIVE)
+        if not any(rows.may_continue_unsynced(row, may_lead) for row in table.partitions):
+            self._idle_version, self._waiting = table.version, None
+            return None
+        version, since = self._waiting = self._waiting or (table.version, now)
+        if now - since < self._parameters.unsynced_after_s:
+            return None
+        self._waiting = None
+        return (commands.ELECT_UNSYNCED, version)
+
 
 __all__ = ["Autopilot", "AutopilotParameters", "FencingInput", "Suspicions", "voters_wanted"]
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Final
 
-from gimmal.cluster.raft.disk_grace import DiskGrace
+from gimmal.cluster.raft.parameters import DiskGrace
 
 LOST_AFTER_S: Final = 60.0
 

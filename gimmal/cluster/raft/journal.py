@@ -4,7 +4,7 @@ A record is `length u32, CRC-32 u32, payload`, big-endian. The payload is a msgp
 
     FORMAT      format, length                  starts a file: its format, and the bytes written together with it
     SYNCED      length                          starts an append: the length of the file before it
-    IDENTITY    cluster id, voter id, starts    the starts of the node's process: `gimmal.node.process_starts`
+    IDENTITY    cluster id, voter id, starts    the starts of the node's process: `gimmal.node.control.meta_member`
     HARD_STATE  term, vote
     SNAPSHOT    index, term, configuration, state
     ENTRY       index, term, kind, payload      replaces the entry at this index and all later ones

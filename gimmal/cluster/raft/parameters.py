@@ -1,8 +1,44 @@
 """The parameters of Raft, and the cost of larger and smaller values."""
 
 from dataclasses import dataclass, field
+from math import inf
+from typing import Final
 
-from gimmal.cluster.raft.disk_grace import DiskGrace
+# Extends the timeouts of the meta group while the disk of this node is slow.
+#
+# A voter sends nothing while it syncs its journal. With syncs that take longer than the election timeout, each entry
+# would cost the leader its quorum, and each election would end before its votes are saved. A node with a slow disk
+# assumes that the other disks are as slow. If they are not, the other voters elect a leader with their usual timeouts.
+#
+# Safety depends on none of these timeouts. Leases are not extended.
+
+
+SLOW_S: Final = 0.25
+LASTS_S: Final = 15.0
+_SYNCS: Final = 4
+"""A reply may wait for a sync at both voters, each after one that had already begun."""
+
+_GRACE_MAX_S: Final = 20.0
+
+
+class DiskGrace:
+    """`seconds` is the time to add to timeouts. It is 0 if no write has taken `SLOW_S` recently."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self._ends_at_s = inf
+
+    def on_written(self, took_s: float, now: float) -> None:
+        """Record the duration of a write or sync that has just ended."""
+        grace_s = min(_SYNCS * took_s, _GRACE_MAX_S)
+        if took_s >= SLOW_S and grace_s >= self.seconds / 2:  # much shorter writes do not prolong a long grace
+            self.seconds = max(self.seconds, grace_s)
+            self._ends_at_s = now + self.seconds + LASTS_S
+
+    def tick(self, now: float) -> None:
+        """End the grace `LASTS_S` after the timeouts that the last slow write has extended."""
+        if now >= self._ends_at_s:
+            self.seconds, self._ends_at_s = 0.0, inf
 
 
 @dataclass(frozen=True, slots=True)

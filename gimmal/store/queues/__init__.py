@@ -7,7 +7,6 @@ Queues          the shards of a partition, by their keys
 """
 
 from gimmal.store.queues.handlers import READS, WRITES, steps_of
-from gimmal.store.queues.settings import Settings
-from gimmal.store.queues.shard import Queues, Shard
+from gimmal.store.queues.shard import Queues, Settings, Shard
 
 __all__ = ["READS", "WRITES", "Queues", "Settings", "Shard", "steps_of"]

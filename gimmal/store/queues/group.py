@@ -17,10 +17,9 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from gimmal.store.queues.lanes import Lanes
 from gimmal.store.queues.message import Delivery, Failure, Message
-from gimmal.store.queues.ready import ReadyMessages
-from gimmal.store.queues.timetable import Timetable
+from gimmal.store.queues.ordering import Lanes, ReadyMessages
+from gimmal.store.queues.time_index import Timetable
 from gimmal.wire import limits
 
 FINISHED_MAX: Final = 10_000

@@ -7,12 +7,11 @@ A result is a plain value, or a `Refused`, which leaves the state unchanged. Arg
 from collections.abc import Callable
 from typing import Any, Final
 
-from gimmal.store.kv import Refused
+from gimmal.store.keys import Refused
 from gimmal.store.queues import loading
 from gimmal.store.queues.group import GrantRequest, Group
 from gimmal.store.queues.message import CONSUMER_LOST, LEASE_EXPIRED, NACKED, REJECTED, Failure, Terms
-from gimmal.store.queues.settings import Settings
-from gimmal.store.queues.shard import Queues, Shard
+from gimmal.store.queues.shard import Queues, Settings, Shard
 from gimmal.types import Command
 from gimmal.wire import limits, queue_commands
 from gimmal.wire.messages import Refusal

@@ -14,11 +14,10 @@ Messages keep their numbers. Those in flight wait again, without a failure. Deli
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
-from gimmal.store.kv import Refused
+from gimmal.store.keys import Refused
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.message import CAUSES, Delivery, Failure, Message, Terms
-from gimmal.store.queues.settings import Settings
-from gimmal.store.queues.shard import Queues, Shard
+from gimmal.store.queues.shard import Queues, Settings, Shard
 from gimmal.types import Command
 from gimmal.wire import limits, queue_commands
 from gimmal.wire.messages import Refusal

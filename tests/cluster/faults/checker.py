@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from gimmal.client.sync import Client
+from gimmal.client.sync.client import Client
 from gimmal.errors import GimmalError
 from gimmal.testing import ConsistencyViolation, Operation, Undecided, check_linearizability
 from tests.cluster.faults.cluster_control import ClusterControl

@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterable
 from typing import Any, Final
 
-from gimmal.client.aio import AsyncClient
-from gimmal.client.sync import Client
+from gimmal.client.aio.client import AsyncClient
+from gimmal.client.sync.client import Client
 from gimmal.errors import GimmalError
 from tests.cluster.faults import scripts
 from tests.cluster.faults.cluster_control import ClusterControl

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
-from gimmal.client.aio import AsyncClient
-from gimmal.client.copies import CopiesReport
-from gimmal.client.sync import Client
+from gimmal.client.admin.requests import CopiesReport
+from gimmal.client.aio.client import AsyncClient
+from gimmal.client.sync.client import Client
 
 
 class ClusterControl(Protocol):

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 import gimmal
-from gimmal.client.admin import ask_status
+from gimmal.client.admin.requests import ask_status
 from gimmal.client.cluster_info import Cluster
 from gimmal.errors import GimmalError, NoRoute
 from tests.cluster.faults.budget import leader_imbalance, pair_to_kill, survives, unhealthy_reason

@@ -20,7 +20,7 @@ from gimmal.monitoring.metrics import GROUPS_MAX
 from gimmal.monitoring.queue_view import QueueView
 from gimmal.node.metered_core import TIMED_ONE_IN
 from gimmal.testing import LocalCluster
-from gimmal.testing.cluster_keys import HTTP_PASSWORD
+from gimmal.testing.local_cluster import HTTP_PASSWORD
 from gimmal.wire.limits import GRANT_BYTES_MAX
 from tests.cluster.monitoring.http_client import add_dead_letter, fetch, login, metric
 from tests.cluster.shell import Shell

@@ -11,7 +11,7 @@ from selenium.webdriver import Chrome, ChromeOptions, ChromeService
 
 from gimmal import Queue
 from gimmal.testing import LocalCluster
-from gimmal.testing.cluster_keys import HTTP_PASSWORD
+from gimmal.testing.local_cluster import HTTP_PASSWORD
 from tests.cluster.monitoring.http_client import add_dead_letter
 from tests.cluster.waiting import wait_until
 

@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.client.admin import ask_status
-from gimmal.client.balance import imbalance
-from gimmal.client.key_source import NO_KEY, find_key
+from gimmal.client.admin.balance import imbalance
+from gimmal.client.admin.requests import ask_status
+from gimmal.client.options import NO_KEY, find_key
 from gimmal.security.access import Access
 from gimmal.security.key_pairs import KeyPair, encode, shown
-from gimmal.testing.ports import free_ports
+from gimmal.testing.processes import free_ports
 from tests.cluster.writes import Writes
 from tests.docker.images import ROOT, Images
 

@@ -1,0 +1,328 @@
+"""`gimmal drain`, `forget` and `weight` decide how many replicas a node gets.
+
+The leader of the meta group moves the replicas. These commands only set the weight of the node, and show the progress.
+"""
+
+import math
+import time
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
+from gimmal.cli.admin.redundancy import replica_bytes, shown_bytes, waits_for, why_not_drained
+from gimmal.cli.admin.report import fetch_report
+from gimmal.cli.app import (
+    DEFAULT_SEEDS,
+    DONE,
+    Json,
+    Seeds,
+    Timeout,
+    app,
+    counted,
+    print_json,
+    print_problem,
+    print_table,
+    print_text,
+)
+from gimmal.errors import InvalidArgument, NoRoute, OperationTimeout
+
+if TYPE_CHECKING:
+    from gimmal.client.cluster_info import Cluster, NodeInfo
+if TYPE_CHECKING:
+    from gimmal.cli.admin.report import ClusterReport
+    from gimmal.client.admin.balance import NodePlan
+
+
+_LOOKS_EVERY_S: Final = 0.5
+_REPORTS_EVERY_S: Final = 2.0
+_STATUS_TIMEOUT_S: Final = 1.0
+_AS_REGISTERED: Final = "default"
+
+Node = Annotated[str, typer.Argument(metavar="NODE", help="Name of the node.")]
+Wait = Annotated[
+    float | None,
+    typer.Option(min=0.0, metavar="SECONDS", help="Longest time to wait; 0: do not wait. Default: no limit."),
+]
+
+
+@app.command()
+def drain(
+    node: Node,
+    *,
+    fewer_replicas: Annotated[
+        bool, typer.Option("--fewer-replicas", help="Also if there are too few other nodes for all replicas.")
+    ] = False,
+    wait: Wait = None,
+    seeds: Seeds = DEFAULT_SEEDS,
+    timeout: Timeout = TIMEOUT_S,
+    as_json: Json = False,
+) -> int:
+    """Move all replicas and the vote of a node to other nodes, so that it can be stopped.
+
+    The node serves clients meanwhile. The drain continues if this command is interrupted; `gimmal weight NODE default`
+    takes it back. Exit status 1: refused, or not complete within --wait.
+    """
+    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
+    from gimmal.client.options import parse_seeds  # noqa: PLC0415
+    from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome  # noqa: PLC0415
+
+    report = fetch_report(parse_seeds(seeds), check_timeout(timeout))
+    problem = why_not_drained(node, report)
+    if problem and not fewer_replicas:
+        text = f"cannot drain {node}: {problem}. Add a node, or raise max_memory"
+        return print_result(text, is_done=False, as_json=as_json, node=node, drained=False)
+    reply = send_command(seeds, (SET_WEIGHT, node, 0, fewer_replicas), timeout)
+    if reply.outcome != Outcome.DONE:
+        return print_result(reply.text, is_done=False, as_json=as_json, node=node, drained=False)
+    _warn_of_lone_voter(node, report.cluster)
+    row, problem = _wait_for_move(node, seeds, timeout, wait, is_quiet=as_json)
+    is_drained = _is_empty(row)
+    text = f"{node} is drained: stop it" if is_drained else f"{node} has {_described(row)} left; the drain continues"
+    is_done = is_drained or (wait == 0 and not problem)
+    return print_result(problem or text, is_done=is_done, as_json=as_json, node=node, drained=is_drained)
+
+
+@app.command()
+def forget(
+    node: Node,
+    *,
+    wait: Wait = None,
+    seeds: Seeds = DEFAULT_SEEDS,
+    timeout: Timeout = TIMEOUT_S,
+    as_json: Json = False,
+) -> int:
+    """Remove a failed node that will not return. Other nodes get its replicas and its vote at once.
+
+    Without this command, the cluster waits 60 s for the node. Exit status 1: refused because the node is alive, or not
+    complete within --wait.
+    """
+    from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.table import FENCED  # noqa: PLC0415
+
+    cluster = fetch_cluster(seeds, timeout)
+    row = _row_of(node, cluster)
+    if row is not None and row.state != FENCED:
+        text = f"cannot forget {node}: the cluster has not declared it failed. If it has just failed, retry"
+        text += f"; if it runs, run gimmal drain {node} and stop it"
+        return print_result(text, is_done=False, as_json=as_json, node=node, removed=False)
+    reply = send_command(seeds, (SET_WEIGHT, node, 0, True), timeout)
+    if reply.outcome != Outcome.DONE:
+        return print_result(reply.text, is_done=False, as_json=as_json, node=node, removed=False)
+    _warn_of_lone_voter(node, cluster)
+    row, problem = _wait_for_move(node, seeds, timeout, wait, is_quiet=as_json, until_removed=True)
+    text = f"{node} was removed" if row is None else f"{node} has {_described(row)} left; the removal continues"
+    is_done = row is None or (wait == 0 and not problem)
+    return print_result(problem or text, is_done=is_done, as_json=as_json, node=node, removed=row is None)
+
+
+@app.command()
+def weight(
+    node: Node,
+    weight: Annotated[str, typer.Argument(metavar="WEIGHT", help="A positive integer, or `default`.")],
+    *,
+    seeds: Seeds = DEFAULT_SEEDS,
+    timeout: Timeout = TIMEOUT_S,
+    as_json: Json = False,
+) -> int:
+    """Set the weight of a node: its relative share of replicas and leaderships.
+
+    It replaces the node's own setting, also after a restart. `default` restores that, and takes back `gimmal drain`.
+    """
+    from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.hashing import WEIGHT_MAX  # noqa: PLC0415
+
+    if weight != _AS_REGISTERED and not (weight.isascii() and weight.isdigit() and 1 <= int(weight) <= WEIGHT_MAX):
+        text = f"WEIGHT must be {_AS_REGISTERED} or 1 to {WEIGHT_MAX}, not {weight!r}"
+        raise InvalidArgument(f"{text}: to remove all replicas from a node, run gimmal drain")
+    number = -1 if weight == _AS_REGISTERED else int(weight)
+    reply = send_command(seeds, (SET_WEIGHT, node, number, False), timeout)
+    is_done = reply.outcome == Outcome.DONE
+    text = f"{node} has weight {weight}" if is_done else reply.text
+    return print_result(text, is_done=is_done, as_json=as_json, node=node, weight=weight, accepted=is_done)
+
+
+def _wait_for_move(
+    name: str, seeds: str, timeout: float, wait: float | None, *, is_quiet: bool, until_removed: bool = False
+) -> "tuple[NodeInfo | None, str]":
+    """Print what a node has left until it is empty or was removed, or the time is over.
+
+    Return its row, and why it will not become empty, if another operator or its return has ended the move.
+    """
+    from gimmal.client.sync.client import connect  # noqa: PLC0415
+
+    give_up_at = time.monotonic() + (math.inf if wait is None else wait)
+    reported, reports_at, has_begun = "", 0.0, False
+    with connect(seeds, timeout=timeout) as client:
+        cluster = client.cluster()
+        while True:
+            row, now = _row_of(name, cluster), time.monotonic()
+            if row is None or (_is_empty(row) and not until_removed):
+                return row, ""
+            problem = _ended(row, until_removed=until_removed) if has_begun or not row.weight else ""
+            if problem or now >= give_up_at:
+                return row, problem
+            has_begun = has_begun or not row.weight  # the first table may be older than the command
+            if not is_quiet and now >= reports_at:
+                text = f"{name}: {_described(row)} left{_obstacle(cluster, seeds, timeout)}"
+                if text != reported:
+                    print_text(text)
+                    reported, reports_at = text, now + _REPORTS_EVERY_S
+            time.sleep(min(_LOOKS_EVERY_S, give_up_at - now))
+            try:
+                cluster = client.cluster()
+            except (NoRoute, OperationTimeout) as error:
+                if not is_quiet:
+                    print_problem(f"{error}: still waiting")
+
+
+def _ended(row: "NodeInfo", *, until_removed: bool) -> str:
+    """Return why a node keeps its replicas or its place in the cluster, or an empty text."""
+    from gimmal.cluster.table import FENCED  # noqa: PLC0415 - see gimmal.cli
+
+    if row.weight:
+        return f"{row.name} stays: another command has set its weight to {row.weight}"
+    if until_removed and row.state != FENCED:
+        return f"{row.name} has returned: to keep it, run gimmal weight {row.name} default; else drain and stop it"
+    return ""
+
+
+def _row_of(name: str, cluster: "Cluster") -> "NodeInfo | None":
+    return next((node for node in cluster.nodes if node.name == name), None)
+
+
+def _is_empty(row: "NodeInfo | None") -> bool:
+    return row is None or not (row.partitions_held or row.role or row.weight)
+
+
+def _described(row: "NodeInfo | None") -> str:
+    """Return what a node still has."""
+    replicas = counted(row.partitions_held, "replica") if row is not None and row.partitions_held else ""
+    return " and ".join(filter(None, [replicas, "a vote" if row is not None and row.role else ""])) or "no replica"
+
+
+def _obstacle(cluster: "Cluster", seeds: str, timeout: float) -> str:
+    """Return what the moves wait for, or an empty text."""
+    from gimmal.client.options import parse_seeds  # noqa: PLC0415
+    from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE  # noqa: PLC0415
+
+    if cluster.rebalancing != REBALANCE_ALL:
+        state = "paused" if cluster.rebalancing == REBALANCE_NONE else "limited to repairs"
+        return f"; rebalancing is {state}: run gimmal rebalance --resume"
+    try:
+        reason = waits_for(fetch_report(parse_seeds(seeds), min(timeout, _STATUS_TIMEOUT_S)))
+    except (NoRoute, OperationTimeout):
+        return ""
+    return f"; waiting: {reason}" if reason else ""
+
+
+def _warn_of_lone_voter(name: str, cluster: "Cluster | None") -> None:
+    """Print what it means if the cluster without this node has a single voter, but several nodes."""
+    from gimmal.cluster.meta.voters import voters_wanted  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.table import FENCED  # noqa: PLC0415
+
+    others = [node for node in cluster.nodes if node.name != name] if cluster is not None else []
+    left = sum(node.weight > 0 and node.state != FENCED for node in others)
+    if left > 1 and voters_wanted(left) == 1:
+        text = f"{left} nodes are left, and only one of them votes: if it fails, the cluster refuses all operations"
+        print_problem(f"{text} until it returns, or for good if it has no data_dir")
+
+
+# `gimmal rebalance` and `gimmal replicas` control which replicas the cluster moves, and how many it has.
+
+
+_HEADINGS: Final = ("node", "replicas", "after", "leaderships", "after", "to copy")
+
+
+@app.command()
+def replicas(
+    number: Annotated[int, typer.Argument(metavar="NUMBER", help="Replicas of each partition, 1 to 5.")],
+    *,
+    seeds: Seeds = DEFAULT_SEEDS,
+    timeout: Timeout = TIMEOUT_S,
+    as_json: Json = False,
+) -> int:
+    """Set the replication factor: the number of replicas of each partition.
+
+    It replaces the setting with which the cluster was bootstrapped. `gimmal status` shows the progress.
+    """
+    from gimmal.cluster.meta.commands import (  # noqa: PLC0415 - see gimmal.cli
+        REPLICATION_FACTOR_MAX,
+        SET_REPLICATION_FACTOR,
+        Outcome,
+    )
+
+    if not 1 <= number <= REPLICATION_FACTOR_MAX:
+        raise InvalidArgument(f"a partition can have 1 to {REPLICATION_FACTOR_MAX} replicas, not {number}")
+    reply = send_command(seeds, (SET_REPLICATION_FACTOR, number), timeout)
+    is_done, text = reply.outcome == Outcome.DONE, reply.text
+    if is_done:
+        nodes = sum(node.weight > 0 for node in fetch_cluster(seeds, timeout).nodes)
+        text = f"the replication factor is {number}"
+        text += f", but there are {nodes} nodes for replicas: add {number - nodes}" if nodes < number else ""
+    return print_result(text, is_done=is_done, as_json=as_json, replicas=number, accepted=is_done)
+
+
+@app.command()
+def rebalance(
+    *,
+    plan: Annotated[bool, typer.Option("--plan", help="Show what will move, and change nothing.")] = False,
+    pause: Annotated[bool, typer.Option("--pause", help="Move no replicas.")] = False,
+    repairs_only: Annotated[
+        bool, typer.Option("--repairs-only", help="Move replicas only to replace missing ones.")
+    ] = False,
+    resume: Annotated[bool, typer.Option("--resume", help="Move replicas whenever nodes change.")] = False,
+    seeds: Seeds = DEFAULT_SEEDS,
+    timeout: Timeout = TIMEOUT_S,
+    as_json: Json = False,
+) -> int:
+    """Show, pause or resume the movement of replicas. Needs exactly one option.
+
+    Moves that have begun are completed. With --pause, partitions do not get new replicas after the loss of a node.
+    """
+    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
+    from gimmal.client.options import parse_seeds  # noqa: PLC0415
+    from gimmal.cluster.meta.commands import SET_REBALANCING, Outcome  # noqa: PLC0415
+    from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS  # noqa: PLC0415
+
+    if [plan, pause, repairs_only, resume].count(True) != 1:
+        raise InvalidArgument("choose one of --plan, --pause, --repairs-only and --resume")
+    if plan:
+        report = fetch_report(parse_seeds(seeds), check_timeout(timeout))
+        return _show_plan(report, as_json=as_json)
+    mode, text = (
+        (REBALANCE_NONE, "rebalancing is paused: no replica moves")
+        if pause
+        else (REBALANCE_REPAIRS, "only missing replicas are replaced")
+        if repairs_only
+        else (REBALANCE_ALL, "rebalancing is active")
+    )
+    reply = send_command(seeds, (SET_REBALANCING, mode), timeout)
+    is_done = reply.outcome == Outcome.DONE
+    return print_result(text if is_done else reply.text, is_done=is_done, as_json=as_json, mode=mode, accepted=is_done)
+
+
+def _show_plan(report: "ClusterReport", *, as_json: bool) -> int:
+    """Print for each node what it has now, and what it will have when the cluster is balanced."""
+    from gimmal.client.admin.balance import planned  # noqa: PLC0415
+
+    if report.cluster is None:
+        raise NoRoute("the nodes have not formed a cluster yet: gimmal status shows what they wait for")
+    nodes, size = planned(report.cluster), replica_bytes(report)
+    copied = sum(node.copied for node in nodes)
+    if as_json:
+        print_json({"copied": copied, "copied_bytes": copied * size, "nodes": [asdict(node) for node in nodes]})
+        return DONE
+    print_table([_HEADINGS, *(_row(node, size) for node in nodes)])
+    transferred = sum(max(0, node.leaderships_after - node.leaderships) for node in nodes)
+    text = (
+        f"{counted(copied, 'replica')} to copy, about {shown_bytes(copied * size)}" if copied else "no replica to copy"
+    )
+    print_text(f"{text}; {counted(transferred, 'leadership')} to transfer")
+    return DONE
+
+
+def _row(node: "NodePlan", size: int) -> tuple[str, ...]:
+    numbers = (node.replicas, node.replicas_after, node.leaderships, node.leaderships_after)
+    return node.name, *(f"{number:,}" for number in numbers), shown_bytes(node.copied * size) if node.copied else "-"

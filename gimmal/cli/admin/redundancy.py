@@ -1,0 +1,231 @@
+"""Finds the replicas that a cluster lacks, and what the loss of each node would cost now."""
+
+from collections import Counter
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from gimmal.cli.app import counted
+from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE
+
+if TYPE_CHECKING:
+    from gimmal.cli.admin.report import ClusterReport, NodeReport, NodeStatus
+    from gimmal.client.cluster_info import Cluster, NodeInfo
+
+_COPIED_PER_S: Final = 20 * 2**20
+"""Bytes of replicas that a node receives in a second, for estimates. Small keys and busy nodes take longer."""
+
+_NUMBERS_MAX: Final = 8
+
+_FULL: Final = 0.9
+"""A node gets no replicas while it uses more than this part of its limit."""
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """The cost of losing one node: partitions that refuse writes, partitions that lose data, and what follows.
+
+    `copy_bytes` is the size of its replicas, and `copy_s` the estimated time to replace them. `obstacle` says why other
+    nodes cannot replace them; else it is empty.
+    """
+
+    node: str
+    writes_refused: int
+    data_lost: int
+    majority_lost: bool
+    copy_bytes: int
+    copy_s: int
+    obstacle: str
+
+    @property
+    def is_harmless(self) -> bool:
+        """Whether the cluster continues without the node and loses nothing."""
+        return not (self.writes_refused or self.data_lost or self.majority_lost)
+
+    def as_fields(self) -> dict[str, Any]:
+        """Return the fields for `--json`."""
+        return asdict(self)
+
+
+def losses(report: "ClusterReport") -> list[Loss]:
+    """Return the cost of losing each node that replied. Nodes that did not reply count as lost already."""
+    assert report.cluster is not None, "only a cluster has partitions"
+    return [_loss_of(node, node.row, report) for node in report.nodes if node.row is not None and _has_replied(node)]
+
+
+def _has_replied(node: "NodeReport") -> bool:
+    return node.row is not None and _is_alive(node.row) and bool(node.status)
+
+
+def silent_nodes(report: "ClusterReport") -> list[str]:
+    """Return the nodes that did not reply, although the cluster has not fenced them."""
+    return [node.name for node in report.nodes if node.row is not None and _is_alive(node.row) and not node.status]
+
+
+def _loss_of(node: "NodeReport", row: "NodeInfo", report: "ClusterReport") -> Loss:
+    cluster = report.cluster
+    assert cluster is not None, "only a cluster has partitions"
+    name, refused, lost = row.name, 0, 0
+    alive = {other.name for other in report.nodes if _has_replied(other)}
+    for partition in cluster.partitions:
+        if name in partition.in_sync:
+            refused += len(alive.intersection(partition.in_sync) - {name}) < len(partition.replicas) // 2 + 1
+            lost += not {*partition.in_sync, *partition.eligible} - {name}
+    voters_left = len(alive.intersection(cluster.voters) - {name})
+    copy_bytes = row.partitions_held * replica_bytes(report)
+    others = [other for other in report.nodes if other.row is not None and other.name in alive - {name}]
+    receivers = [other for other in others if other.row is not None and other.row.weight]
+    return Loss(
+        node=name,
+        writes_refused=refused,
+        data_lost=lost,
+        majority_lost=voters_left < len(cluster.voters) // 2 + 1,
+        copy_bytes=copy_bytes,
+        copy_s=_copy_s(copy_bytes, len(receivers)),
+        obstacle=_obstacle(receivers, copy_bytes, cluster.replication_factor) if copy_bytes or row.weight else "",
+    )
+
+
+def _obstacle(receivers: "list[NodeReport]", copy_bytes: int, replication_factor: int) -> str:
+    """Return why nodes cannot hold further replicas of this size, or an empty text."""
+    if len(receivers) < replication_factor:
+        return f"{replication_factor} replicas need as many nodes, and {len(receivers)} would be left"
+    return _lack_of_room(receivers, copy_bytes)
+
+
+def _lack_of_room(nodes: "list[NodeReport]", copy_bytes: int) -> str:
+    """Return by how much nodes are too full for further replicas, or an empty text. Nodes without a limit never are."""
+    limits = [int(node.status.get("max_memory_bytes", 0)) for node in nodes]
+    if not all(limits):
+        return ""
+    used = [int(node.status["memory_bytes"]) for node in nodes]
+    room = sum(max(0, int(_FULL * limit) - size) for limit, size in zip(limits, used, strict=True))
+    if room >= copy_bytes:
+        return ""
+    return f"the other nodes have room for {shown_bytes(room)} of {shown_bytes(copy_bytes)}"
+
+
+def why_not_drained(name: str, report: "ClusterReport") -> str:
+    """Return why the other nodes have no room for the replicas of a node, or an empty text."""
+    others = [node for node in report.nodes if node.name != name and node.row is not None and node.row.weight]
+    held = sum(int(node.status.get("memory_bytes", 0)) for node in report.nodes if node.name == name)
+    return _lack_of_room([node for node in others if node.row is not None and _is_alive(node.row)], held)
+
+
+def replica_bytes(report: "ClusterReport") -> int:
+    """Return the mean size of a replica on the nodes that replied."""
+    nodes = [node.status for node in report.nodes if node.status.get("partitions_held")]
+    held = sum(int(status["partitions_held"]) for status in nodes)
+    return sum(int(status["memory_bytes"]) for status in nodes) // held if held else 0
+
+
+def _is_alive(row: "NodeInfo") -> bool:
+    return row.state != FENCED
+
+
+def notes(report: "ClusterReport") -> list[str]:
+    """Return what a cluster lacks, what it does about it, and what an operator can do."""
+    cluster = report.cluster
+    if cluster is None:
+        return []
+    usable = [node for node in cluster.nodes if node.weight]
+    alive = [node for node in usable if _is_alive(node)]
+    factor = cluster.replication_factor
+    found = []
+    expected = min(factor, len(usable))
+    counts = Counter(len(row.in_sync) for row in cluster.partitions if 0 < len(row.in_sync) < expected)
+    for count, number in sorted(counts.items()):
+        verb = "has" if number == 1 else "have"
+        found.append(f"{counted(number, 'partition')} {verb} {count} of {expected} replicas in sync")
+    for node in usable:
+        if not _is_alive(node) and (node.partitions_held or node.role):
+            forget = f"if it will not return, run gimmal forget {node.name}"
+            found.append(
+                f"{node.name} has failed: {forget if len(alive) >= factor else 'start it again, or add a node'}"
+            )
+    found += _unavailable(cluster)
+    found += _moves(report, cluster)
+    if cluster.rebalancing != REBALANCE_ALL:
+        state = "paused" if cluster.rebalancing == REBALANCE_NONE else "limited to repairs"
+        found.append(f"rebalancing is {state}: to continue, run gimmal rebalance --resume")
+    if len({node.status["access_digest"] for node in report.nodes if "access_digest" in node.status}) > 1:
+        found.append("the access files of the nodes differ: copy the newest one to all nodes")
+    if len({node.status["cluster_keys"] for node in report.nodes if "cluster_keys" in node.status}) > 1:
+        found.append("the cluster keys of the nodes differ: copy the newest file to all nodes")
+    if len(usable) < factor:
+        found.append(f"the replication factor is {factor}: it needs {counted(factor - len(usable), 'more node')}")
+    return found
+
+
+def _moves(report: "ClusterReport", cluster: "Cluster") -> list[str]:
+    """Return the progress of reassignments. The leader of the meta group knows those that have not begun."""
+    facts, reason = _facts_of_leader(report), waits_for(report)
+    moving = sum(bool(partition.adding or partition.removing) for partition in cluster.partitions)
+    planned = int(facts.get("moves_planned", 0))
+    if not moving and not planned:
+        return [f"no replica moves yet: {reason}"] if reason else []
+    filling = sum(len(set(partition.adding) - set(partition.in_sync)) for partition in cluster.partitions)
+    size = (filling + planned) * replica_bytes(report)
+    receivers = sum(bool(node.weight) and _is_alive(node) for node in cluster.nodes)
+    text = f"about {shown_bytes(size)} to copy"
+    text += f": {_copy_s(size, receivers)} s if each node gets 20 MiB/s" if size else ""
+    waiting = f"; waiting: {reason}" if reason else ""
+    return [f"{counted(moving, 'partition')} in reassignment, {planned:,} more planned, {text}{waiting}"]
+
+
+def _facts_of_leader(report: "ClusterReport") -> "NodeStatus":
+    return next((node.status for node in report.nodes if node.status.get("meta_role") == "leader"), {})
+
+
+def waits_for(report: "ClusterReport") -> str:
+    """Return what the moves of replicas wait for, and what an operator can do; empty if they continue by themselves."""
+    cluster = report.cluster
+    if cluster is None or cluster.rebalancing != REBALANCE_ALL:  # `notes` names the setting
+        return ""
+    reason = str(_facts_of_leader(report).get("moves_wait_for", ""))
+    for node in cluster.nodes:
+        if node.weight and not _is_alive(node) and reason.startswith(f"{node.name} is "):
+            return f"{reason}; if it will not return, run gimmal forget {node.name}"
+    return f"{reason}; run gimmal recover" if reason.endswith("has no leader") else reason
+
+
+def _copy_s(size_bytes: int, receivers: int) -> int:
+    return 1 + size_bytes // (_COPIED_PER_S * max(1, receivers))
+
+
+def _without_leader(cluster: "Cluster") -> dict[tuple[str, ...], list[int]]:
+    """Return the partitions without a leader whose data failed nodes still have, by the names of these nodes."""
+    found: dict[tuple[str, ...], list[int]] = {}
+    for number, partition in enumerate(cluster.partitions):
+        if partition.leader is None and partition.eligible and not partition.returned:
+            found.setdefault(partition.eligible, []).append(number)
+    return found
+
+
+def shown_numbers(numbers: list[int]) -> str:
+    """Return the first numbers of a list of partitions."""
+    return ", ".join(map(str, numbers[:_NUMBERS_MAX])) + (", ..." if len(numbers) > _NUMBERS_MAX else "")
+
+
+def _unavailable(cluster: "Cluster") -> list[str]:
+    texts = []
+    given_up = {node.name for node in cluster.nodes if not node.weight}
+    for names, numbers in _without_leader(cluster).items():
+        text = f"{counted(len(numbers), 'partition')} without a leader ({shown_numbers(numbers)})"
+        forget = "" if given_up.issuperset(names) else "gimmal forget and then "
+        advice = f"start it again, or run {forget}gimmal recover"
+        texts.append(f"{text}: only {' and '.join(names)} has all writes: {advice}")
+    waiting = [number for number, row in enumerate(cluster.partitions) if row.leader is None and row.returned]
+    if waiting:
+        text = f"{counted(len(waiting), 'partition')} without a leader ({shown_numbers(waiting)})"
+        texts.append(f"{text}: too few complete replicas are back: start the other nodes, or run gimmal recover")
+    return texts
+
+
+def shown_bytes(size_bytes: int) -> str:
+    """Return a size with its unit, such as 1.5 MiB."""
+    size = float(size_bytes)
+    for unit in ("B", "KiB", "MiB"):
+        if size < 1024:
+            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
+        size /= 1024
+    return f"{size:.1f} GiB"

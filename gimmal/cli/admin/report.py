@@ -1,0 +1,217 @@
+"""The data of `gimmal status`: a report for each node, and one for the cluster."""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from gimmal.cli.admin.meta_group import fetch_cluster
+from gimmal.errors import GimmalError, NoRoute
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from gimmal.client.cluster_info import Cluster, NodeInfo
+
+
+_CLIENT_MEMORY: Final = ("unread_bytes", "consume_bytes", "delayed_bytes", "subscription_bytes", "backlog_bytes")
+_STORAGE: Final = ("storage", "fsync", "disk_bytes", "disk_free_bytes", "disk_write_us", "disk_write_us_max")
+
+NodeStatus = dict[str, int | str]
+"""A node's reply to a status request: its name, state and counters."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeReport:
+    """A node: its row in the cluster table (None: not in it), and its own status (empty: it did not reply)."""
+
+    address: str
+    row: "NodeInfo | None"
+    status: NodeStatus
+
+    @property
+    def name(self) -> str:
+        """The name of the node, or its address if the name is unknown."""
+        return self.row.name if self.row is not None else str(self.status.get("name", self.address))
+
+    @property
+    def state(self) -> str:
+        """The node's own state, or what the table says about its replicas if it serves.
+
+        A fenced node that does not reply is "failed"; another one without a reply is "unreachable".
+        """
+        row, own = self.row, str(self.status.get("state", "unreachable"))
+        if row is None or own == "loading":
+            return own
+        if row.state not in ("alive", "unreachable"):
+            return row.state if self.status else "failed"
+        if own != "serving":
+            return own
+        if not row.weight:
+            return "draining" if row.partitions_held or row.role else "drained"
+        return "catching-up" if row.partitions_in_sync < row.partitions_held else own
+
+    @property
+    def reason(self) -> str:
+        """Why the node is not serving, as it reports itself; else empty."""
+        return str(self.status.get("why", ""))
+
+    @property
+    def clock(self) -> str:
+        """How far the node's wall clock is from the time of the cluster, if it is more than 1 s; else empty."""
+        from gimmal.node.cluster_clock import (  # noqa: PLC0415
+            FAR_MS,
+            describe_offset,
+        )
+
+        offset_ms = int(self.status.get("clock_offset_ms", 0))
+        return describe_offset(offset_ms) if abs(offset_ms) > FAR_MS else ""
+
+    @property
+    def disk_refusal(self) -> str:
+        """Why the node accepts no new data, because of a full disk; else empty."""
+        return str(self.status.get("disk_refusal", ""))
+
+    @property
+    def role(self) -> str:
+        """The node's role in the meta group: leader, voter, learner or none. Without its reply, voter or none."""
+        known = self.row.role if self.row is not None else ""
+        own = str(self.status.get("meta_role", known or "none"))
+        is_replaced = own == "voter" and self.row is not None and not known  # a voter does not learn of its removal
+        return "none" if is_replaced else own
+
+    def as_fields(self) -> dict[str, Any]:
+        """Return the fields for `--json`. Those that only the node knows are None if it did not reply."""
+        row, own = self.row, ("table_version", "entries", "memory_bytes", "operations", "connections", "uptime_s")
+        return {
+            "name": self.name,
+            "state": self.state,
+            "why": self.reason,
+            "addresses": {name: addresses._asdict() for name, addresses in row.addresses.items()} if row else {},
+            "incarnation": row.incarnation if row else self.status.get("incarnation"),
+            "role": self.role,
+            "partitions_led": row.partitions_led if row else 0,
+            "partitions_held": row.partitions_held if row else 0,
+            "partitions_in_sync": row.partitions_in_sync if row else 0,
+            "weight": row.weight if row else None,
+            **{name: self.status.get(name) for name in (*own, "clock_offset_ms", "subscriptions", "slow_subscribers")},
+            **{name: self.status.get(name) for name in (*_CLIENT_MEMORY, *_STORAGE)},
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterReport:
+    """A cluster at one time; `cluster` is None if the nodes that replied have not formed one."""
+
+    cluster: "Cluster | None"
+    nodes: tuple[NodeReport, ...]
+
+    def as_fields(self) -> dict[str, Any]:
+        """Return the fields for `--json`."""
+        cluster = self.cluster
+        return {
+            "cluster": cluster.id if cluster else None,
+            "table_version": cluster.table_version if cluster else 0,
+            "voters": cluster.voters if cluster else (),
+            "partitions": len(cluster.partitions) if cluster else 0,
+            "partitions_without_leader": self.numbers(lambda partition: partition.leader is None),
+            "partitions_lost": self.numbers(lambda partition: partition.is_lost),
+            "partitions_with_lost_writes": self.numbers(lambda partition: partition.has_lost_writes),
+            "partitions_reassigned": self.numbers(lambda partition: bool(partition.adding or partition.removing)),
+            "replication_factor": cluster.replication_factor if cluster else 0,
+            "rebalancing": cluster.rebalancing if cluster else None,
+            "nodes": [node.as_fields() for node in self.nodes],
+        }
+
+    def numbers(self, matches: "Callable[[PartitionInfo], bool]") -> list[int]:
+        """Return the numbers of the partitions that match."""
+        partitions = self.cluster.partitions if self.cluster is not None else ()
+        return [number for number, partition in enumerate(partitions) if matches(partition)]
+
+
+# Asks all nodes of a cluster for their status.
+
+
+_CONCURRENT_REQUESTS: Final = 32
+_ROUNDS_MAX: Final = 3
+
+
+def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:
+    """Return the cluster by the newest table of its nodes, with the status of each node.
+
+    Raises:
+        ConfigError: the key in the environment cannot be used.
+        NoRoute: no node replied.
+    """
+    from gimmal.client.net.diagnosis import (  # noqa: PLC0415
+        explain,
+        summary,
+    )
+    from gimmal.client.options import find_key  # noqa: PLC0415
+
+    key = find_key(None)
+    asked, status_by_address = set(seeds), _fetch_status(seeds, timeout)
+    if not status_by_address:
+        raise NoRoute(
+            f"no cluster table from {', '.join(seeds)} within {timeout:g} s: no node replied. "
+            + summary({seed: explain(seed, key) for seed in seeds})
+        )
+    if not _newest(status_by_address):
+        return ClusterReport(None, tuple(NodeReport(one, None, status_by_address.get(one, {})) for one in seeds))
+    for _ in range(_ROUNDS_MAX):  # the table of a partitioned node is old: another node may have a newer one
+        cluster = fetch_cluster(_newest(status_by_address), timeout)
+        address_by_name = {row.name: _address_for(row, seeds, cluster) for row in cluster.nodes}
+        others = [address for address in address_by_name.values() if address not in asked]
+        asked.update(others)
+        status_by_address |= _fetch_status(others, timeout)
+        if _version(status_by_address[_newest(status_by_address)]) <= cluster.table_version:
+            break
+    reports = []
+    for row in cluster.nodes:
+        address = address_by_name[row.name]
+        node_status = status_by_address.get(address, {})
+        is_same_node = node_status.get("name", row.name) == row.name  # another node may use the address of a failed one
+        reports.append(NodeReport(address, row, node_status if is_same_node else {}))
+    return ClusterReport(cluster, tuple(reports))
+
+
+def _fetch_status(addresses: "Sequence[str]", timeout: float) -> dict[str, NodeStatus]:
+    """Return the status of each node that replies, by address."""
+    from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - see gimmal.cli
+
+    from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
+    from gimmal.wire.codec import UnsupportedVersion  # noqa: PLC0415
+
+    def fetch(address: str) -> NodeStatus:
+        try:
+            return ask_status(address, timeout)
+        except UnsupportedVersion as error:
+            return {"state": "unreachable", "why": str(error)}
+        except GimmalError:
+            return {}
+
+    with ThreadPoolExecutor(_CONCURRENT_REQUESTS) as pool:
+        replies = zip(addresses, pool.map(fetch, addresses), strict=True)
+        return {address: node_status for address, node_status in replies if node_status}
+
+
+def _newest(status_by_address: dict[str, NodeStatus]) -> str:
+    """Return the address of the node with the newest table; empty if no node has one."""
+    with_table = [address for address, node_status in status_by_address.items() if _version(node_status) > 0]
+    return max(with_table, key=lambda address: _version(status_by_address[address]), default="")
+
+
+def _version(node_status: NodeStatus) -> int:
+    version = node_status.get("table_version", 0)
+    return version if isinstance(version, int) else 0
+
+
+def _address_for(row: "NodeInfo", seeds: tuple[str, ...], cluster: "Cluster") -> str:
+    """Return a node's client address in the network of the seeds, which is the one that a client uses."""
+    for other in cluster.nodes:
+        for network, addresses in other.addresses.items():
+            if addresses.client in seeds and network in row.addresses:
+                return row.addresses[network].client
+    return next(iter(row.addresses.values())).client

@@ -1,0 +1,257 @@
+"""`gimmal status` reports the state of a cluster, and `gimmal health` that of one node."""
+
+import time
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from gimmal.cli.admin.redundancy import Loss, losses, notes, silent_nodes
+from gimmal.cli.admin.report import ClusterReport, fetch_report
+from gimmal.cli.app import (
+    DEFAULT_ADDRESS,
+    DEFAULT_SEEDS,
+    DONE,
+    FAILED,
+    Json,
+    Seeds,
+    Timeout,
+    app,
+    counted,
+    print_json,
+    print_lines,
+    print_table,
+    print_text,
+)
+from gimmal.errors import GimmalError, NoRoute
+from gimmal.escaping import escaped
+from gimmal.monitoring.readiness import risk_of_stopping
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+if TYPE_CHECKING:
+    from gimmal.cli.admin.report import ClusterReport
+if TYPE_CHECKING:
+    from gimmal.client.admin.requests import CopiesReport
+
+
+_STATUS_TIMEOUT_S = 2.0
+_INTERVAL_S = 1.0
+_INTERVAL_MIN_S = 0.1
+_INTERVAL_MAX_S = 3600.0
+
+
+@app.command()
+def status(
+    *,
+    seeds: Seeds = DEFAULT_SEEDS,
+    timeout: Timeout = _STATUS_TIMEOUT_S,
+    watch: Annotated[bool, typer.Option("--watch", help="Repeat until Ctrl-C.")] = False,
+    interval: Annotated[
+        float,
+        typer.Option(
+            min=_INTERVAL_MIN_S, max=_INTERVAL_MAX_S, metavar="SECONDS", help="Pause between reports with --watch."
+        ),
+    ] = _INTERVAL_S,
+    as_json: Json = False,
+) -> int:
+    """Show the nodes of a cluster and their state.
+
+    A node that does not reply within the timeout is shown as unreachable. A narrow terminal shows fewer columns. With
+    --watch and --json, each report is one line. Exit status 1: no node replied, or the nodes have not formed a cluster
+    yet.
+    """
+    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
+    from gimmal.client.options import parse_seeds  # noqa: PLC0415
+
+    addresses = parse_seeds(seeds)
+    check_timeout(timeout)
+    if watch:
+        return _watch(addresses, timeout, interval, as_json=as_json)
+    report = fetch_report(addresses, timeout)
+    if as_json:
+        print_json(_fields(report))
+    else:
+        from gimmal.cli.admin.table import (  # noqa: PLC0415
+            console,
+            rendered,
+        )
+
+        output = console()
+        output.print(rendered(report, output.width))
+    return DONE if report.cluster is not None else FAILED
+
+
+def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, as_json: bool) -> int:
+    """Print reports and errors until Ctrl-C."""
+    try:
+        if as_json:
+            for report in _reports(seeds, timeout, interval):
+                print_json(_fields(report))
+        else:
+            from gimmal.cli.admin.table import follow  # noqa: PLC0415
+
+            follow(_reports(seeds, timeout, interval))
+    except KeyboardInterrupt:
+        pass
+    return DONE
+
+
+def _fields(report: "ClusterReport | GimmalError") -> dict[str, Any]:
+    if isinstance(report, GimmalError):
+        return {"error": type(report).__name__, "message": str(report)}
+    return {**report.as_fields(), "notes": notes(report)}
+
+
+def _reports(seeds: tuple[str, ...], timeout: float, interval: float) -> "Iterator[ClusterReport | GimmalError]":
+    """Yield a report or an error per interval. Nodes of earlier reports replace seeds that have failed."""
+    known = seeds
+    while True:
+        try:
+            report = fetch_report(known, timeout)
+        except GimmalError as error:
+            yield error
+        else:
+            known = tuple(dict.fromkeys([*seeds, *(node.address for node in report.nodes)]))
+            yield report
+        time.sleep(interval)
+
+
+@app.command()
+def health(
+    *,
+    node: Annotated[
+        str, typer.Option(envvar="GIMMAL_CLIENT", metavar="HOST:PORT", help="The node's client address.")
+    ] = DEFAULT_ADDRESS,
+    in_sync: Annotated[
+        bool,
+        typer.Option("--in-sync", help="Also require that no partition on the node lacks a replica."),
+    ] = False,
+    timeout: Timeout = _STATUS_TIMEOUT_S,
+    as_json: Json = False,
+) -> int:
+    """Check whether one node is serving.
+
+    For health checks of containers: the command contacts no other node. With --in-sync, it checks whether the node may
+    be stopped: the meta group has a majority, and all replicas of its partitions are in sync, here and on other nodes.
+    Exit status 1: the node is not serving, not reachable, or must not be stopped.
+    """
+    from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
+    from gimmal.client.net.diagnosis import explain  # noqa: PLC0415
+    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
+    from gimmal.client.options import (  # noqa: PLC0415
+        find_key,
+        parse_seeds,
+    )
+
+    (address, *_) = parse_seeds(node)
+    host, _, port = address.rpartition(":")
+    if host in ("*", "0.0.0.0"):  # noqa: S104 - GIMMAL_CLIENT of a node may be a wildcard address
+        address = f"127.0.0.1:{port}"
+    try:
+        node_status = ask_status(address, check_timeout(timeout))
+    except NoRoute as error:
+        raise NoRoute(f"{error} ({explain(address, find_key(None))})") from None
+    risk = risk_of_stopping(node_status) if in_sync else ""
+    is_healthy = node_status["state"] == "serving" and not risk
+    if as_json:
+        print_json({"healthy": is_healthy, "address": address, **node_status})
+    else:
+        reason = f" ({node_status['why']})" if node_status.get("why") else ""
+        print_text(f"node {node_status['name']} at {address}: {node_status['state']}{reason}{risk}")
+    return DONE if is_healthy else FAILED
+
+
+# `gimmal doctor` reports what the loss of each node would cost now.
+
+
+_TIMEOUT_S: Final = 2.0
+_HEADINGS: Final = ("node lost now", "writes refused", "data lost", "replicas replaced (estimate)")
+
+
+@app.command()
+def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> int:
+    """Report for each node what its loss would cost now, and whether other nodes could replace its replicas.
+
+    Times are estimates for 20 MiB/s to each node, from the moment at which the cluster gives up the lost node. Exit
+    status 1: the loss of a node would stop writes or lose data, so no node must be stopped.
+    """
+    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
+    from gimmal.client.options import parse_seeds  # noqa: PLC0415
+
+    report = fetch_report(parse_seeds(seeds), check_timeout(timeout))
+    if report.cluster is None:
+        raise NoRoute("the nodes have not formed a cluster yet: gimmal status shows what they wait for")
+    found = losses(report)
+    is_safe = all(loss.is_harmless for loss in found)
+    if as_json:
+        print_json({"safe": is_safe, "nodes": [loss.as_fields() for loss in found], "notes": notes(report)})
+    else:
+        print_table([_HEADINGS, *(_row(loss) for loss in found)])
+        for text in _advice(found, report):
+            print_text(text)
+    return DONE if is_safe else FAILED
+
+
+def _row(loss: Loss) -> tuple[str, ...]:
+    replaced = f"no: {loss.obstacle}" if loss.obstacle else f"in about {loss.copy_s} s"
+    return loss.node, _partitions(loss.writes_refused), _partitions(loss.data_lost), replaced
+
+
+def _partitions(count: int) -> str:
+    return counted(count, "partition") if count else "no"
+
+
+def _advice(found: list[Loss], report: "ClusterReport") -> list[str]:
+    texts = [f"{name} does not reply, and counts as lost" for name in silent_nodes(report)] + notes(report)
+    for loss in found:
+        if loss.majority_lost:
+            texts.append(f"{loss.node} must not be stopped: the meta group would have no majority")
+    needed = [loss.node for loss in found if not loss.is_harmless]
+    texts.append(f"do not stop {', '.join(needed)}" if needed else "each node may fail, one at a time")
+    return texts
+
+
+# `gimmal verify` compares the replicas of all partitions.
+
+
+_VERIFY_TIMEOUT_S: Final = 5.0
+_SHOWN_MAX: Final = 10
+
+
+@app.command()
+def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S, as_json: Json = False) -> int:
+    """Compare the replicas of every partition.
+
+    The nodes compute a digest of each replica while they serve clients. Two replicas are compared at the same log
+    entry, so a partition with many writes may need several attempts. Exit status 1: replicas differ, or could not be
+    compared.
+    """
+    from gimmal.client.admin.requests import compare_copies  # noqa: PLC0415
+    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
+    from gimmal.client.sync.client import connect  # noqa: PLC0415
+
+    with connect(seeds, timeout=check_timeout(timeout)) as client:
+        cluster = client.cluster()
+    address_by_name = {
+        node.name: next(iter(node.addresses.values())).client for node in cluster.nodes if node.state == "alive"
+    }
+    report = compare_copies(address_by_name, timeout)
+    if as_json:
+        print_json({"equal": report.equal, "differing": report.differing, "unsettled": report.unsettled})
+    else:
+        print_lines(_described(report))
+    return DONE if report.is_good else FAILED
+
+
+def _described(report: "CopiesReport") -> str:
+    lines = [f"{report.equal:,} partitions: all replicas are equal"]
+    for partition, digests in list(report.differing.items())[:_SHOWN_MAX]:
+        by_node = ", ".join(f"{escaped(name)} {digest}" for name, digest in digests.items())
+        lines.append(f"partition {partition}: replicas DIFFER: {by_node}")
+    for partition, commits in list(report.unsettled.items())[:_SHOWN_MAX]:
+        by_node = ", ".join(f"{escaped(name)} {commit}" for name, commit in commits.items())
+        lines.append(f"partition {partition}: not compared, replicas are at different log entries: {by_node}; retry")
+    more = len(report.differing) + len(report.unsettled) - (len(lines) - 1)
+    if more:
+        lines.append(f"and {more} more partitions; --json lists all")
+    return "\n".join(lines)

@@ -1,0 +1,184 @@
+"""Requests to one node, without a client: status, digests, and admin commands.
+
+The status needs neither a cluster table nor another node, so health checks use it. The node forwards admin commands to
+the leader of the meta group.
+
+`key` is the key of the client, as in `gimmal.connect`.
+"""
+
+import threading
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+import zmq
+
+from gimmal.client.net.sockets import NodeSockets
+from gimmal.client.options import KeySource, find_key
+from gimmal.errors import NoRoute, PermissionDenied, RemoteProtocolError
+from gimmal.wire import limits
+from gimmal.wire.codec import decode, encode
+from gimmal.wire.kinds import TO_CLIENTS
+from gimmal.wire.messages import (
+    AdminReply,
+    AdminRequest,
+    Digests,
+    Fault,
+    FetchDigests,
+    FetchStatus,
+    Message,
+    Problem,
+    Status,
+)
+
+_RETRY_AFTER_S: Final = 0.02
+
+
+def ask_status(address: str, timeout: float, key: KeySource = None) -> dict[str, int | str]:
+    """Return the status of a node: its name, state and counters.
+
+    Raises:
+        NoRoute: the node did not reply within `timeout` seconds.
+        RemoteProtocolError: the reply is not that of a gimmal node of this version.
+    """
+    message = _ask(address, FetchStatus(b"", 0, 0, 0), timeout, key)
+    if isinstance(message, Status):
+        return dict(message.facts)
+    raise RemoteProtocolError(f"status request to {address}: unexpected reply {message}")
+
+
+def ask_digests(address: str, timeout: float, key: KeySource = None) -> dict[int, tuple[int, bytes]]:
+    """Return (log position, digest of the state) of each replica on a node, by partition.
+
+    Raises:
+        NoRoute: the node did not reply within `timeout` seconds.
+        RemoteProtocolError: the reply is not that of a gimmal node of this version.
+    """
+    found: dict[int, tuple[int, bytes]] = {}
+    upcoming = 0
+    give_up_at = time.monotonic() + timeout
+    while upcoming >= 0:
+        message = _ask(address, FetchDigests(b"", 0, 0, 0, upcoming), timeout, key)
+        if not isinstance(message, Digests) or 0 <= message.upcoming < upcoming + bool(message.digests):
+            raise RemoteProtocolError(f"digest request to {address}: unexpected reply {message}")
+        if message.digests:
+            found |= {partition: (commit, digest) for partition, _, commit, digest in message.digests}
+            give_up_at = time.monotonic() + timeout
+        elif message.upcoming >= 0:  # the node has too many digest requests
+            if time.monotonic() > give_up_at:
+                raise NoRoute(f"digest request to {address}: the node was busy for {timeout:g} s; retry")
+            time.sleep(_RETRY_AFTER_S)
+        upcoming = message.upcoming
+    return found
+
+
+def send_admin_command(address: str, command: tuple[Any, ...], timeout: float, key: KeySource = None) -> AdminReply:
+    """Have the meta group decide on a command, and return the result.
+
+    Raises:
+        NoRoute: the node did not reply within `timeout` seconds.
+        RemoteProtocolError: the reply is not that of a gimmal node of this version.
+    """
+    message = _ask(address, AdminRequest(b"", 0, 0, 0, command), timeout, key)
+    if isinstance(message, AdminReply):
+        return message
+    raise RemoteProtocolError(f"admin command to {address}: unexpected reply {message}")
+
+
+def _ask(address: str, request: Message, timeout: float, key: KeySource = None) -> Message:
+    client_key = find_key(key)
+    options = {zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES}
+    is_found = threading.Event()
+    sockets = NodeSockets(zmq.DEALER, options, is_found.set, client_key)
+    try:
+        frame = _exchange(sockets, address, encode(request), time.monotonic() + timeout, is_found)
+        if frame is not None:
+            return _checked(address, decode(frame, TO_CLIENTS))
+    finally:
+        sockets.close_all()
+    raise NoRoute(f"no reply from {address} within {timeout:g} s: check that the node runs")
+
+
+def _exchange(
+    sockets: NodeSockets, address: str, frame: bytes, give_up_at: float, is_found: threading.Event
+) -> bytes | None:
+    """Send a frame over a new socket, and return the reply; None if there is none in time."""
+    socket = sockets.open(address)
+    if address in sockets.found_by_address and is_found.wait(_left_ms(give_up_at) / 1000):
+        sockets.connect_found()
+    if socket.poll(_left_ms(give_up_at), zmq.POLLOUT):
+        socket.send(frame)
+        if socket.poll(_left_ms(give_up_at)):
+            return socket.recv()
+    return None
+
+
+def _checked(address: str, reply: Message) -> Message:
+    if isinstance(reply, Problem):
+        kind = PermissionDenied if reply.fault == Fault.FORBIDDEN else RemoteProtocolError
+        raise kind(f"request to {address}: {reply.text}")
+    return reply
+
+
+def _left_ms(give_up_at: float) -> int:
+    return max(0, int((give_up_at - time.monotonic()) * 1000))
+
+
+# Compares the replicas of a cluster by digests, which all nodes are asked for.
+#
+# A digest covers the whole state of a replica at one entry of its log. Two replicas can only be compared at the same
+# entry. If clients are writing, they rarely are, so the comparison is repeated up to ten times.
+
+
+_TRIES_MAX: Final = 10
+_TRY_EVERY_S: Final = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class CopiesReport:
+    """The result of a comparison, by partition.
+
+    `equal` counts the partitions whose replicas are equal. `differing` has the digest (hex) of each node for the
+    others. `unsettled` has the log position of each node, for partitions whose replicas never were at the same entry.
+    """
+
+    equal: int
+    differing: dict[int, dict[str, str]]
+    unsettled: dict[int, dict[str, int]]
+
+    @property
+    def is_good(self) -> bool:
+        """Whether all replicas are equal."""
+        return not self.differing and not self.unsettled
+
+
+def compare_copies(address_by_name: Mapping[str, str], timeout: float, key: KeySource = None) -> CopiesReport:
+    """Compare the replicas of nodes, given by their client addresses.
+
+    Raises:
+        NoRoute: a node did not reply within `timeout` seconds.
+        RemoteProtocolError: the reply is not that of a gimmal node of this version.
+    """
+    for attempt in range(1, _TRIES_MAX + 1):
+        report = _compare({name: ask_digests(address, timeout, key) for name, address in address_by_name.items()})
+        if report.is_good or attempt == _TRIES_MAX:
+            break
+        time.sleep(_TRY_EVERY_S)
+    return report
+
+
+def _compare(digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]]) -> CopiesReport:
+    differing: dict[int, dict[str, str]] = {}
+    unsettled: dict[int, dict[str, int]] = {}
+    partitions = sorted({partition for copies in digests_by_node.values() for partition in copies})
+    for partition in partitions:
+        copies = {name: held[partition] for name, held in digests_by_node.items() if partition in held}
+        digests_by_commit: dict[int, set[bytes]] = {}
+        for commit, digest in copies.values():
+            digests_by_commit.setdefault(commit, set()).add(digest)
+        if any(len(digests) > 1 for digests in digests_by_commit.values()):
+            differing[partition] = {name: digest.hex() for name, (_, digest) in copies.items()}
+        elif len(digests_by_commit) > 1:
+            unsettled[partition] = {name: commit for name, (commit, _) in copies.items()}
+    return CopiesReport(len(partitions) - len(differing) - len(unsettled), differing, unsettled)

@@ -1,0 +1,213 @@
+"""The calls on keys, for asyncio. All that start in one turn of the event loop travel as one message for each node."""
+
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from typing import Any, Literal, TypeVar, overload
+
+from gimmal.client import prefixes
+from gimmal.client.aio.lock import AsyncLock
+from gimmal.client.commands import Commands, Consistency, Key, prefix_bytes
+from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
+from gimmal.client.deliveries import Deliveries
+from gimmal.client.plans import Plan
+from gimmal.wire.commands import SCAN
+
+T = TypeVar("T")
+
+
+class AsyncKeys:
+    """The part of an `AsyncClient` with the calls on keys. The client has the connection."""
+
+    _commands: Commands
+
+    def _run(self, call: Call[T], timeout: float | None) -> Awaitable[T]:
+        raise NotImplementedError
+
+    async def _carry_out(
+        self, make: Callable[[Deliveries], Plan[T]], timeout: float | None, *, is_waiting: bool = False
+    ) -> T:
+        raise NotImplementedError
+
+    def _current_core(self) -> ClientCore:
+        raise NotImplementedError
+
+    # -- one key ----------------------------------------------------------------------------------------------
+
+    async def set(
+        self,
+        key: Key,
+        value: Any,
+        *,
+        ttl: float | None = None,
+        nx: bool = False,
+        xx: bool = False,
+        keep_ttl: bool = False,
+        if_version: int | None = None,
+        timeout: float | None = None,
+    ) -> bool:
+        """Set a key; return False if a condition was not met.
+
+        Conditions: `nx` only if absent, `xx` only if present, `if_version` only if that is its version (0: absent).
+        `ttl` is in seconds; without it the key does not expire, or keeps its time to live with `keep_ttl`.
+        """
+        flags = (nx, xx, keep_ttl)
+        return await self._run(self._commands.set(key, value, ttl, flags, if_version), timeout)
+
+    async def get(
+        self,
+        key: Key,
+        default: Any = None,
+        *,
+        consistency: Consistency = "linearizable",
+        timeout: float | None = None,
+    ) -> Any:
+        """Return a key's value, or `default` if there is no such key."""
+        return await self._run(self._commands.get(key, default, consistency), timeout)
+
+    async def get_versioned(self, key: Key, *, timeout: float | None = None) -> tuple[Any, int] | None:
+        """Return (value, version), or None if there is no such key."""
+        return await self._run(self._commands.get_versioned(key), timeout)
+
+    async def delete(self, key: Key, *, if_version: int | None = None, timeout: float | None = None) -> bool:
+        """Delete a key; return False if there was none, or if it has another version than `if_version`."""
+        return await self._run(self._commands.delete(key, if_version), timeout)
+
+    async def pop(self, key: Key, default: Any = None, *, timeout: float | None = None) -> Any:
+        """Delete a key and return its value, or `default` if there is no such key. Only one caller gets the value.
+
+        This reads the key, and deletes it if it has not changed: the partition would have to keep the reply to a write.
+        """
+        while (found := await self._run(self._commands.get_versioned(key), timeout)) is not None:
+            value, version = found
+            if await self._run(self._commands.delete(key, version), timeout):
+                return value
+        return default
+
+    async def exists(
+        self, key: Key, *, consistency: Consistency = "linearizable", timeout: float | None = None
+    ) -> bool:
+        """Return whether a key exists."""
+        return await self._run(self._commands.exists(key, consistency), timeout)
+
+    async def ttl(self, key: Key, *, consistency: Consistency = "linearizable", timeout: float | None = None) -> float:
+        """Return the seconds until a key expires; -1 if it does not expire, -2 if there is no such key."""
+        return await self._run(self._commands.ttl(key, consistency), timeout)
+
+    async def expire(
+        self, key: Key, ttl: float, *, if_version: int | None = None, timeout: float | None = None
+    ) -> bool:
+        """Let a key expire in `ttl` seconds; return False if there is none, or none with the version `if_version`."""
+        return await self._run(self._commands.expire(key, ttl, if_version), timeout)
+
+    async def persist(self, key: Key, *, timeout: float | None = None) -> bool:
+        """Remove the time to live of a key; return False if it had none, or if there is no such key."""
+        return await self._run(self._commands.persist(key), timeout)
+
+    @overload
+    async def incr(
+        self, key: Key, amount: int = 1, *, ttl: float | None = None, timeout: float | None = None
+    ) -> int: ...
+
+    @overload
+    async def incr(
+        self, key: Key, amount: int = 1, *, xx: Literal[True], timeout: float | None = None
+    ) -> int | None: ...
+
+    async def incr(
+        self, key: Key, amount: int = 1, *, ttl: float | None = None, xx: bool = False, timeout: float | None = None
+    ) -> int | None:
+        """Add to a counter and return it. A missing key counts as 0; the new counter expires in `ttl` seconds.
+
+        The time to live of an existing counter does not change. With `xx`, a missing key is not created: returns None.
+
+        Raises:
+            NotAnInteger: the key has another value.
+            IntegerOverflow: the sum is outside signed 64 bits; the counter keeps its value.
+        """
+        return await self._run(self._commands.incr(key, amount, ttl, xx=xx), timeout)
+
+    @overload
+    async def decr(
+        self, key: Key, amount: int = 1, *, ttl: float | None = None, timeout: float | None = None
+    ) -> int: ...
+
+    @overload
+    async def decr(
+        self, key: Key, amount: int = 1, *, xx: Literal[True], timeout: float | None = None
+    ) -> int | None: ...
+
+    async def decr(
+        self, key: Key, amount: int = 1, *, ttl: float | None = None, xx: bool = False, timeout: float | None = None
+    ) -> int | None:
+        """Subtract from a counter and return it; otherwise as `incr`."""
+        return await self._run(self._commands.decr(key, amount, ttl, xx=xx), timeout)
+
+    def lock(self, name: Key, *, lease: float = 30.0, timeout: float = math.inf) -> AsyncLock:
+        """Return a lock between all clients, for `async with`. Nothing is sent yet.
+
+        A holder that ends without releasing the lock blocks others for up to `lease` seconds. `timeout` is how long to
+        wait for the lock; afterwards `async with` raises `LockNotAvailable`.
+        """
+        return AsyncLock(self._run, self._commands, name, lease, timeout)
+
+    # -- many keys --------------------------------------------------------------------------------------------
+
+    async def get_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        consistency: Consistency = "linearizable",
+        timeout: float | None = None,
+    ) -> dict[Any, Any]:
+        """Return the values of the keys that exist. Atomic for each partition only.
+
+        An error has `done` (the values found) and `failed` (key -> error).
+        """
+        return await self._run(self._commands.get_many(keys, consistency), timeout)
+
+    async def set_many(
+        self, mapping: Mapping[Any, Any], ttl: float | None = None, *, timeout: float | None = None
+    ) -> int:
+        """Set many keys and return their number. Atomic for each partition only.
+
+        An error has `done` (the keys set) and `failed` (key -> error).
+        """
+        return await self._run(self._commands.set_many(mapping, ttl), timeout)
+
+    async def delete_many(self, keys: Iterable[Key], *, timeout: float | None = None) -> int:
+        """Delete many keys and return how many existed. Atomic for each partition only; errors as `set_many`."""
+        return await self._run(self._commands.delete_many(keys), timeout)
+
+    async def scan(self, prefix: Key = "", *, timeout: float | None = None) -> AsyncIterator[Any]:
+        """Iterate over all keys of the cluster that start with `prefix`, in no order.
+
+        Keys are str, or bytes if they are not UTF-8 or the prefix is bytes. A key that exists during the whole scan is
+        returned at least once. `timeout` is for each page.
+        """
+        sweep = prefixes.Sweep(SCAN, prefix_bytes(prefix), self._current_core())
+        while sweep.is_open:
+            pages = sweep.take(await self._run(sweep.next_call(), timeout))
+            for key in prefixes.keys_in(pages, as_bytes=isinstance(prefix, bytes)):
+                yield key
+
+    async def count(self, prefix: Key = "", *, timeout: float | None = None) -> int:
+        """Return the number of keys that start with `prefix`. The nodes count them.
+
+        Of the keys that are set or deleted meanwhile, some may be counted. `timeout` is for each part of the work.
+        """
+        data = prefix_bytes(prefix)
+        return await self._carry_out(
+            lambda deliveries: prefixes.count(data, self._current_core()), timeout, is_waiting=True
+        )
+
+    async def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
+        """Delete all keys that start with `prefix`, and return their number. An empty prefix deletes all keys.
+
+        A key that is set meanwhile may be deleted or not. After an error, a part of the keys may be deleted: repeat the
+        call. `timeout` is for each part of the work.
+        """
+        data = prefix_bytes(prefix)
+        return await self._carry_out(
+            lambda deliveries: prefixes.delete(data, self._current_core()), timeout, is_waiting=True
+        )

@@ -1,0 +1,286 @@
+"""Request/reply I/O for asyncio: drives a `ClientCore` and its sockets from the running event loop.
+
+All operations that start in one turn of the loop leave as one message for each node.
+"""
+
+import asyncio
+import contextlib
+import math
+import os
+import time
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from gimmal.client.cluster_info import Cluster, cluster_info
+from gimmal.client.core.calls import Call
+from gimmal.client.deliveries import Deliveries
+from gimmal.client.net.diagnosis import FirstTable
+from gimmal.client.net.keepalive import Keepalive
+from gimmal.client.net.transport import Transport
+from gimmal.client.plans import ASIDE_TIMEOUT_S, BackgroundStep, Plan, StepTimeout
+from gimmal.cluster.table import Table
+from gimmal.errors import ClientClosed, GimmalError
+from gimmal.security.key_pairs import ClientKey
+from gimmal.wire.queue_commands import CLIENT_BYTES
+
+T = TypeVar("T")
+
+_SENT_TOGETHER_MAX = 100
+"""Operations that are sent before the end of the turn, so that nodes work while the client encodes the next ones."""
+
+_ELSEWHERE = "this client belongs to another event loop or process: connect a new one there"
+_running_loop = asyncio._get_running_loop
+
+
+class AsyncNetworkClient:
+    """The core and the sockets of one client, for one event loop."""
+
+    def __init__(self, seeds: tuple[str, ...], network: str | None, key: ClientKey | None = None) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._pid = os.getpid()
+        self._transport = Transport(seeds, network, partial(_wake, weakref.ref(self)), key)
+        self.key = key
+        self.core = self._transport.core
+        self._watched: dict[int, str] = {}  # the address of each socket, by descriptor
+        self._is_flush_due = False
+        self._unsent = 0
+        self._may_wait = True
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+        self._table_arrived: asyncio.Future[None] = self._loop.create_future()
+        self._why_closed: str | None = None
+        self._keepalive = Keepalive(key)
+        self._on_close: list[Callable[[], None]] = []
+        self.deliveries: Deliveries
+
+    @property
+    def table(self) -> Table | None:
+        """The newest cluster table that this client has."""
+        return self.core.table
+
+    @property
+    def network(self) -> str:
+        """The named address set by which this client reaches nodes."""
+        return self.core.network
+
+    @property
+    def partitions(self) -> int:
+        """The number of partitions of the cluster."""
+        table = self.core.table
+        return len(table.partitions) if table is not None else 0
+
+    async def connect(self, seeds: tuple[str, ...], timeout: float) -> int:
+        """Wait for a cluster table; return the number of partitions. Raises the errors of `FirstTable`."""
+        self._update_sockets()
+        self._arm_timer()
+        first_table = FirstTable(self.core, seeds, timeout, self.key)
+        while not self._table_arrived.done():
+            await asyncio.wait([self._table_arrived], timeout=max(0.0, first_table.check() - time.monotonic()))
+        self._table_arrived.result()
+        self.deliveries = Deliveries(self.partitions, os.urandom(CLIENT_BYTES), self._keepalive.start)
+        self._transport.deliveries = self.deliveries
+        self._keepalive.watch(self.deliveries, self.core)
+        return self.partitions
+
+    async def run(self, call: Call[T], timeout: float) -> T:
+        """Run a call and return its result. If the task is cancelled, the call's operations are not sent any more."""
+        if self._why_closed is not None:
+            raise ClientClosed(self._why_closed)
+        if _running_loop() is not self._loop:  # as `check_loop`, without a call
+            raise ClientClosed(_ELSEWHERE)
+        if not call.open_count:
+            return call.outcome()
+        future: asyncio.Future[T] = self._loop.create_future()
+        call.waiter = future
+        core = self.core
+        core.start(call, timeout, time.monotonic())
+        self._unsent += call.open_count
+        if self._unsent >= _SENT_TOGETHER_MAX:
+            self._send()
+        elif not self._is_flush_due:
+            self._is_flush_due = True
+            self._loop.call_soon(self._flush)
+        try:
+            return await future
+        except (asyncio.CancelledError, GeneratorExit):
+            core.forget(call)
+            raise
+
+    async def carry_out(self, plan: Plan[T], budget: StepTimeout) -> T:
+        """Run a plan and return its result."""
+        try:
+            step = next(plan)
+            while True:
+                outcome = None
+                try:
+                    if isinstance(step, BackgroundStep):
+                        self._post(step)
+                    else:
+                        outcome = await self.run(step, budget.timeout_of(step))
+                except BaseException as error:  # noqa: BLE001 - plans clean up when their task is cancelled
+                    step = plan.throw(error)
+                else:
+                    step = plan.send(outcome)
+        except StopIteration as end:
+            value: T = end.value
+            return value
+
+    def _post(self, step: BackgroundStep) -> None:
+        """Start a call without a future."""
+        if self._why_closed is None:
+            if step.ended is not None:
+                self.core.forget(step.ended)
+            self.core.start(step.call, ASIDE_TIMEOUT_S, time.monotonic())
+            self._send()
+
+    def request_table_refresh(self) -> None:
+        """Ask a node for a newer table, without waiting for it."""
+        self._post(BackgroundStep(Call.for_table_refresh()))
+
+    def check_loop(self) -> None:
+        """Raise ClientClosed in any other event loop or process than the one in which this client was made."""
+        if _running_loop() is not self._loop:
+            raise ClientClosed(_ELSEWHERE)
+
+    def call_on_close(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when this client closes, in the thread of its event loop."""
+        self._on_close.append(callback)
+
+    async def cluster_info(self, timeout: float) -> Cluster:
+        """Refresh the table; return the cluster as this client sees it."""
+        await self.run(Call.for_table_refresh(), timeout)
+        if self._why_closed is not None:
+            raise ClientClosed(self._why_closed)
+        self._transport.update_readiness()
+        for address in self._transport.ready_addresses(self.core.links):
+            self._loop.call_soon(self._look, address)
+        return cluster_info(self.core)
+
+    def close(self, why: str) -> None:
+        """End all calls with `ClientClosed`."""
+        if self._why_closed is not None:
+            return
+        if self._pid != os.getpid():  # sockets and selector belong to the parent process
+            self._why_closed = why
+            return
+        if _running_loop() is not self._loop and self._loop.is_running():
+            self._loop.call_soon_threadsafe(self.close, why)
+            return
+        self._why_closed = why
+        self._keepalive.stop()
+        for callback in self._on_close:
+            callback()
+        if self._loop.is_closed():  # and with it all futures
+            self._transport.close()
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        for descriptor in self._watched:
+            self._loop.remove_reader(descriptor)
+        self._settle(self._transport.abort(why))
+        self._transport.close()
+
+    def close_from_anywhere(self, why: str) -> None:
+        """Close in the thread of the event loop, if it still runs. Any thread may call this."""
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self.close, why)
+
+    def wake(self) -> None:
+        """Update the sockets in the next turn of the event loop. Any thread may call this."""
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._connect_found)
+
+    # -- turns ------------------------------------------------------------------------------------------------
+
+    def _flush(self) -> None:
+        if self._why_closed is not None:
+            return
+        if self._may_wait and self.core.has_in_flight():
+            self._may_wait = False  # replies may start more operations: send them together
+            self._loop.call_soon(self._flush)
+            return
+        self._may_wait = True
+        self._is_flush_due = False
+        self._send()
+
+    def _send(self) -> None:
+        self._unsent = 0
+        for address in self._transport.ready_addresses(self._transport.flush()):
+            self._loop.call_soon(self._look, address)
+        self._arm_timer()
+
+    def _look(self, address: str) -> None:
+        if self._why_closed is not None:
+            return
+        try:
+            finished, has_more = self._transport.receive(address)
+            self._update_sockets()
+        except GimmalError as error:  # such as ConfigError for an unknown network
+            if self._table_arrived.done():
+                raise
+            self._table_arrived.set_exception(error)
+            return
+        self._settle(finished)
+        if has_more:
+            self._loop.call_soon(self._look, address)
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self._loop.call_soon(self._flush)
+
+    def _tick(self) -> None:
+        self._timer, self._timer_at = None, math.inf
+        if self._why_closed is None:
+            self._settle(self.core.tick(time.monotonic()))
+            self._update_sockets()  # opens sockets for which no descriptor was left before
+            self._may_wait = False
+            self._flush()
+
+    def _arm_timer(self) -> None:
+        at = self.core.next_deadline()
+        if at >= self._timer_at:
+            return  # the timer fires early, and is set again
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = at
+        self._timer = self._loop.call_later(max(0.0, at - time.monotonic()), self._tick)
+
+    def _update_sockets(self) -> None:
+        self._transport.update_sockets()
+        before, self._watched = self._watched, self._transport.address_by_descriptor
+        if before is self._watched:
+            return
+        for descriptor, _ in before.items() - self._watched.items():
+            self._loop.remove_reader(descriptor)
+        for descriptor, address in self._watched.items() - before.items():
+            self._loop.add_reader(descriptor, self._look, address)
+            self._loop.call_soon(self._look, address)
+
+    def _connect_found(self) -> None:
+        if self._why_closed is None:
+            self._update_sockets()
+            for address in self._watched.values():  # connecting may have consumed a signal
+                self._loop.call_soon(self._look, address)
+
+    def _settle(self, finished: list[Call[Any]]) -> None:
+        if self.core.table is not None and not self._table_arrived.done():
+            self._table_arrived.set_result(None)
+        for call in finished:
+            future = call.waiter
+            if future is None or future.done():
+                continue  # a background call, or its task was cancelled
+            try:
+                outcome = call.decode(call.results) if call.errors is None else call.outcome()
+            except StopIteration as error:  # futures do not accept it
+                future.set_exception(RuntimeError(f"the serializer raised {error!r}"))
+            except Exception as error:  # noqa: BLE001 - a user's serializer may raise anything
+                future.set_exception(error)
+            else:
+                future.set_result(outcome)
+
+
+def _wake(find: "weakref.ref[AsyncNetworkClient]") -> None:
+    network_client = find()
+    if network_client is not None:
+        network_client.wake()

@@ -1,0 +1,360 @@
+"""A queue for asyncio. Each method makes a plan, and the client carries it out."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from gimmal.client.aio.consumer import AsyncConsumer
+from gimmal.client.arguments import (
+    DEFAULT_GROUP,
+    ProcessBound,
+    check_function,
+    count_of,
+    delay_to_ms,
+    lease_to_ms,
+    name_bytes,
+    reason_bytes,
+    settings_of,
+)
+from gimmal.client.commands import Key
+from gimmal.client.deliveries import DeadLetter, Deliveries, Message
+from gimmal.client.plans import AsyncPlanRunner, Plan, QueueClient
+from gimmal.client.queues import admin, produce, settle
+from gimmal.client.queues.consume import Consume, consume_request
+from gimmal.client.queues.consumer_core import ConsumerOptions, Handler, create_group
+from gimmal.client.queues.shards import QueueShards
+from gimmal.wire import queue_commands as wire
+
+_GROUP = "the name of a group"
+
+
+class AsyncQueue(ProcessBound):
+    """A queue of messages, delivered at least once. Made by `AsyncClient.queue`; any number of tasks may use it.
+
+    In each consumer group, a message has one consumer at a time, until its lease expires. An acknowledged message is
+    never delivered again. A message fails if it is nacked, if its lease expires or if its consumer is lost. It is then
+    redelivered after a pause that doubles with each failure, and becomes a dead letter after `max_retries` failures.
+
+    Nodes know from the connections of a client that it is alive. If they end and do not come back within 1.5 s, its
+    consumers are lost.
+
+    Every operation takes `timeout` in seconds (default: the client's) and raises the same errors as operations on keys,
+    or `QueueSettingsMismatch` if the queue has other settings than those given.
+    """
+
+    def __init__(self, client: QueueClient[AsyncPlanRunner], shards: QueueShards) -> None:
+        self._client = client
+        self._shards = shards
+
+    def __repr__(self) -> str:
+        return f"<queue {self.name!r}>"
+
+    @property
+    def name(self) -> Any:
+        """The queue's name."""
+        return self._shards.name
+
+    # -- producing --------------------------------------------------------------------------------------------
+
+    async def produce(
+        self,
+        payload: Any,
+        *,
+        delay: float = 0.0,
+        expires: float | None = None,
+        priority: int = 0,
+        group_key: Key | None = None,
+        dedup_id: Key | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> str:
+        """Add a message to the queue and return its id.
+
+        It is delivered after `delay` seconds at the earliest. It is dropped if no consumer has it `expires` seconds
+        after this call. Messages with a higher `priority` (0 to 9) are delivered first. Messages with the same
+        `group_key` are delivered in order, one at a time, whatever their priorities. If the `dedup_id` was used within
+        the last 5 minutes, no message is added, and the id of the first one is returned. The payload is any value that
+        a key can have. `headers` are texts that consumers get beside it, up to 16 KiB.
+
+        Raises:
+            QueueFull: the queue has `max_length` unsettled messages.
+        """
+        terms = produce.terms_of(delay, expires, priority)
+        message = produce.encode_message(self._client.values, payload, group_key, dedup_id, headers)
+        return await self._client.run(
+            lambda deliveries: produce.produce(self._shards, deliveries, terms, message), timeout
+        )
+
+    async def produce_many(
+        self,
+        payloads: Iterable[Any],
+        *,
+        delay: float = 0.0,
+        expires: float | None = None,
+        priority: int = 0,
+        group_key: Key | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> list[str]:
+        """Add messages to the queue and return their ids in the same order; otherwise as `produce`.
+
+        If some messages were not added, the error has `done` (index -> id) and `failed` (index -> error). Produce the
+        failed ones again.
+        """
+        terms = produce.terms_of(delay, expires, priority)
+        messages = produce.encode_messages(self._client.values, payloads, group_key, headers)
+        return await self._client.run(
+            lambda deliveries: produce.produce_many(self._shards, deliveries, terms, messages), timeout
+        )
+
+    async def cancel(self, message: Message | str, *, timeout: float | None = None) -> bool:
+        """Drop a message that was produced, given by its id. Return False if a consumer has it, or if it is settled.
+
+        It is dropped in all groups where it waits. Its `dedup_id` can be used again.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+        """
+        return await self._client.run(lambda deliveries: produce.cancel(self._shards, deliveries, message), timeout)
+
+    # -- consuming --------------------------------------------------------------------------------------------
+
+    async def consume(
+        self, consumer_id: Key | None = None, timeout: float = 5.0, *, group: Key = DEFAULT_GROUP
+    ) -> Message | None:
+        """Return the next message, or None if there is none within `timeout` seconds (0: do not wait; may be infinity).
+
+        Settle the message with `ack` or `nack` before its lease expires. `consumer_id` is a name that dead letters
+        show. If nodes do not reply, this takes up to the client's own timeout longer.
+        """
+        messages = await self._consume(consumer_id, timeout, group, 1)
+        return messages[0] if messages else None
+
+    async def consume_many(
+        self, n: int, consumer_id: Key | None = None, timeout: float = 5.0, *, group: Key = DEFAULT_GROUP
+    ) -> list[Message]:
+        """Return up to `n` messages as soon as there are some, or none after `timeout` seconds."""
+        return await self._consume(consumer_id, timeout, group, n)
+
+    async def _consume(self, consumer_id: Key | None, timeout: float, group: Key, most: int) -> list[Message]:
+        def make(deliveries: Deliveries) -> Plan[list[Message]]:
+            request = consume_request(deliveries, consumer_id, group, most, timeout, None)
+            return Consume(self._shards, deliveries, request, self._client.values).steps()
+
+        return await self._client.run(make, None, is_waiting=True)
+
+    async def start_consumer(
+        self,
+        consumer_id: Key | None,
+        handler: Handler,
+        *,
+        group: Key = DEFAULT_GROUP,
+        concurrency: int = 1,
+        lease: float | None = None,
+        pass_message: bool = False,
+        timeout: float | None = None,
+    ) -> AsyncConsumer:
+        """Start a consumer that calls `handler(payload)`, or `handler(message)` with `pass_message`, for each message.
+
+        The consumer group exists when this returns, so the consumer receives every message produced from now on.
+
+        It handles up to `concurrency` messages at a time. It acknowledges a message when the handler returns, and nacks
+        it with the text of the error when the handler raises. It does neither if the handler has settled the message.
+        While a handler runs, the lease (`lease` seconds, default: the queue's) is renewed. While the cluster is
+        unavailable, the consumer retries; it logs the first failure.
+
+        Raises:
+            TypeError: the handler is not callable, or calling it would do nothing.
+            Unavailable: the queue or the group could not be created within `timeout`; no consumer was started.
+        """
+        check_function("handler", handler, awaits=True)
+        options = ConsumerOptions(consumer_id, group, concurrency, lease, pass_message=pass_message)
+        await self._client.run(create_group(self._shards, options), timeout)
+        consumer = AsyncConsumer(self._client, self._shards, options, handler)
+        consumer.start()
+        return consumer
+
+    # -- settling ---------------------------------------------------------------------------------------------
+
+    async def ack(self, message: Message | str, *, timeout: float | None = None) -> None:
+        """Acknowledge a message, given as a `Message` or as the id of one that this client holds.
+
+        It is never delivered again. To acknowledge the same `Message` twice is no error.
+
+        Raises:
+            StaleLease: the message was redelivered to another consumer, is a dead letter, or was deleted.
+            InvalidArgument: the client holds no message with this id.
+        """
+        await self._settle(wire.ACK, message, (), timeout)
+
+    async def ack_many(self, messages: Iterable[Message | str], *, timeout: float | None = None) -> None:
+        """Acknowledge messages. An error has `done` (the ids acknowledged) and `failed` (id -> error)."""
+        messages = messages if isinstance(messages, str | Message) else list(messages)
+
+        def make(deliveries: Deliveries) -> Plan[None]:
+            return settle.ack_many(self._shards, deliveries, settle.receipts_of(self._shards, deliveries, messages))
+
+        await self._client.run(make, timeout)
+
+    async def nack(
+        self,
+        message: Message | str,
+        requeue: bool = True,  # noqa: FBT001, FBT002 - as in other queues
+        delay: float | None = None,
+        reason: str = "",
+        *,
+        timeout: float | None = None,
+    ) -> None:
+        """Report that a message could not be handled.
+
+        It is redelivered after `delay` seconds (default: the queue's backoff). After `max_retries` failures, or at once
+        without `requeue`, it becomes a dead letter. `reason` is stored with it, up to 1,024 bytes.
+
+        Raises:
+            StaleLease: the lease expired, or the message was settled.
+            InvalidArgument: the client holds no message with this id.
+        """
+        details = (bool(requeue), None if delay is None else delay_to_ms(delay)), reason_bytes(reason)
+        await self._settle(wire.NACK, message, details, timeout)
+
+    async def release(self, message: Message | str, *, timeout: float | None = None) -> None:
+        """Requeue a message at once, without counting a failure. Raises the same errors as `nack`."""
+        await self._settle(wire.RELEASE, message, (), timeout)
+
+    async def extend(self, message: Message | str, lease: float, *, timeout: float | None = None) -> None:
+        """Set the lease of a message to `lease` seconds from now. Raises the same errors as `nack`."""
+        lease_ms = lease_to_ms(lease)
+
+        def make(deliveries: Deliveries) -> Plan[None]:
+            receipt = settle.receipt_of(self._shards, deliveries, message)
+            return settle.extend(self._shards, deliveries, receipt, lease_ms)
+
+        await self._client.run(make, timeout)
+
+    async def _settle(
+        self, code: int, message: Message | str, details: tuple[object, ...], timeout: float | None
+    ) -> None:
+        def make(deliveries: Deliveries) -> Plan[None]:
+            receipt = settle.receipt_of(self._shards, deliveries, message)
+            return settle.settle_one(self._shards, deliveries, code, receipt, *details)
+
+        await self._client.run(make, timeout)
+
+    # -- administration ---------------------------------------------------------------------------------------
+
+    async def stats(self, group: Key = DEFAULT_GROUP, *, timeout: float | None = None) -> dict[str, Any]:
+        """Return the counts of a group: pending, in_progress, completed, dead_letter, delayed, redelivered.
+
+        `oldest_age` is the age in seconds of the oldest message that is pending or delayed.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+        """
+        name = name_bytes(_GROUP, group)
+        return await self._client.run(lambda deliveries: admin.stats(self._shards, deliveries, name), timeout)
+
+    async def dead_letters(
+        self, limit: int = 100, group: Key = DEFAULT_GROUP, *, timeout: float | None = None
+    ) -> list[DeadLetter]:
+        """Return up to `limit` dead letters, in the order of their last failure.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+        """
+        name, most, decode = name_bytes(_GROUP, group), count_of("limit", limit), self._client.values.decode
+        return await self._client.run(
+            lambda deliveries: admin.dead_letters(self._shards, deliveries, name, most, decode), timeout
+        )
+
+    async def redrive(
+        self, limit: int | None = None, group: Key = DEFAULT_GROUP, *, timeout: float | None = None
+    ) -> int:
+        """Requeue dead letters, with their failures reset; return how many.
+
+        With a `limit`, these are the ones that `dead_letters` returns with the same limit.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+        """
+        name, most = name_bytes(_GROUP, group), None if limit is None else count_of("limit", limit)
+        return await self._client.run(lambda deliveries: admin.redrive(self._shards, deliveries, name, most), timeout)
+
+    async def purge(self, group: Key = DEFAULT_GROUP, *, timeout: float | None = None) -> int:
+        """Delete the messages of a group that wait or are delayed; return how many.
+
+        Messages in flight and dead letters stay, and so do all messages of other groups.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+        """
+        name = name_bytes(_GROUP, group)
+        return await self._client.run(lambda deliveries: admin.purge(self._shards, deliveries, name), timeout)
+
+    async def purge_dead_letters(self, group: Key = DEFAULT_GROUP, *, timeout: float | None = None) -> int:
+        """Delete all dead letters of a group; return how many.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+        """
+        name = name_bytes(_GROUP, group)
+        return await self._client.run(
+            lambda deliveries: admin.purge_dead_letters(self._shards, deliveries, name), timeout
+        )
+
+    async def update(
+        self,
+        *,
+        max_retries: int | None = None,
+        lease: float | None = None,
+        backoff: float | None = None,
+        backoff_max: float | None = None,
+        shards: int | None = None,
+        max_length: int | None = None,
+        idle_ttl: float | None = None,
+        max_lost_consumers: int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Change the settings of an existing queue. A setting that is None stays as it is.
+
+        Running clients follow within a minute. `max_length=0` and `idle_ttl=0` remove the limit. If a node does not
+        reply, repeat the call: some shards may still have the old settings.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            InvalidArgument: `shards` differs from the number of shards, which cannot be changed.
+        """
+        counts, times = (max_retries, shards, max_length), (lease, backoff, backoff_max)
+        given = settings_of(self._shards.queue_name, counts, times, idle_ttl, max_lost_consumers)
+        await self._client.run(lambda deliveries: self._shards.update(deliveries, given), timeout)
+
+    async def delete(self, *, timeout: float | None = None) -> None:
+        """Delete the queue with all its messages and groups.
+
+        A `consume` that waits for a message raises `QueueNotFound`. The next produce or consume creates the queue
+        again. If a node does not reply, repeat the call: some shards may still exist.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+        """
+        await self._client.run(self._shards.delete, timeout)
+
+    async def create_group(self, name: Key, *, timeout: float | None = None) -> bool:
+        """Create a consumer group, which receives all messages produced from now on; False if it exists already."""
+        group = name_bytes(_GROUP, name)
+        return await self._client.run(lambda deliveries: admin.create_group(self._shards, deliveries, group), timeout)
+
+    async def groups(self, *, timeout: float | None = None) -> list[str]:
+        """Return the names of the consumer groups. Raises QueueNotFound if the queue does not exist."""
+        return await self._client.run(lambda deliveries: admin.groups(self._shards, deliveries), timeout)
+
+    async def delete_group(self, name: Key, *, timeout: float | None = None) -> bool:
+        """Delete a consumer group with its unsettled messages; False if it does not exist.
+
+        A `consume` that waits for the group raises `GroupNotFound`. Raises QueueNotFound if the queue does not exist.
+        """
+        group = name_bytes(_GROUP, name)
+        return await self._client.run(lambda deliveries: admin.delete_group(self._shards, deliveries, group), timeout)

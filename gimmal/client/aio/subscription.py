@@ -1,0 +1,125 @@
+"""Subscriptions of the asyncio client: an asynchronous iterator of events, or callbacks in a task."""
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from gimmal.client.arguments import ProcessBound
+from gimmal.client.numbers import patience
+from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox, take_event
+from gimmal.client.values import Values
+
+if TYPE_CHECKING:
+    from gimmal.client.pubsub.receiver import Receiver
+    from gimmal.client.pubsub.subscriber import SubscriptionState
+
+logger = logging.getLogger("gimmal.client")
+
+_CALLS_FOR_S: Final = 0.005
+"""Time after which callbacks give way to other tasks. With messages waiting, `get` does not."""
+
+
+class AsyncSubscription(ProcessBound):
+    """Messages of a channel or pattern, in order: `async for event in subscription` yields `ChannelMessage` and `Gap`.
+
+    As an asynchronous context manager, it unsubscribes at its end. Messages that have arrived by then can still be
+    taken. A subscription without a callback also ends when it is garbage-collected.
+    """
+
+    def __init__(self, client: object, inbox: Inbox, values: Values, on_gap: Callable[[Gap], Any] | None) -> None:
+        self._client = client  # which closes when it is garbage-collected
+        self._inbox = inbox
+        self._values = values
+        self._on_gap = on_gap
+        self._wakeups = asyncio.Event()
+        self._receiver: Receiver
+        self._state: SubscriptionState | None = None
+        self._caller: asyncio.Task[None] | None = None
+        inbox.wake = self._wakeups.set
+
+    async def begin(self, receiver: "Receiver", topic: bytes, timeout: float) -> None:
+        """Subscribe; return when every later message will arrive."""
+        self._receiver = receiver
+        self._state = await receiver.listen(topic, self._inbox, timeout)
+
+    def call(self, callback: Callable[[Any], Any]) -> None:
+        """Call `callback` with the payload of each message from now on, in a task; await it if necessary."""
+        self._caller = asyncio.create_task(self._call(callback))
+
+    async def _call(self, callback: Callable[[Any], Any]) -> None:
+        clock = asyncio.get_running_loop().time
+        pause_at = clock() + _CALLS_FOR_S
+        while True:
+            if clock() >= pause_at:
+                await asyncio.sleep(0)
+                pause_at = clock() + _CALLS_FOR_S
+            try:
+                event = await self.get()
+                if event is None:
+                    return
+                if isinstance(event, Gap):
+                    logger.warning("subscription to %r: missed %s messages", event.channel, event.missed or "some")
+                elif inspect.isawaitable(answer := callback(event.payload)):
+                    await answer
+            except (Exception, asyncio.CancelledError):
+                task = asyncio.current_task()
+                if task is not None and task.cancelling():
+                    raise  # this task was cancelled, not one that the callback awaited
+                logger.exception("subscription to %r: callback failed", self._inbox.name)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> ChannelMessage | Gap:
+        event = self._take() if self._on_gap is None else None  # saves a coroutine for each message that has arrived
+        event = event or await self.get()
+        if event is None:
+            raise StopAsyncIteration
+        return event
+
+    async def get(self, timeout: float | None = None) -> ChannelMessage | Gap | None:
+        """Return the next event; None if there is none within `timeout` seconds, or the subscription has ended."""
+        wait_s = patience(timeout)
+        until = None if wait_s is None else asyncio.get_running_loop().time() + wait_s
+        while True:
+            event = self._take()
+            if self._on_gap is not None and isinstance(event, Gap):
+                if inspect.isawaitable(answer := self._on_gap(event)):
+                    await answer
+            elif event is not None:
+                return event
+            elif self._inbox.is_over:
+                if self._state is not None:
+                    self._state.raise_error()
+                return None
+            else:
+                self._wakeups.clear()
+                try:
+                    async with asyncio.timeout_at(until):
+                        await self._wakeups.wait()
+                except TimeoutError:
+                    return None
+
+    def _take(self) -> ChannelMessage | Gap | None:
+        """Return the next event that has arrived, or None."""
+        return take_event(self._inbox, self._values)
+
+    async def unsubscribe(self) -> None:
+        """End the subscription. Further calls do nothing."""
+        if self._state is not None:
+            self._receiver.end(self._state)
+
+    def __del__(self) -> None:
+        if self._state is not None:
+            self._receiver.forget(self._state)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.unsubscribe()

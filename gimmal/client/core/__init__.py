@@ -1,0 +1,1 @@
+"""Routing, batching, retries and write sessions. No I/O."""

@@ -1,0 +1,458 @@
+"""The client without I/O: routes operations, batches them for each node, and decides which are sent again.
+
+Every operation is in exactly one place: in the client (in the queue of a `Link`, or held back by its `WriteSession`),
+refused and waiting for a retry, or in flight. Operations collect in the queues until the network client calls `drain`,
+once per turn, and leave as one `Request` per node.
+
+`gimmal.client.core.pending` handles everything except first attempts and results. `gimmal.client.core.table_refresh`
+decides when to fetch a newer table. `docs/client.md` describes how operations end without a result. Times are monotonic
+seconds.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final
+
+from gimmal.client.core.calls import Call
+from gimmal.client.core.pending import REFRESH_WHILE_WAITING_S, SLOW_AFTER_S, PendingOperations
+from gimmal.client.core.retry import ErrorBuilder
+from gimmal.client.core.routing import Link, Routes
+from gimmal.client.core.table_refresh import RefreshWaiters, TableRefresh
+from gimmal.cluster.table import NodeRow, Table
+from gimmal.compilation import mypyc_attr
+from gimmal.errors import ClientClosed, GimmalError, RemoteProtocolError
+from gimmal.types import Operation
+from gimmal.wire import limits
+from gimmal.wire.messages import Disconnect, Fault, FetchTable, Message, Problem, Reply, Request, TableRows
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from random import Random
+
+# Decides when a client continues in another cluster, because its own has ended.
+#
+# A cluster ends when all its nodes have lost their data, for example if they restart without `data_dir`. They then
+# bootstrap a new one, with another id. The client continues there as soon as a seed has returned the new cluster's
+# table and no connected node belongs to the previous cluster. Reasons: `docs/client.md`.
+
+
+class ClusterChange:
+    """The nodes that belong to another cluster than the client. `seeds` are the addresses that its user has given."""
+
+    def __init__(self, seeds: Iterable[str]) -> None:
+        self.foreign: set[str] = set()
+        self._seeds = frozenset(seeds)
+
+    def on_message(self, address: str, *, is_ours: bool) -> bool:
+        """Record whether a node belongs to the client's cluster; return whether it has just been found not to."""
+        if is_ours:
+            self.foreign.discard(address)
+            return False
+        is_new = address not in self.foreign
+        self.foreign.add(address)
+        return is_new
+
+    def may_follow(self, address: str, connected: Iterable[str]) -> bool:
+        """Return whether to continue in the cluster of the node at `address`."""
+        return address in self._seeds and self.foreign.issuperset(connected)
+
+
+_STUCK_AFTER_S: Final = 0.3
+_CONNECTS_WITHIN_S: Final = 1.0
+
+
+@mypyc_attr(weakrefs=True)
+class ClientCore:
+    """The state of one client: the cluster table, the links to nodes, and all operations without a reply."""
+
+    def __init__(self, seeds: "Iterable[str]", network: str | None, rng: "Random", now: float) -> None:
+        seeds = tuple(seeds)
+        self.table: Table | None = None
+        self.on_new_cluster: Callable[[], None] = lambda: None  # called before calls continue in another cluster
+        self.problem_by_address: dict[str, str] = {}  # why nodes do not serve this client, the latest last
+        self.counters: Counter[str] = Counter()
+        self._routes = Routes(seeds, network, now)
+        self._rng = rng
+        self._now = now
+        self._next_number = 1
+        self._check_at = math.inf  # not after the earliest deadline of a call
+        self._cluster_change = ClusterChange(seeds)
+        self._enter_cluster()
+        self._errors = ErrorBuilder(self._routes)
+        self._refresh_waiters = RefreshWaiters()
+        self._stuck_at = math.inf  # when to request a table because operations cannot be sent
+        self._needs_whole_table = False
+        self._outbox: list[tuple[str, Message]] = []
+
+    def _enter_cluster(self) -> None:
+        """Create the state that depends on the cluster, but the table and the routes."""
+        self._cluster_change.foreign.clear()
+        self._table_refresh = TableRefresh(self._rng, self._now)
+        self._pending_operations = PendingOperations(self._routes, self._table_refresh, self.counters, self._rng)
+        self._call_by_number = self._pending_operations.call_by_number
+        self._write_sessions = self._pending_operations.write_sessions
+
+    @property
+    def links(self) -> dict[str, Link]:
+        """The links that need a socket. A new object each time they have changed."""
+        return self._routes.links
+
+    @property
+    def network(self) -> str:
+        """The named address set by which this client reaches nodes; empty before there is a table."""
+        return self._routes.network
+
+    @property
+    def why_not_ready(self) -> str:
+        """The latest reason of a node that does not serve this client; empty if there is none."""
+        return next(reversed(self.problem_by_address.values()), "")
+
+    def is_reachable(self, node: NodeRow) -> bool:
+        """Return whether a node has a writable socket, or one that was opened less than 1 s ago."""
+        return any(
+            link.is_ready or self._now - link.opened_at < _CONNECTS_WITHIN_S
+            for _, addresses in node.networks
+            if (link := self._routes.links.get(addresses.client)) is not None
+        )
+
+    # -- calls ------------------------------------------------------------------------------------------------
+
+    def start(self, call: Call[Any], timeout: float, now: float) -> None:
+        """Start a call. Its operations leave with the next `drain`."""
+        self._now = now
+        first = call.first = self._next_number
+        self._next_number = first + len(call.parts)  # first: after an interrupt, no number is used twice
+        call.timeout = timeout
+        call.deadline = now + timeout
+        call.resend_at = now + SLOW_AFTER_S + call.waits_s
+        check_at = min(call.deadline, call.resend_at)
+        if check_at < self._check_at:
+            self._check_at = check_at
+        number = first
+        routes, call_by_number, deadline = self._routes.by_partition, self._call_by_number, call.deadline
+        if call.is_write:
+            write_sessions = self._write_sessions.by_partition
+            for partition, command in call.parts:
+                call_by_number[number] = call
+                session = write_sessions.get(partition)
+                floor = session.admit(number) if session is not None and session.is_open else 0
+                if floor:
+                    link, epoch = routes[partition]
+                    link.queue.append((number, partition, epoch, session.id, floor, command))  # type: ignore[union-attr]
+                    if deadline > link.deadline:
+                        link.deadline = deadline
+                else:
+                    self._pending_operations.hold(partition, number, now)
+                number += 1
+            return
+        for partition, command in call.parts:
+            call_by_number[number] = call
+            link, epoch = (
+                (self._routes.any_link(partition, number), 0) if call.may_read_any_replica else routes[partition]
+            )
+            link.queue.append((number, partition, epoch, 0, 0, command))
+            if deadline > link.deadline:
+                link.deadline = deadline
+            number += 1
+        if call.waits_s:
+            call.waits_until = now + call.waits_s
+            self._check_at = min(self._check_at, now + REFRESH_WHILE_WAITING_S)
+            for partition, _ in call.parts:
+                routes[partition][0].is_watched = True
+        if not call.parts:
+            self._refresh_waiters.add(call, now)
+            self._table_refresh.request_now(now)
+            if self._table_refresh.at <= now:
+                self._fetch_table(now)
+
+    def forget(self, call: Call[Any]) -> None:
+        """Drop the open operations of a call whose caller has stopped waiting; without effect if it was never started.
+
+        They are not sent any more. Messages that still arrive for the call are returned to their queue.
+        """
+        if call.parts and call.first:
+            self._pending_operations.forget(call, self._now)
+
+    def interrupt(self, call: Call[Any], error: GimmalError) -> list[Call[Any]]:
+        """End the open operations of a call with an error; return the call if that ends it."""
+        finished: list[Call[Any]] = []
+        self._pending_operations.has_abandoned = True
+        for number in call.open_numbers():
+            if number in self._call_by_number:
+                finished += self._pending_operations.fail(number, error)
+        return finished
+
+    def send_disconnect(self, client: bytes, partitions: "Iterable[int]") -> None:
+        """Send `Disconnect` to the leaders of partitions, after everything that was sent before."""
+        for link in dict.fromkeys(self._routes.by_partition[partition][0] for partition in sorted(partitions)):
+            if link.is_ready:
+                self._outbox.append((link.address, Disconnect(*self._header(link), client)))
+
+    def addresses_of_replicas(self, partitions: "Iterable[int]") -> list[str]:
+        """Return the addresses of all nodes that may lead partitions now or next. Any thread may call this."""
+        return self._routes.addresses_of_replicas(partitions)
+
+    def addresses_of_leaders(self, partitions: "Iterable[int]") -> tuple[str, ...]:
+        """Return the addresses of the nodes that lead partitions. Any thread may call this."""
+        by_partition = self._routes.by_partition
+        return tuple(filter(None, dict.fromkeys(by_partition[partition][0].address for partition in partitions)))
+
+    def first_of_each_leader(self, partitions: "Iterable[int]") -> list[int]:
+        """Return the first of these partitions for each leader. Any thread may call this."""
+        by_partition = self._routes.by_partition
+        first_by_link: dict[Link, int] = {}
+        for partition in partitions:
+            first_by_link.setdefault(by_partition[partition][0], partition)
+        return list(first_by_link.values())
+
+    def has_in_flight(self) -> bool:
+        """Return whether any operation is not just queued."""
+        return len(self._call_by_number) > sum(len(link.queue) for link in self._routes.links.values())
+
+    def abort(self, why: str) -> list[Call[Any]]:
+        """End all calls with `ClientClosed`, and return them."""
+        finished: list[Call[Any]] = []
+        for number in list(self._call_by_number):
+            finished += self._pending_operations.fail(number, ClientClosed(why))
+        return finished + self._refresh_waiters.fail(lambda call: ClientClosed(why))
+
+    # -- out --------------------------------------------------------------------------------------------------
+
+    def drain(self) -> list[tuple[str, Message]]:
+        """Return the messages to send now, each with the address of its node."""
+        outbox, self._outbox = self._outbox, []
+        if self._pending_operations.has_abandoned:
+            self._pending_operations.drop_unsent()
+        for address, link in self._routes.links.items():
+            if link.queue and link.is_ready:
+                queue, link.queue = link.queue, []
+                if self._pending_operations.not_in_flight:
+                    self._pending_operations.not_in_flight.difference_update(operation[0] for operation in queue)
+                for start in range(0, len(queue), limits.OPERATIONS_MAX):
+                    outbox.append((address, self._request(link, queue[start : start + limits.OPERATIONS_MAX])))
+                link.deadline = 0.0
+        if self._stuck_at == math.inf and self._is_stuck():
+            self._stuck_at = self._now + self._rng.uniform(_STUCK_AFTER_S / 2, _STUCK_AFTER_S)
+        return outbox
+
+    def _is_stuck(self) -> bool:
+        """Return whether operations wait for a leader, for a connection, or for a late reply."""
+        return self._pending_operations.is_slow or any(
+            link.queue and not link.is_ready for link in self._routes.all_links()
+        )
+
+    def _request(self, link: Link, operations: list[Operation]) -> Request:
+        milliseconds_left = max(0, int((link.deadline - self._now) * 1000))
+        return Request(*self._header(link), link.receipt, milliseconds_left, tuple(operations))
+
+    def _header(self, link: Link) -> tuple[bytes, int, int, int]:
+        table = self.table
+        if table is None:
+            return b"", 0, 0, 0
+        return table.cluster, 0, link.incarnation, table.version
+
+    def on_ready(self, address: str) -> None:
+        """Mark the link as writable."""
+        link = self._routes.links.get(address)
+        if link is not None:
+            link.is_ready = True
+            self._table_refresh.on_ready(self._now)
+
+    def on_unready(self, address: str) -> None:
+        """Mark the link as not writable."""
+        link = self._routes.links.get(address)
+        if link is not None:
+            link.is_ready = False
+            self._table_refresh.on_unready(address, self._now)
+            if link.is_watched:
+                self._pending_operations.on_disconnected(link, self._now)
+
+    def on_connection_replaced(self, address: str, now: float) -> None:
+        """Send the operations in flight again without waiting for their timeout: no reply can arrive."""
+        link = self._routes.links.get(address)
+        if link is not None:
+            self._pending_operations.on_disconnected(link, now, is_certain=True)
+            self._check_at = min(self._check_at, now)
+
+    def on_blocked(self, address: str, message: Message) -> None:
+        """Take back a message that the socket did not accept."""
+        link = self._routes.links.get(address)
+        if link is not None:
+            link.is_ready = False
+        if isinstance(message, Request):
+            for operation in message.operations:
+                self._pending_operations.requeue(operation[0], self._now)
+        elif isinstance(message, FetchTable):
+            self._table_refresh.on_blocked(address, self._now)
+
+    # -- in ---------------------------------------------------------------------------------------------------
+
+    def receive(self, address: str, message: Message, now: float) -> list[Call[Any]]:
+        """Handle a message from a node; return the calls that are done."""
+        self._now = now
+        finished: list[Call[Any]] = []
+        table = self.table
+        if table is not None and (message.cluster != table.cluster or self._cluster_change.foreign):
+            self._check_cluster(address, message, table)
+        kind = type(message)
+        if kind is Reply:
+            finished = self._on_reply(address, message)  # type: ignore[arg-type]
+        elif kind is TableRows:
+            finished = self._on_table_rows(address, message)  # type: ignore[arg-type]
+        elif kind is Problem:
+            self._on_problem(address, message)  # type: ignore[arg-type]
+        table = self.table
+        if (
+            table is not None
+            and message.table_version > table.version
+            and message.cluster == table.cluster
+            and address in self._routes.links
+        ):
+            self._table_refresh.on_newer_version(address, message.table_version, now)
+        return finished
+
+    def _on_reply(self, address: str, reply: Reply) -> list[Call[Any]]:
+        link = self._routes.links.get(address)
+        if link is not None and reply.receipt:
+            link.receipt = reply.receipt
+        finished: list[Call[Any]] = []
+        call_by_number = self._call_by_number
+        for number, result in zip(reply.numbers, reply.results, strict=False):
+            if number in call_by_number:  # no function call until it is stored: an interrupt could come in between
+                call = call_by_number[number]
+                del call_by_number[number]
+                call.results[number - call.first] = result
+                call.open_count -= 1
+                if not call.open_count:
+                    finished.append(call)
+            elif number in self._write_sessions.openings:
+                self._pending_operations.on_opening_reply(number, result)
+            else:
+                release = self._pending_operations.late_replies.on_reply(number, result)
+                if release is not None:
+                    self.start(release, limits.TIMEOUT_MAX_S, self._now)
+        for refusal in reply.refusals:
+            finished += self._pending_operations.on_refusal(address, refusal, self._now)
+        if self._write_sessions.held:
+            self._pending_operations.release_held()
+        return finished
+
+    # -- the table --------------------------------------------------------------------------------------------
+
+    def _on_table_rows(self, address: str, message: TableRows) -> list[Call[Any]]:
+        tree, table = message.table, self.table
+        finished: list[Call[Any]] = []
+        if table is not None and message.cluster != table.cluster:
+            finished = self._on_other_cluster(address, message)
+        elif tree is not None:
+            try:
+                newest = table.updated(tree) if table is not None else Table.from_wire(tree)
+            except RemoteProtocolError:
+                self._needs_whole_table = True
+                self._table_refresh.on_invalid_table(address, self._now)
+                raise
+            if newest is not table:
+                finished += self._adopt(newest)
+        is_ours = self.table is not None and message.cluster == self.table.cluster
+        return finished + self._on_table_reply(address, is_ours=is_ours)
+
+    def _check_cluster(self, address: str, message: Message, table: Table) -> None:
+        """If a node does not belong to this cluster any more, ask all nodes for the table of theirs."""
+        if address in self._routes.links and self._cluster_change.on_message(
+            address, is_ours=message.cluster == table.cluster
+        ):
+            self._outbox += [(at, FetchTable(*self._header(link))) for at, link in self._ready_links()]
+
+    def _on_other_cluster(self, address: str, message: TableRows) -> list[Call[Any]]:
+        """Continue in the cluster of this table if this one has ended; return the calls that end with it."""
+        assert self.table is not None, "without a table, the client takes any"
+        if not self._cluster_change.may_follow(address, [at for at, _ in self._ready_links()]):
+            return []
+        table = Table.from_wire(message.table)
+        if len(table.partitions) != len(self.table.partitions):
+            self._pending_operations.is_cut_off = True
+            return []
+        before, in_flight = self._pending_operations, self._pending_operations.in_flight()
+        self.on_new_cluster()
+        self._enter_cluster()
+        finished = self._adopt(table)
+        for call in before.end(in_flight, "its cluster has ended, and the client continues in another one"):
+            if call.is_done:
+                finished.append(call)
+            else:
+                self.start(call, call.deadline - self._now, self._now)
+        return finished
+
+    def _ready_links(self) -> list[tuple[str, Link]]:
+        return [(address, link) for address, link in self._routes.links.items() if link.is_ready]
+
+    def _on_table_reply(self, address: str, *, is_ours: bool) -> list[Call[Any]]:
+        """Handle a node's reply to a table request. `is_ours` is true if the node belongs to this cluster."""
+        asked_at = self._table_refresh.on_reply(address, self.table.version if self.table is not None else 0, self._now)
+        finished: list[Call[Any]] = []
+        if is_ours and asked_at is not None:
+            finished += self._refresh_waiters.on_reply(asked_at)
+        if self._refresh_waiters:
+            ask = self._table_refresh.request_now if is_ours else self._table_refresh.request
+            ask(self._now)
+        return finished
+
+    def _adopt(self, table: Table) -> list[Call[Any]]:
+        """Route by a newer table; return the calls that end with it."""
+        finished = self._pending_operations.adopt(table, self.table, self._now)
+        if self._call_by_number:
+            self._check_at = min(self._check_at, self._now + SLOW_AFTER_S)
+        self.table = table
+        self.problem_by_address = {}
+        self._needs_whole_table = False
+        self._table_refresh.retain(self._routes.links.keys())
+        return finished
+
+    def _on_problem(self, address: str, problem: Problem) -> None:
+        if problem.fault != Fault.NOT_READY:
+            self.counters["problems"] += 1
+            return
+        self.on_refused(address, problem.text)
+
+    def on_refused(self, address: str, why: str) -> None:
+        """Note why a node does not serve this client, and ask another one for the table."""
+        self.problem_by_address.pop(address, None)
+        self.problem_by_address[address] = why
+        self._on_table_reply(address, is_ours=False)
+
+    def _fetch_table(self, now: float) -> None:
+        """Ask a reachable node for the table, or for its changes."""
+        address = self._table_refresh.pick_node([address for address, _ in self._ready_links()], now)
+        if address is not None:
+            cluster, source, destination, version = self._header(self._routes.links[address])
+            version = 0 if self._needs_whole_table else version
+            self._outbox.append((address, FetchTable(cluster, source, destination, version)))
+
+    # -- time -------------------------------------------------------------------------------------------------
+
+    def next_deadline(self) -> float:
+        """Return when to call `tick` next; infinity if nothing is scheduled."""
+        return min(self._check_at, self._table_refresh.at, self._stuck_at, self._pending_operations.next_deadline())
+
+    def tick(self, now: float) -> list[Call[Any]]:
+        """Do what is due; return the calls whose deadline has passed."""
+        self._now = now
+        finished = self._check_deadlines(now) if self._check_at <= now else []
+        self._pending_operations.tick(now)
+        if self._stuck_at <= now:
+            self._stuck_at = math.inf
+            if self._is_stuck():
+                self._table_refresh.request(now)
+        if self._table_refresh.at <= now:
+            self._fetch_table(now)
+        if self._write_sessions.held:
+            self._pending_operations.release_held()
+        return finished
+
+    def _check_deadlines(self, now: float) -> list[Call[Any]]:
+        """Check every call, a few times per second. So no call needs a timer of its own."""
+        finished, check_at = self._pending_operations.check_deadlines(now, self.why_not_ready)
+        finished += self._refresh_waiters.fail(lambda call: self._errors.no_cluster_info(call, self.why_not_ready), now)
+        self._check_at = min(check_at, self._refresh_waiters.next_deadline())
+        return finished

@@ -1,0 +1,507 @@
+"""Operations without a reply: queued, held back, refused, late, or in flight.
+
+`gimmal.client.core.machine` starts operations, sends them and takes their results; retries and refusals are handled
+here. `not_in_flight` has the operations that are queued again or held back, until the core sends them. An operation
+that is neither in it nor in the queue of a link is in flight.
+"""
+
+import heapq
+import math
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from gimmal.backoff import backoff_s
+from gimmal.client.core.calls import UNANSWERED, Call, with_wait
+from gimmal.client.core.retry import (
+    ACTION_BY_REFUSAL,
+    ATTEMPTS_MAX,
+    UNKNOWN_REFUSAL,
+    Attempts,
+    ErrorBuilder,
+    Retries,
+    RetryAction,
+)
+from gimmal.client.core.routing import Link, Routes
+from gimmal.client.core.table_refresh import TableRefresh
+from gimmal.client.core.write_sessions import WriteSession, WriteSessions
+from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
+from gimmal.errors import GimmalError, Unavailable
+from gimmal.types import Floor, Operation
+from gimmal.wire import commands, limits, queue_commands
+
+if TYPE_CHECKING:
+    from random import Random
+
+SLOW_AFTER_S: Final = 0.3
+_LATE_AFTER_S: Final = 1.0
+_LATE_AFTER_MAX_S: Final = 8.0
+REFRESH_WHILE_WAITING_S: Final = 5.0
+"""How often the table is refreshed while a consume waits: an isolated leader does not know that it was replaced."""
+_OPEN_SESSION: Final = (commands.OPEN_SESSION,)
+
+
+class PendingOperations:
+    """The operations of one client that have no reply, in `call_by_number`. Times are monotonic seconds."""
+
+    def __init__(self, routes: Routes, table_refresh: TableRefresh, counters: Counter[str], rng: "Random") -> None:
+        self.call_by_number: dict[int, Call[Any]] = {}
+        self.write_sessions = WriteSessions(self.call_by_number, rng)
+        self.not_in_flight: set[int] = set()
+        self.late_replies = LateReplies()
+        self.is_cut_off = False  # the cluster has ended, and this client cannot continue in the new one
+        self.has_abandoned = False  # whether the queues may contain operations that have ended
+        self._errors = ErrorBuilder(routes)
+        self._retries = Retries(rng)
+        self._delayed: list[tuple[float, int]] = []
+        self._is_slow = False
+        self._refreshed_at = -math.inf
+        self._routes = routes
+        self._table_refresh = table_refresh
+        self._counters = counters
+        self._rng = rng
+
+    def next_deadline(self) -> float:
+        """Return when to call `tick` next; infinity if nothing is scheduled."""
+        delayed = self._delayed[0][0] if self._delayed else math.inf
+        return min(self.write_sessions.retry_at, delayed)
+
+    def tick(self, now: float) -> None:
+        """Queue the operations and session openings whose pause has ended."""
+        while self._delayed and self._delayed[0][0] <= now:
+            self.requeue(heapq.heappop(self._delayed)[1], now)
+        if self.write_sessions.retry_at <= now:
+            for session in self.write_sessions.take_due(now):
+                self._request_session(session, now)
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether a reply is so late that the leader may have been replaced."""
+        return self._is_slow and bool(self.call_by_number)
+
+    def fail(self, number: int, error: GimmalError) -> list[Call[Any]]:
+        """End one operation with an error; return its call if that was its last operation."""
+        call = self.call_by_number[number]
+        self._abandon(call, number)
+        return [call] if call.fail(number, error) else []
+
+    def forget(self, call: Call[Any], now: float) -> None:
+        """Drop the open operations of a call whose caller has stopped waiting."""
+        self.has_abandoned = True
+        for number in call.open_numbers():
+            self._abandon(call, number)
+        self.late_replies.on_given_up(call, now)
+
+    def _abandon(self, call: Call[Any], number: int) -> None:
+        """Drop an operation without a reply: it is not sent again, and its partition refuses late attempts."""
+        if call.is_write:
+            self.write_sessions.abandon(call.parts[number - call.first][0], number)
+        self.call_by_number.pop(number, None)
+
+    # -- into the queues --------------------------------------------------------------------------------------
+
+    def requeue(self, number: int, now: float) -> None:
+        """Queue an operation that is not in flight for its current leader, or hold it back."""
+        call = self.call_by_number.get(number)
+        if call is None:
+            if number in self.write_sessions.openings:
+                self._request_session(self.write_sessions.openings[number], now)
+            return
+        partition, command = call.parts[number - call.first]
+        link, epoch = self._routes.by_partition[partition]
+        session_id = 0
+        floor: Floor = 0
+        if call.is_write:
+            session = self.write_sessions.by_partition.get(partition)
+            if session is not None and session.id:
+                session_id, floor = session.id, session.floor_for(number)
+            if not floor:
+                self.hold(partition, number, now)
+                return
+        elif call.may_read_any_replica:
+            attempts = self._retries.attempts(number)
+            if attempts <= self._routes.replicas(partition):  # the last attempts go to the leader
+                link, epoch = self._routes.any_link(partition, number + attempts - 1), 0
+        if call.waits_s:
+            command = with_wait(command, call.waits_until - now)
+            link.is_watched = True
+        self._enqueue(link, call, (number, partition, epoch, session_id, floor, command))
+
+    def _enqueue(self, link: Link, call: Call[Any], operation: Operation) -> None:
+        link.queue.append(operation)
+        self.not_in_flight.add(operation[0])
+        link.deadline = max(link.deadline, call.deadline)
+
+    def hold(self, partition: int, number: int, now: float) -> None:
+        """Hold a write back until its partition has a session with room for it."""
+        session = self.write_sessions.hold(partition, number)
+        self.not_in_flight.add(number)
+        if not session.id and session.retry_at == math.inf:
+            self._request_session(session, now)
+
+    def release_held(self) -> None:
+        """Queue the writes that no longer have to wait for their session."""
+        for session, number, floor in self.write_sessions.release():
+            call = self.call_by_number[number]
+            partition, command = call.parts[number - call.first]
+            link, epoch = self._routes.by_partition[partition]
+            self._enqueue(link, call, (number, partition, epoch, session.id, floor, command))
+
+    def resend(self, call: Call[Any], number: int, now: float) -> list[Call[Any]]:
+        """Send an operation in flight again, if that is safe; return its call if that ends it."""
+        record = self._retries.record(number)
+        if call.is_publish:  # not exactly-once: subscribers would receive it twice
+            if record.is_uncertain:
+                return self.fail(number, self._errors.unknown_outcome(call, number, "its leader was replaced"))
+            return []
+        if record.attempts >= ATTEMPTS_MAX:
+            return []
+        if call.is_write and self.write_sessions.is_stale(call.parts[number - call.first][0], number):
+            return self.fail(number, self._errors.unknown_outcome(call, number, "its session has expired"))
+        record.attempts += 1
+        record.is_uncertain = call.is_write
+        self._counters["resent_writes" if call.is_write else "resent_reads"] += 1
+        self.late_replies.on_resent(number, call)
+        self.requeue(number, now)
+        return []
+
+    def on_disconnected(self, link: Link, now: float, *, is_certain: bool = False) -> None:
+        """Queue again the waiting requests of a link. If its connection is certainly lost, the others are late now."""
+        for number, call in self.in_flight():
+            is_here = self._routes.by_partition[call.parts[number - call.first][0]][0] is link
+            if is_here and call.waits_s:
+                self.resend(call, number, now)
+            elif is_here and is_certain:
+                call.resend_at, call.late_count = now, max(1, call.late_count)
+
+    # -- sessions ---------------------------------------------------------------------------------------------
+
+    def _request_session(self, session: WriteSession, now: float) -> None:
+        """Queue the opening of a session, unless it is queued."""
+        number = self.write_sessions.request_opening(session, now)
+        link, epoch = self._routes.by_partition[session.partition]
+        if not _is_queued(number, link):
+            link.queue.append((number, session.partition, epoch, 0, 0, _OPEN_SESSION))
+            waiting = [self.call_by_number[number] for number in session.waiting if number in self.call_by_number]
+            link.deadline = max([link.deadline, *(call.deadline for call in waiting)])
+
+    def on_opening_reply(self, number: int, result: Any) -> None:
+        """Take the reply to the opening of a session."""
+        if self.write_sessions.on_opened(number, result):
+            self._counters["sessions_opened"] += 1
+
+    def _on_opening_refused(self, address: str, refusal: tuple[int, int, str], now: float) -> list[Call[Any]]:
+        """Schedule another attempt to open a session, or fail the writes that wait for it."""
+        number, reason, text = refusal
+        session = self.write_sessions.openings.get(number)
+        if session is None:
+            return []
+        action, kind = self._reaction_to(reason)
+        if action not in (RetryAction.FINAL, RetryAction.FINAL_ALONE, RetryAction.FOREIGN):
+            self._count_refusal(address, session.partition, action, now)
+            self.write_sessions.on_opening_refused(session, kind, text, now)
+            return []
+        self.write_sessions.on_opening_failed(session)
+        finished: list[Call[Any]] = []
+        for waiting in session.waiting:
+            call = self.call_by_number.get(waiting)
+            if call is not None:
+                finished += self.fail(waiting, self._errors.refused(call, waiting, kind, text))
+        return finished
+
+    def _on_session_expired(self, session: WriteSession, now: float) -> list[Call[Any]]:
+        """Drop an expired session; writes that were not sent under it move to the next one."""
+        self._counters["sessions_expired"] += 1
+        link, _ = self._routes.by_partition[session.partition]
+        queued = [operation[0] for operation in link.queue if operation[1] == session.partition and operation[3]]
+        link.queue = [operation for operation in link.queue if operation[1] != session.partition or not operation[3]]
+        unsent = {*queued, *self.not_in_flight}
+        self.write_sessions.on_expired(session, [number for number in session.numbers if number not in unsent])
+        finished: list[Call[Any]] = []
+        for number in session.numbers:
+            call = self.call_by_number.get(number)
+            if call is not None and number in unsent and self._retries.is_uncertain(number):
+                finished += self.fail(number, self._errors.unknown_outcome(call, number, "its session has expired"))
+        for number in queued:
+            self.requeue(number, now)
+        return finished
+
+    # -- refusals ---------------------------------------------------------------------------------------------
+
+    def _reaction_to(self, refusal: int) -> tuple[RetryAction, type[GimmalError]]:
+        """Return what to do after a refusal, and its error."""
+        action, kind = ACTION_BY_REFUSAL.get(refusal, UNKNOWN_REFUSAL)
+        if action is RetryAction.FOREIGN and not self.is_cut_off:
+            return RetryAction.MOVED, kind  # the address may belong to another node now
+        return action, kind
+
+    def on_refusal(self, address: str, refusal: tuple[int, int, str], now: float) -> list[Call[Any]]:
+        """Handle a refusal (number, `Refusal`, text) of a node; return the calls that are done."""
+        number, reason, text = refusal
+        action, kind = self._reaction_to(reason)
+        call = self.call_by_number.get(number)
+        if call is None:
+            return self._on_opening_refused(address, refusal, now)
+        partition = call.parts[number - call.first][0]
+        record = self._retries.record(number)
+        is_attempt_over = action not in (RetryAction.UNDECIDED, RetryAction.EXPIRED)
+        is_waiting = number in self.not_in_flight
+        record.on_refusal(is_attempt_over=is_attempt_over, is_waiting=is_waiting)
+        is_uncertain = call.is_write and (record.is_uncertain or action is RetryAction.UNDECIDED)
+        record.is_uncertain = is_uncertain
+        if is_waiting and (action is not RetryAction.FINAL_ALONE or is_uncertain):
+            return []
+        record.sent_to = None
+        if action is RetryAction.FINAL or (
+            action in (RetryAction.FINAL_ALONE, RetryAction.FOREIGN) and not is_uncertain
+        ):
+            self.has_abandoned |= is_waiting
+            return self.fail(number, self._errors.refused(call, number, kind, text))
+        session = self.write_sessions.by_partition.get(partition) if call.is_write else None
+        is_stale = session is not None and number in session.stale
+        is_over = is_uncertain and (is_stale or action in (RetryAction.EXPIRED, RetryAction.FOREIGN))
+        if is_over or action is RetryAction.TOO_OLD:
+            return self.fail(number, self._errors.unknown_outcome(call, number, text))
+        if session is not None:
+            session.stale.discard(number)
+            if action is RetryAction.EXPIRED:
+                self.not_in_flight.add(number)
+                finished = [] if is_stale or not session.id else self._on_session_expired(session, now)
+                self.requeue(number, now)
+                return finished
+        record.why = self._errors.refused(call, number, kind, text)
+        self._count_refusal(address, partition, action, now)
+        return self._delay_retry(call, number, action, now)
+
+    def _count_refusal(self, address: str, partition: int, action: RetryAction, now: float) -> None:
+        """Count a refusal, and request a newer table if the leader has changed."""
+        if action in (RetryAction.MOVED, RetryAction.UNDECIDED):
+            self._counters["redirects"] += 1
+            if self._routes.by_partition[partition][0].address == address:  # else a newer table has arrived
+                self._table_refresh.request(now)
+        elif action is RetryAction.OVERLOADED:
+            self._counters["overloaded"] += 1
+
+    def _delay_retry(self, call: Call[Any], number: int, action: RetryAction, now: float) -> list[Call[Any]]:
+        """Schedule the next attempt of a refused operation, or end it after the last one."""
+        record = self._retries.record(number)
+        if record.attempts >= ATTEMPTS_MAX:
+            assert record.why is not None, "it was refused"
+            return [] if record.is_uncertain else self.fail(number, record.why)  # a reply may still arrive
+        pause_s = self._retries.pause_s(record, None if action is RetryAction.OVERLOADED else call.deadline - now)
+        if action is RetryAction.FINAL_ALONE:
+            left_s = call.deadline - now  # until then, the replies to other attempts may arrive
+            pause_s = max(pause_s, min(call.timeout - left_s, left_s / 2))
+        record.attempts += 1
+        self.not_in_flight.add(number)
+        if call.may_read_any_replica and record.attempts <= self._routes.replicas(call.parts[number - call.first][0]):
+            self.requeue(number, now)  # at another replica
+        else:
+            heapq.heappush(self._delayed, (now + pause_s, number))
+        return []
+
+    # -- a newer table ----------------------------------------------------------------------------------------
+
+    def in_flight(self) -> list[tuple[int, Call[Any]]]:
+        """Return (number, call) of all operations in flight."""
+        unsent = {operation[0] for link in self._routes.all_links() for operation in link.queue}
+        unsent |= self.not_in_flight
+        return [(number, call) for number, call in self.call_by_number.items() if number not in unsent]
+
+    def adopt(self, table: Table, before: Table | None, now: float) -> list[Call[Any]]:
+        """Route by a newer table, and resend what a replaced leader has not answered; return finished calls.
+
+        A message to publish is not resent. A replaced leader that is alive replies, or refuses it with MOVED.
+        """
+        in_flight = self.in_flight()
+        queued = self._routes.adopt(table, now)
+        rows = list(zip((before or table).partitions, table.partitions, strict=True))
+        finished: list[Call[Any]] = []
+        for number, call in in_flight:  # before the queued ones, which are younger
+            old, new = _rows_of(number, call, rows)
+            if call.is_publish:
+                record = self._retries.record(number)
+                record.sent_to = record.sent_to or (before or table).node(old.leader or "")
+                if record.sent_to is not None and not _is_running(record.sent_to, table):
+                    record.is_uncertain = True
+                    call.late_count = max(1, call.late_count)
+                    call.resend_at = min(call.resend_at, now + SLOW_AFTER_S)  # its reply may still arrive
+            elif new.epoch > old.epoch and not call.may_read_any_replica:
+                finished += self.resend(call, number, now)
+        for operation in queued:
+            self.requeue(operation[0], now)
+        delayed, self._delayed = self._delayed, []
+        for at, number in delayed:
+            waiting = self.call_by_number.get(number)
+            if waiting is not None:
+                old, new = _rows_of(number, waiting, rows)
+                heapq.heappush(self._delayed, (now if new.version > old.version else at, number))
+        for session in list(self.write_sessions.openings.values()):
+            old, new = rows[session.partition]
+            if new.version > old.version and session.retry_at < math.inf:
+                self._request_session(session, now)
+        return finished
+
+    def end(self, in_flight: list[tuple[int, Call[Any]]], why: str) -> Iterator[Call[Any]]:
+        """End the calls that may have had an effect, or have a part of their result; yield these and all others.
+
+        A consume ends too, as its plan has to declare the queue first.
+        """
+        sent = {number for number, _ in in_flight}
+        for call in dict.fromkeys(self.call_by_number.values()):
+            numbers = call.open_numbers()
+            uncertain = [number for number in numbers if number in sent or self._retries.is_uncertain(number)]
+            is_consume = call.parts[0][1][0] == queue_commands.CONSUME
+            if is_consume or len(numbers) < len(call.parts) or (call.has_effect and uncertain):
+                for number in numbers:
+                    if call.has_effect and number in uncertain:
+                        call.fail(number, self._errors.unknown_outcome(call, number, why))
+                    else:
+                        call.fail(number, self._errors.refused(call, number, Unavailable, f"{why}; retry"))
+            yield call
+
+    # -- deadlines ------------------------------------------------------------------------------------------------
+
+    def check_deadlines(self, now: float, why_not_ready: str) -> tuple[list[Call[Any]], float]:
+        """End expired calls and resend late ones; return the expired ones and the time of the next check."""
+        unsent = {operation[0]: link for link in self._routes.all_links() for operation in link.queue}
+        finished: list[Call[Any]] = []
+        check_at = waits_since = math.inf
+        self._is_slow = False
+        for link in self._routes.links.values():
+            link.is_watched = False
+        for call in dict.fromkeys(self.call_by_number.values()):
+            if call.deadline <= now:
+                for number in call.open_numbers():
+                    error = self._timeout_error(call, number, unsent.get(number), why_not_ready)
+                    finished += self.fail(number, error)
+                continue
+            if call.resend_at <= now:
+                call.late_count += 1
+                call.resend_at = now + self._resend_after_s(call)
+                for number in call.open_numbers() if call.late_count > 1 else ():
+                    if number not in unsent and number not in self.not_in_flight:
+                        finished += self.resend(call, number, now)
+            if call.late_count:
+                self._is_slow = True
+            if call.waits_s:
+                waits_since = min(waits_since, call.waits_until - call.waits_s)
+                for partition, _ in call.parts:
+                    self._routes.by_partition[partition][0].is_watched = True
+            check_at = min(check_at, call.deadline, call.resend_at)
+        self._forget_finished(now)
+        if max(waits_since, self._refreshed_at) + REFRESH_WHILE_WAITING_S <= now:
+            self._refreshed_at = now
+            self._table_refresh.request(now)
+        return finished, min(check_at, max(waits_since, self._refreshed_at) + REFRESH_WHILE_WAITING_S)
+
+    def _resend_after_s(self, call: Call[Any]) -> float:
+        """Return the time until a call is resent. Each attempt of a write is logged, so the time grows."""
+        if call.late_count == 1:
+            return _LATE_AFTER_S - SLOW_AFTER_S
+        if not call.is_write:
+            return _LATE_AFTER_S
+        return _LATE_AFTER_S + self._rng.uniform(0, backoff_s(call.late_count - 1, 1.0, _LATE_AFTER_MAX_S) - 1)
+
+    def drop_unsent(self) -> None:
+        """Remove finished operations from the queues, and session openings that no write waits for."""
+        self.has_abandoned = False
+        queued = {operation[0] for link in self._routes.all_links() for operation in link.queue}
+        dropped = self.write_sessions.forget_finished(queued)
+        dropped |= queued - self.call_by_number.keys() - self.write_sessions.openings.keys()
+        for link in self._routes.all_links() if dropped else ():
+            link.queue = [operation for operation in link.queue if operation[0] not in dropped]
+
+    def _forget_finished(self, now: float) -> None:
+        self.drop_unsent()
+        alive = self.call_by_number
+        self.not_in_flight &= alive.keys()
+        self.late_replies.forget_old(now)
+        self._retries.forget_finished(alive)
+
+    def _timeout_error(self, call: Call[Any], number: int, unsent: Link | None, why_not_ready: str) -> GimmalError:
+        """Return the error for an operation whose deadline has passed."""
+        record = self._retries.record_by_number.get(number, _FIRST_ATTEMPT)
+        if record.is_uncertain:
+            return self._errors.timed_out(call, number, record)
+        if unsent is not None:
+            return self._errors.unsent(call, number, unsent, record.why or why_not_ready)
+        if number in self.not_in_flight:
+            session = self.write_sessions.by_partition.get(call.parts[number - call.first][0])
+            if session is not None and session.holds(number):
+                link, _ = self._routes.by_partition[session.partition]
+                if not session.id and _is_queued(session.opening, link):
+                    why = session.refusal[1] if session.refusal is not None else why_not_ready
+                    return self._errors.unsent(call, number, link, why)
+                return self._errors.held(call, number, session)
+            if record.why is not None:
+                return record.why
+        return self._errors.timed_out(call, number, record)
+
+
+_FIRST_ATTEMPT: Final = Attempts()
+
+
+def _is_queued(number: int, link: Link) -> bool:
+    return any(operation[0] == number for operation in link.queue)
+
+
+def _rows_of(
+    number: int, call: Call[Any], rows: list[tuple[PartitionRow, PartitionRow]]
+) -> tuple[PartitionRow, PartitionRow]:
+    return rows[call.parts[number - call.first][0]]
+
+
+def _is_running(node: NodeRow, table: Table) -> bool:
+    """Return whether the same incarnation of a node is alive in a newer table."""
+    row = table.node(node.name)
+    return row is not None and (row.incarnation, row.status) == (node.incarnation, ALIVE)
+
+
+_KEPT_FOR_S: Final = 10.0
+
+
+class LateReplies:
+    """Releases messages that arrive for a consume request that has ended. Times are monotonic seconds.
+
+    A consume request that was sent twice may get two replies with different messages. And if connections change, its
+    cancellation may overtake the request. The client returns such messages to the queue, without counting a failure.
+    Only requests to which this can happen are kept, until no reply can arrive.
+    """
+
+    def __init__(self) -> None:
+        self._call_by_number: dict[int, tuple[Call[Any], float]] = {}
+
+    def on_resent(self, number: int, call: Call[Any]) -> None:
+        """Keep a consume request that was sent again."""
+        self._keep(number, call, call.deadline + limits.TIMEOUT_MAX_S)
+
+    def on_given_up(self, call: Call[Any], now: float) -> None:
+        """Keep the consume requests of a call that has ended without all its replies."""
+        until = max(now, call.waits_until) + _KEPT_FOR_S
+        for number in [*call.open_numbers(), *(call.first + index for index in call.errors or ())]:
+            self._keep(number, call, until)
+
+    def _keep(self, number: int, call: Call[Any], until: float) -> None:
+        if call.parts[number - call.first][1][0] == queue_commands.CONSUME:
+            _, known_until = self._call_by_number.get(number, (call, until))
+            self._call_by_number[number] = call, max(until, known_until)
+
+    def on_reply(self, number: int, result: Any) -> Call[Any] | None:
+        """Take a late reply; return the call that releases its messages, or None if there are none."""
+        call, _ = self._call_by_number.get(number, (None, 0.0))
+        if call is None or type(result) is not tuple:
+            return None
+        taken = call.results[number - call.first]
+        known = {(row[0], row[1]) for row in taken} if taken is not UNANSWERED and taken else set()
+        deliveries = tuple((row[0], row[1]) for row in result if (row[0], row[1]) not in known)
+        if not deliveries:
+            return None
+        partition, (_, shard, group, (client, _), *_) = call.parts[number - call.first]
+        return Call(((partition, (queue_commands.RELEASE, shard, group, client, deliveries)),), list)
+
+    def forget_old(self, now: float) -> None:
+        """Drop the requests to which no reply can arrive any more."""
+        if self._call_by_number:
+            known = self._call_by_number.items()
+            self._call_by_number = {number: (call, until) for number, (call, until) in known if until > now}

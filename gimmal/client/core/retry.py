@@ -1,0 +1,253 @@
+"""Counts the attempts of each operation, and computes the pause before the next one.
+
+Most operations succeed at the first attempt and have no record here.
+
+- An operation has at most ten attempts.
+- A refusal proves that an attempt was not applied, but not which one. An operation is *uncertain* if it was sent again
+  without a refusal, or if its leader was replaced before the operation was committed. It stays uncertain until there
+  are as many refusals as attempts.
+- Pauses after refusals are random ("full jitter"), up to 10 ms at first and up to 1 s later. After five attempts, if
+  the reason may last longer (no leader, too few in-sync replicas), the remaining attempts are spread over the time
+  left.
+"""
+
+from collections.abc import Container
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, Final
+
+from gimmal.backoff import backoff_s
+from gimmal.client.core.calls import Call
+from gimmal.client.core.routing import NOWHERE, Link, Routes
+from gimmal.client.core.write_sessions import WriteSession
+from gimmal.cluster.table import NodeRow
+from gimmal.errors import (
+    DataLost,
+    GimmalError,
+    GroupNotFound,
+    IntegerOverflow,
+    InvalidArgument,
+    NoRoute,
+    NotAnInteger,
+    NotEnoughReplicas,
+    OperationTimeout,
+    OutOfDisk,
+    OutOfMemory,
+    Overloaded,
+    PermissionDenied,
+    QueueFull,
+    QueueNotFound,
+    QueueSettingsMismatch,
+    RemoteProtocolError,
+    TooLarge,
+    Unavailable,
+)
+from gimmal.wire import commands, limits
+from gimmal.wire.messages import Refusal
+
+if TYPE_CHECKING:
+    from random import Random
+
+
+ATTEMPTS_MAX: Final = 10
+_QUICK_ATTEMPTS: Final = 5
+_PAUSE_FIRST_S: Final = 0.01
+_PAUSE_MAX_S: Final = 1.0
+
+
+class Attempts:
+    """The attempts of one operation: their number, the last refusal, and whether the outcome is uncertain.
+
+    `sent_to` is the node that has a message to publish, if the table has changed since.
+    """
+
+    __slots__ = ("_refused", "attempts", "is_uncertain", "sent_to", "why")
+
+    def __init__(self) -> None:
+        self.attempts = 1
+        self.is_uncertain = False
+        self.sent_to: NodeRow | None = None
+        self.why: GimmalError | None = None
+        self._refused = 0
+
+    def on_refusal(self, *, is_attempt_over: bool, is_waiting: bool) -> None:
+        """Count a refusal. `is_waiting`: the last attempt is not sent yet.
+
+        `is_attempt_over` is False if the attempt may be applied later, or if it is repeated.
+        """
+        self.is_uncertain = self.attempts - is_waiting - self._refused > 1
+        self._refused += is_attempt_over
+
+
+class Retries:
+    """The attempts of all operations of one client, by number."""
+
+    def __init__(self, rng: "Random") -> None:
+        self.record_by_number: dict[int, Attempts] = {}
+        self._rng = rng
+
+    def record(self, number: int) -> Attempts:
+        """Return the record of an operation; a new one if it had none."""
+        record = self.record_by_number.get(number)
+        if record is None:
+            record = self.record_by_number[number] = Attempts()
+        return record
+
+    def is_uncertain(self, number: int) -> bool:
+        """Return whether an operation that is not in flight may have been applied."""
+        record = self.record_by_number.get(number)
+        return record is not None and record.is_uncertain
+
+    def attempts(self, number: int) -> int:
+        """Return the number of attempts of an operation, the next one included."""
+        record = self.record_by_number.get(number)
+        return record.attempts if record is not None else 1
+
+    def pause_s(self, record: Attempts, seconds_left: float | None) -> float:
+        """Return the pause before the next attempt in seconds, spread over `seconds_left` if given."""
+        attempts = record.attempts
+        pause_s = self._rng.uniform(0, backoff_s(attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S))
+        if seconds_left is None or not _QUICK_ATTEMPTS <= attempts < ATTEMPTS_MAX:
+            return pause_s
+        return max(pause_s, self._rng.uniform(0.5, 1.0) * seconds_left / (ATTEMPTS_MAX - attempts))
+
+    def forget_finished(self, under_way: Container[int]) -> None:
+        """Drop the records of operations that are not under way."""
+        records = self.record_by_number.items()
+        self.record_by_number = {number: record for number, record in records if number in under_way}
+
+
+# Maps refusals of nodes to errors and retries, and builds the errors of operations that have no result.
+#
+# An error names the operation, its partition and its leader, then the reason, then what to do.
+
+
+class QueueDeleted(QueueNotFound):
+    """The queue was deleted while a request waited for its messages."""
+
+
+class GroupDeleted(GroupNotFound):
+    """The consumer group was deleted while a request waited for its messages."""
+
+
+class RetryAction(Enum):
+    """What the client does after a refusal."""
+
+    FINAL = auto()  # fail: every attempt is refused in the same way
+    FINAL_ALONE = auto()  # fail, unless another attempt may have been applied: then retry at the same leader
+    FOREIGN = auto()  # fail; with an unknown outcome if another attempt may have been applied
+    TOO_OLD = auto()  # fail with an unknown outcome: the partition has forgotten the reply
+    EXPIRED = auto()  # retry under a new session
+    MOVED = auto()  # refresh the table, and retry at the new leader
+    UNDECIDED = auto()  # the same; this attempt may still be applied
+    SHORT = auto()  # retry at the same leader
+    OVERLOADED = auto()  # retry at the same leader, after longer pauses
+
+
+ACTION_BY_REFUSAL: Final[dict[int, tuple[RetryAction, type[GimmalError]]]] = {
+    Refusal.INVALID: (RetryAction.FINAL, InvalidArgument),
+    Refusal.NOT_AN_INTEGER: (RetryAction.FINAL, NotAnInteger),
+    Refusal.INTEGER_OVERFLOW: (RetryAction.FINAL, IntegerOverflow),
+    Refusal.TOO_LARGE: (RetryAction.FINAL, TooLarge),
+    Refusal.DATA_LOST: (RetryAction.FINAL, DataLost),
+    Refusal.NO_QUEUE: (RetryAction.FINAL, QueueNotFound),
+    Refusal.NO_GROUP: (RetryAction.FINAL, GroupNotFound),
+    Refusal.QUEUE_DELETED: (RetryAction.FINAL, QueueDeleted),
+    Refusal.GROUP_DELETED: (RetryAction.FINAL, GroupDeleted),
+    Refusal.SETTINGS_MISMATCH: (RetryAction.FINAL, QueueSettingsMismatch),
+    Refusal.FORBIDDEN: (RetryAction.FINAL, PermissionDenied),
+    Refusal.QUEUE_FULL: (RetryAction.FINAL_ALONE, QueueFull),
+    Refusal.OUT_OF_MEMORY: (RetryAction.FINAL_ALONE, OutOfMemory),
+    Refusal.OUT_OF_DISK: (RetryAction.FINAL_ALONE, OutOfDisk),
+    Refusal.WRONG_CLUSTER: (RetryAction.FOREIGN, RemoteProtocolError),
+    Refusal.TOO_OLD: (RetryAction.TOO_OLD, Unavailable),
+    Refusal.SESSION_EXPIRED: (RetryAction.EXPIRED, Unavailable),
+    Refusal.MOVED: (RetryAction.MOVED, NoRoute),
+    Refusal.UNDECIDED: (RetryAction.UNDECIDED, NoRoute),
+    Refusal.NOT_ENOUGH_REPLICAS: (RetryAction.SHORT, NotEnoughReplicas),
+    Refusal.OVERLOADED: (RetryAction.OVERLOADED, Overloaded),
+}
+UNKNOWN_REFUSAL: Final = (RetryAction.OVERLOADED, Overloaded)
+"""For refusal codes that this client does not define. The operation was not applied, so it is retried."""
+
+_ADVICE: Final = {
+    DataLost: "; all replicas are lost: an operator must accept the loss before the partition can be used again",
+    NotEnoughReplicas: "; nothing was applied: retry when more replicas are in sync",
+    Overloaded: "; retry with fewer operations at a time",
+    QueueFull: "; retry when some messages are settled",
+    QueueSettingsMismatch: "; leave the setting out to use the queue as it is, or change the queue with `update`",
+}
+
+
+class ErrorBuilder:
+    """Builds the errors of one client."""
+
+    def __init__(self, routes: Routes) -> None:
+        self._routes = routes
+
+    def describe(self, call: Call[Any], number: int) -> str:
+        """Return the name, key, partition and leader of an operation, for error texts."""
+        partition, command = call.parts[number - call.first]
+        keys = commands.keys_of(command) or command[1:2]
+        shown = f" {keys[0][:64].decode('utf-8', 'backslashreplace')!r}" if isinstance(keys[0], bytes) else ""
+        more = " and others" if len(keys) > 1 else ""
+        return f"{call.name}{shown}{more} (partition {partition}, {self._routes.describe_leader(partition)})"
+
+    def refused(self, call: Call[Any], number: int, kind: type[GimmalError], text: str) -> GimmalError:
+        """Return the error for a refusal. `text` is the node's explanation."""
+        return kind(f"{self.describe(call, number)}: {text}{_ADVICE.get(kind, '')}")
+
+    def unknown_outcome(self, call: Call[Any], number: int, text: str) -> OperationTimeout:
+        """Return the error for an operation that may have been applied and cannot be retried."""
+        if not call.has_effect:
+            return OperationTimeout(f"{self.describe(call, number)}: {text}; retry", maybe_applied=False)
+        text = f"{self.describe(call, number)}: {text}; {_maybe_applied(call)}"
+        return OperationTimeout(text, maybe_applied=True)
+
+    # -- when time is up ----------------------------------------------------------------------------------------
+
+    def timed_out(self, call: Call[Any], number: int, record: Attempts) -> GimmalError:
+        """Return the error for an operation that was in flight or uncertain at its deadline."""
+        text = f"{self.describe(call, number)}: no reply within {call.timeout:g} s"
+        tried = f" in {record.attempts} attempts" if record.attempts > 1 else ""
+        before = f" (last refusal: {record.why})" if record.why is not None else ""
+        if call.has_effect:
+            text = f"{text}{tried}; {_maybe_applied(call)}{before}"
+            return OperationTimeout(text, maybe_applied=True)
+        return OperationTimeout(f"{text}{tried}; check the node, then retry{before}", maybe_applied=False)
+
+    def unsent(self, call: Call[Any], number: int, link: Link, before: object) -> GimmalError:
+        """Return the error for an operation that waited for a connection to its leader, and was not applied."""
+        text = f"{self.describe(call, number)}: no reply within {call.timeout:g} s"
+        after = f" (last error: {before})" if before else ""
+        if link.address == NOWHERE:
+            return NoRoute(f"{text}, nothing was sent; retry when the partition has a leader{after}")
+        return NoRoute(
+            f"{text}: {self._routes.describe_node(link.address)} is not reachable, nothing was sent; "
+            f"check that it runs, then retry{after}"
+        )
+
+    def held(self, call: Call[Any], number: int, session: WriteSession) -> GimmalError:
+        """Return the error for a write that waited for its session, and was not sent."""
+        if session.refusal is not None:
+            return self.refused(call, number, *session.refusal)
+        text = f"{self.describe(call, number)}: no reply within {call.timeout:g} s"
+        if session.id:
+            text += f" to {limits.SESSION_REPLIES_MAX} earlier writes, so it was not sent; send fewer writes at a time"
+        else:
+            text += " to the request for a write session, so it was not sent; check the node, then retry"
+        return OperationTimeout(text, maybe_applied=False)
+
+    def no_cluster_info(self, call: Call[Any], before: str) -> GimmalError:
+        """Return the error for a call that waited for a newer cluster table."""
+        text = f"{call.name}: no reply within {call.timeout:g} s"
+        before = f" (last error: {before})" if before else ""
+        asked = [self._routes.describe_node(address) for address, link in self._routes.links.items() if link.is_ready]
+        if not asked:
+            return NoRoute(f"{text}: no node is reachable; check that the nodes run, then retry{before}")
+        return OperationTimeout(f"{text} from {', '.join(asked)}; retry{before}", maybe_applied=False)
+
+
+def _maybe_applied(call: Call[Any]) -> str:
+    if call.is_publish:
+        return "it was sent and may have reached its subscribers"
+    return "it was sent and may have been applied: read before you write it again"

@@ -1,0 +1,291 @@
+"""Finds out why there is no reply from the address of a node, for error messages."""
+
+import math
+import re
+import socket
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import zmq
+
+from gimmal.client.core.machine import ClientCore
+from gimmal.client.net.resolver import SIGNATURE, SILENT, find_endpoint, start_thread
+from gimmal.client.net.sockets import NodeSockets
+from gimmal.endpoints import Endpoint
+from gimmal.errors import AuthenticationFailed, NoRoute
+from gimmal.security.key_pairs import ClientKey, encode, shown
+
+_TIMEOUT_S: Final = 0.3
+_RECEIVED_MAX: Final = 4_096
+_GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(52, b"\0")
+"""The beginning of a ZeroMQ connection: https://rfc.zeromq.org/spec/23. The reply names the type of the socket."""
+_VERSION: Final = _GREETING[:12]
+"""The part after which the other side sends the name of its security mechanism."""
+
+_MECHANISM: Final = re.compile(rb"NULL|PLAIN|CURVE|GSSAPI")
+_SOCKET_TYPE: Final = re.compile(rb"Socket-Type")
+_ANYTHING: Final = re.compile(b"")
+_CURVE: Final = b"CURVE"
+_NEEDS_KEY: Final = 'it requires a key: gimmal.connect(..., key="NAME.key"), or GIMMAL_KEY_FILE'
+_ATTEMPTS: Final = 2
+_VISIBLE_S: Final = 0.05
+_NO_REPLY: Final = "it accepts connections, but did not reply"
+_SERVERS: Final = (("an HTTP server", rb"HTTP/|\s*<(!doctype|html)"), ("a Redis server", rb"-[A-Z]+ "))
+
+
+class WrongKey(str):
+    """The reason of a node that would serve this client with another key, or without one."""
+
+    __slots__ = ()
+
+
+class Diagnosis:
+    """Examines addresses in the background: it takes up to 1 s, and longer for names."""
+
+    def __init__(self, addresses: Iterable[str], key: ClientKey | None = None) -> None:
+        self._addresses = tuple(addresses)
+        self._reason_by_address: dict[str, str] = {}
+        for address in self._addresses:
+            start_thread(partial(self._examine, address, key), "gimmal-diagnosis")
+
+    def _examine(self, address: str, key: ClientKey | None) -> None:
+        self._reason_by_address[address] = explain(address, key)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether there is a reason for each address."""
+        return len(self._reason_by_address) == len(self._addresses)
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether this client needs another key: a node refuses its key, and no other node may accept it."""
+        reasons = list(self._reason_by_address.values())
+        return self.is_done and _NO_REPLY not in reasons and any(isinstance(reason, WrongKey) for reason in reasons)
+
+    def reason(self, address: str) -> str:
+        """Return why there is no reply from an address, as far as it is known."""
+        return self._reason_by_address.get(address, "no reply")
+
+
+def summary(reasons: Mapping[str, str]) -> str:
+    """Return the reasons for all addresses in one line; only the reason if it is the same for all."""
+    if len(set(reasons.values())) == 1:
+        return next(iter(reasons.values()))
+    return "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
+
+
+def explain(address: str, key: ClientKey | None = None) -> str:
+    """Return why there is no reply from an address to a client with this key; a `WrongKey` if that is the reason."""
+    endpoint, reasons = find_endpoint(address, timeout=_TIMEOUT_S)
+    if endpoint is not None:
+        with suppress(OSError):
+            if _CURVE in _exchange(endpoint, _VERSION, until=_MECHANISM):
+                return _refusal_of(endpoint, key) if key is not None else _refusal_without_key(endpoint)
+            if b"XPUB" in _exchange(endpoint, _GREETING, until=_SOCKET_TYPE):
+                return "this is the pub/sub address of a node, not its client address"
+            if key is not None:
+                return WrongKey(f"it uses no keys, but that of client {key.name!r} was given: connect without a key")
+        return _NO_REPLY
+    return summary({str(end): _server_at(end) if end and why == SILENT else why for end, why in reasons.items()})
+
+
+def _refusal_without_key(endpoint: Endpoint) -> str:
+    """Return the reason of a node that uses keys, after a handshake that is slow enough for it to log the address."""
+    with suppress(OSError):
+        _exchange(endpoint, _GREETING, until=_MECHANISM, after_s=_VISIBLE_S)
+    return WrongKey(_NEEDS_KEY)
+
+
+def _refusal_of(endpoint: Endpoint, key: ClientKey) -> str:
+    """Return why a node that uses keys refuses this one."""
+    sockets = NodeSockets(zmq.DEALER, {}, lambda: None, key)
+    try:
+        events = {
+            sockets.try_handshake(endpoint, number, int(_TIMEOUT_S * 1000))
+            for number in range(max(_ATTEMPTS, len(key.cluster)))
+        }
+    except NoRoute as error:
+        return str(error)
+    finally:
+        sockets.close_all()
+    if zmq.EVENT_HANDSHAKE_FAILED_AUTH in events:
+        public = shown(encode(key.pair.public))
+        return WrongKey(f"it does not accept the key of client {key.name!r} ({public}): add it to the access file")
+    if events == {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL}:
+        expected = " or ".join(shown(encode(public)) for public in key.cluster)
+        return WrongKey(
+            f"it does not have the key that the key file of {key.name!r} expects ({expected}), or it has ended "
+            "or too many connections: check that this is the right cluster"
+        )
+    return _NO_REPLY
+
+
+def _server_at(endpoint: Endpoint) -> str:
+    """Return which server accepts connections and waits for a request."""
+    received = b""
+    with suppress(OSError):
+        received = _exchange(endpoint, b"GET / HTTP/1.0\r\n\r\n")
+    if received.startswith(SIGNATURE):  # a busy node, whose greeting was late
+        return _NO_REPLY
+    for server, pattern in _SERVERS:
+        if re.match(pattern, received, re.IGNORECASE):
+            return f"{server} listens there, not a node"
+    if received:
+        return f"another server listens there, not a node: it sent {received[:20]!r}"
+    return "a TLS server listens there, not a node" if _speaks_tls(endpoint) else SILENT
+
+
+def _exchange(endpoint: Endpoint, request: bytes, until: re.Pattern[bytes] = _ANYTHING, after_s: float = 0.0) -> bytes:
+    """Send a request; return what arrives within the timeout, until it matches `until`."""
+    received = b""
+    give_up_at = time.monotonic() + _TIMEOUT_S
+    with socket.socket(endpoint.family) as one:
+        one.settimeout(_TIMEOUT_S)
+        one.connect(endpoint.address)
+        time.sleep(after_s)
+        one.sendall(request)
+        with suppress(OSError):
+            while len(received) < _RECEIVED_MAX and (left_s := give_up_at - time.monotonic()) > 0:
+                one.settimeout(left_s)
+                part = one.recv(_RECEIVED_MAX)
+                if not part:
+                    break
+                received += part
+                if until.search(received):
+                    break
+    return received
+
+
+def _speaks_tls(endpoint: Endpoint) -> bool:
+    try:
+        import ssl  # noqa: PLC0415 - it would delay the start of each client
+    except (ImportError, OSError):  # no descriptor is left
+        return False
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # nothing is sent
+    try:
+        with socket.socket(endpoint.family) as one:
+            one.settimeout(_TIMEOUT_S)
+            one.connect(endpoint.address)
+            with context.wrap_socket(one):
+                return True
+    except ssl.SSLError as error:
+        return "ALERT" in (error.reason or "")  # it refuses this client
+    except OSError:
+        return False
+
+
+# Decides how long a client waits for its first cluster table, and which error it raises.
+#
+# ZeroMQ does not report that a node has refused a key. So if no node is connected after 0.4 s, the client examines the
+# addresses, and raises `AuthenticationFailed` if it needs another key.
+
+
+_EXAMINE_AFTER_S: Final = 0.4
+_CHECK_EVERY_S: Final = 0.1
+_DIAGNOSIS_S: Final = 1.5
+
+
+class FirstTable:
+    """The wait of one client that has just opened its sockets. `timeout` is in seconds."""
+
+    def __init__(self, core: ClientCore, seeds: tuple[str, ...], timeout: float, key: ClientKey | None) -> None:
+        self._core = core
+        self._seeds = seeds
+        self._timeout = timeout
+        self._key = key
+        self._began_at = time.monotonic()
+        self._diagnosis: Diagnosis | None = None
+        self._examines_at = self._began_at + min(_EXAMINE_AFTER_S, timeout / 3)
+        self._examines_again_at = self._began_at + max(timeout / 3, timeout - _DIAGNOSIS_S)
+
+    def check(self) -> float:
+        """Return until when to wait for the table, by `time.monotonic`. Then call this again.
+
+        Raises:
+            AuthenticationFailed: the nodes do not accept the key of this client, or its lack of one.
+            NoRoute: no seed returned a table within the timeout.
+        """
+        now = time.monotonic()
+        if self._diagnosis is not None and self._diagnosis.is_refused:
+            reasons = _reasons(self._core, self._seeds, self._diagnosis)
+            raise AuthenticationFailed(f"cannot connect to {', '.join(self._seeds)}: {reasons}")
+        if now >= self._began_at + self._timeout and self._diagnosis is not None:
+            raise no_table(self._core, self._seeds, self._timeout, self._diagnosis)
+        if now >= self._examines_at:
+            self._examines_at, self._examines_again_at = self._examines_again_at, math.inf
+            if self._examines_at == math.inf or not any(link.is_ready for link in self._core.links.values()):
+                self._diagnosis = Diagnosis(self._seeds, self._key)
+        is_waiting = self._diagnosis is not None and not self._diagnosis.is_done
+        check_at = now + _CHECK_EVERY_S if is_waiting else self._examines_at
+        return min(check_at, self._began_at + self._timeout)
+
+
+def no_table(core: ClientCore, seeds: tuple[str, ...], timeout: float, diagnosis: Diagnosis) -> NoRoute:
+    """Return the error of a client that found no cluster, with the reason for each seed."""
+    reasons = _reasons(core, seeds, diagnosis)
+    return NoRoute(f"no cluster table from {', '.join(seeds)} within {timeout:g} s: {reasons}")
+
+
+def _reasons(core: ClientCore, seeds: tuple[str, ...], diagnosis: Diagnosis) -> str:
+    return summary({seed: core.problem_by_address.get(seed) or diagnosis.reason(seed) for seed in seeds})
+
+
+# Finds the nodes whose sockets have to be replaced, because they may have refused the key of this client.
+#
+# After a refusal, ZeroMQ does not connect again. With a new socket, the client continues when its key has been added to
+# the access file. Meanwhile its errors have the reason.
+
+
+_REPLACE_AFTER_S: Final = 2.0
+_PAUSE_MAX_S: Final = 5.0
+"""Longer than the ZeroMQ handshake may take: otherwise a client would never connect to a very busy node."""
+
+_CHECK_LINKS_EVERY_S: Final = 0.25
+
+
+class RefusedLinks:
+    """The links that are not ready, with the time since when. Times are monotonic seconds.
+
+    The pauses grow, unless the node has refused the key.
+    """
+
+    def __init__(self, key: ClientKey) -> None:
+        self._key = key
+        self._checks_at = 0.0
+        self._unready_since: dict[str, float] = {}
+        self._replaced_count: Counter[str] = Counter()
+        self._diagnoses: dict[str, Diagnosis] = {}
+
+    def check(self, core: ClientCore, now: float) -> list[str]:
+        """Return the addresses whose sockets have to be replaced now."""
+        if now < self._checks_at:
+            return []
+        self._checks_at = now + _CHECK_LINKS_EVERY_S
+        unready = [address for address, link in core.links.items() if not link.is_ready]
+        self._unready_since = {address: self._unready_since.get(address, now) for address in unready}
+        for address in self._diagnoses.keys() - set(unready):
+            core.problem_by_address.pop(address, None)
+            del self._replaced_count[address]
+        self._diagnoses = {address: one for address, one in self._diagnoses.items() if address in unready}
+        for address, diagnosis in self._diagnoses.items():
+            reason = diagnosis.reason(address)
+            if isinstance(reason, WrongKey):
+                core.problem_by_address[address] = f"{address}: {reason}"
+        due = [address for address, since in self._unready_since.items() if now - since >= self._pause_s(address)]
+        for address in due:
+            self._unready_since[address] = now
+            self._replaced_count[address] += 1
+            self._diagnoses[address] = Diagnosis([address], self._key)
+        return due
+
+    def _pause_s(self, address: str) -> float:
+        diagnosis = self._diagnoses.get(address)
+        if diagnosis is not None and isinstance(diagnosis.reason(address), WrongKey):
+            return _REPLACE_AFTER_S
+        return min(_REPLACE_AFTER_S * 2.0 ** min(self._replaced_count[address], 2), _PAUSE_MAX_S)

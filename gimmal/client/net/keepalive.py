@@ -1,0 +1,166 @@
+"""Sends a keepalive to nodes once a second while a client holds messages or waits for some.
+
+It names the client to which the connection belongs. While the connection is open, the client is alive. ZeroMQ's own
+heartbeats keep it open, also if no thread of the program can run. A thread with its own sockets sends the keepalives to
+all nodes with replicas of the partitions concerned, because each may be the next leader. Details: `docs/client.md`.
+
+When the client or the program ends, the thread sends a `Disconnect` instead. Then nodes redeliver the messages of the
+client at once, without counting a failure.
+"""
+
+import atexit
+import contextlib
+import os
+import sys
+import threading
+import time
+import weakref
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+import zmq
+
+from gimmal.client.deliveries import Deliveries
+from gimmal.client.net.sockets import NodeSockets
+from gimmal.errors import NoRoute
+from gimmal.security.key_pairs import ClientKey
+from gimmal.wire import limits
+from gimmal.wire.codec import encode
+from gimmal.wire.messages import Disconnect, KeepAlive
+
+if TYPE_CHECKING:
+    from gimmal.client.core.machine import ClientCore
+
+EVERY_S: Final = 1.0
+_FRAMES_KEPT: Final = 2
+_REPLACE_AFTER_S: Final = 5.0
+_OPTIONS: Final = {
+    zmq.SNDHWM: _FRAMES_KEPT,
+    zmq.RCVHWM: _FRAMES_KEPT,
+    zmq.MAXMSGSIZE: limits.PLAIN_FRAME_BYTES_MAX + limits.ENCRYPTION_BYTES,
+    zmq.HEARTBEAT_IVL: 250,  # the first one tells the node its timeout
+    zmq.HEARTBEAT_TIMEOUT: 3_000,
+    zmq.HEARTBEAT_TTL: 3_000,  # after this time without a heartbeat, the node closes the connection
+}
+_LINGER_MS: Final = 100
+_ENDS_WITHIN_S: Final = 0.5
+
+
+class Keepalive:
+    """The keepalives of one client. The thread ends with `stop`, or when the client is garbage-collected."""
+
+    def __init__(self, key: ClientKey | None = None) -> None:
+        self._key = key
+        self._lock = threading.Lock()
+        self._stopped = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._watched: tuple[weakref.ref[Deliveries], weakref.ref[ClientCore]] | None = None
+
+    def watch(self, deliveries: Deliveries, core: "ClientCore") -> None:
+        """Set the sources: the deliveries of the client, and its core for addresses."""
+        self._watched = weakref.ref(deliveries), weakref.ref(core)
+
+    def start(self) -> None:
+        """Start the thread, unless it runs."""
+        if self._thread is None and self._watched is not None:
+            with self._lock:
+                if self._thread is None:
+                    _started.add(self)
+                    _watch_end_of_process()
+                    arguments = self._stopped, self._key, *self._watched
+                    self._thread = threading.Thread(target=_run, args=arguments, name="gimmal-keepalive", daemon=True)
+                    self._thread.start()
+
+    def stop(self) -> None:
+        """Stop the thread. It ends before its next keepalive."""
+        self._stopped.set()
+
+    def join(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds until the thread has ended."""
+        if self._thread is not None and self._thread.is_alive():
+            self._thread.join(timeout)
+
+
+def _run(
+    stopped: threading.Event,
+    key: ClientKey | None,
+    find_deliveries: "weakref.ref[Deliveries]",
+    find_core: "weakref.ref[ClientCore]",
+) -> None:
+    # When a node changes its key, the next connection must exist before the node reports this client as lost.
+    has_two_keys = key is not None and len(key.cluster) > 1
+    every_s = EVERY_S / 5 if has_two_keys else EVERY_S
+    sockets = NodeSockets(zmq.DEALER, {**_OPTIONS, zmq.IMMEDIATE: int(has_two_keys)}, lambda: None, key)
+    keepalive = disconnect = b""
+    failures: Counter[str] = Counter()
+    try:
+        while True:
+            deliveries, core = find_deliveries(), find_core()
+            has_ended = stopped.is_set() or deliveries is None or core is None
+            if deliveries is not None and core is not None and core.table is not None:
+                partitions = deliveries.partitions()
+                _connect(sockets, core.addresses_of_replicas(partitions) if partitions else [])
+                fields = core.table.cluster, 0, 0, core.table.version, deliveries.client
+                keepalive, disconnect = encode(KeepAlive(*fields)), encode(Disconnect(*fields))
+            for address in list(sockets.by_address):
+                is_sent = _send(sockets, address, disconnect if has_ended else keepalive)
+                failures[address] = 0 if is_sent else failures[address] + 1
+                if key is not None and failures[address] * every_s >= _REPLACE_AFTER_S:
+                    failures[address] = 0
+                    sockets.close(address)  # the node may have refused the key, then ZeroMQ does not connect again
+            del deliveries, core
+            if has_ended:
+                sockets.linger(_LINGER_MS)
+                return
+            stopped.wait(every_s)
+    finally:
+        sockets.close_all()
+
+
+def _connect(sockets: NodeSockets, addresses: list[str]) -> None:
+    """Open and close sockets so that there is one for each of these addresses."""
+    for address in [address for address in sockets.by_address if address not in addresses]:
+        sockets.close(address)
+    for address in addresses:
+        if address not in sockets.by_address:
+            with contextlib.suppress(NoRoute):  # no descriptor is left: retried each second
+                sockets.open(address)
+    sockets.connect_found()
+
+
+def _send(sockets: NodeSockets, address: str, frame: bytes) -> bool:
+    """Send a frame; return False if there is no connection."""
+    socket = sockets.by_address[address]
+    with contextlib.suppress(zmq.Again):
+        while True:
+            socket.recv(zmq.NOBLOCK)  # keepalives have no reply; drop error messages
+    try:
+        socket.send(frame, zmq.NOBLOCK)
+    except zmq.Again:  # not connected
+        if address in sockets.found_by_address:
+            sockets.search(address)
+        return False
+    return True
+
+
+_watched_processes: Final[set[int]] = set()
+_started: Final["weakref.WeakSet[Keepalive]"] = weakref.WeakSet()
+
+
+def _watch_end_of_process() -> None:
+    """Call `_end_all` also at the end of a process of `multiprocessing`, which does not run `atexit`."""
+    util = sys.modules.get("multiprocessing.util")
+    if util is not None and os.getpid() not in _watched_processes:
+        _watched_processes.add(os.getpid())
+        util.Finalize(None, _end_all, exitpriority=0)
+
+
+@atexit.register
+def _end_all() -> None:
+    """Send a `Disconnect` for all clients of this process."""
+    keepalives = list(_started)
+    for keepalive in keepalives:
+        keepalive.stop()
+    give_up_at = time.monotonic() + _ENDS_WITHIN_S
+    for keepalive in keepalives:
+        keepalive.join(max(0.0, give_up_at - time.monotonic()))

@@ -1,0 +1,298 @@
+"""The sockets of clients, which connect and reconnect by themselves.
+
+All clients of a process share one ZeroMQ context, because a context takes several descriptors and threads.
+
+libzmq gets numeric addresses only. For a name, a thread searches an endpoint that accepts connections, and the owner of
+the sockets connects it in its next turn. So a slow name server delays no other connection. If a connection is lost, the
+owner calls `search` again: the name may have another address now. Reasons: `docs/client.md`.
+
+A key file may name two keys of the cluster. Then every address is searched, to find the one that its node uses.
+"""
+
+import atexit
+import math
+import os
+import random
+import resource
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Final, NamedTuple, TypeAlias
+from weakref import ReferenceType, WeakSet, ref
+
+import zmq
+
+from gimmal.client.net.resolver import find_endpoint, start_thread
+from gimmal.endpoints import Endpoint, numeric
+from gimmal.errors import NoRoute
+from gimmal.security.curve import connecting_options
+from gimmal.security.key_pairs import ClientKey
+
+Socket: TypeAlias = "zmq.Socket[bytes]"
+
+_OPTIONS: Final = {
+    zmq.LINGER: 0,
+    zmq.IPV6: 1,
+    zmq.CONNECT_TIMEOUT: 2_000,
+    zmq.HANDSHAKE_IVL: 3_000,
+    zmq.RECONNECT_IVL: 200,
+    zmq.TCP_KEEPALIVE: 1,
+}
+_HANDSHAKE_EVENTS: Final = (
+    zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+)
+_SOCKETS_MAX: Final = 16_384
+_CONTEXT_DESCRIPTORS: Final = 8
+_CHECK_EVERY_S: Final = 0.005
+_SEARCH_PAUSE_S: Final = (0.2, 0.4)
+
+
+def check_descriptors(count: int, purpose: str) -> None:
+    """Raise NoRoute if the process cannot open `count` more descriptors."""
+    found: list[int] = []
+    try:
+        for _ in range(count):
+            found.append(os.eventfd(0))
+    except OSError as error:
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        raise NoRoute(
+            f"{purpose}: {error.strerror}. The process may open {limit} files: close some, or raise the limit "
+            "(ulimit -n)"
+        ) from None
+    finally:
+        for descriptor in found:
+            os.close(descriptor)
+
+
+class _SharedContext:
+    """The ZeroMQ context of this process. It ends when its last user has released it."""
+
+    def __init__(self) -> None:
+        self._inherited: list[object] = []  # contexts of parent processes, which are not closed here
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+        atexit.register(self._finish)
+
+    def _reset(self) -> None:
+        self._lock = threading.RLock()  # reentrant: a signal handler may close a client
+        self._inherited.append(getattr(self, "_context", None))
+        self._context: zmq.Context[Socket] | None = None
+        self._users: WeakSet[object] = WeakSet()
+        self.sends_until_s = -math.inf  # when the last messages of closed sockets have been sent or dropped
+
+    def socket(self, kind: int, user: object) -> Socket:
+        """Return a new socket. Raises NoRoute or ZMQError if too few descriptors are left."""
+        with self._lock:
+            if self._context is None:
+                check_descriptors(_CONTEXT_DESCRIPTORS, "cannot open a connection")  # libzmq would abort the process
+                self._context = zmq.Context()
+                self._context.set(zmq.MAX_SOCKETS, _SOCKETS_MAX)
+            self._users.add(user)
+            return self._context.socket(kind)
+
+    def release(self, user: object) -> None:
+        """End the use of the context. The last user waits until the last messages are sent."""
+        with self._lock:
+            self._users.discard(user)
+            if self._users:
+                return
+            context, self._context = self._context, None
+        if context is not None:
+            context.term()
+            self.sends_until_s = -math.inf
+
+    def _finish(self) -> None:
+        """Wait at the end of the program until the last messages are sent."""
+        while time.monotonic() < self.sends_until_s:
+            time.sleep(_CHECK_EVERY_S)
+
+
+_shared_context: Final = _SharedContext()
+
+
+class Found(NamedTuple):
+    """An endpoint that accepts connections, and the position of its key among those of the cluster."""
+
+    endpoint: Endpoint
+    key_number: int = 0
+
+
+class NodeSockets:
+    """The sockets of one owner, `by_address`. They are not thread-safe.
+
+    `on_found` is called from another thread when `connect_found` has to be called. With a `key`, all connections are
+    encrypted. `found_by_address` has the addresses that need a search, with the result of the last one.
+    """
+
+    def __init__(
+        self,
+        kind: int,
+        options: Mapping[zmq.SocketOption, int],
+        on_found: Callable[[], None],
+        key: ClientKey | None = None,
+    ) -> None:
+        self._kind = kind
+        self._key = key
+        self.searches_keys = key is not None and len(key.cluster) > 1
+        self._options = {**_OPTIONS, **options}
+        self.by_address: dict[str, Socket] = {}
+        self.found_by_address: dict[str, Found | None] = {}
+        self.is_closed = False
+        self._on_found = on_found
+        self._searched: set[str] = set()
+        self._found: SimpleQueue[tuple[str, Found]] = SimpleQueue()
+
+    def open(self, address: str) -> Socket:
+        """Return a socket that connects to `host:port` and stays connected until it is closed.
+
+        Raises:
+            NoRoute: no descriptor is left.
+        """
+        endpoint = None if self.searches_keys else numeric(address)
+        socket = self._create(address)
+        if endpoint is not None:
+            socket.connect(endpoint.url)
+        self.by_address[address] = socket
+        if endpoint is None:
+            self.found_by_address[address] = None
+            self.search(address)
+        return socket
+
+    def _create(self, address: str) -> Socket:
+        try:
+            socket = _shared_context.socket(self._kind, self)
+        except zmq.ZMQError as error:
+            raise NoRoute(f"cannot connect to {address}: {error.strerror}") from None
+        for option, value in self._options.items():
+            socket.setsockopt(option, value)
+        self._expect(socket, 0)
+        return socket
+
+    def _expect(self, socket: Socket, key_number: int) -> None:
+        """Let the next connection of a socket expect one of the keys of the cluster."""
+        if self._key is not None:
+            for option, content in connecting_options(self._key, key_number).items():
+                socket.setsockopt(option, content)
+
+    def try_handshake(self, endpoint: Endpoint, key_number: int, timeout_ms: int) -> int:
+        """Connect once; return the ZeroMQ event with which the handshake ends, or 0 if there is none in time."""
+        with self._create(str(endpoint)) as socket, socket.get_monitor_socket(_HANDSHAKE_EVENTS) as monitor:
+            self._expect(socket, key_number)
+            socket.connect(endpoint.url)
+            event = monitor.recv_multipart()[0] if monitor.poll(timeout_ms) else b""
+            socket.disable_monitor()
+            return int.from_bytes(event[:2], sys.byteorder)
+
+    def close(self, address: str) -> None:
+        """Close a socket, if there is one for this address."""
+        self.found_by_address.pop(address, None)
+        socket = self.by_address.pop(address, None)
+        if socket is not None:
+            socket.close()
+
+    def replace(self, address: str) -> None:
+        """Replace the socket for an address by a new one. The old one is closed last, so that their descriptors differ.
+
+        Raises:
+            NoRoute: no descriptor is left. Then the address has no socket.
+        """
+        self.found_by_address.pop(address, None)
+        socket = self.by_address.pop(address, None)
+        try:
+            self.open(address)
+        finally:
+            if socket is not None:
+                socket.close()
+
+    def linger(self, milliseconds: int) -> None:
+        """Let the sockets send their last messages for some time after they are closed."""
+        for socket in self.by_address.values():
+            socket.setsockopt(zmq.LINGER, milliseconds)
+        _shared_context.sends_until_s = time.monotonic() + milliseconds / 1000
+
+    def close_all(self) -> None:
+        """Close all sockets."""
+        for address in list(self.by_address):
+            self.close(address)
+        _shared_context.release(self)
+        self.is_closed = True
+
+    # -- searches -------------------------------------------------------------------------------------------------
+
+    def search(self, address: str) -> None:
+        """Search an endpoint for an address until one accepts connections, unless a search is running."""
+        if address not in self._searched:
+            self._searched.add(address)
+            preferred = self.found_by_address.get(address)
+            if not start_thread(
+                partial(_search, ref(self), address, preferred, self._kind, self._key), "gimmal-search"
+            ):
+                self._searched.discard(address)
+
+    def connect_found(self) -> list[str]:
+        """Connect the sockets for which a search has ended. Return the addresses whose connection was replaced."""
+        replaced = []
+        while self._searched:
+            try:
+                address, found = self._found.get_nowait()
+            except Empty:
+                break
+            self._searched.discard(address)
+            before, socket = self.found_by_address.get(address), self.by_address.get(address)
+            if socket is not None and found != before:
+                if before is not None:
+                    socket.disconnect(before.endpoint.url)
+                    replaced.append(address)
+                self._expect(socket, found.key_number)
+                socket.connect(found.endpoint.url)
+                self.found_by_address[address] = found
+        return replaced
+
+    def end_search(self, address: str, found: Found | None) -> bool:
+        """Handle the result of an attempt in the thread of a search; return whether the search ends with it."""
+        if found is not None:
+            self._found.put((address, found))
+            self._on_found()
+        elif address in self.by_address:
+            return False
+        else:
+            self._searched.discard(address)
+        return True
+
+
+def _search(
+    find_sockets: "ReferenceType[NodeSockets]", address: str, preferred: Found | None, kind: int, key: ClientKey | None
+) -> None:
+    while True:
+        endpoint = find_endpoint(address, preferred.endpoint if preferred is not None else None).endpoint
+        found = _find_key(endpoint, kind, key) if endpoint is not None else None
+        sockets = find_sockets()
+        if sockets is None or sockets.end_search(address, found):
+            return
+        del sockets
+        time.sleep(random.uniform(*_SEARCH_PAUSE_S))  # noqa: S311 - many clients shall not come at once
+
+
+def _find_key(endpoint: Endpoint, kind: int, key: ClientKey | None) -> Found | None:
+    """Return which key of the cluster an endpoint uses; None if that is unknown. The newest one is tried first."""
+    if key is None or len(key.cluster) == 1:
+        return Found(endpoint)
+    sockets = NodeSockets(kind, {}, lambda: None, key)
+    try:
+        for number in reversed(range(len(key.cluster))):
+            with suppress(NoRoute, zmq.ZMQError):  # no descriptor is left
+                if (
+                    sockets.try_handshake(endpoint, number, _OPTIONS[zmq.HANDSHAKE_IVL])
+                    == zmq.EVENT_HANDSHAKE_SUCCEEDED
+                ):
+                    return Found(endpoint, number)
+    finally:
+        sockets.close_all()
+    return None

@@ -1,0 +1,260 @@
+"""The sockets of a client: one ZeroMQ DEALER for each link of its `ClientCore`. Both clients use it.
+
+A `Transport` is not thread-safe and does not wait, except in `receive_blocking`. The descriptor of a ZeroMQ socket is
+edge-triggered, and every call on the socket may consume the signal. So after `flush`, the owner must receive from all
+`ready_addresses`.
+"""
+
+import logging
+import math
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import repeat
+from random import SystemRandom
+from typing import Any, Final
+
+import zmq
+
+from gimmal.allocator import reuse_large_buffers
+from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
+from gimmal.client.core.routing import Link
+from gimmal.client.deliveries import Deliveries
+from gimmal.client.net.diagnosis import RefusedLinks
+from gimmal.client.net.sockets import NodeSockets
+from gimmal.client.numbers import seconds
+from gimmal.errors import NoRoute, RemoteProtocolError
+from gimmal.security.key_pairs import ClientKey
+from gimmal.wire import limits
+from gimmal.wire.codec import UnsupportedVersion, decode, frames
+from gimmal.wire.kinds import TO_CLIENTS
+from gimmal.wire.queue_commands import CLIENT_BYTES
+
+logger = logging.getLogger("gimmal.client")
+
+_FRAMES_PER_TURN: Final = 256
+_WAIT_MS: Final = 2
+_LINGER_MS: Final = 100
+# Plain integers: arithmetic on pyzmq's enumerations costs more than a send.
+_EVENTS: Final = int(zmq.EVENTS)
+_POLLIN: Final = int(zmq.POLLIN)
+_POLLOUT: Final = int(zmq.POLLOUT)
+_NOBLOCK: Final = int(zmq.NOBLOCK)
+_WARN_EVERY_S: Final = 60.0
+_SEARCH_EVERY_S: Final = 1.0
+_OPTIONS: Final = {
+    zmq.IMMEDIATE: 1,
+    zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES,
+    zmq.HEARTBEAT_IVL: 1_000,
+    zmq.HEARTBEAT_TIMEOUT: 3_000,
+    zmq.HEARTBEAT_TTL: 3_000,
+    zmq.RCVHWM: 0,  # replies are bounded by the requests; a limit would drop them
+    zmq.RCVTIMEO: _WAIT_MS,
+}
+
+
+class Transport:
+    """The sockets to all nodes that a `ClientCore` has links to. `now` is `time.monotonic`.
+
+    `on_found` is called from another thread when `update_sockets` has something to do.
+    """
+
+    def __init__(
+        self,
+        seeds: Iterable[str],
+        network: str | None,
+        on_found: Callable[[], None] = lambda: None,
+        key: ClientKey | None = None,
+    ) -> None:
+        reuse_large_buffers()
+        self.core = ClientCore(seeds, network, SystemRandom(), time.monotonic())
+        self.core.on_new_cluster = self._on_new_cluster
+        self.deliveries: Deliveries | None = None  # set with the first table
+        self._sockets = NodeSockets(zmq.DEALER, _OPTIONS, on_found, key)
+        self._refused_links = RefusedLinks(key) if key is not None else None
+        self._socket_by_address = self._sockets.by_address
+        self._received_by_address: dict[str, deque[bytes]] = {}
+        self._links: object = None
+        self.address_by_descriptor: dict[int, str] = {}  # replaced when sockets change, never modified
+        self._warned_at_s = -math.inf
+        self._searched_at_s: dict[str, float] = {}
+
+    def _on_new_cluster(self) -> None:
+        logger.warning("the cluster has ended: this client continues in a new one, without the previous data")
+        if self.deliveries is not None:
+            self.deliveries.on_new_cluster(os.urandom(CLIENT_BYTES))
+
+    # -- sockets ----------------------------------------------------------------------------------------------
+
+    def update_sockets(self) -> None:
+        """Open and close sockets until they match the core's links. After an interrupt, the next call continues."""
+        links = self.core.links
+        if self._sockets.found_by_address:
+            self._connect_found(links)
+        if self._refused_links is not None:
+            for address in self._refused_links.check(self.core, time.monotonic()):
+                self._links = None
+                with suppress(NoRoute):  # it is opened below, or later
+                    self._sockets.replace(address)
+        if links is self._links:
+            return
+        is_complete = True
+        for address, link in links.items():
+            if address not in self._socket_by_address:
+                try:
+                    self._received_by_address.setdefault(address, deque())
+                    self._sockets.open(address)
+                    link.opened_at = time.monotonic()  # an idle client opens it long after it has the table
+                except NoRoute as error:
+                    if self.core.table is None:
+                        raise
+                    self._warn(str(error))
+                    is_complete = False  # retry it later
+        for address in [address for address in self._socket_by_address if address not in links]:
+            self._sockets.close(address)
+            self._received_by_address.pop(address, None)
+        self.address_by_descriptor = {_descriptor(socket): at for at, socket in self._socket_by_address.items()}
+        self._links = links if is_complete else None
+
+    def _connect_found(self, links: dict[str, Link]) -> None:
+        """Connect to the endpoints that were found. Search again for addresses without a connection."""
+        now = time.monotonic()
+        for address in self._sockets.connect_found():
+            self.core.on_connection_replaced(address, now)
+        for address in self._sockets.found_by_address:
+            link = links.get(address)
+            if link is None or link.is_ready:
+                self._searched_at_s.pop(address, None)
+            elif now >= self._searched_at_s.get(address, -math.inf) + _SEARCH_EVERY_S:
+                self._searched_at_s[address] = now
+                self._sockets.search(address)
+
+    def abort(self, why: str) -> list[Call[Any]]:
+        """End all calls with `ClientClosed`; send `Disconnect` to nodes where this client waits or holds messages."""
+        partitions = self.deliveries.partitions() if self.deliveries is not None else ()
+        if self.deliveries is not None and partitions:
+            self.flush()
+            self.core.send_disconnect(self.deliveries.client, partitions)
+            self.flush()
+            self._sockets.linger(_LINGER_MS)
+        return self.core.abort(why)
+
+    def close(self) -> None:
+        """Close all sockets. Unsent messages are dropped, except those of `abort`."""
+        self._sockets.close_all()
+
+    # -- out --------------------------------------------------------------------------------------------------
+
+    def flush(self) -> list[str]:
+        """Send the core's messages to all writable sockets; return the addresses that were sent to."""
+        sent_to = []
+        for address, message in self.core.drain():
+            socket = self._socket_by_address.get(address)
+            if socket is None:
+                continue  # a table request to a node that has left the cluster
+            for part, frame in frames(message):
+                try:
+                    socket.send(frame, _NOBLOCK)
+                except zmq.Again:
+                    self.core.on_blocked(address, part)
+            sent_to.append(address)
+        return sent_to
+
+    def ready_addresses(self, addresses: Iterable[str]) -> list[str]:
+        """Return the addresses whose socket has frames to read or is writable again."""
+        links = self.core.links
+        found = []
+        for address in addresses:
+            socket = self._socket_by_address.get(address)
+            if socket is None:
+                continue  # it could not be opened
+            events = _events(socket)
+            link = links.get(address)
+            if events & _POLLIN or (link is not None and self._has_changed(link, events)):
+                found.append(address)
+        return found
+
+    def update_readiness(self) -> None:
+        """Update in the core which sockets are writable. Like a send, this consumes signals."""
+        for address, socket in self._socket_by_address.items():
+            if _events(socket) & _POLLOUT:
+                self.core.on_ready(address)
+            else:
+                self.core.on_unready(address)
+
+    # -- in ---------------------------------------------------------------------------------------------------
+
+    def receive(self, address: str) -> tuple[list[Call[Any]], bool]:
+        """Handle received messages of a node; return the calls that are done, and whether more frames may be left."""
+        socket = self._socket_by_address.get(address)
+        if socket is None:
+            return [], False
+        has_more = True
+        try:
+            # One call: if a signal handler raises an exception, no frame is lost, except within pyzmq.
+            self._received_by_address[address].extend(map(socket.recv, repeat(_NOBLOCK, _FRAMES_PER_TURN)))
+        except zmq.Again:
+            has_more = False
+        link = self.core.links.get(address)
+        if link is not None and (link.is_watched or not link.is_ready or self._sockets.searches_keys):
+            events = _events(socket)
+            has_more = has_more or bool(events & _POLLIN)  # `_events` has consumed the signal of a new frame
+            if self._has_changed(link, events):
+                on_change = self.core.on_unready if link.is_ready else self.core.on_ready
+                on_change(address)
+        return self._take(address), has_more
+
+    def receive_blocking(self, address: str) -> list[Call[Any]] | None:
+        """Wait up to 2 ms for a message of a node; return None if none arrives.
+
+        Waiting inside ZeroMQ is the fastest way to a reply, but no other thread can use the socket meanwhile.
+        """
+        try:
+            self._received_by_address[address].append(self._socket_by_address[address].recv())
+        except zmq.Again:
+            return None
+        return self._take(address)
+
+    def _take(self, address: str) -> list[Call[Any]]:
+        """Handle the received frames. After an interrupt, the same frame is handled again."""
+        now = time.monotonic()
+        finished: list[Call[Any]] = []
+        received = self._received_by_address[address]
+        while received:
+            try:
+                finished += self.core.receive(address, decode(received[0], TO_CLIENTS), now)
+            except RemoteProtocolError as error:
+                self.core.counters["protocol_errors"] += 1
+                self._warn(f"invalid message from node at {address}: {error}")
+                if isinstance(error, UnsupportedVersion):
+                    self.core.on_refused(address, f"{address}: {error}")
+            received.popleft()
+        return finished
+
+    def _warn(self, why: str) -> None:
+        now = time.monotonic()
+        if now - self._warned_at_s >= _WARN_EVERY_S:
+            self._warned_at_s = now
+            logger.warning("%s", why)
+
+    def _has_changed(self, link: Link, events: int) -> bool:
+        """Return whether a socket has become writable, or has lost its connection where that must be noticed."""
+        if not link.is_ready:
+            return bool(events & _POLLOUT)
+        return (link.is_watched or self._sockets.searches_keys) and not events & _POLLOUT
+
+
+def _events(socket: zmq.Socket[bytes]) -> int:
+    return socket.getsockopt(_EVENTS)  # type: ignore[return-value] # pyzmq types every option as int or bytes
+
+
+def _descriptor(socket: zmq.Socket[bytes]) -> int:
+    return socket.getsockopt(zmq.FD)  # type: ignore[return-value] # pyzmq types every option as int or bytes
+
+
+def check_timeout(timeout: object) -> float:
+    """Return a timeout in seconds. Raises InvalidArgument unless it is above 0 and at most 60."""
+    return seconds("timeout", timeout, limits.TIMEOUT_MAX_S, above_zero=True)

@@ -1,0 +1,141 @@
+# Generated from aio/lock.py by `make unasync`. Change that file, not this one.
+"""Locks between clients, for threads.
+
+A lock is a key that expires: `lock:` and its name. Its version is the fencing token, and the condition of each further
+operation. So a thread that has lost its lease can neither release nor extend the lock of the next one.
+"""
+
+import os
+import threading
+import time
+from collections.abc import Callable
+from random import SystemRandom
+from types import TracebackType
+from typing import Any, Final, Self, TypeVar
+
+from gimmal.backoff import backoff_s
+from gimmal.client.arguments import ProcessBound
+from gimmal.client.commands import Commands, Key, encode_key
+from gimmal.client.core.calls import Call
+from gimmal.client.numbers import seconds
+from gimmal.errors import GimmalError, LockNotAvailable, StaleLease
+
+T = TypeVar("T")
+
+_PREFIX: Final = b"lock:"
+_PAUSE_FIRST_S: Final = 0.005
+_PAUSE_MAX_S: Final = 0.1
+_rng: Final = SystemRandom()
+
+
+class Lock(ProcessBound):
+    """A lock that one thread at a time holds, of all threads of all clients. Created by `db.lock`.
+
+    Use `with`, or `acquire` and `release`. This object can be shared: each thread holds the lock for itself. The
+    lock is not reentrant.
+
+    Another thread may release or extend the lock with this object too, unless a holder has lost its lease before: then
+    it could release the lock of the next holder.
+
+    A thread that was paused for longer than its lease has lost the lock without noticing it. If that must not do harm,
+    pass `token` to the resource that the lock protects, and let it refuse lower ones.
+    """
+
+    def __init__(
+        self,
+        run: Callable[[Call[Any], float | None], Any],
+        commands: Commands,
+        name: Key,
+        lease: float,
+        timeout: float,
+    ) -> None:
+        self.name = name
+        self._run = run
+        self._commands = commands
+        self._key = encode_key(_PREFIX + encode_key(name))
+        self._lease_s = seconds("lease", lease, above_zero=True)
+        self._timeout = seconds("timeout", timeout, may_be_infinite=True)
+        self._token_by_holder: dict[object, int] = {}
+        self._has_lost_holder = False
+
+    def __enter__(self) -> Self:
+        if not self.acquire():
+            raise LockNotAvailable(
+                f"lock {self.name!r}: not acquired within {self._timeout:g} s: others hold it; retry"
+            )
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            self.release()
+        except GimmalError:
+            if error is None:  # else the error of the block is the one to be seen
+                raise
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
+    @property
+    def token(self) -> int:
+        """The fencing token: each holder of the lock has a higher one than all before. Raises StaleLease."""
+        token = self._token_by_holder.get(self._holder())
+        if token is None:
+            raise StaleLease(f"lock {self.name!r} is not held here: acquire it first")
+        return token
+
+    def acquire(self, timeout: float | None = None) -> bool:
+        """Acquire the lock; return False if others held it for `timeout` seconds (default: that of the lock).
+
+        With a `timeout` of 0 this does not wait. If nodes do not reply, it takes up to the client's own timeout longer.
+        """
+        wait_s = self._timeout if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
+        give_up_at = time.monotonic() + wait_s
+        attempts = 0
+        while True:
+            token = self._call(self._commands.claim(self._key, _owner(), self._lease_s))
+            if token:
+                self._has_lost_holder |= bool(self._token_by_holder)
+                self._token_by_holder[threading.get_ident()] = token
+                return True
+            is_held = True
+            while is_held:  # reads are not logged, as another attempt would be
+                left_s = give_up_at - time.monotonic()
+                if left_s <= 0:
+                    return False
+                time.sleep(min(left_s, backoff_s(attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S, _rng)))
+                attempts += 1
+                is_held = self._call(self._commands.exists(self._key, "linearizable"))
+
+    def release(self) -> None:
+        """Release the lock. Raises StaleLease if its lease had expired: others may have held the lock meanwhile."""
+        token = self.token
+        del self._token_by_holder[self._holder()]
+        if not self._call(self._commands.delete(self._key, token)):
+            raise self._lost()
+
+    def extend(self, lease: float | None = None) -> None:
+        """Let the lease end in `lease` seconds from now (default: that of the lock). Raises StaleLease as `release`."""
+        lease_s = self._lease_s if lease is None else seconds("lease", lease, above_zero=True)
+        if not self._call(self._commands.expire(self._key, lease_s, self.token)):
+            raise self._lost()
+
+    def _holder(self) -> object:
+        """Return the holder that a call is about: this thread, or the only one that there is."""
+        holder: object = threading.get_ident()
+        if holder not in self._token_by_holder and len(self._token_by_holder) == 1 and not self._has_lost_holder:
+            (holder,) = self._token_by_holder
+        return holder
+
+    def _lost(self) -> StaleLease:
+        return StaleLease(f"lock {self.name!r}: its lease has expired, and others may hold it; use a longer lease")
+
+    def _call(self, call: Call[T]) -> T:
+        result: T = self._run(call, None)
+        return result
+
+
+def _owner() -> str:
+    """Return the value of the key, which shows an operator who holds the lock."""
+    return f"{os.uname().nodename}, process {os.getpid()}"

@@ -1,0 +1,532 @@
+"""Request/reply I/O for threads, which share one `ClientCore` and its sockets.
+
+A thread that waits for a reply while no other thread reads becomes the reader, and reads the replies for all. The other
+threads wait, each on its own lock, until their call is done or they become the reader. Core and sockets are used under
+one lock; the reader waits for the sockets outside of it, and is woken by the `Poller`.
+
+A signal handler may raise an exception at any point, even under the lock. No other thread may lose a reply by that, so
+the order of steps matters here and in `transport`: `docs/client.md` has the rules.
+"""
+
+import contextlib
+import logging
+import math
+import os
+import select
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Iterable, Mapping
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Final, TypeVar
+
+from gimmal.client.cluster_info import Cluster, cluster_info
+from gimmal.client.core.calls import Call
+from gimmal.client.deliveries import Deliveries
+from gimmal.client.net.diagnosis import FirstTable
+from gimmal.client.net.keepalive import Keepalive
+from gimmal.client.net.sockets import check_descriptors
+from gimmal.client.net.transport import Transport
+from gimmal.client.plans import ASIDE_TIMEOUT_S, BackgroundStep, CancelToken, Plan, PlanCancelled, StepTimeout
+from gimmal.cluster.table import Table
+from gimmal.errors import ClientClosed, GimmalError, LocalProtocolError, OperationTimeout
+from gimmal.security.key_pairs import ClientKey
+from gimmal.wire.queue_commands import CLIENT_BYTES
+
+# Waits for the descriptors of all sockets and for a wake-up from other threads (`poll()` plus a self-pipe).
+#
+# A thread that was replaced as the reader may still be waiting here. It keeps its poller, which wakes it one last time;
+# the next reader gets another one. So no thread consumes a signal that was meant for another.
+
+
+_WAKES_MAX: Final = 4_096
+
+
+class Poller:
+    """The descriptors of sockets with the addresses of their nodes, for one waiting thread."""
+
+    def __init__(self) -> None:
+        self._wake_reader, self._wake_writer = os.pipe()
+        self.close = weakref.finalize(self, _close, self._wake_reader, self._wake_writer)
+        self.close.atexit = False
+        os.set_blocking(self._wake_writer, False)
+        self._address_by_descriptor: Mapping[int, str] = {}
+        self._poll = self._poll_of(self._address_by_descriptor)
+        self.waiting_thread: int | None = None  # its identifier
+
+    @property
+    def addresses(self) -> set[str]:
+        """The nodes whose sockets are watched."""
+        return set(self._address_by_descriptor.values())
+
+    def watch(self, address_by_descriptor: Mapping[int, str]) -> None:
+        """Watch these sockets and no others. The mapping must not change afterwards."""
+        if address_by_descriptor is not self._address_by_descriptor:
+            self._poll = self._poll_of(address_by_descriptor)
+            self._address_by_descriptor = address_by_descriptor
+
+    def _poll_of(self, descriptors: Iterable[int]) -> "select.poll":
+        poll = select.poll()
+        for descriptor in (self._wake_reader, *descriptors):
+            poll.register(descriptor, select.POLLIN)
+        return poll
+
+    def replacement(self) -> "Poller":
+        """Wake the thread that waits here, and return a new poller for the same sockets.
+
+        Raises:
+            OSError: no descriptor is left for the pipe.
+        """
+        other = Poller()
+        other.watch(self._address_by_descriptor)
+        self.wake()
+        return other
+
+    def wake(self) -> None:
+        """Wake the thread that waits here, or the next one that does."""
+        with contextlib.suppress(BlockingIOError):  # the pipe is full: the thread will wake up
+            os.write(self._wake_writer, b"!")
+
+    def wait(self, until: float) -> set[str]:
+        """Wait until a time of `time.monotonic`; return the nodes whose sockets are ready, or all after `wake`."""
+        pause_ms = None if until == math.inf else max(0.0, (until - time.monotonic()) * 1000 + 0.5)
+        self.waiting_thread = threading.get_ident()
+        try:
+            events = self._poll.poll(pause_ms)
+        finally:
+            self.waiting_thread = None
+        descriptors = [descriptor for descriptor, _ in events]
+        if self._wake_reader in descriptors:
+            os.read(self._wake_reader, _WAKES_MAX)
+            return self.addresses
+        return {address for descriptor, address in self._address_by_descriptor.items() if descriptor in descriptors}
+
+
+def _close(*descriptors: int) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)
+
+
+T = TypeVar("T")
+
+logger = logging.getLogger("gimmal.client")
+
+_GRACE_S: Final = 0.5
+_POLLER_DESCRIPTORS: Final = 2
+
+_ABANDONED: Final[list[object]] = []
+"""Network clients inherited over a fork: their sockets belong to the parent and are not closed here."""
+
+
+class NetworkClient:
+    """The core and the sockets of one client, for all threads. Raises the errors of `FirstTable`."""
+
+    def __init__(
+        self, seeds: tuple[str, ...], network: str | None, timeout: float, key: ClientKey | None = None
+    ) -> None:
+        self._transport = Transport(seeds, network, partial(_wake, weakref.ref(self)), key)
+        self.key = key
+        self.core = self._transport.core
+        self._lock = threading.RLock()  # reentrant only to know its owner
+        self._reader: Call[Any] | None = None  # the call whose thread is the reader
+        self._last_thread = threading.get_ident()
+        self._unread: set[str] = set()  # nodes whose socket may have frames without a signal
+        self._waits_until = -math.inf
+        self._waiting: dict[Call[Any], threading.Lock] = {}  # the first one becomes the next reader
+        check_descriptors(_POLLER_DESCRIPTORS, "cannot open a connection")
+        self._poller = Poller()
+        self._why_closed: str | None = None
+        self._background = BackgroundCalls(self)
+        self._keepalive = Keepalive(key)
+        try:
+            self._find_table(seeds, timeout)
+        except BaseException:
+            self.close("the client could not connect")
+            raise
+        self.deliveries = Deliveries(self.partitions, os.urandom(CLIENT_BYTES), self._keepalive.start)
+        self._transport.deliveries = self.deliveries
+        self._keepalive.watch(self.deliveries, self.core)
+
+    @property
+    def table(self) -> Table | None:
+        """The newest cluster table that this client has."""
+        return self.core.table
+
+    @property
+    def network(self) -> str:
+        """The named address set by which this client reaches nodes."""
+        return self.core.network
+
+    @property
+    def partitions(self) -> int:
+        """The number of partitions of the cluster."""
+        table = self.core.table
+        return len(table.partitions) if table is not None else 0
+
+    @property
+    def _is_in_a_step(self) -> bool:
+        """Whether this thread holds the lock: then a signal handler or destructor is asking."""
+        is_own: bool = self._lock._is_owned()  # type: ignore[attr-defined] # as threading.Condition asks
+        return is_own
+
+    def is_in_a_call(self) -> bool:
+        """Return whether this thread is in a call of this client, interrupted by a signal handler or destructor.
+
+        The stack is searched for it, so that calls do not have to keep a flag.
+        """
+        frame = sys._getframe()
+        while frame.f_back is not None:
+            frame = frame.f_back
+            if frame.f_code in _CALLS and frame.f_locals.get("self") is self:
+                return True
+        return self._is_in_a_step
+
+    def replacement_after_fork(self, seeds: tuple[str, ...], network: str | None, timeout: float) -> "NetworkClient":
+        """Return a new network client for a child process."""
+        _ABANDONED.append(self)
+        return NetworkClient(seeds, network, timeout, self.key)
+
+    def _find_table(self, seeds: tuple[str, ...], timeout: float) -> None:
+        with self._lock:
+            self._update_sockets()
+        first_table = FirstTable(self.core, seeds, timeout, self.key)
+        while self.core.table is None:
+            self._read_once(None, first_table.check())
+
+    def run(self, call: Call[T], timeout: float) -> T:
+        """Run a call and return its result."""
+        if not call.open_count:
+            return call.outcome()
+        if self._is_in_a_step or self._poller.waiting_thread == threading.get_ident():
+            raise LocalProtocolError(
+                f"{call.name}: this client was called from within one of its own calls, by a signal handler or a "
+                "destructor: use another client there"
+            )
+        try:
+            with self._lock:
+                waiter = self._start(call, timeout)
+            self._wait(call, waiter)
+            if self._waiting or self._reader is call:
+                self._leave(call)
+        except BaseException:  # a signal handler may raise anywhere
+            self._leave_after_exception(call)
+            raise
+        return call.outcome()
+
+    def wake(self) -> None:
+        """Let a thread of this client update the sockets. Any thread may call this."""
+        with self._lock:
+            if self._why_closed is None:
+                self._poller.wake()
+
+    # -- calls of several steps ---------------------------------------------------------------------------------
+
+    def carry_out(self, plan: Plan[T], budget: StepTimeout, stopper: CancelToken | None = None) -> T:
+        """Run a plan and return its result. `stopper` cancels it from another thread."""
+        try:
+            step = next(plan)
+            while True:
+                outcome = None
+                try:
+                    if isinstance(step, BackgroundStep):
+                        self._post(step)
+                    else:
+                        if stopper is not None:
+                            stopper.watch(step, self.interrupt)
+                        outcome = self.run(step, budget.timeout_of(step))
+                except BaseException as error:  # noqa: BLE001 - plans clean up after any interrupt
+                    step = plan.throw(error)
+                else:
+                    step = plan.send(outcome)
+        except StopIteration as end:
+            value: T = end.value
+            return value
+
+    def _post(self, step: BackgroundStep) -> None:
+        """Send a call without waiting for its reply; a background thread does that."""
+        with self._lock:
+            if self._why_closed is not None:
+                return
+            if step.ended is not None:
+                self.core.forget(step.ended)
+            self.core.start(step.call, ASIDE_TIMEOUT_S, time.monotonic())
+            sent_to = self._transport.flush()
+            if self._reader is None:
+                self._unread.update(sent_to)
+            elif self.core.next_deadline() < self._waits_until or self._transport.ready_addresses(sent_to):
+                self._poller.wake()
+        self._background.add(step.call)
+
+    def wait_in_background(self, call: Call[Any]) -> None:
+        """Wait for the reply to a call that was sent before."""
+        try:
+            self._wait(call, None)
+            self._leave(call)
+        except BaseException:
+            self._leave_after_exception(call)
+            raise
+
+    def interrupt(self, call: Call[Any], error: GimmalError) -> None:
+        """End a call of another thread with an error. Within a step of this client, a new thread does it."""
+        if self._is_in_a_step:
+            threading.Thread(target=self.interrupt, args=(call, error), name="gimmal-interrupt").start()
+            return
+        with self._lock:
+            self._release(self.core.interrupt(call, error))
+            if self._reader is call and self._why_closed is None:
+                self._poller.wake()
+
+    # -- the steps of one call ----------------------------------------------------------------------------------
+
+    def _start(self, call: Call[Any], timeout: float) -> "threading.Lock | None":
+        """Send a call; return the lock to wait for, or None if its thread is the reader or the call is done."""
+        if self._why_closed is not None:
+            raise ClientClosed(self._why_closed)
+        if call.stopper is not None and call.stopper.is_stopped:
+            raise PlanCancelled(call.stopper.why)
+        thread = threading.get_ident()
+        is_alone, self._last_thread = self._last_thread == thread, thread
+        now = time.monotonic()
+        if self.core.next_deadline() <= now:  # with fast replies, no other call to `tick` happens
+            self._release(self.core.tick(now))
+        self.core.start(call, timeout, now)
+        sent_to = self._transport.flush()
+        if self._reader is not None:
+            waiter = self._waiting[call] = threading.Lock()
+            waiter.acquire()
+            if self.core.next_deadline() < self._waits_until or self._transport.ready_addresses(sent_to):
+                self._poller.wake()
+            return waiter
+        self._reader = call
+        self._unread.update(sent_to)
+        if is_alone:
+            self._wait_briefly(sent_to)
+            if call.is_done:
+                self._reader = None  # no other thread can be waiting
+        return None
+
+    def _wait(self, call: Call[Any], waiter: "threading.Lock | None") -> None:
+        """Read, or wait for the reader, until a call is done.
+
+        The reader ends each call at its deadline. If it has not done so `_GRACE_S` later, because a signal handler
+        interrupted it or it gets no CPU time, the waiting thread takes over.
+        """
+        give_up_at = call.deadline + _GRACE_S
+        while not call.is_done:
+            now = time.monotonic()
+            if now > give_up_at + _GRACE_S:
+                raise OperationTimeout(
+                    f"{call.name}: no reply within {call.timeout:g} s", maybe_applied=call.has_effect
+                )
+            if self._reader is call:
+                self._read_once(call, give_up_at)
+            elif waiter is None:
+                waiter = self._join(call)
+            elif waiter.acquire(timeout=max(0.0, give_up_at - now)):
+                waiter = None  # released: a new one is needed
+            else:
+                self._take_over_reading(call)
+
+    def _join(self, call: Call[Any]) -> "threading.Lock | None":
+        """Return the lock to wait for, or None if the thread is the reader now or the call is done."""
+        with self._lock:
+            if call.is_done:
+                return None
+            if self._reader is None:
+                self._reader = call
+                self._unread.update(self._transport.address_by_descriptor.values())
+                return None
+            waiter = self._waiting[call] = threading.Lock()
+            waiter.acquire()
+            return waiter
+
+    def _take_over_reading(self, call: Call[Any]) -> None:
+        """End all expired calls, including this one, and become the reader.
+
+        The previous reader wakes up and stops reading. If no descriptor is left for a new poller, it remains the
+        reader.
+        """
+        with self._lock:
+            if call.is_done:
+                return
+            self._release(self.core.tick(time.monotonic()))
+            with contextlib.suppress(OSError):
+                self._poller = self._poller.replacement()
+                self._reader = call
+                self._unread.update(self._transport.address_by_descriptor.values())
+
+    def _wait_briefly(self, addresses: list[str]) -> None:
+        """Wait for replies with the lock held, for up to 2 ms. Only for a thread that uses the client alone."""
+        for address in addresses:
+            finished = self._transport.receive_blocking(address)
+            if finished is None:
+                return
+            self._release(finished)
+
+    def request_table_refresh(self) -> None:
+        """Ask a node for a newer table, without waiting for it."""
+        self._post(BackgroundStep(Call.for_table_refresh()))
+
+    def cluster_info(self, timeout: float) -> Cluster:
+        """Refresh the table; return the cluster as this client sees it."""
+        self.run(Call.for_table_refresh(), timeout)
+        with self._lock:
+            if self._why_closed is not None:
+                raise ClientClosed(self._why_closed)
+            self._update_sockets()  # a reply that `_wait_briefly` read may name new nodes
+            self._transport.update_readiness()
+            self._unread.update(self._transport.address_by_descriptor.values())
+            if self._reader is not None:
+                self._poller.wake()
+            return cluster_info(self.core)
+
+    def close(self, why: str) -> None:
+        """End all calls with `ClientClosed`. Calls in the background get up to `_GRACE_S` to finish."""
+        self._background.finish(_GRACE_S)
+        with self._lock:
+            if self._why_closed is not None:
+                return
+            self._why_closed = why
+            self._keepalive.stop()
+            self._release(self._transport.abort(why))
+            if self._reader is not None:
+                self._poller.wake()  # the reader closes the sockets when it leaves
+            else:
+                self._close_sockets()
+
+    # -- reading ----------------------------------------------------------------------------------------------
+
+    def _leave(self, call: Call[Any]) -> None:
+        """Stop waiting for a call. If this thread was the reader, a waiting thread becomes the reader."""
+        with self._lock:
+            self._waiting.pop(call, None)
+            if self._reader is not call:
+                return
+            self._reader = next(iter(self._waiting), None)
+            if self._why_closed is not None:
+                self._close_sockets()
+            elif self._reader is not None:
+                self._release([self._reader])
+
+    def _leave_after_exception(self, call: Call[Any]) -> None:
+        """The same after an exception, which may have interrupted any step: wake all whose calls are done."""
+        with self._lock:
+            self.core.forget(call)
+            was_reader = self._reader is call
+            self._waiting.pop(call, None)
+            self._release([other for other in self._waiting if other.is_done])
+            self._unread.update(self._transport.address_by_descriptor.values())
+            if was_reader:
+                self._reader = next(iter(self._waiting), None)
+            if self._reader is not None:
+                self._release([self._reader])
+                if self._why_closed is None:
+                    self._poller.wake()
+            elif was_reader and self._why_closed is not None:
+                self._close_sockets()
+
+    def _read_once(self, reader: Call[Any] | None, wait_until: float) -> None:
+        """Wait for a message or deadline and handle it; return at once if another thread is the reader."""
+        core = self.core
+        with self._lock:
+            if self._reader is not reader:
+                return
+            if self._unread:  # this may end the call, so return to check it
+                self._receive_all(self._unread)
+                self._unread.update(self._transport.flush())
+                return
+            poller = self._poller
+            until = self._waits_until = min(wait_until, core.next_deadline())
+        addresses = poller.wait(until)
+        with self._lock:
+            if self._reader is not reader or self._why_closed is not None:
+                return
+            self._waits_until = -math.inf
+            self._receive_all(addresses)
+            now = time.monotonic()
+            if core.next_deadline() <= now:
+                self._release(core.tick(now))
+            self._unread.update(self._transport.flush())
+
+    def _receive_all(self, addresses: set[str]) -> None:
+        """Handle everything that some nodes have sent."""
+        for address in list(addresses):
+            has_more = True
+            while has_more:
+                finished, has_more = self._transport.receive(address)
+                self._release(finished)
+        self._unread -= addresses
+        self._update_sockets()
+
+    def _release(self, finished: list[Call[Any]]) -> None:
+        for call in finished:
+            waiter = self._waiting.get(call)
+            if waiter is not None:
+                if waiter.locked():
+                    waiter.release()
+                self._waiting.pop(call, None)
+
+    def _update_sockets(self) -> None:
+        self._transport.update_sockets()
+        self._poller.watch(self._transport.address_by_descriptor)
+
+    def _close_sockets(self) -> None:
+        self._transport.close()
+        self._poller.close()
+
+
+def _wake(find: "weakref.ref[NetworkClient]") -> None:
+    network_client = find()
+    if network_client is not None:
+        network_client.wake()
+
+
+class BackgroundCalls:
+    """Waits for the replies of calls that no user's thread waits for, so that they are resent if necessary.
+
+    The thread starts with the first call, and ends with its network client.
+    """
+
+    def __init__(self, network_client: "NetworkClient") -> None:
+        self._calls: SimpleQueue[Call[Any] | None] = SimpleQueue()
+        self._network_client = weakref.ref(network_client, lambda _: self._calls.put(None))
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+
+    def add(self, call: Call[Any]) -> None:
+        """Add a call that was sent."""
+        self._calls.put(call)
+        with self._lock:
+            if self._thread is None:
+                arguments = self._calls, self._network_client
+                thread = threading.Thread(target=_see_through, args=arguments, name="gimmal-background", daemon=True)
+                thread.start()  # first: `finish` joins what it finds
+                self._thread = thread
+
+    def finish(self, timeout: float) -> None:
+        """Stop the thread after the calls added so far; wait up to `timeout` seconds for it."""
+        self._calls.put(None)
+        thread = self._thread
+        if thread is not None and thread is not threading.current_thread():
+            thread.join(timeout)
+
+
+def _see_through(calls: "SimpleQueue[Call[Any] | None]", find: "weakref.ref[NetworkClient]") -> None:
+    while (call := calls.get()) is not None:
+        network_client = find()
+        if network_client is None:
+            return
+        try:
+            network_client.wait_in_background(call)
+        except GimmalError as error:
+            logger.debug("background call failed: %s", error)
+        del network_client
+
+
+_CALLS: Final = {
+    NetworkClient.run.__code__,
+    NetworkClient.carry_out.__code__,
+    NetworkClient.wait_in_background.__code__,
+}

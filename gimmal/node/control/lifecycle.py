@@ -1,0 +1,431 @@
+"""The way of a node into a cluster, and its registration there.
+
+    loading       the node restores its replicas from its disk. Until then, it does not register or create a cluster
+    no cluster    `Bootstrapper` creates a cluster with other nodes, or finds one
+    in a cluster  the node registers with the leader of the meta group (`MetaClient`)
+    registered    it has an incarnation, sends heartbeats, and answers nodes that want to join (`JoinResponder`)
+
+A node leaves a cluster that never replied, and looks for another one. It stays for good once it was registered, is one
+of the first members, or has voted: the journal binds its later incarnations too. If another process registers under
+its name, the node loses its registration and requests a new one.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from gimmal.cluster.bootstrap import (
+    Bootstrapper,
+    ClusterFound,
+    Conflict,
+    GenesisReceived,
+    JoinResponder,
+    Ready,
+    founding_command,
+    founding_configuration,
+)
+from gimmal.cluster.bootstrap import Event as BootstrapEvent
+from gimmal.cluster.meta import commands
+from gimmal.cluster.meta.client import MetaClient, RequestCompleted
+from gimmal.cluster.meta.commands import Outcome, Registration, Restored, read_registration
+from gimmal.cluster.meta.group import genesis, read_genesis
+from gimmal.cluster.raft import Snapshot
+from gimmal.cluster.table import FENCED, Table
+from gimmal.errors import RemoteProtocolError
+from gimmal.node.config import NodeSettings
+from gimmal.node.control.meta_member import MetaMember
+from gimmal.node.event_log import EventLog
+from gimmal.replication.stored_replicas import StoredReplica
+from gimmal.wire import peer_messages as messages
+from gimmal.wire.peer_messages import BLANK, PeerMessage
+
+if TYPE_CHECKING:
+    from random import Random
+
+_ABANDON_AFTER_S: Final = 10.0
+_INTRODUCE_AFTER_S: Final = 3.0
+_FENCED_WITHIN_S: Final = 5.0
+"""A restarted node is refused until its earlier process is fenced. Only a longer refusal is a warning."""
+
+_REPLACED: Final = "another process has registered under the same name. Give one of them another name"
+
+
+class ClusterCreated(NamedTuple):
+    """A cluster was created with this node as a member; `table` is its first table."""
+
+    table: Table
+
+
+class Registered(NamedTuple):
+    """This node was registered as `incarnation`."""
+
+    incarnation: int
+
+
+class RegistrationLost(NamedTuple):
+    """This node is not registered any more: another process has its name, or the cluster has removed it."""
+
+
+class ClusterAbandoned(NamedTuple):
+    """This node has left a cluster that does not reply."""
+
+
+class RequestAnswered(NamedTuple):
+    """The meta group has decided about an `alter_partitions` request, with the table of `version`."""
+
+    number: int
+    version: int
+
+
+Event: TypeAlias = (
+    ClusterCreated | Registered | RegistrationLost | ClusterAbandoned | RequestAnswered | RequestCompleted
+)
+"""`RequestCompleted` is passed on for requests of operators only."""
+
+
+class NodeLifecycle:
+    """The cluster and the incarnation of one node. `meta` is its member of the meta group.
+
+    `loaded_percent` is the part of the stored replicas that were read; None when they are restored, or not stored.
+    """
+
+    def __init__(
+        self, settings: NodeSettings, meta: MetaMember, event_log: EventLog, rng: "Random", now: float
+    ) -> None:
+        self.cluster = b""
+        self.incarnation = 0
+        self.loaded_percent: int | None = 0 if settings.stores_replicas else None
+        self.me = Registration(
+            *(settings.name, settings.uuid, meta.voter, settings.zone, settings.weight, settings.peer),
+            settings.networks,
+        )
+        self.meta_client = MetaClient(self._contact_addresses, rng, now)
+        self.join_responder: JoinResponder | None = None
+        self._settings = settings
+        self._ends: tuple[tuple[int, int, int], ...] = ()  # of the restored replicas
+        self._meta = meta
+        self._event_log = event_log
+        self._rng = rng
+        self._bootstrapper: Bootstrapper | None = None
+        self._table: Table | None = meta.group.table
+        self._known_peers: tuple[str, ...] = ()
+        self._refusal, self._refused_since = "", math.inf
+        self._cluster_heard_at = now
+        self._outbox: list[tuple[str, PeerMessage]] = []
+        if meta.cluster:
+            event_log.log(
+                "info", f"node {self.me.name} restored from its journal: member of cluster {meta.cluster.hex()}"
+            )
+            self._enter(meta.cluster, now)
+            self._outbox = [(seed, self._hello()) for seed in settings.seeds]  # this reveals seeds of another cluster
+        elif self.loaded_percent is None:
+            self._start_bootstrap(now)
+
+    # -- state -----------------------------------------------------------------------------------------------------
+
+    def state(self) -> str:
+        """Return loading, founding, joining, fenced or serving."""
+        if self.loaded_percent is not None:
+            return "loading"
+        if not self.cluster:
+            return "founding" if self._settings.expect else "joining"
+        row = self._table.node(self.me.name) if self._table is not None else None
+        if not self.incarnation or row is None or row.incarnation != self.incarnation:
+            return "joining"
+        return "fenced" if row.status == FENCED else "serving"
+
+    def status_reason(self) -> str:
+        """Return why this node does not serve, as a text for operators; empty if it serves."""
+        name, state = self.me.name, self.state()
+        if state == "loading":
+            return f"{name} is loading its stored replicas, {self.loaded_percent} %"
+        if self._bootstrapper is not None:
+            return f"{name} belongs to no cluster yet: {self._bootstrapper.status_reason()}"
+        if not self.incarnation:
+            return f"{name} is not registered in its cluster: {self._refusal or self._no_reply_reason()}"
+        if state == "joining":
+            return f"{name} is registered and waits for the table"
+        return f"{name} is fenced, and serves again after 1 s of regular heartbeats" if state == "fenced" else ""
+
+    def _no_reply_reason(self) -> str:
+        if self._meta.role != "voter" or self._table is None:
+            return "no reply from the leader of the meta group yet"
+        if self._meta.has_followed:
+            names = ", ".join(voter.rpartition("/")[0] for voter in self._table.voters)
+            return f"no reply from the leader of the meta group yet; an election needs a majority of {names}"
+        return (
+            "the new cluster has not elected a leader yet. If its other first members have lost their data, restart "
+            "this node, with an empty data directory if it has one"
+        )
+
+    # -- in ---------------------------------------------------------------------------------------------------------
+
+    def on_restored(self, replicas: Mapping[int, StoredReplica], now: float, *, is_damaged: bool) -> None:
+        """Register with the replicas that were restored. `is_damaged`: synced data of them is missing."""
+        self._ends = tuple(
+            (partition, replica.last_epoch, replica.last)
+            for partition, replica in sorted(replicas.items())
+            if replica.last
+        )
+        self._meta.on_restored(self._settings, is_damaged=is_damaged)
+        self.loaded_percent = None
+        if self.cluster:
+            self._register(now)
+        else:
+            self._start_bootstrap(now)
+
+    def on_heard_cluster(self, now: float) -> None:
+        """Note that a registered node of this cluster has sent a message."""
+        self._cluster_heard_at = now
+
+    def on_founding(self, message: PeerMessage, now: float) -> list[Event]:
+        """Process a Lock, Locked or Release."""
+        return self._follow(self._bootstrapper.receive(message, now), now) if self._bootstrapper is not None else []
+
+    def on_hello(self, message: messages.Hello, leader: str, now: float) -> list[Event]:
+        """Process the Hello of a node without a cluster."""
+        if self.join_responder is None:
+            return self.on_founding(message, now)
+        if self.incarnation or not self._meta.is_blank:  # else this node may still leave the cluster
+            self.join_responder.on_hello(message, self._table, leader, now)
+        return []
+
+    def on_belonging(self, message: messages.ClusterInfo, now: float) -> list[Event]:
+        """Process the reply or the invitation of a node that belongs to a cluster."""
+        if not self.cluster:
+            return self.on_founding(message, now)
+        self._known_peers = self._known_peers or message.peers
+        if message.leader and not self.incarnation:  # all nodes that this one knows may have left the cluster
+            self.meta_client.on_leader_hint(message.leader, now)
+        return []
+
+    def on_vote_request(self, message: messages.VoteRequest, leader: str, now: float) -> None:
+        """Invite a candidate that was removed from the cluster while it was down. It registers as a new node."""
+        if self.join_responder is not None and self._table is not None and self._table.node(message.sender) is None:
+            self.join_responder.tell(message.peer, self._table, leader, now)
+
+    def on_genesis(self, message: messages.Genesis, now: float) -> list[Event]:
+        """Process the first state of a new cluster. A node that knows a later one ignores it."""
+        if not self.cluster:
+            return self.on_founding(message, now)
+        if message.founding != self.cluster or self.incarnation or self._meta.has_followed:
+            return []
+        return self._accept_genesis(message, now)
+
+    def on_refused(self, address: str, now: float) -> None:
+        """Process that a peer address refuses connections."""
+        if self._bootstrapper is not None:
+            self._bootstrapper.on_refused(address, now)
+
+    def on_other_cluster(self, message: PeerMessage, leader: str, now: float) -> None:
+        """Log a message of another cluster, and reply with the name of this one, so that both sides log it."""
+        text = (
+            f"rejected a {type(message).__name__} of node {message.sender!r} from cluster {message.cluster.hex()}: "
+            f"node {self.me.name} belongs to cluster {self.cluster.hex()}. If one of them has the data directory of "
+            "another cluster, start it with an empty one"
+        )
+        self._event_log.log_limited("warning", f"cluster {message.sender}", text, now)
+        if isinstance(message, messages.MetaRequest | messages.Hello) and self.join_responder is not None:
+            self.join_responder.tell(peer_of(message), self._table, leader, now)
+
+    def on_answer(self, message: messages.MetaReply | messages.HeartbeatReply, source: str, now: float) -> list[Event]:
+        """Process a reply of the meta group from the node with peer address `source`."""
+        found: list[Event] = []
+        for answer in self.meta_client.receive(message, source, now):
+            found += self._on_answered(answer, message.table_version, now)
+        return found
+
+    def on_table(self, table: Table, now: float) -> list[Event]:
+        """Apply a newer table: it may register this node, or another process under its name."""
+        self._table = table
+        row = table.node(self.me.name)
+        if row is not None and row.uuid == self.me.uuid:
+            return self._on_registered(row.incarnation, now)
+        if row is not None and 0 < self.incarnation < row.incarnation:
+            return self._lose_registration(now, _REPLACED)
+        if row is None and 0 < self.incarnation <= table.version:
+            return self._lose_registration(now, "the cluster has removed it after a long absence")
+        return []
+
+    def verify_registration(self, now: float) -> None:
+        """Register again, after gossip about a later incarnation of this node. The meta group decides."""
+        self._register(now)
+
+    def _lose_registration(self, now: float, reason: str) -> list[Event]:
+        """Give up the incarnation, and request a new registration."""
+        self._event_log.log(
+            "error", f"node {self.me.name} lost its registration as incarnation {self.incarnation}: {reason}"
+        )
+        self.incarnation = 0
+        self.meta_client.stop_heartbeats()
+        self.meta_client.forget_requests()
+        self._register(now)
+        return [RegistrationLost()]
+
+    # -- time, out --------------------------------------------------------------------------------------------------
+
+    def next_deadline(self) -> float:
+        """Return when to call `tick` next."""
+        due_at = self.meta_client.next_deadline()
+        if self._bootstrapper is not None:
+            due_at = min(due_at, self._bootstrapper.next_deadline())
+        if self.join_responder is not None:
+            due_at = min(due_at, self.join_responder.next_deadline())
+        return due_at
+
+    def tick(self, leader: str, now: float) -> list[Event]:
+        """Run everything that is due."""
+        found: list[Event] = []
+        if self._bootstrapper is not None and self._bootstrapper.next_deadline() <= now:
+            found = self._follow(self._bootstrapper.tick(now), now)
+            if self._bootstrapper is not None:
+                self._event_log.log_limited("info", "waiting", self.status_reason(), now)
+        if self.meta_client.next_deadline() <= now:
+            self.meta_client.tick(now)
+            found += self._abandon_unreachable_cluster(now)
+            if self.incarnation and self.meta_client.silence(now) > _INTRODUCE_AFTER_S:
+                self._register(now)  # replies may go to another process of this name
+        if self.join_responder is not None:
+            self.join_responder.tick(self._table, leader, now)
+        return found
+
+    def drain(self) -> list[tuple[str, PeerMessage]]:
+        """Return and clear the (peer address, message) pairs to be sent."""
+        outbox, self._outbox = self._outbox, []
+        outbox += self.meta_client.drain()
+        if self._bootstrapper is not None:
+            outbox += self._bootstrapper.drain()
+        if self.join_responder is not None:
+            outbox += self.join_responder.drain()
+        return outbox
+
+    # -- the steps --------------------------------------------------------------------------------------------------
+
+    def _hello(self) -> messages.Hello:
+        return messages.Hello(*BLANK, tuple(self.me), 0, is_answer=False, trouble="")
+
+    def _start_bootstrap(self, now: float) -> None:
+        settings = self._settings
+        self.cluster, self.join_responder, self._known_peers, self._refusal = b"", None, (), ""
+        self.meta_client.forget_requests()
+        self._bootstrapper = Bootstrapper(self.me, settings.seeds, settings.expect, self._rng, now)
+
+    def _enter(self, cluster: bytes, now: float) -> None:
+        """Become a member of a cluster, and register there."""
+        self.cluster = cluster
+        self._bootstrapper = None
+        self._cluster_heard_at = now
+        self.join_responder = JoinResponder(cluster, self._meta.origin)
+        self._register(now)
+
+    def _register(self, now: float) -> None:
+        """Request the registration of this process, with what it has restored from its disk."""
+        if self.loaded_percent is not None:
+            return  # `on_restored` registers it
+        command: tuple[Any, ...] = (commands.REGISTER, tuple(self.me))
+        if self._meta.starts is not None:
+            command = (*command, tuple(Restored(self._meta.starts.states, self._ends)))
+        self.meta_client.request(command, now, persists=True)
+
+    def _abandon_unreachable_cluster(self, now: float) -> list[Event]:
+        """Leave a cluster that never registered this node and has not replied for `_ABANDON_AFTER_S`."""
+        if not (self.cluster and self._meta.is_blank and now - self._cluster_heard_at > _ABANDON_AFTER_S):
+            return []
+        name = self.cluster.hex()
+        self._event_log.log("warning", f"cluster {name} does not reply: looking for another cluster")
+        self._table = None
+        self._start_bootstrap(now)
+        return [ClusterAbandoned()]
+
+    def _follow(self, events: list[BootstrapEvent], now: float) -> list[Event]:
+        found: list[Event] = []
+        for event in events:
+            if isinstance(event, Ready):
+                found += self._create_cluster(event, now)
+            elif isinstance(event, GenesisReceived):
+                found += self._accept_genesis(event.genesis, now)
+            elif isinstance(event, Conflict):
+                self._event_log.log_limited(
+                    "error", "conflict", f"node {self.me.name} cannot bootstrap a cluster: {event.text}", now
+                )
+            elif isinstance(event, ClusterFound):
+                self._known_peers = event.peers
+                self._event_log.log("info", f"node {self.me.name} joins cluster {event.cluster.hex()}")
+                self._enter(event.cluster, now)
+                if event.peers:
+                    self.meta_client.on_leader_hint(event.peers[0], now)
+        return found
+
+    def _create_cluster(self, ready: Ready, now: float) -> list[Event]:
+        """Create a cluster of the nodes that have all agreed to it."""
+        settings, members = self._settings, ready.members
+        command = founding_command(
+            ready.founding, members, settings.partitions, settings.copies, settings.on_total_loss
+        )
+        names = ", ".join(sorted(node.name for node in members))
+        self._event_log.log("info", f"node {self.me.name} bootstraps cluster {ready.founding.hex()}: {names}")
+        found = self._begin(genesis(founding_configuration(members), command), now)
+        self._meta.stand()
+        assert self.join_responder is not None
+        assert self._table is not None
+        self.join_responder.announce(self._table, self.me.name)
+        return found
+
+    def _accept_genesis(self, message: messages.Genesis, now: float) -> list[Event]:
+        origin = read_genesis(message.configuration, message.state)
+        table = self._meta.check_origin(origin)
+        row = table.node(self.me.name)
+        if table.cluster != message.founding or row is None or row.voter != self.me.voter:
+            raise RemoteProtocolError(f"a new cluster without this node, {self.me.name}")
+        self._event_log.log("info", f"node {self.me.name} is one of the first members of cluster {table.cluster.hex()}")
+        return self._begin(origin, now)
+
+    def _begin(self, origin: Snapshot, now: float) -> list[Event]:
+        """Start as one of the first members. The elected leader registers the node later."""
+        self._table = self._meta.begin(origin, now)
+        self._enter(self._table.cluster, now)
+        self.join_responder = JoinResponder(self.cluster, origin)
+        return [ClusterCreated(self._table)]
+
+    def _on_answered(self, answer: RequestCompleted, version: int, now: float) -> list[Event]:
+        command, result = answer
+        if command[0] in (commands.ALTER_ISR, commands.HANDOVER):
+            return [RequestAnswered(command[3], version)] if command[2] == self.incarnation else []
+        if command[0] != commands.REGISTER:
+            return [answer]
+        if result.outcome == Outcome.DONE:
+            return self._on_registered(result.value, now)
+        if self.incarnation:  # a refusal means that another process is registered under this name
+            return self._lose_registration(now, _REPLACED) if result.outcome == Outcome.REFUSED else []
+        self._refusal, self._refused_since = result.text, min(self._refused_since, now)
+        has_restarted = self._meta.starts is not None and len(self._meta.starts.states) > 1
+        if not has_restarted or now - self._refused_since >= _FENCED_WITHIN_S:
+            text = f"registration of node {self.me.name} refused: {result.text}"
+            self._event_log.log_limited("warning", "refused", text, now)
+        return []
+
+    def _on_registered(self, incarnation: int, now: float) -> list[Event]:
+        if incarnation <= self.incarnation:
+            return []
+        self.incarnation, self._refusal = incarnation, ""
+        self._meta.on_registered(self.cluster)
+        self.meta_client.start_heartbeats(now)
+        self._event_log.log("info", f"node {self.me.name} was registered as incarnation {incarnation}")
+        return [Registered(incarnation)]
+
+    def _contact_addresses(self) -> Sequence[str]:
+        """Return the peer addresses to ask for the leader of the meta group, voters first."""
+        if self._meta.is_leader:
+            return (self.me.peer,)  # so a single voter always reaches itself
+        table = self._table
+        voters = [row.peer for row in table.nodes if row.voter in table.voters] if table is not None else []
+        return [address for address in (*voters, *self._known_peers, *self._settings.seeds) if address != self.me.peer]
+
+
+def peer_of(message: messages.MetaRequest | messages.Hello) -> str:
+    """Return the peer address in the registration that a message contains; empty if there is none."""
+    try:
+        tree = message.profile if isinstance(message, messages.Hello) else message.command[1]
+        return read_registration(tree).peer
+    except (ValueError, TypeError, LookupError):
+        return ""

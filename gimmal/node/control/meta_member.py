@@ -1,0 +1,428 @@
+"""This node's member of the meta group: its vote and its log, if it has any, and the leader's duties.
+
+It replies to heartbeats and requests of other nodes. The leader decides about them; other members name the leader. The
+leader grants a lease by its reply to a heartbeat, as soon as a quorum has confirmed its leadership after that
+heartbeat.
+
+`unsaved` returns the data that has to be in the journal before any message is sent.
+"""
+
+import math
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from gimmal.cluster.meta import commands
+from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters, FencingInput, Suspicions
+from gimmal.cluster.meta.commands import STARTS_MAX, Outcome, Result, are_starts
+from gimmal.cluster.meta.group import GENESIS_INDEX, Decided, Deposed, Elected, Event, MetaGroup
+from gimmal.cluster.meta.lease_grants import LeaseGrants, PendingHeartbeat
+from gimmal.cluster.meta.state import MetaState
+from gimmal.cluster.raft import (
+    Identity,
+    RaftParameters,
+    Role,
+    Save,
+    Snapshot,
+    Stored,
+    read_journal,
+    rewritten,
+    save_of,
+)
+from gimmal.cluster.raft.parameters import DiskGrace
+from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, UNSYNCED, NodeRow, Table
+from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.types import Incarnation
+from gimmal.wire import checks, limits
+from gimmal.wire.peer_messages import (
+    BLANK,
+    Heartbeat,
+    HeartbeatReply,
+    MetaReply,
+    MetaRequest,
+    PeerMessage,
+    RaftMessage,
+    SuggestTransfers,
+)
+
+if TYPE_CHECKING:
+    from random import Random
+
+    from gimmal.node.config import NodeSettings
+
+# Knows how much of the acknowledged writes a restored log has, from the processes that have written it.
+#
+# The journal lists the last start of the node's process that was registered, and all later ones: one of them may have
+# been registered without a reply. If the start in the cluster table is not in the list, the directory is an older copy.
+#
+# An acknowledged write is in the page cache at least. So the log of the next process is complete, unless the machine
+# has lost power before the log was synced.
+
+
+class ProcessStarts(NamedTuple):
+    """The starts of a node's process, as the journal has them.
+
+    - `states`: (uuid, state) of each start, the last one at the end. The state is `COMPLETE`, `UNSYNCED` or `DAMAGED`:
+      how much of the writes that this start has acknowledged is in the log.
+    - `boot_id`: identifies the time since the machine was started; empty if that is unknown.
+    - `is_synced`: whether all acknowledged writes are on the disk.
+    """
+
+    states: tuple[tuple[bytes, int], ...] = ()
+    boot_id: str = ""
+    is_synced: bool = True
+
+    @classmethod
+    def from_wire(cls, tree: tuple[Any, ...]) -> "ProcessStarts":
+        """Return the starts in the journal of a node.
+
+        Raises:
+            ConfigError: they are malformed.
+        """
+        try:
+            starts = cls(*tree)
+            is_valid = are_starts(starts.states) and checks.is_name(starts.boot_id) and checks.is_flag(starts.is_synced)
+        except (ValueError, TypeError):
+            is_valid = False
+        if not is_valid:
+            raise ConfigError("the journal is damaged: the starts of the process are malformed")
+        return starts
+
+    def followed_by(self, uuid: bytes, boot_id: str, *, syncs_writes: bool, is_damaged: bool) -> "ProcessStarts":
+        """Return the starts with that of a process that has restored the log, and has synced what it has read."""
+        is_cached = bool(boot_id) and boot_id == self.boot_id
+        state = DAMAGED if is_damaged else COMPLETE if self.is_synced or is_cached else UNSYNCED
+        earlier = [(start, max(state, known)) for start, known in self.states]
+        if len(earlier) == STARTS_MAX:
+            del earlier[1]  # not the first one, which was registered
+        return ProcessStarts((*earlier, (uuid, COMPLETE)), boot_id, syncs_writes)
+
+    def after_registration(self) -> "ProcessStarts":
+        """Return the starts after the last one was registered."""
+        return self._replace(states=self.states[-1:])
+
+
+_NO_CLUSTER: Final = bytes(16)
+"""The cluster id in the journal of a node without a cluster."""
+
+
+class MetaMember:
+    """One member of the meta group. `journal` is the content of the node's data directory.
+
+    `starts` are those of the node's process: the earlier ones until `on_restored`, and None if it stores no replicas.
+    `replicas_max`, on the leader, says how many replicas each node has room for, as of its last heartbeat.
+    """
+
+    def __init__(self, settings: "NodeSettings", journal: bytes, rng: "Random", now: float) -> None:
+        found = read_journal(journal)
+        self._journal_bytes = self._next_journal_bytes = found.length
+        self._saved_identity = found.identity
+        identity = found.identity or Identity(_NO_CLUSTER, f"{settings.name}/{settings.uuid.hex()}")
+        self.cluster = identity.cluster if identity.cluster != _NO_CLUSTER else b""
+        self.voter = identity.voter
+        self.starts = ProcessStarts.from_wire(identity.starts) if settings.stores_replicas else None
+        self.disk_grace = DiskGrace()
+        self._parameters = RaftParameters(disk_grace=self.disk_grace)
+        self.group = MetaGroup(self.voter, found.stored, self._parameters, rng, now)
+        self.autopilot = Autopilot(AutopilotParameters(lost_after_s=settings.lost_after_s, disk_grace=self.disk_grace))
+        self.replicas_max: dict[str, int] = {}
+        self._grants = LeaseGrants()
+        self._name = settings.name
+        self._peer = settings.peer
+        self._is_durable = settings.is_durable
+        self._rng = rng
+        self._has_new_log = False
+        self._campaigns = False
+        self._outbox: list[tuple[str, PeerMessage]] = []
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node leads the meta group."""
+        return self.group.raft.role is Role.LEADER
+
+    @property
+    def role(self) -> str:
+        """The role of this node in the meta group: leader, voter, learner or none."""
+        raft = self.group.raft
+        if self.is_leader:
+            return "leader"
+        if self.voter in raft.configuration.voters:
+            return "voter"
+        return "learner" if self.voter in raft.configuration.learners else "none"
+
+    @property
+    def leader(self) -> str:
+        """The voter that leads, if this member knows it; else empty."""
+        return self.group.raft.leader or ""
+
+    # -- start -----------------------------------------------------------------------------------------------------
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether this node has neither voted nor registered in any cluster."""
+        raft = self.group.raft
+        return not self.cluster and raft.term == 0 and raft.last_index == 0
+
+    @property
+    def origin(self) -> Snapshot | None:
+        """The first snapshot of the cluster, if this node still has it."""
+        snapshot = self.group.raft.log.snapshot
+        return snapshot if snapshot.index == GENESIS_INDEX else None
+
+    @property
+    def has_followed(self) -> bool:
+        """Whether the meta group has had a leader that this voter has entries of."""
+        return self.group.raft.last_index > GENESIS_INDEX
+
+    def check_origin(self, origin: Snapshot) -> Table:
+        """Return the first table of a cluster; raise RemoteProtocolError if the snapshot has none."""
+        table = MetaState.from_wire(origin.state).table
+        if table is None:
+            raise RemoteProtocolError("a new cluster without a table")
+        return table
+
+    def begin(self, origin: Snapshot, now: float) -> Table:
+        """Start as one of the first members of a cluster. Votes that this voter has already given stay valid."""
+        table = self.check_origin(origin)
+        raft = self.group.raft
+        self.cluster = table.cluster
+        if self.voter in origin.configuration.voters and raft.last_index == 0:
+            vote = raft.vote if raft.term >= origin.term else None
+            stored = Stored(max(raft.term, origin.term), vote, origin, ())
+            self.group = MetaGroup(self.voter, stored, self._parameters, self._rng, now)
+            self._has_new_log = True
+        return table
+
+    def stand(self) -> None:
+        """Start an election with the next `tick`, without waiting for the election timeout."""
+        self._campaigns = True
+
+    def on_restored(self, settings: "NodeSettings", *, is_damaged: bool) -> None:
+        """Save that this process has restored the replicas. `is_damaged`: synced data of them is missing."""
+        assert self.starts is not None, "the node stores its replicas"
+        self.starts = self.starts.followed_by(
+            settings.uuid, settings.boot_id, syncs_writes=settings.syncs_writes, is_damaged=is_damaged
+        )
+
+    def on_bound(self, cluster: bytes) -> None:
+        """Make the membership in a cluster permanent: save it in the journal, also without a vote."""
+        self.cluster = cluster
+
+    def on_registered(self, cluster: bytes) -> None:
+        """Save the membership in a cluster, and that it has registered this process."""
+        self.on_bound(cluster)
+        self.starts = self.starts.after_registration() if self.starts is not None else None
+
+    # -- in ---------------------------------------------------------------------------------------------------------
+
+    def receive(self, message: RaftMessage, now: float) -> list[Event]:
+        """Process a Raft message; raise RemoteProtocolError if it is malformed."""
+        events = self._follow(self.group.receive(message, now), now)
+        self._grant()
+        if not self.cluster and self.group.raft.unsaved() is not None:
+            self.on_bound(message.cluster)  # a voter belongs to the cluster in which it has voted
+        return events
+
+    def on_heartbeat(self, message: Heartbeat, address: str, leader: str, now: float) -> None:
+        """Process a heartbeat: queue it for a lease if the node may have one, else reply with the leader's address."""
+        node = Incarnation(message.sender, message.source)
+        row = self._row_of(node) if self.is_leader else None
+        if row is not None:
+            self.autopilot.on_heartbeat(*node, now)
+            self.replicas_max[node.name] = message.replicas_max
+            if row.status == ALIVE and self.autopilot.accept(*node, now):
+                self._grants.on_heartbeat(PendingHeartbeat(node, message.number, address, self.group.raft.round))
+                if self.group.raft.configuration.voters == (self.voter,):
+                    self.group.raft.start_round(now)  # a single voter is a quorum
+                self._grant()
+                return
+        self._answer(PendingHeartbeat(node, message.number, address, 0), leader, is_granted=False)
+
+    def _row_of(self, node: Incarnation) -> NodeRow | None:
+        """Return the row of a node if it has this incarnation."""
+        row = self.group.table.node(node.name) if self.group.table is not None else None
+        return row if row is not None and row.incarnation == node.number else None
+
+    def _grant(self) -> None:
+        """Reply to the heartbeats after which a quorum has confirmed this leader.
+
+        A new leader waits until an entry of its own term is applied: before that, it does not know which nodes an
+        earlier leader has fenced. The header of a grant names the table by which it was decided, or a newer one.
+        """
+        raft = self.group.raft
+        if self._grants and raft.has_committed_in_term:
+            for heartbeat in self._grants.due(raft.confirmed_round):
+                row = self._row_of(heartbeat.node)
+                is_alive = row is not None and row.status == ALIVE
+                is_granted = is_alive and self.autopilot.may_be_granted(*heartbeat.node)
+                self._answer(heartbeat, self._peer, is_granted=is_granted)
+
+    def _answer(self, heartbeat: PendingHeartbeat, leader: str, *, is_granted: bool) -> None:
+        if heartbeat.address:
+            reply = HeartbeatReply(*BLANK, heartbeat.number, leader, is_granted)
+            reply.destination = heartbeat.node.number
+            self._outbox.append((heartbeat.address, reply))
+
+    def on_request(self, message: MetaRequest, address: str, leader: str, now: float) -> None:
+        """Decide about a request, or reply with the leader's address."""
+        command = message.command
+        ticket = (address, message.number)
+        if not (commands.is_well_formed(command) and _is_allowed(message)):
+            result: Result | None = Result(Outcome.MALFORMED, 0, "not a command for nodes")
+        elif not self.is_leader:
+            result = Result(Outcome.NOT_LEADER)
+        else:
+            is_up_to_date = self.group.raft.has_committed_in_term  # else decisions of earlier leaders may be missing
+            result = self.group.state.answer_without_entry(command) if is_up_to_date else None
+            if command[0] == commands.FENCE:
+                result = self._on_own_fencing(Incarnation(message.sender, message.source), now)
+            elif command[0] == commands.REGISTER:
+                self._on_restarted(command)
+            result = result or self.group.request(ticket, command, now)
+        if result is not None:
+            self._reply(ticket, result, leader)
+
+    def _on_restarted(self, command: tuple[Any, ...]) -> None:
+        """Fence the earlier process of a node sooner if the command to register a later one has its replicas."""
+        row = self.group.table.node(command[1][0]) if self.group.table is not None else None
+        if row is not None and row.status == ALIVE and row.uuid in dict(commands.read_restored(command).starts[:-1]):
+            self.autopilot.on_replaced(row.name, row.incarnation)
+
+    def _on_own_fencing(self, node: Incarnation, now: float) -> Result:
+        """Fence a node at its own request when its lease has expired. The node learns the result from the table."""
+        row = self._row_of(node)
+        if row is None:
+            return Result(Outcome.REFUSED, 0, f"{node.name} is not registered as incarnation {node.number}")
+        if row.status != ALIVE:
+            return Result(Outcome.DONE)
+        self.autopilot.on_leaving(*node, now)
+        return Result(Outcome.UNDECIDED, 0, f"{node.name} will be fenced when its lease has expired")
+
+    def on_unreachable(self, row: NodeRow, now: float, *, is_gone: bool) -> None:
+        """Process that a node does not answer. With `is_gone`, its process has ended."""
+        if self.is_leader and is_gone:
+            self.autopilot.on_connection_refused(row.name, row.incarnation, now)
+        elif row.voter == self.group.raft.leader:
+            self.group.raft.on_leader_gone(now)
+
+    # -- time -------------------------------------------------------------------------------------------------------
+
+    def next_deadline(self) -> float:
+        """Return when to call `tick` next."""
+        if self._campaigns:
+            return -math.inf
+        due_at, watches_at = self.group.raft.next_deadline(), self.autopilot.next_deadline()
+        return watches_at if watches_at < due_at and self.group.table is not None else due_at
+
+    def tick(self, incarnation: int, suspicions: Suspicions, now: float) -> list[Event]:
+        """Run everything that is due. `incarnation` is that of this node."""
+        events = self._follow(self.group.campaign(now) if self._campaigns else self.group.tick(now), now)
+        self._campaigns = False
+        self._grant()
+        table, raft = self.group.table, self.group.raft
+        if self.is_leader and table is not None and self.autopilot.next_deadline() <= now:
+            is_settled = raft.has_committed_in_term and raft.commit_index == raft.last_index
+            view = FencingInput(Incarnation(self._name, incarnation), table, is_settled)
+            fencing = self.autopilot.fencing_commands(view, suspicions, now)
+            removal = self.autopilot.removal_commands(view, raft, now)
+            for command in (*fencing, *removal, *self.autopilot.election_commands(table, now)):
+                if self.group.request(None, command, now) is None:
+                    self.autopilot.on_proposed(command)
+            reassignment = self.autopilot.reassignment(table, self.replicas_max, now)
+            if reassignment is not None and self.group.request(None, reassignment, now) is not None:
+                self.autopilot.on_decided(reassignment)
+            self._suggest_transfers(table, now)
+            configuration = self.autopilot.next_configuration(raft, table, now)
+            if configuration is not None:
+                raft.propose_configuration(configuration, now)
+        return events
+
+    def _suggest_transfers(self, table: Table, now: float) -> None:
+        """Suggest leadership transfers to the leaders of partitions."""
+        changes: dict[str, list[tuple[int, int, int, str]]] = {}
+        for partition, target in self.autopilot.leader_moves(table, self.replicas_max, now):
+            row = table.partitions[partition]
+            if row.leader is not None:
+                changes.setdefault(row.leader, []).append((partition, row.epoch, row.version, target))
+        for leader, transfers in changes.items():
+            node = table.node(leader)
+            if node is not None:
+                message = SuggestTransfers(*BLANK, tuple(transfers))
+                message.destination = node.incarnation
+                self._outbox.append((node.peer, message))
+
+    # -- out --------------------------------------------------------------------------------------------------------
+
+    def unsaved(self) -> Save | None:
+        """Return the data that must be in the journal before any message is sent, or None.
+
+        A node without a cluster saves its identity as a voter: a new cluster may count on its vote.
+        """
+        raft = self.group.raft
+        unsaved = raft.unsaved()
+        identity = self._identity()
+        has_to_rewrite = self._has_new_log or identity != self._saved_identity
+        if unsaved is None and not has_to_rewrite:
+            return None
+        if not self._is_durable:
+            return Save(b"", replaces=False)
+        if has_to_rewrite or unsaved is None:
+            save = rewritten(identity, raft.stored)
+        else:
+            save = save_of(identity, unsaved, self._journal_bytes)
+        self._next_journal_bytes = len(save.data) + (0 if save.replaces else self._journal_bytes)
+        return save
+
+    def _identity(self) -> Identity:
+        return Identity(self.cluster or _NO_CLUSTER, self.voter, tuple(self.starts or ()))
+
+    def on_saved(self, now: float) -> list[Event]:
+        """Continue after the journal holds the data that `unsaved` returned."""
+        self._saved_identity, self._has_new_log = self._identity(), False
+        self._journal_bytes = self._next_journal_bytes
+        events = self._follow(self.group.on_saved(now), now)
+        self._grant()
+        return events
+
+    def drain(self) -> list[tuple[str, PeerMessage]]:
+        """Return and clear the (peer address, message) pairs to be sent."""
+        outbox, self._outbox = self._outbox, []
+        return outbox
+
+    # -- events -----------------------------------------------------------------------------------------------------
+
+    def _follow(self, events: list[Event], now: float) -> list[Event]:
+        for event in events:
+            if isinstance(event, Decided):
+                if event.ticket is None:
+                    self.autopilot.on_decided(event.command)
+                else:
+                    self._reply(event.ticket, event.result, self._peer if self.is_leader else "")
+            elif isinstance(event, Elected):
+                self.autopilot.start(now)
+                self.replicas_max = {}
+                self._announce_leader()
+            elif isinstance(event, Deposed):
+                self.autopilot.stop()
+                for heartbeat in self._grants.give_up():
+                    self._answer(heartbeat, "", is_granted=False)
+        return events
+
+    def _announce_leader(self) -> None:
+        """Send the address of the new leader to all nodes, so that none misses heartbeats while it searches."""
+        for row in self.group.table.nodes if self.group.table is not None else ():
+            self._answer(
+                PendingHeartbeat(Incarnation(row.name, row.incarnation), 0, row.peer, 0), self._peer, is_granted=False
+            )
+
+    def _reply(self, ticket: tuple[str, int], result: Result, leader: str) -> None:
+        address, number = ticket
+        if address:
+            text = result.text[: limits.TEXT_BYTES_MAX]
+            self._outbox.append((address, MetaReply(*BLANK, number, int(result.outcome), result.value, text, leader)))
+
+
+def _is_allowed(message: MetaRequest) -> bool:
+    """Return whether a node may request a command. A node can request only its own fencing."""
+    command = message.command
+    if command[0] == commands.FENCE:
+        return command[1:] == (message.sender, message.source)
+    return command[0] in commands.FROM_NODES

@@ -1,0 +1,597 @@
+"""The cluster side of a node: passes each message of other nodes to its component, and writes the headers of replies.
+
+    NodeLifecycle  the cluster that this node belongs to, and its incarnation
+    Membership     gossip about failed nodes
+    MetaMember     this node's member of the meta group
+    TableSync      the newest table
+
+It contains only the rules for which messages count: messages of other clusters and messages for another incarnation
+are rejected, except Raft messages: a voter outlives the incarnations of its node.
+
+`has_work` is True after any event for one of the components. In other turns no component is asked for anything.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from gimmal.cluster.membership import Event as MembershipEvent
+from gimmal.cluster.membership import LaterLifeRumored, MemberDead, Membership, MembershipParameters, Profile
+from gimmal.cluster.meta import commands
+from gimmal.cluster.meta.client import MetaClient, RequestCompleted
+from gimmal.cluster.meta.commands import Outcome, Result, is_well_formed
+from gimmal.cluster.meta.group import Deposed, Elected, TableChanged
+from gimmal.cluster.meta.group import Event as MetaEvent
+from gimmal.cluster.raft import Save
+from gimmal.cluster.table import FENCED, Table
+from gimmal.cluster.table_sync import TableSync
+from gimmal.errors import RemoteProtocolError
+from gimmal.node.config import NodeSettings
+from gimmal.node.control.lifecycle import (
+    ClusterAbandoned,
+    ClusterCreated,
+    Event,
+    NodeLifecycle,
+    Registered,
+    RegistrationLost,
+    RequestAnswered,
+    peer_of,
+)
+from gimmal.node.control.meta_member import MetaMember
+from gimmal.node.event_log import EventLog, table_changes
+from gimmal.replication.alter_partition import AlterPartitionRequest
+from gimmal.replication.controlled_shutdown import LeadershipTransfer
+from gimmal.types import Incarnation
+from gimmal.wire import limits
+from gimmal.wire import peer_messages as messages
+from gimmal.wire.peer_messages import PeerMessage, RaftMessage
+
+if TYPE_CHECKING:
+    from random import Random
+
+# Forwards the commands of operators to the meta group, and returns the results.
+#
+# A client sends an `AdminRequest` to any node, which forwards it to the leader of the meta group. Equal commands that
+# wait at the same time share one result. After `_TIMEOUT_S` without a reply the result is UNDECIDED: the command may
+# still be executed, and can be sent again safely.
+
+
+_TIMEOUT_S: Final = 4.0
+_WAITING_MAX: Final = 64
+
+
+class _Pending(NamedTuple):
+    peer: bytes
+    command: tuple[Any, ...]
+    until: float
+
+
+class AdminRequests:
+    """The commands that wait for a result. `peer` names the client that gets it."""
+
+    def __init__(self, meta_client: MetaClient) -> None:
+        self._meta_client = meta_client
+        self._waiting: list[_Pending] = []
+        self._outbox: list[tuple[bytes, Result]] = []
+
+    def add(self, peer: bytes, command: tuple[Any, ...], trouble: str, now: float) -> None:
+        """Forward a command. `trouble` is the reason why this node cannot, or empty."""
+        if not (is_well_formed(command) and command[0] in commands.FROM_OPERATORS):
+            self._outbox.append((peer, Result(Outcome.MALFORMED, 0, "not a command for operators")))
+        elif trouble:
+            self._outbox.append((peer, Result(Outcome.NOT_LEADER, 0, trouble)))
+        elif len(self._waiting) >= _WAITING_MAX:
+            self._outbox.append(
+                (peer, Result(Outcome.REFUSED, 0, f"{_WAITING_MAX} commands of operators are waiting; retry"))
+            )
+        else:
+            self._waiting.append(_Pending(peer, command, now + _TIMEOUT_S))
+            self._meta_client.request(command, now)
+
+    def on_answered(self, command: tuple[Any, ...], result: Result) -> None:
+        """Return the result of a command to all clients that wait for it."""
+        self._outbox += [(pending.peer, result) for pending in self._waiting if pending.command == command]
+        self._waiting = [pending for pending in self._waiting if pending.command != command]
+
+    def next_deadline(self) -> float:
+        """Return when to call `tick` next."""
+        return self._waiting[0].until if self._waiting else math.inf
+
+    def tick(self, now: float) -> None:
+        """Give up commands whose timeout has passed."""
+        while self._waiting and self._waiting[0].until <= now:
+            peer, command, _ = self._waiting.pop(0)
+            if all(pending.command != command for pending in self._waiting):
+                self._meta_client.withdraw(command)
+            text = f"no reply from the leader of the meta group within {_TIMEOUT_S:g} s; retry"
+            self._outbox.append((peer, Result(Outcome.UNDECIDED, 0, text)))
+
+    def drain(self) -> list[tuple[bytes, Result]]:
+        """Return and clear the (client, result) pairs."""
+        outbox, self._outbox = self._outbox, []
+        return outbox
+
+
+# Resolves the names of nodes and voters to peer addresses.
+#
+# The table is the first source. It can be older than the messages of voters, and it lacks nodes that have not
+# registered yet; for those, Raft messages and gossip are used.
+
+
+class PeerAddresses:
+    """Peer addresses as one node knows them. An empty string stands for an unknown address.
+
+    The control plane sets `tracking` and `membership` when it replaces its own.
+    """
+
+    def __init__(self, lifecycle: NodeLifecycle, meta: MetaMember, tracking: TableSync) -> None:
+        self.tracking = tracking
+        self.membership: Membership | None = None
+        self._me = lifecycle.me
+        self._meta_client = lifecycle.meta_client
+        self._meta = meta
+        self._address_by_voter: dict[str, str] = {}  # from Raft messages, the least recent first
+
+    def on_raft_message(self, message: RaftMessage) -> None:
+        """Store the address from which a voter writes."""
+        self._address_by_voter.pop(message.voter, None)
+        if len(self._address_by_voter) >= limits.VOTERS_MAX:
+            del self._address_by_voter[next(iter(self._address_by_voter))]
+        self._address_by_voter[message.voter] = message.peer
+
+    def on_table(self) -> None:
+        """Drop the stored addresses of voters, which are older than the new table, except that of the leader.
+
+        The table may come from the leader's message that is being processed.
+        """
+        leader = self._meta.leader
+        self._address_by_voter = {voter: peer for voter, peer in self._address_by_voter.items() if voter == leader}
+
+    def of_node(self, name: str) -> str:
+        """Return the address of a node."""
+        if name == self._me.name:
+            return self._me.peer
+        table = self.tracking.table
+        row = table.node(name) if table is not None else None
+        if row is not None:
+            return row.peer
+        return (self.membership.peer_of(name) or "") if self.membership is not None else ""
+
+    def of_voter(self, voter: str) -> str:
+        """Return the address of a voter; if it is unknown, that of the node whose name the voter has."""
+        known = self._address_by_voter.get(voter) or self._meta.group.address_of(voter)
+        return known or self.of_node(voter.rpartition("/")[0])
+
+    def of_meta_leader(self, now: float) -> str:
+        """Return the address of the meta group's leader, from this node's Raft member or a recent reply of it."""
+        if self._meta.is_leader:
+            return self._me.peer  # the log may hold the address of an earlier incarnation
+        address = self.of_voter(self._meta.leader) or self._meta_client.leader(now)
+        return "" if address == self._me.peer else address  # else a deposed leader would name itself
+
+    def of_sender(self, message: PeerMessage) -> str:
+        """Return the address of a message's sender; if it has another incarnation than in the table, of the leader."""
+        table = self.tracking.table
+        row = table.node(message.sender) if table is not None else None
+        is_current = row is None or row.incarnation == message.source
+        return (self.of_node(message.sender) if is_current else "") or self._meta_client.believed
+
+
+_REQUEST_FENCING_EVERY_S: Final = 1.0
+
+_FROM_LEADERS: Final = (messages.Append, messages.ConsumersLastSeen)
+"""Messages of leaders that wait for this node. With an older table it cannot accept them."""
+
+_Handler = Callable[[Any, float], None]
+
+
+class ControlPlane:
+    """The cluster side of one node. `journal` is the content of its data directory, empty without one."""
+
+    def __init__(self, settings: NodeSettings, journal: bytes, rng: "Random", now: float) -> None:
+        self.has_work = True
+        self._wakes_at_s = -math.inf  # as of the end of the last turn with work
+        self.event_log = EventLog()
+        self.tracking = TableSync(rng)
+        self.meta = MetaMember(settings, journal, rng, now)
+        self.lifecycle = NodeLifecycle(settings, self.meta, self.event_log, rng, now)
+        self.membership: Membership | None = None
+        self.addresses = PeerAddresses(self.lifecycle, self.meta, self.tracking)
+        self._admin_requests = AdminRequests(self.lifecycle.meta_client)
+        self._rng = rng
+        self._meta_leader = ""
+        self._requests_fencing_at_s = -math.inf
+        self._suggested_transfers: tuple[tuple[int, int, int, str], ...] = ()
+        self._for_replicas: list[PeerMessage] = []
+        self._request_answers: list[tuple[int, int]] = []
+        self._to_self: list[PeerMessage] = []  # messages of this node to itself, for the next `tick`
+        self._handlers = self._all_handlers()
+        if self.meta.group.table is not None:
+            self.tracking.adopt(self.meta.group.table)
+
+    # -- state ------------------------------------------------------------------------------------------------------
+
+    @property
+    def cluster(self) -> bytes:
+        """The id of this node's cluster; empty without one."""
+        return self.lifecycle.cluster
+
+    @property
+    def incarnation(self) -> int:
+        """The incarnation of this node; 0 while it is not registered."""
+        return self.lifecycle.incarnation
+
+    @property
+    def table(self) -> Table | None:
+        """The newest table."""
+        return self.tracking.table
+
+    def status_reason(self) -> str:
+        """Return why this node does not serve; empty if it does."""
+        return self.lifecycle.status_reason()
+
+    def facts(self) -> dict[str, int | str]:
+        """Return the part of the node's status that describes its cluster."""
+        nodes = self.table.nodes if self.table is not None else ()
+        counters = self.event_log.counters
+        return {
+            "state": self.lifecycle.state(),
+            "why": self.status_reason(),
+            "cluster": self.cluster.hex(),
+            "incarnation": self.incarnation,
+            "table_version": self.tracking.version,
+            "meta_role": self.meta.role,
+            "meta_term": self.meta.group.raft.term,
+            "nodes_alive": sum(row.status != FENCED for row in nodes),
+            **self.meta.autopilot.rebalancer.facts(),
+            "rejected_messages": counters["other_cluster"] + counters["other_incarnation"],
+        }
+
+    @property
+    def is_fenced(self) -> bool:
+        """Whether this node is fenced in the newest table."""
+        return self.lifecycle.state() == "fenced"
+
+    @property
+    def lease_grants(self) -> object:
+        """The grants of this node's lease: another object after each change."""
+        return self.lifecycle.meta_client.lease.grants
+
+    def lease_until(self) -> float:
+        """Return when the lease expires, in seconds; minus infinity without a lease."""
+        return self.lifecycle.meta_client.lease.valid_until(self.tracking.version)
+
+    def accusers(self, name: str) -> tuple[str, ...]:
+        """Return the members that suspect a node now, independently of each other."""
+        return self.membership.accusers(name) if self.membership is not None else ()
+
+    def is_well(self, name: str) -> bool:
+        """Return whether gossip holds a member neither for suspect nor for dead."""
+        return self.membership is None or self.membership.is_well(name)
+
+    # -- requests to the meta group ---------------------------------------------------------------------------------
+
+    def alter_partitions(self, request: AlterPartitionRequest, now: float) -> None:
+        """Request other in-sync sets or other leaders of partitions that this node leads."""
+        code = commands.HANDOVER if request.is_handover else commands.ALTER_ISR
+        self._request((code, self.lifecycle.me.name, self.incarnation, request.number, request.changes), now)
+
+    def request_own_fencing(self, now: float) -> None:
+        """Request that this node is fenced, at most once a second: it is about to stop and leads no partition."""
+        if now >= self._requests_fencing_at_s:
+            self._requests_fencing_at_s = now + _REQUEST_FENCING_EVERY_S
+            self._request((commands.FENCE, self.lifecycle.me.name, self.incarnation), now)
+
+    def _request(self, command: tuple[Any, ...], now: float) -> None:
+        self.has_work = True
+        self.lifecycle.meta_client.request(command, now)
+
+    def take_request_answers(self) -> Sequence[tuple[int, int]]:
+        """Return and clear (request number, table version) of the decided `alter_partitions` requests."""
+        taken, self._request_answers = self._request_answers, []
+        return taken
+
+    def take_suggested_transfers(self) -> list[LeadershipTransfer]:
+        """Return and clear the leadership transfers that the meta group suggests and the table still allows."""
+        suggested, self._suggested_transfers = self._suggested_transfers, ()
+        rows = self.table.partitions if self.table is not None else ()
+        return [
+            LeadershipTransfer(partition, epoch, version, target)
+            for partition, epoch, version, target in suggested
+            if partition < len(rows)
+            and (rows[partition].leader, rows[partition].epoch, rows[partition].version)
+            == (self.lifecycle.me.name, epoch, version)
+        ]
+
+    def operate(self, peer: bytes, command: tuple[Any, ...], now: float) -> None:
+        """Forward an operator's command to the meta group; the result comes with `drain_for_operators`."""
+        self.has_work = True
+        self._admin_requests.add(peer, command, "" if self.incarnation else self.status_reason(), now)
+
+    def drain_for_operators(self) -> list[tuple[bytes, Result]]:
+        """Return and clear the (client, result) pairs of operators' commands."""
+        return self._admin_requests.drain()
+
+    # -- in ---------------------------------------------------------------------------------------------------------
+
+    def receive(self, message: PeerMessage, now: float) -> None:
+        """Process a message of another node."""
+        handler, is_for_strangers = self._handlers[type(message)]
+        cluster = self.lifecycle.cluster
+        if message.cluster and cluster and message.cluster != cluster:
+            self.event_log.counters["other_cluster"] += 1
+            self.lifecycle.on_other_cluster(message, self.addresses.of_meta_leader(now), now)
+        elif message.destination not in (0, self.lifecycle.incarnation):
+            self.event_log.counters["other_incarnation"] += 1
+        elif is_for_strangers or (cluster and message.cluster == cluster):
+            try:
+                handler(message, now)
+            except RemoteProtocolError as error:
+                self.on_bad_message(message, error, now)
+            if message.cluster == self.lifecycle.cluster:
+                self._on_header(message, now)
+        if not self._for_replicas:  # a message for replicas concerns no component of this plane
+            self.has_work = True
+
+    def on_bad_message(self, message: PeerMessage, error: RemoteProtocolError, now: float) -> None:
+        """Count and log a malformed message."""
+        self.event_log.counters["protocol_errors"] += 1
+        text = f"malformed message from node {message.sender}: {error}"
+        self.event_log.log_limited("warning", f"malformed {message.sender}", text, now)
+
+    def take_for_replicas(self) -> Sequence[PeerMessage]:
+        """Return and clear the messages for the replicas on this node."""
+        if not self._for_replicas:
+            return ()
+        taken, self._for_replicas = self._for_replicas, []
+        return taken
+
+    def _on_header(self, message: PeerMessage, now: float) -> None:
+        """Process the header of a message from this cluster: the sender is registered, and has a table."""
+        if message.source:
+            self.lifecycle.on_heard_cluster(now)
+        if message.table_version > self.tracking.version:
+            self.has_work = True
+            source, is_urgent = self.addresses.of_sender(message), type(message) in _FROM_LEADERS
+            self.tracking.on_heard(message.table_version, source, now, is_urgent=is_urgent)
+
+    def on_unreachable(self, address: str, now: float, *, is_refused: bool) -> None:
+        """Process that a peer address does not answer any more. If it refuses connections, its process has ended."""
+        self.has_work = True
+        if is_refused:
+            self.lifecycle.on_refused(address, now)
+        for row in self.table.nodes if self.table is not None else ():
+            if row.peer == address and row.name != self.lifecycle.me.name:
+                self.meta.on_unreachable(row, now, is_gone=is_refused)
+                if self.membership is not None and row.status != FENCED:
+                    self._on_membership(self.membership.on_unreachable(row.name, now), now)
+
+    def _all_handlers(self) -> dict[type[PeerMessage], tuple[_Handler, bool]]:
+        """Return (handler, whether it accepts messages of nodes without a common cluster) by type of message."""
+        lifecycle = self.lifecycle
+        raft = (messages.VoteRequest, messages.Vote, messages.AppendEntries, messages.AppendReply)
+        gossip = (messages.Ping, messages.PingRequest, messages.Ack, messages.Nack, messages.Gossip)
+        views = (messages.ViewDigest, messages.View)
+        locks = (messages.Lock, messages.Locked, messages.Release)
+        replies = (messages.MetaReply, messages.HeartbeatReply)
+        for_replicas = (
+            *(messages.Append, messages.AppendAck, messages.Histories, messages.SnapshotChunk, messages.SnapshotAck),
+            *(messages.VerifyLeader, messages.LeaderVerified, messages.ConsumersLastSeen, messages.ChannelsLastSent),
+        )
+
+        def passes_to(method: Callable[[Any, float], Sequence[Event]]) -> tuple[_Handler, bool]:
+            return (lambda message, now: self._on_lifecycle(method(message, now), now)), True
+
+        return {
+            **dict.fromkeys((*gossip, *views), (self._on_gossip, False)),
+            **dict.fromkeys((*raft, messages.InstallSnapshot), (self._on_raft, False)),
+            **dict.fromkeys(locks, passes_to(lifecycle.on_founding)),
+            **dict.fromkeys(replies, (self._on_reply, False)),
+            **dict.fromkeys(for_replicas, (lambda message, now: self._for_replicas.append(message), False)),
+            messages.Hello: (self._on_hello, True),
+            messages.ClusterInfo: passes_to(lifecycle.on_belonging),
+            messages.Genesis: passes_to(lifecycle.on_genesis),
+            messages.MetaRequest: (self._on_meta_request, False),
+            messages.Heartbeat: (self._on_heartbeat, False),
+            messages.SuggestTransfers: (self._on_suggest_transfers, False),
+            messages.FetchRows: (self._on_fetch_rows, False),
+            messages.Rows: (self._on_rows, False),
+        }
+
+    # -- lifecycle, table -------------------------------------------------------------------------------------------
+
+    def _on_hello(self, message: messages.Hello, now: float) -> None:
+        self._on_lifecycle(self.lifecycle.on_hello(message, self.addresses.of_meta_leader(now), now), now)
+
+    def _on_reply(self, message: messages.MetaReply | messages.HeartbeatReply, now: float) -> None:
+        self._on_lifecycle(self.lifecycle.on_answer(message, self.addresses.of_node(message.sender), now), now)
+
+    def _on_lifecycle(self, events: Sequence[Event], now: float) -> None:
+        for event in events:
+            if isinstance(event, Registered | RegistrationLost):
+                self._suggested_transfers, self._request_answers = (), []  # they were for another incarnation
+            if isinstance(event, ClusterCreated):
+                self.tracking.adopt(event.table)
+            elif isinstance(event, Registered):
+                me = self.lifecycle.me
+                profile = Profile(me.peer, me.zone, me.weight, me.networks)
+                parameters = MembershipParameters()
+                self.membership = Membership(me.name, event.incarnation, profile, parameters, self._rng, now)
+                self.addresses.membership = self.membership
+                self._update_membership(now)
+            elif isinstance(event, RequestCompleted):
+                if event.command[0] in commands.FROM_OPERATORS:
+                    self._admin_requests.on_answered(event.command, event.result)
+            elif isinstance(event, ClusterAbandoned):
+                self.tracking = self.addresses.tracking = TableSync(self._rng)
+            elif isinstance(event, RegistrationLost):
+                self.membership = self.addresses.membership = None
+            elif isinstance(event, RequestAnswered):
+                self._request_answers.append(event)
+
+    def _on_fetch_rows(self, message: messages.FetchRows, now: float) -> None:
+        self.tracking.answer(self.addresses.of_node(message.sender), message.since, now)
+
+    def _on_rows(self, message: messages.Rows, now: float) -> None:
+        if self.tracking.on_rows(message, self.addresses.of_sender(message), self.cluster):
+            self._on_table(now)
+
+    def _on_table(self, now: float) -> None:
+        """Apply a newer table."""
+        assert self.table is not None
+        self.addresses.on_table()
+        self._on_lifecycle(self.lifecycle.on_table(self.table, now), now)
+        self._update_membership(now)
+
+    def _update_membership(self, now: float) -> None:
+        if self.membership is not None and self.table is not None:
+            rows = self.table.nodes
+            known = [(row.name, row.incarnation, Profile(row.peer, row.zone, row.weight, row.networks)) for row in rows]
+            self._on_membership(self.membership.adopt(known, now, self.table.version), now)
+
+    # -- gossip -----------------------------------------------------------------------------------------------------
+
+    def _on_gossip(self, message: PeerMessage, now: float) -> None:
+        if self.membership is not None:
+            self._on_membership(self.membership.receive(message, now), now)
+
+    def _on_membership(self, events: Sequence[MembershipEvent], now: float) -> None:
+        for event in events:
+            self.event_log.counters[type(event).__name__] += 1
+            if isinstance(event, LaterLifeRumored):
+                self.lifecycle.verify_registration(now)
+            elif isinstance(event, MemberDead):
+                node = f"node {event.name} (incarnation {event.incarnation})"
+                self.event_log.log_limited("info", f"dead {node}", f"{node} is dead by gossip", now)
+
+    # -- the meta group ---------------------------------------------------------------------------------------------
+
+    def _on_raft(self, message: messages.RaftMessage, now: float) -> None:
+        self.addresses.on_raft_message(message)
+        if self.meta.is_leader and isinstance(message, messages.VoteRequest):
+            self.lifecycle.on_vote_request(message, self.addresses.of_meta_leader(now), now)
+        self._on_meta(self.meta.receive(message, now), now)
+
+    def _on_heartbeat(self, message: messages.Heartbeat, now: float) -> None:
+        leader = self.addresses.of_meta_leader(now)
+        self.meta.on_heartbeat(message, self.addresses.of_node(message.sender), leader, now)
+
+    def _on_meta_request(self, message: messages.MetaRequest, now: float) -> None:
+        address = peer_of(message) or self.addresses.of_node(message.sender)  # a new node is in no table yet
+        self.meta.on_request(message, address, self.addresses.of_meta_leader(now), now)
+
+    def _on_suggest_transfers(self, message: messages.SuggestTransfers, now: float) -> None:
+        self._suggested_transfers = message.changes  # earlier ones were for an older table
+
+    def _on_meta(self, events: Sequence[MetaEvent], now: float) -> None:
+        join_responder = self.lifecycle.join_responder
+        for event in events:
+            if isinstance(event, TableChanged):
+                table = self.meta.group.table
+                if table is not None and table.version > self.tracking.version:
+                    for level, text in table_changes(self.table, table) if self.meta.is_leader else ():
+                        self.event_log.log(level, text)
+                    self.tracking.adopt(table)
+                    self._on_table(now)
+            elif isinstance(event, Elected):
+                self.event_log.log("info", f"elected as leader of the meta group in term {event.term}")
+                if join_responder is not None:
+                    join_responder.start_inviting(now)
+            elif isinstance(event, Deposed):
+                self.event_log.log("info", f"lost the leadership of the meta group in term {event.term}")
+                if join_responder is not None:
+                    join_responder.stop_inviting()
+        for level, text in self.meta.autopilot.rebalancer.take_lines():
+            self.event_log.log(level, text)
+        if self.meta.leader != self._meta_leader:
+            self._meta_leader = self.meta.leader
+            if self._meta_leader:
+                self.lifecycle.meta_client.on_leader(self.addresses.of_meta_leader(now), now)
+
+    # -- time -------------------------------------------------------------------------------------------------------
+
+    def tick(self, now: float) -> bool:
+        """Run everything that is due; return whether anything was."""
+        if now < self.next_deadline():
+            return False
+        self.has_work = True
+        self.meta.disk_grace.tick(now)
+        to_self, self._to_self = self._to_self, []
+        for message in to_self:
+            self.receive(message, now)
+        if self.lifecycle.next_deadline() <= now:
+            self._on_lifecycle(self.lifecycle.tick(self.addresses.of_meta_leader(now), now), now)
+        if self.membership is not None and self.membership.next_deadline() <= now:
+            self._on_membership(self.membership.tick(now), now)
+        if self.meta.next_deadline() <= now:
+            self._on_meta(self.meta.tick(self.incarnation, self, now), now)
+        self.tracking.tick(now)
+        self._admin_requests.tick(now)
+        return True
+
+    def next_deadline(self) -> float:
+        """Return when to call `tick` next, in seconds."""
+        return self._next_deadline() if self.has_work else self._wakes_at_s
+
+    def _next_deadline(self) -> float:
+        if self._to_self:
+            return -math.inf
+        return min(
+            self.lifecycle.next_deadline(),
+            self.membership.next_deadline() if self.membership is not None else math.inf,
+            self.meta.next_deadline(),
+            self.tracking.next_deadline(),
+            self._admin_requests.next_deadline(),
+        )
+
+    # -- out --------------------------------------------------------------------------------------------------------
+
+    def unsaved(self) -> Save | None:
+        """Return the data that must be in the journal before `drain`, or None."""
+        return self.meta.unsaved() if self.has_work else None
+
+    def on_saved(self, now: float) -> None:
+        """Continue after the journal holds the data that `unsaved` returned last."""
+        self.has_work = True
+        self._on_meta(self.meta.on_saved(now), now)
+
+    def drain(self, of_replicas: Sequence[tuple[Incarnation, PeerMessage]]) -> list[tuple[str, PeerMessage]]:
+        """Return and clear the (peer address, message) pairs to be sent, those of local replicas first.
+
+        This ends the turn.
+        """
+        outbox = [(self.addresses.of_node(name), message) for (name, _), message in of_replicas]
+        if self.has_work:
+            self._collect(outbox)
+        if outbox:
+            outbox = self._with_headers(outbox)
+        if self.has_work or self._to_self:
+            self._wakes_at_s = self._next_deadline()
+            self.has_work = False
+        return outbox
+
+    def _collect(self, outbox: list[tuple[str, PeerMessage]]) -> None:
+        """Append the messages of all components."""
+        outbox += self.lifecycle.drain()
+        outbox += self.tracking.drain()
+        outbox += self.meta.drain()
+        for voter, raft_message in self.meta.group.raft.drain():
+            raft_message.peer = self.lifecycle.me.peer
+            outbox.append((self.addresses.of_voter(voter), raft_message))
+        if self.membership is not None:
+            for name, message in self.membership.drain():
+                member = self.membership.members.get(name)
+                message.destination = member.incarnation if member is not None else 0
+                outbox.append((self.addresses.of_node(name), message))
+
+    def _with_headers(self, outbox: list[tuple[str, PeerMessage]]) -> list[tuple[str, PeerMessage]]:
+        """Write the headers of messages; return those for other nodes, and keep those for this node."""
+        cluster, source, version = self.cluster, self.incarnation, self.tracking.version
+        here, me = self.lifecycle.me.peer, self.lifecycle.me.name
+        for _, message in outbox:
+            message.cluster = message.cluster or cluster
+            message.source = source
+            message.table_version = version
+            message.sender = me
+        self._to_self += [message for address, message in outbox if address == here]
+        return [(address, message) for address, message in outbox if address and address != here]

@@ -1,0 +1,88 @@
+"""Expires keys: one heap of expiry times for all partitions that a node leads.
+
+The state of the partition is authoritative. A heap item whose key was deleted or has another expiry time is dropped
+when it is due. The heap is rebuilt when such items outnumber the others, so its memory is bounded.
+"""
+
+import heapq
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from gimmal.store.keys import Keys, version_of
+from gimmal.types import Command
+from gimmal.wire import commands
+
+_REBUILD_ABOVE: Final = 1_024
+
+
+class Expiry:
+    """Proposes EXPIRE for expired keys. `led` maps each partition that this node leads to its keys."""
+
+    def __init__(self, led: Mapping[int, Keys]) -> None:
+        self._led = led
+        self._heap: list[tuple[Any, int, bytes]] = []
+        self._live_at_rebuild = 0
+
+    def __len__(self) -> int:
+        return len(self._heap)
+
+    def on_led(self, partition: int) -> None:
+        """Add the expiry times of a partition that this node leads from now on."""
+        for key, at_ms in _times_of(self._led[partition]).items():
+            heapq.heappush(self._heap, (at_ms, partition, key))
+
+    def on_committed(self, partition: int, command: Command) -> None:
+        """Add the expiry times that a committed write has set."""
+        code = command[0]
+        if code in (commands.SET, commands.INCR):
+            if not command[3]:
+                return
+        elif code == commands.SET_MANY:
+            if not command[2]:
+                return
+        elif code not in (commands.SET_TTL, commands.LOAD):
+            return
+        expires_at_ms = _times_of(self._led[partition])
+        for key in commands.keys_of(command):
+            at_ms = expires_at_ms.get(key)
+            if at_ms is not None:
+                heapq.heappush(self._heap, (at_ms, partition, key))
+        if len(self._heap) > 2 * self._live_at_rebuild + _REBUILD_ABOVE:
+            self._rebuild()
+
+    def next_ms(self) -> float:
+        """Return the next expiry time in Unix milliseconds; infinity if there is none."""
+        return float(self._heap[0][0]) if self._heap else math.inf
+
+    def due(self, now_ms: int, count_max: int) -> Iterator[tuple[int, Command]]:
+        """Yield (partition, EXPIRE command) for expired keys, after examining at most `count_max` heap items."""
+        heap = self._heap
+        for _ in range(count_max):
+            if not heap or heap[0][0] > now_ms:
+                return
+            _, partition, key = heapq.heappop(heap)
+            keys = self._led.get(partition)
+            command = keys and expire_if_due(keys, key, now_ms)
+            if command:
+                yield partition, command
+
+    def _rebuild(self) -> None:
+        self._heap = [
+            (at_ms, partition, key) for partition, keys in self._led.items() for key, at_ms in _times_of(keys).items()
+        ]
+        heapq.heapify(self._heap)
+        self._live_at_rebuild = len(self._heap)
+
+
+def _times_of(keys: Keys) -> dict[bytes, Any]:
+    """Return the expiry times for the heap. With the type `int`, compiled code would allocate each of them again."""
+    return keys.expires_at_ms
+
+
+def expire_if_due(keys: Keys, key: bytes, now_ms: int) -> Command | None:
+    """Return the EXPIRE command for an expired key, else None."""
+    at_ms = keys.expires_at_ms.get(key)
+    if at_ms is None or at_ms > now_ms:
+        return None
+    return (commands.EXPIRE, key, version_of(keys.records[key]))

@@ -1,0 +1,279 @@
+"""Enforces the memory limits of a node.
+
+The limits apply to all replicas on the node (`Holdings`), also to those of other leaders. Writes under way count.
+
+- Policy `refuse` refuses a write that would exceed a limit. If this depends on writes under way, the write waits.
+- Policy `lru` accepts it. Then each leader evicts its share of the excess (`shares`): the least recently used keys of
+  its partitions, in exact order; reads count as use.
+
+Queue messages are never evicted. Policy `lru` refuses a write that would not fit beside them in a node without keys.
+"""
+
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from math import inf
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from gimmal.store.footprint import Footprint
+from gimmal.store.keys import Keys, version_of
+from gimmal.store.memory import Holdings, growth
+from gimmal.store.queues import Queues
+from gimmal.types import Command
+from gimmal.wire import commands, queue_commands
+from gimmal.wire.limits import PARTITIONS_MAX
+
+# Divides a limit of a node among the leaders of its partitions, when together they exceed it.
+#
+# Each leader evicts its own keys only, and at the same time as the others. So each node computes all shares from the
+# replicas that it holds, and evicts down to its own. A leader that needs less than its share keeps all that it has, and
+# the others share the rest. The result is the same before, during and after the evictions of the others, so they remove
+# the excess exactly once.
+
+
+_STEPS_PER_SHARE = 2  # weights are rounded to halves of the mean, so that small differences do not move keys
+
+
+def share_of(leader: str, limit: int, sizes: Mapping[str, int], partitions: Mapping[str, int]) -> int:
+    """Return how much of a limit a leader may use. `sizes` is what each uses now, `partitions` how many it leads.
+
+    The shares of all leaders add up to the limit, if they use more than that.
+    """
+    weights = _weights(sizes, partitions)
+    rest, weight = limit, sum(weights.values())
+    above = sorted(sizes, key=lambda name: (sizes[name] / weights[name], name))
+    while above and sizes[above[0]] * weight <= rest * weights[above[0]]:
+        name = above.pop(0)
+        rest -= sizes[name]
+        weight -= weights[name]
+    if leader not in above:
+        return sizes[leader]
+    rest = max(0, rest)
+    shares = {name: rest * weights[name] // weight for name in sorted(above)}
+    remainder = rest - sum(shares.values())
+    return shares[leader] + (list(shares).index(leader) < remainder)
+
+
+def _weights(sizes: Mapping[str, int], partitions: Mapping[str, int]) -> dict[str, int]:
+    total = sum(partitions[name] for name in sizes)
+    scale = _STEPS_PER_SHARE * len(sizes)
+    return {name: max(1, round(scale * partitions[name] / total)) for name in sizes}
+
+
+Policy: TypeAlias = Literal["refuse", "lru"]
+
+WAIT_S_MAX: Final = 0.5
+"""Longest wait for writes that may free memory. Followers apply a committed write within 0.05 s."""
+
+_SHARE_WAIT_S_MAX: Final = 5.0
+"""Longest wait for a part of free memory, while the other leaders may use it. Only a very busy machine needs it."""
+
+_FULL: Final = 0.9
+"""A node that uses more of a limit gets no more replicas: it needs the rest for new data."""
+
+_TURN_MS: Final = 100
+"""Length of the turns in which leaders use up the rest of a limit, one after the other. A write that is accepted in the
+first half of a turn reaches the others before the next turn."""
+
+_EXCESS_ENTRIES_MAX: Final = 1_000
+_EXCESS_BYTES_MAX: Final = 8 * 1024 * 1024
+"""What policy `lru` accepts above the limits before keys have been evicted: about the writes of one turn."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryLimits:
+    """The limits of a node: keys, bytes including overheads, and the policy when a limit is reached. None: no limit."""
+
+    max_entries: int | None = None
+    max_memory_bytes: int | None = None
+    policy: Policy = "refuse"
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether there is a limit."""
+        return self.max_entries is not None or self.max_memory_bytes is not None
+
+
+class Objection(NamedTuple):
+    """Why a write is not accepted now. With `may_wait`, writes under way may change that."""
+
+    reason: str
+    may_wait: bool
+
+
+class Memory:
+    """Refuses writes and evicts keys on node `me`. `led` maps each partition that it leads to its keys.
+
+    The order of use is tracked only with policy `lru` and a limit.
+    """
+
+    def __init__(self, limits: MemoryLimits, holdings: Holdings, led: Mapping[int, Keys], me: str) -> None:
+        self._limits = limits
+        self._holdings = holdings
+        self._led = led
+        self._me = me
+        self.is_limited = limits.is_limited
+        self._evicts = limits.policy == "lru"
+        self.tracks_use = self.is_limited and self._evicts
+        self._partition_by_use: OrderedDict[bytes, int] = OrderedDict()  # least recently used key first
+
+    @property
+    def used(self) -> float:
+        """The part of its limits that the node uses. Keys that policy `lru` can evict do not count."""
+        limits, total = self._limits, self._holdings.total
+        entries, size_bytes = (0, total.pinned_bytes) if self._evicts else (total.entries, total.size_bytes)
+        return max(entries / (limits.max_entries or inf), size_bytes / (limits.max_memory_bytes or inf))
+
+    def replicas_max(self, count: int) -> int:
+        """Return how many replicas the node has room for. It has `count` now: others are expected to be as large."""
+        used = self.used
+        return min(PARTITIONS_MAX, int(count * _FULL / used)) if used else PARTITIONS_MAX
+
+    # -- writes ---------------------------------------------------------------------------------------------------
+
+    def objection_to(
+        self, keys: Keys, queues: Queues, command: Command, now_ms: int, waited_s: float = 0.0
+    ) -> Objection | None:
+        """Return why a write is not accepted, or None if it is. `waited_s` is how long it has waited already."""
+        entries, size_bytes = growth(_NO_KEYS if self._evicts else keys, queues, command)
+        if entries <= 0 and size_bytes <= 0:
+            return None
+        limits, holdings = self._limits, self._holdings
+        total, upcoming, own = holdings.total, holdings.upcoming, holdings.own_upcoming
+        if limits.max_entries is not None and entries > 0:
+            used = (0, 0, 0) if self._evicts else (total.entries, upcoming.entries, own.entries + entries)
+            if not self._fits(limits.max_entries, entries, used, (now_ms, waited_s)):
+                text = f"the node has reached max_entries: it holds {total.entries} of {limits.max_entries} keys"
+                return self._object(text, limits.max_entries, entries + used[0], waited_s)
+        if limits.max_memory_bytes is not None and size_bytes > 0:
+            used = total.size_bytes, upcoming.size_bytes, own.size_bytes + size_bytes
+            if self._evicts:
+                rival = own.pinned_bytes + size_bytes if command[0] in queue_commands.CODES else 0
+                used = total.pinned_bytes, upcoming.pinned_bytes, rival
+            if not self._fits(limits.max_memory_bytes, size_bytes, used, (now_ms, waited_s)):
+                used_by = " by queue messages" if self._evicts and used[0] else ""
+                text = (
+                    f"the node would exceed max_memory: {used[0] if used_by else total.size_bytes} of "
+                    f"{limits.max_memory_bytes} bytes are in use{used_by}, and {size_bytes} more are needed"
+                    f"{_backlog(queues, command)}"
+                )
+                return self._object(text, limits.max_memory_bytes, size_bytes + used[0], waited_s)
+        if self._evicts and waited_s < WAIT_S_MAX and self._is_flooded():
+            return Objection("", may_wait=True)
+        return None
+
+    def _fits(self, limit: int, needed: int, used: tuple[int, int, int], when: tuple[int, float]) -> bool:
+        """Return whether a write fits into a limit. `used` is what is applied, upcoming, and reserved for each rival.
+
+        Rivals are the other leaders. Their latest writes are not known here, nor those of this node there. So each
+        leader assumes that the others have as much under way as itself. If the rest is too small to be shared, the
+        leaders take turns.
+        """
+        applied, upcoming, reserved = used
+        rest = limit - applied - upcoming - needed
+        if rest < 0:
+            return False
+        leaders = self._holdings.by_leader
+        now_ms, waited_s = when
+        if rest >= reserved * (len(leaders) - 1):
+            return True
+        turn, passed_ms = divmod(now_ms, _TURN_MS)
+        has_turn = passed_ms < _TURN_MS // 2 and sorted(leaders)[turn % len(leaders)] == self._me
+        return rest + reserved < needed * len(leaders) and (
+            has_turn or (waited_s >= WAIT_S_MAX and reserved == needed)  # with many leaders, its turn may be far away
+        )
+
+    def _object(self, text: str, limit: int, certain: int, waited_s: float) -> Objection:
+        """Return the objection to a write with which a node would hold at least `certain`, unless memory is freed."""
+        may_wait = waited_s < (_SHARE_WAIT_S_MAX if certain <= limit else WAIT_S_MAX * (self._holdings.freeing > 0))
+        return Objection(text, may_wait)
+
+    def _is_flooded(self) -> bool:
+        """Return whether so much more than the limits is written that keys have to be evicted first."""
+        limits, total = self._limits, self._holdings.total
+        upcoming, leaving = self._holdings.upcoming, self._holdings.leaving
+        return (
+            limits.max_entries is not None
+            and total.entries + upcoming.entries - leaving.entries > limits.max_entries + _EXCESS_ENTRIES_MAX
+        ) or (
+            limits.max_memory_bytes is not None
+            and total.size_bytes + upcoming.size_bytes - leaving.size_bytes
+            > limits.max_memory_bytes + _EXCESS_BYTES_MAX
+        )
+
+    # -- the order of use -----------------------------------------------------------------------------------------
+
+    def on_read(self, command: Command) -> None:
+        """Mark the keys of a read as used."""
+        order = self._partition_by_use
+        for key in _keys_of(command):
+            if key in order:
+                order.move_to_end(key)
+
+    def on_led(self, partition: int) -> None:
+        """Add the keys of a partition that this node leads from now on, in the order of their last writes."""
+        if self.tracks_use:
+            records = self._led[partition].records
+            for key in sorted(records, key=lambda key: version_of(records[key])):
+                self._partition_by_use[key] = partition
+
+    def on_committed(self, partition: int, command: Command) -> None:
+        """Update the order of use after a committed write."""
+        order, records = self._partition_by_use, self._led[partition].records
+        for key in _keys_of(command):
+            if key in records:
+                order[key] = partition
+                order.move_to_end(key)
+            else:
+                order.pop(key, None)
+
+    # -- eviction -------------------------------------------------------------------------------------------------
+
+    def victims(self) -> Iterator[tuple[int, Command]]:
+        """Yield (partition, EVICT command) for the least recently used keys, while they exceed this leader's share.
+
+        The caller proposes each command before it takes the next. A key counts as evicted from then on.
+        """
+        while self._partition_by_use and self._exceeds_share():
+            key, partition = self._partition_by_use.popitem(last=False)
+            keys = self._led.get(partition)  # None if this node does not lead it any more
+            record = keys.records.get(key) if keys is not None else None
+            if record is not None:
+                yield partition, (commands.EVICT, key, version_of(record))
+
+    def _exceeds_share(self) -> bool:
+        """Return whether this leader has to evict another key."""
+        limits, total, leaving = self._limits, self._holdings.total, self._holdings.leaving
+        by_leader = self._holdings.by_leader
+        if limits.max_entries is not None and total.entries - leaving.entries > limits.max_entries:
+            sizes = {leader: part.entries for leader, part in by_leader.items()}
+            if self._is_above(sizes, limits.max_entries):
+                return True
+        if limits.max_memory_bytes is not None and total.size_bytes - leaving.size_bytes > limits.max_memory_bytes:
+            sizes = {leader: part.size_bytes - part.pinned_bytes for leader, part in by_leader.items()}
+            return self._is_above(sizes, limits.max_memory_bytes - total.pinned_bytes)
+        return False
+
+    def _is_above(self, sizes: dict[str, int], limit: int) -> bool:
+        """Return whether the keys of this leader exceed its share of a limit. Keys without a leader cannot leave."""
+        if self._me not in sizes:
+            return False  # it leads no partition any more
+        limit -= sizes.pop("", 0)
+        return sizes[self._me] > share_of(self._me, limit, sizes, self._holdings.partitions_by_leader)
+
+
+_NO_KEYS = Keys(Footprint())  # an empty node's; never written to
+
+
+def _backlog(queues: Queues, command: Command) -> str:
+    """Return the consumer group that keeps most messages of the queue that a command produces to, for an error text."""
+    shard = queues.shards.get(command[1]) if command[0] == queue_commands.PRODUCE else None
+    if shard is None or not shard.messages:
+        return ""
+    count, name = max((group.unsettled_count, name) for name, group in shard.groups.items())
+    return f"; consumer group {name.decode(errors='backslashreplace')!r} of this queue keeps {count} messages"
+
+
+def _keys_of(command: Command) -> tuple[bytes, ...]:
+    """Return the keys that a command uses. The first argument of queue commands is not a key of the store."""
+    return () if command[0] in queue_commands.CODES else commands.keys_of(command)

@@ -1,0 +1,484 @@
+"""The store side of a node: requests of clients in, one reply for each client and turn out.
+
+`receive` checks the cluster and the incarnation that a request is for. `OperationHandler` executes its operations, at
+once or when they have committed. Results collect in `Replies` and leave with `drain`, as one `Reply` for each client.
+
+Replicas are bound to the incarnation of the node. After a restart the node begins with empty replicas.
+
+`has_work` is True in a turn that did more than answer reads. In other turns no component is asked for messages or
+deadlines: `tick`, `drain` and `drain_for_nodes` return at once.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from gimmal.cluster.table import Table
+from gimmal.errors import RemoteProtocolError
+from gimmal.node.clients import Clients, Replies
+from gimmal.node.cluster_clock import HybridClock
+from gimmal.node.data.handler import OperationHandler
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.scans import TableResponder, row_count
+from gimmal.node.event_log import Level
+from gimmal.node.pubsub.broadcaster import Broadcaster
+from gimmal.replication.alter_partition import AlterPartitionRequest
+from gimmal.replication.controlled_shutdown import LeadershipTransfer, has_left
+from gimmal.replication.disk_stream import DiskStream, DiskWrite
+from gimmal.replication.replica_manager import LOG_BYTES, ReplicaManager
+from gimmal.replication.snapshot_transfer import COPY_RATE
+from gimmal.store.memory import Holdings
+from gimmal.types import Incarnation, Instant
+from gimmal.wire import commands, limits
+from gimmal.wire.codec import VERSION, UnsupportedVersion
+from gimmal.wire.messages import (
+    Digests,
+    Disconnect,
+    Fault,
+    FetchDigests,
+    FetchTable,
+    KeepAlive,
+    Message,
+    PreviousProblem,
+    Problem,
+    Refusal,
+    Request,
+    TableRows,
+)
+from gimmal.wire.peer_messages import PeerMessage
+
+if TYPE_CHECKING:
+    from random import Random
+
+_DIGEST_BYTES: Final = 32
+"""About the size of one digest in a message."""
+
+_TABLE_ROW_BYTES: Final = 64
+"""About the size of one partition in a table."""
+
+_HOUSEKEEPING_EVERY_S: Final = 1.0
+"""After this time the next turn runs `tick`, whatever it is about. No timer is set for it."""
+
+
+class DataPlane:
+    """The replicas of a node and its clients. It has no clock and no sockets: time is an argument.
+
+    `disk` is the stream to the disk; None if the node does not store its replicas. Set it before the first table.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        memory_limits: MemoryLimits,
+        rng: "Random",
+        now: Instant,
+        log_bytes: int = LOG_BYTES,
+        copy_rate: int = COPY_RATE,
+    ) -> None:
+        self.name = name
+        self.incarnation = 0
+        self.table: Table | None = None
+        self._filling_count = 0  # of `table`
+        self.counters: Counter[str] = Counter()
+        self.broadcaster = Broadcaster()
+        self.disk: DiskStream | None = None
+        self.has_work = True
+        self._wakes_at_s = -math.inf  # as of the end of the last turn with work
+        self._ticks_at_s = -math.inf
+        self._log_bytes = log_bytes
+        self._copy_rate = copy_rate
+        self._memory_limits = memory_limits
+        self._now = now
+        self.clock = HybridClock(now)
+        self._rng = rng
+        self._clients = Clients(rng)
+        self._replies = Replies(self._clients, self.header)
+        self._table_responder = TableResponder()
+        self._outbox: list[tuple[bytes, Message]] = []
+        self._complaints: list[tuple[Level, str]] = []
+        self._knows_connections = False
+        self._receivers: dict[type[Message], Callable[[bytes, Any, Instant], None]] = {
+            FetchTable: self._on_fetch_table,
+            FetchDigests: self._on_fetch_digests,
+            KeepAlive: self._on_keepalive,
+            Disconnect: lambda peer, message, now: self.serving.queue_dispatcher.on_disconnect(message.client),
+        }
+        self.serving = self._new_handler(0)
+
+    def _new_handler(self, incarnation: int) -> OperationHandler:
+        holdings = Holdings() if self._memory_limits.is_limited else None
+        me = Incarnation(self.name, incarnation)
+        replica_manager = ReplicaManager(me, self._log_bytes, holdings, self._copy_rate)
+        replica_manager.disk = self.disk
+        handler = OperationHandler(
+            replica_manager, self._memory_limits, self._replies, self.counters, self.clock, self.broadcaster
+        )
+        handler.rng = self._rng
+        return handler
+
+    # -- from the control plane -----------------------------------------------------------------------------------
+
+    def adopt(self, table: Table | None, incarnation: int, now: Instant) -> None:
+        """Apply a newer table as `incarnation`; 0 while the node is not registered: then it serves no partition."""
+        self._begin_work(now)
+        if not self._keeps_replicas(table, incarnation):
+            lease_until_s = self.serving.lease_until_s
+            self.serving.end()
+            freeing = self.serving.replica_manager.freeing
+            self.serving = self._new_handler(incarnation)
+            self.serving.replica_manager.freeing = freeing
+            self.serving.lease_until_s = lease_until_s
+            self._read_clock(now)
+        self.incarnation = incarnation
+        self.table = table
+        self._filling_count = self._count_filling()
+        if table is None or not incarnation:
+            self.serving.partitions.suspend()
+        else:
+            self.serving.apply_table(table)
+
+    def _keeps_replicas(self, table: Table | None, incarnation: int) -> bool:
+        """Return whether the present replicas stay valid. With incarnation 0 they do: it may be confirmed again."""
+        applied = self.serving.partitions.table
+        is_same_cluster = applied is None or table is None or _shape(applied) == _shape(table)
+        return is_same_cluster and incarnation in (0, self.serving.me.number)
+
+    def on_lease(self, until_s: float) -> None:
+        """Set the end of the node's lease, by `Instant.seconds`."""
+        self.has_work = True  # subscribers may wait for the lease
+        self.serving.lease_until_s = until_s
+
+    @property
+    def leads_any(self) -> bool:
+        """Whether this node serves any partition as its leader."""
+        return bool(self.serving.partitions.served)
+
+    @property
+    def replicas_max(self) -> int:
+        """How many replicas this node has room for; 0 with a full or slow disk. Only complete ones show their size."""
+        if self.disk is not None and (self.disk.is_short or self.disk.is_slow(self._now.seconds)):
+            return 0
+        count = len(self.serving.replica_manager.replicas) - self._filling_count
+        return self.serving.partitions.memory.replicas_max(count)
+
+    def _begin_work(self, now: Instant) -> None:
+        self.has_work = True
+        self._read_clock(now)
+
+    def _read_clock(self, now: Instant) -> None:
+        now = self.clock.read(now)
+        self._now = self.serving.now = self.serving.queue_dispatcher.now = now
+
+    # -- clients --------------------------------------------------------------------------------------------------
+
+    def receive(self, peer: bytes, message: Message, now: Instant) -> None:
+        """Process one message from a client."""
+        self._read_clock(now)
+        is_for_other_cluster = self._is_for_other_cluster(message)
+        if type(message) is Request and not is_for_other_cluster:
+            self._on_request(peer, message, now)
+            return
+        self.has_work = True
+        receiver = self._receivers.get(type(message))
+        if is_for_other_cluster:
+            self._on_wrong_cluster(peer, message)
+        elif receiver is None:
+            self._problem(peer, Fault.UNEXPECTED, f"a node does not accept a {type(message).__name__} from a client")
+        else:
+            receiver(peer, message, now)
+
+    def watch_connections(self, is_open: Callable[[bytes], bool]) -> None:
+        """Use `is_open` from now on. The caller will report the end of each client's connection."""
+        self._knows_connections = True
+        self._replies.can_reach = is_open
+
+    def on_connection_ended(self, peer: bytes, now: Instant) -> None:
+        """Process the end of a client's connection."""
+        self._begin_work(now)
+        self.serving.queue_dispatcher.on_connection_ended(peer)
+
+    def _on_keepalive(self, peer: bytes, message: KeepAlive, now: Instant) -> None:
+        if self._replies.can_reach(peer):  # else it was sent before the connection ended
+            self.serving.queue_dispatcher.on_keepalive(message.client, peer if self._knows_connections else b"")
+
+    def refuse(self, peer: bytes, request: Request, reason: str, now: Instant) -> None:
+        """Refuse a request because this node serves no partition."""
+        self._begin_work(now)
+        if self._is_for_other_cluster(request):
+            self._on_wrong_cluster(peer, request)
+            return
+        self._clients.seen(peer, now).on_receipt(request.receipt)
+        self._refuse_all(peer, request, Refusal.MOVED, reason[: limits.TEXT_BYTES_MAX])
+
+    def forbid(self, peer: bytes, refusals: list[tuple[int, str]], now: Instant) -> None:
+        """Refuse operations of a client that has no right to them: (number, reason) for each."""
+        self._begin_work(now)
+        self._clients.seen(peer, now)
+        for number, reason in refusals:
+            self._replies.refuse(peer, number, Refusal.FORBIDDEN, reason)
+
+    def reject(self, peer: bytes, error: RemoteProtocolError, now: Instant) -> None:
+        """Count a malformed frame, and reply with the error.
+
+        A client of the previous protocol version shows the text if the fault is NOT_READY.
+        """
+        self._begin_work(now)
+        if isinstance(error, UnsupportedVersion) and error.version == VERSION - 1:
+            text = (
+                f"{self.name} supports protocol version {VERSION}, and this client uses version {error.version}. "
+                "Install the same version of gimmal on all nodes and clients"
+            )
+            self._complain(peer, text)
+            self.send(peer, PreviousProblem(*self.header(), int(Fault.NOT_READY), text))
+        else:
+            self._problem(peer, Fault.MALFORMED, str(error)[: limits.TEXT_BYTES_MAX])
+
+    def send(self, peer: bytes, message: Message) -> None:
+        """Send a message to a client at the end of the turn, after its replies."""
+        self.has_work = True
+        self._outbox.append((peer, message))
+
+    def on_subscription(self, event: bytes) -> None:
+        """Process a subscription event of the XPUB socket (`gimmal.node.pubsub`)."""
+        self.has_work = True
+        if not self.broadcaster.on_event(event):
+            self.counters["protocol_errors"] += 1
+
+    def on_slow_subscriber(self) -> None:
+        """Count a subscriber that has begun to miss messages because its queue is full."""
+        self.counters["slow_subscribers"] += 1
+
+    def drain_for_subscribers(self) -> list[tuple[bytes, Message]]:
+        """Return and clear the (topic, message) pairs to be published."""
+        return self.broadcaster.drain(self.header) if self.has_work else []
+
+    def complaints(self) -> list[tuple[Level, str]]:
+        """Return and clear log lines about malformed messages: at most one for each client and minute."""
+        complaints, self._complaints = self._complaints, []
+        return complaints
+
+    def drain(self) -> list[tuple[bytes, Message]]:
+        """Return and clear the (client, message) pairs to be sent."""
+        if not self.has_work:
+            return [*self._replies.drain()]
+        self.serving.end_turn()
+        if self._table_responder.waiting and self.table is not None:
+            self._send_tables(self.table)
+        outbox, self._outbox = self._outbox, []
+        return self._replies.drain() + outbox
+
+    # -- nodes, time ----------------------------------------------------------------------------------------------
+
+    def receive_from_node(self, message: PeerMessage, now: Instant) -> None:
+        """Process a message about replicas from another node of this cluster, for this incarnation.
+
+        Raises:
+            RemoteProtocolError: the message is malformed.
+        """
+        self._begin_work(now)
+        if self.incarnation:
+            self.serving.receive(message)
+
+    def drain_for_nodes(self, now: Instant) -> list[tuple[Incarnation, PeerMessage]]:
+        """Return and clear the messages to replicas on other nodes. This ends the turn."""
+        if not self.has_work:
+            return []
+        outbox = self.serving.replica_manager.drain(now) if self.incarnation else []
+        self._wakes_at_s = self._next_deadline()
+        self._ticks_at_s = min(self._wakes_at_s, now.seconds + _HOUSEKEEPING_EVERY_S)
+        self.has_work = self.serving.is_unsettled or bool(self._table_responder.waiting)
+        return outbox
+
+    def take_write(self, *, is_sent: bool) -> DiskWrite | None:
+        """Return what the disk gets now: see `ReplicaManager.take_write`."""
+        return self.serving.replica_manager.take_write(self._now.seconds, is_sent=is_sent) if self.incarnation else None
+
+    def on_written(self, number: int, now: Instant) -> bool:
+        """Process that the disk has all messages up to a number. Return whether there is more to send."""
+        self._read_clock(now)
+        self.has_work = self.serving.on_written(number) or self.has_work
+        return self.has_work
+
+    def on_disk_space(self, free_bytes: int, disk_bytes: int, now: Instant) -> None:
+        """Process the free space and the size of the disk."""
+        assert self.disk is not None, "the node stores its replicas"
+        self._begin_work(now)
+        was_full = bool(self.disk.refusal)
+        self.disk.on_space(free_bytes, disk_bytes, self.serving.replica_manager.footprint.size_bytes)
+        if self.disk.is_rewrite_urgent and self.incarnation:
+            self.serving.on_written(0)  # this turn may shorten the log, although nothing has changed
+        if was_full != bool(self.disk.refusal):
+            text = f"new data is refused: {self.disk.refusal}" if self.disk.refusal else "new data is accepted again"
+            self._complaints.append(("error" if self.disk.refusal else "info", f"disk space: {text}"))
+
+    def take_request(self) -> AlterPartitionRequest | None:
+        """Return the request that is now due at the meta group, once."""
+        return self.serving.replica_manager.alter_queue.take() if self.incarnation else None
+
+    def on_request_answered(self, number: int, version: int, now: Instant) -> None:
+        """Process the meta group's decision about request `number`, made with the table of `version`."""
+        self._begin_work(now)
+        self.serving.on_request_answered(number, version)
+
+    def transfer_leaderships(self, transfers: Sequence[LeadershipTransfer], now: Instant) -> None:
+        """Begin the leadership transfers that the meta group suggests."""
+        self._begin_work(now)
+        for transfer in transfers:
+            self.serving.partitions.transfer_leadership(transfer)
+
+    def leave(self, now: Instant) -> None:
+        """Begin to transfer all leaderships that another node can take."""
+        self._begin_work(now)
+        self.serving.is_leaving = True
+
+    @property
+    def has_left(self) -> bool:
+        """Whether this node leads no partition that has a replica on another node."""
+        return not self.incarnation or has_left(self.serving.replica_manager)
+
+    def tick(self, now: Instant) -> None:
+        """Run everything that is due, if there is work or a deadline has passed."""
+        self.broadcaster.now_s = now.seconds
+        if self.has_work or now.seconds >= self._ticks_at_s:
+            self._begin_work(now)
+            self.serving.tick()
+            self._clients.tick(now)
+            self.broadcaster.tick(now.seconds, is_leased=now.seconds < self.serving.lease_until_s)
+
+    def next_deadline(self) -> float:
+        """Return when to call `tick` next, by `Instant.seconds`; infinity if there is no deadline."""
+        return self._next_deadline() if self.has_work else self._wakes_at_s
+
+    def _next_deadline(self) -> float:
+        if self._table_responder.waiting and self.table is not None:
+            return -math.inf
+        return min(self.serving.next_deadline(), self.broadcaster.next_deadline())
+
+    # -- requests -------------------------------------------------------------------------------------------------
+
+    def _on_request(self, peer: bytes, request: Request, now: Instant) -> None:
+        client = self._clients.seen(peer, now)
+        client.on_receipt(request.receipt)
+        self.counters["requests"] += 1
+        self.counters["operations"] += len(request.operations)
+        if request.destination not in (0, self.incarnation):
+            self._refuse_all(peer, request, Refusal.MOVED, f"{self.name} is now incarnation {self.incarnation}")
+            return
+        serving = self.serving
+        patience_s = min(request.milliseconds_left / 1000, limits.TIMEOUT_MAX_S)
+        serving.delayed_operations.expires_at_s = now.seconds + patience_s
+        for operation in request.operations:
+            if client.is_overloaded:
+                text = f"{self.name}: too many replies to this client are unread; read them, then retry"
+                self._replies.refuse(peer, operation[0], Refusal.OVERLOADED, text)
+            elif serving.on_operation(peer, operation):
+                self.has_work = True
+
+    # -- replies --------------------------------------------------------------------------------------------------
+
+    def header(self) -> tuple[bytes, int, int, int]:
+        """Return the header of messages to clients: cluster, source, destination, table version."""
+        if self.table is None:
+            return b"", self.incarnation, 0, 0
+        return self.table.cluster, self.incarnation, 0, self.table.version
+
+    def _refuse_all(self, peer: bytes, request: Request, refusal: Refusal, text: str) -> None:
+        if refusal == Refusal.MOVED:
+            self.counters["moved"] += len(request.operations)
+        for operation in request.operations:
+            self._replies.refuse(peer, operation[0], refusal, text)
+
+    def _is_for_other_cluster(self, message: Message) -> bool:
+        """Return whether a client's message belongs to another cluster. It may ask for the table of this one."""
+        table = self.table
+        is_other = table is not None and bool(message.cluster) and message.cluster != table.cluster
+        return is_other and type(message) is not FetchTable
+
+    def _on_wrong_cluster(self, peer: bytes, message: Message) -> None:
+        """Refuse a message for another cluster. The operations of a request are refused one by one."""
+        assert self.table is not None
+        ours, theirs = self.table.cluster.hex(), message.cluster.hex()
+        text = f"{self.name} belongs to cluster {ours}, not {theirs}: connect a new client"
+        if isinstance(message, Request):
+            self._clients.seen(peer, self._now).on_receipt(message.receipt)
+            self._complain(peer, text)
+            self._refuse_all(peer, message, Refusal.WRONG_CLUSTER, text)
+        else:
+            self._problem(peer, Fault.WRONG_CLUSTER, text)
+
+    def _complain(self, peer: bytes, text: str) -> None:
+        self.counters["protocol_errors"] += 1
+        if self._clients.may_complain(peer, self._now):
+            self._complaints.append(("warning", f"malformed message from client {peer.hex()}: {text}"))
+
+    def _problem(self, peer: bytes, fault: Fault, text: str) -> None:
+        self._complain(peer, text)
+        self.send(peer, Problem(*self.header(), int(fault), text))
+
+    # -- table, digests, status -----------------------------------------------------------------------------------
+
+    def _on_fetch_table(self, peer: bytes, message: FetchTable, now: Instant) -> None:
+        client = self._clients.seen(peer, now)
+        if client.is_overloaded:
+            return
+        table = self.table
+        assert table is not None, "the core replies for a node without a table"
+        self._table_responder.add(peer, message.table_version if message.cluster == table.cluster else 0)
+
+    def _send_tables(self, table: Table) -> None:
+        for peer, tree in self._table_responder.answers(table):
+            if tree is not None:
+                client = self._clients.seen(peer, self._now)
+                client.on_sent(_TABLE_ROW_BYTES * row_count(tree))
+            self._outbox.append((peer, TableRows(*self.header(), tree)))
+
+    def _on_fetch_digests(self, peer: bytes, message: FetchDigests, now: Instant) -> None:
+        client = self._clients.seen(peer, now)
+        if not client.is_overloaded:
+            upcoming, digests = self.serving.digest_responder.digests(message.first)
+            client.on_sent(_DIGEST_BYTES * len(digests))
+            self.send(peer, Digests(*self.header(), upcoming, digests))
+
+    def _under_replicated_count(self) -> int:
+        """Return how many partitions of this node lack an in-sync replica, here or on another node."""
+        rows = self.table.partitions if self.table is not None else ()
+        return sum(len(row.in_sync) < len(row.replicas) and self.name in row.holders for row in rows)
+
+    def _count_filling(self) -> int:
+        """Return how many replicas are being added to this node and are not in sync yet."""
+        rows = self.table.partitions if self.table is not None else ()
+        me = Incarnation(self.name, self.incarnation)
+        return sum(self.name in row.adding and me not in row.in_sync for row in rows)
+
+    def facts(self) -> dict[str, int | str]:
+        """Return the part of the node's status that describes its replicas and clients."""
+        replica_manager = self.serving.replica_manager
+        footprint = replica_manager.footprint
+        return {
+            "partitions_led": len(self.serving.partitions.served),
+            "partitions_held": len(replica_manager.replicas) - len(replica_manager.unassigned),
+            "partitions_under_replicated": self._under_replicated_count(),
+            "replicas_filling": self._filling_count,
+            "entries": footprint.entries,
+            "memory_bytes": footprint.size_bytes,
+            "replicas_max": self.replicas_max,
+            "max_memory_bytes": self._memory_limits.max_memory_bytes or 0,
+            **{name: self.counters[name] for name in ("requests", "operations", "moved")},
+            **{name: self.counters[name] for name in ("reads_confirmed", "protocol_errors")},
+            "hits": self._replies.hits,
+            "misses": self._replies.misses,
+            "consumes_waiting": self.serving.queue_dispatcher.waiting_count,
+            "subscriptions": self.broadcaster.receivers,
+            "slow_subscribers": self.counters["slow_subscribers"],
+            "expired": self.counters[commands.NAMES[commands.EXPIRE]],
+            "evicted": self.counters[commands.NAMES[commands.EVICT]],
+            **replica_manager.facts(),
+            **self._clients.memory.facts(),
+            **(self.disk.facts() if self.disk is not None else {}),
+        }
+
+
+def _shape(table: Table) -> tuple[bytes, int]:
+    """Return the properties that all tables of one cluster share."""
+    return table.cluster, len(table.partitions)

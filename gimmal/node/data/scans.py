@@ -1,0 +1,243 @@
+"""Answers reads of many keys or messages, and finds the keys that a DELETE_PREFIX deletes.
+
+All of them together examine at most `limits.SCAN_TURN_MAX` keys and messages in one turn of the node.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from gimmal.cluster.table import Table
+from gimmal.replication.replica import Replica
+from gimmal.replication.replica_manager import ReplicaManager
+from gimmal.store.engine import backup_chunks, highest_number
+from gimmal.store.keys import Refused
+from gimmal.types import Command
+from gimmal.wire import commands, limits
+from gimmal.wire.codec import pack_tree
+from gimmal.wire.messages import Refusal, Wire
+
+_PARTITION_STEPS: Final = 8
+_FOUND_STEPS: Final = 3
+_REMOVAL_STEPS: Final = 8
+"""What it takes to begin with a partition, to return a key and to delete one, compared with examining one."""
+
+_READ_STEPS_MAX: Final = 16_384
+"""Steps of one `PAGED` read after which no further page is added: up to 10 ms."""
+
+_ITEMS_MAX: Final = 8_192
+"""Items of a result after which no further page is added. With the last page it is below `LARGE_FRAME_ITEMS_MAX`."""
+
+
+class Scanner:
+    """The scans of one turn. `served` maps each partition that this node leads to its replica."""
+
+    def __init__(self, served: Mapping[int, Replica]) -> None:
+        self._served = served
+        self._steps_left = limits.SCAN_TURN_MAX
+
+    def end_turn(self) -> None:
+        """Reset the limit."""
+        self._steps_left = limits.SCAN_TURN_MAX
+
+    def may_read(self, replica: Replica, command: Command) -> bool:
+        """Return whether the limit of this turn admits a read, and count its steps."""
+        if self._steps_left <= 0:
+            return False
+        self._steps_left -= replica.engine.steps_of(command)
+        return True
+
+    def pages(self, first: Replica, command: Command, now_ms: int, *, is_leased: bool) -> Any:
+        """Return the result of a `PAGED` read; None if the limit of this turn is reached.
+
+        With a lease, it includes the partitions with higher numbers that this node leads, until the limit is reached.
+        """
+        code, prefix, position, removals = command
+        finished: list[int] = []
+        pages: list[tuple[int, int, int, Any]] = []
+        item_count = 0
+        enough = self._steps_left - _READ_STEPS_MAX
+        for replica in [first, *self._after(first.partition)] if is_leased else [first]:
+            if item_count >= _ITEMS_MAX or self._steps_left <= max(0, enough):
+                break
+            self._steps_left -= _PARTITION_STEPS
+            following = -1
+            found: Any = ()
+            if replica.engine.keys.records:
+                page_command = code, prefix, position, removals
+                self._steps_left -= replica.engine.steps_of(page_command)
+                following, removals, found = replica.read(page_command, now_ms)
+            if found or following >= 0:
+                pages.append((replica.partition, following, removals, found))
+                found_count = len(found) if code == commands.SCAN else 0
+                item_count += len(pages[-1]) + found_count
+                self._steps_left -= _FOUND_STEPS * found_count
+            else:
+                finished.append(replica.partition)
+                item_count += 1
+            if following >= 0:
+                break
+            position = removals = 0
+        return (tuple(finished), tuple(pages)) if finished or pages else None
+
+    def _after(self, partition: int) -> list[Replica]:
+        return [self._served[number] for number in sorted(self._served) if number > partition]
+
+    def found(self, replica: Replica, command: Command, now_ms: int) -> Command | None:
+        """Return a DELETE_PREFIX as it is logged, with its keys; None if the limit of this turn is reached."""
+        if not self.may_read(replica, command):
+            return None
+        position, removals, keys = replica.read((commands.SCAN, *command[1:]), now_ms)
+        self._steps_left -= _REMOVAL_STEPS * len(keys)
+        return commands.DELETE_FOUND, keys, position, removals
+
+
+# Sends the state of partitions to clients that make a backup (READ_STATE).
+#
+# A reader is a number that the client chooses. Chunk 0 of a partition freezes its state, as for a follower, and the
+# client then requests one chunk after the other. The reader can repeat its last request. The result is
+#
+#     number     highest number that the partition has used (`gimmal.store.engine`)
+#     is_last    whether this is the last chunk
+#     chunk      the packed chunk (`gimmal.store.engine`)
+#
+# or None if the state is not kept any more: the client begins the partition again. That happens after a change of the
+# leader, and after a pause of `KEPT_S`. A node keeps one state for each reader, and at most `READERS_MAX`.
+
+
+CHUNK_BYTES: Final = 128 * 1024
+CHUNK_ITEMS: Final = 1_000
+"""Limits of a chunk, unless it has a single item. To pack one takes up to 1 ms."""
+
+READERS_MAX: Final = 4
+KEPT_S: Final = 30.0
+
+_TOO_MANY: Final = Refused(Refusal.OVERLOADED, f"{READERS_MAX} backups are being made on this node; retry")
+
+
+class _FrozenState:
+    """The frozen state of one partition, and the last result that was read from it."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica = replica
+        self.index = -1
+        self.result: tuple[int, bool, bytes] | None = None
+        self.read_at_s = 0.0
+        self._number = highest_number(replica.engine, replica.commit)
+        self._chunks: Iterator[Wire] = backup_chunks(replica.engine, CHUNK_BYTES, CHUNK_ITEMS)
+        self._upcoming: Wire | None = next(self._chunks)
+
+    def advance(self) -> None:
+        """Pack the next chunk. After the last one there is no result."""
+        chunk, self._upcoming = self._upcoming, next(self._chunks, None)
+        self.index += 1
+        self.result = None if chunk is None else (self._number, self._upcoming is None, pack_tree(chunk))
+
+
+class StateReaders:
+    """The states that clients read from this node, by reader."""
+
+    def __init__(self) -> None:
+        self._states: dict[int, _FrozenState] = {}
+
+    def read(self, replica: Replica, command: Command, now_s: float) -> Any:
+        """Return the result of a READ_STATE."""
+        _, reader, index = command
+        state = self._states.get(reader)
+        if state is None and len(self._states) >= READERS_MAX:
+            return _TOO_MANY
+        if index == 0 and not (state is not None and state.replica is replica and state.index == 0):
+            state = self._states[reader] = _FrozenState(replica)
+        if state is None or state.replica is not replica or index not in (state.index, state.index + 1):
+            return None
+        state.read_at_s = now_s
+        if index > state.index:
+            state.advance()
+        return state.result
+
+    def tick(self, now_s: float) -> None:
+        """Free the states that were not read for `KEPT_S`."""
+        for reader in [reader for reader, state in self._states.items() if state.read_at_s + KEPT_S <= now_s]:
+            del self._states[reader]
+
+
+# Answers requests for the table and for digests of replicas. Both take time, so each turn has a limit.
+#
+# A node that computes for seconds without a heartbeat would be fenced.
+
+
+ROWS_PER_TURN: Final = 32_768
+"""Table rows that are serialized in one turn, which takes about 50 ms."""
+
+WAITING_MAX: Final = 16_384
+
+
+class TableResponder:
+    """The clients that have requested the table. `waiting` has the version of each, in the order of the requests.
+
+    After a failure, all clients request it at once. A turn answers `ROWS_PER_TURN` rows and at least one client.
+    """
+
+    def __init__(self) -> None:
+        self.waiting: dict[bytes, int] = {}
+
+    def add(self, peer: bytes, version: int) -> None:
+        """Queue the request of a client that has the table of `version`, or 0; drop it beyond `WAITING_MAX` clients.
+
+        A client that repeats its request keeps its position.
+        """
+        if peer in self.waiting or len(self.waiting) < WAITING_MAX:
+            self.waiting[peer] = version
+
+    def answers(self, table: Table) -> Iterator[tuple[bytes, tuple[Any, ...] | None]]:
+        """Yield (client, rows that have changed since its version) for this turn; None if its version is current."""
+        rows = 0
+        tree_by_version: dict[int, tuple[Any, ...]] = {}
+        for peer, version in list(self.waiting.items()):
+            if rows >= ROWS_PER_TURN:
+                return
+            del self.waiting[peer]
+            if version >= table.version:
+                yield peer, None
+                continue
+            tree = tree_by_version.get(version)
+            if tree is None:
+                tree = tree_by_version[version] = table.to_wire(version)
+            rows += row_count(tree)
+            yield peer, tree
+
+
+def row_count(tree: tuple[Any, ...]) -> int:
+    """Return the number of rows in a tree of `Table.to_wire`."""
+    _, _, _, _, nodes, partitions, *_ = tree
+    return len(nodes) + len(partitions)
+
+
+class DigestResponder:
+    """Computes digests of the replicas of one incarnation: a limited number per turn.
+
+    A replica that is not assigned to the node any more has none: it gets no entries, and differs from the others.
+    """
+
+    def __init__(self, replica_manager: ReplicaManager) -> None:
+        self._replica_manager = replica_manager
+        self._budget = limits.DIGEST_TURN_MAX
+
+    def end_turn(self) -> None:
+        """Reset the limit of one turn."""
+        self._budget = limits.DIGEST_TURN_MAX
+
+    def digests(self, first: int) -> tuple[int, tuple[tuple[int, int, int, bytes], ...]]:
+        """Return (next partition, digests) for the partitions from `first` on. The next partition is -1 at the end.
+
+        A digest is (partition, leader epoch, commit index, hash). If the limit of this turn is used up there are none,
+        and the next partition is `first`.
+        """
+        found: list[tuple[int, int, int, bytes]] = []
+        replicas, unassigned = self._replica_manager.replicas, self._replica_manager.unassigned
+        for partition in sorted(number for number in replicas if number >= first and number not in unassigned):
+            if self._budget <= 0:
+                return partition if found else first, tuple(found)
+            replica = replicas[partition]
+            self._budget -= 1 + replica.engine.item_count
+            found.append((partition, replica.epoch, replica.commit, replica.engine.digest()))
+        return -1, tuple(found)

@@ -1,0 +1,1 @@
+"""The sockets of a node: connections, their limits, authentication and authorization."""

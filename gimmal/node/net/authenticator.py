@@ -1,0 +1,206 @@
+"""The keys that a node accepts, and the rights of their owners.
+
+With the key of the cluster, a client has all rights. Other clients have those of the access file. The node reads both
+files again when their content has changed. A file that cannot be used changes nothing.
+"""
+
+import logging
+import resource
+import stat
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import zmq
+
+from gimmal.errors import ConfigError
+from gimmal.node.config import CLUSTER_KEY, NodeConfig
+from gimmal.node.net.sockets import ReceivingSocket
+from gimmal.security.access import CLUSTER_CLIENT, Access, Client
+from gimmal.security.curve import NODES, SUBSCRIBERS
+from gimmal.security.key_files import parse_cluster_key, read_text
+from gimmal.security.key_pairs import ClientKey, ClusterKey, encode, shown
+
+logger = logging.getLogger("gimmal.node")
+
+_TEXT_MAX: Final = 300
+
+
+class AccessControl:
+    """The key of the cluster, and the access file if there is one. `key_file` has later versions of the key.
+
+    Raises:
+        ConfigError: the access file cannot be read, or is invalid.
+    """
+
+    def __init__(self, key: ClusterKey, file: Path | None = None, key_file: Path | None = None) -> None:
+        self.key = key
+        self._key_file = key_file
+        self._file = file
+        self._text = ""
+        self._problem = ""
+        self._client_by_key: dict[str, Client] = {}
+        self._access = Access({})
+        self._adopt(read_text(file, "access file") if file is not None else "")
+
+    def _adopt(self, text: str) -> None:
+        try:
+            self._access = Access.parse(text)
+        except ValueError as reason:
+            raise ConfigError(f"the access file {self._file} is invalid: {reason}") from None
+        self._text = text
+        owners = {encode(key): client for client in self._access.clients.values() for key in client.keys}
+        self._client_by_key = owners | dict.fromkeys(map(encode, self.key.publics), CLUSTER_CLIENT)
+
+    def reload(self) -> bool:
+        """Read the files again; return whether the key or the rights have changed. Log an error once."""
+        before, problems = (self.key, self._text), []
+        for reload in (self._reload_key, self._reload_rights):
+            try:
+                reload()
+            except ConfigError as reason:
+                problems.append(str(reason))
+        problem = "; ".join(problems)
+        if problem not in ("", self._problem):
+            logger.error("access rights unchanged: %s", problem)
+        self._problem = problem
+        return (self.key, self._text) != before
+
+    def _reload_key(self) -> None:
+        if self._key_file is None:
+            return
+        key = parse_cluster_key(read_text(self._key_file, "key of the cluster"), str(self._key_file))
+        if key == self.key:
+            return
+        if key.pairs[0] not in self.key.pairs or self.key.pairs[0] not in key.pairs:
+            raise ConfigError(
+                f"{self._key_file} skips a step of `gimmal keys rotate`, so other nodes would refuse this one. Take "
+                "each step on all nodes, or restart all of them with the new file"
+            )
+        self.key = key
+        self._adopt(self._text)
+        logger.info("key of the cluster changed: %s", self.facts()["cluster_keys"])
+
+    def _reload_rights(self) -> None:
+        text = read_text(self._file, "access file") if self._file is not None else ""
+        if text != self._text:
+            self._adopt(text)
+            logger.info("access rights changed: %d clients in %s", len(self._access.clients), self._file)
+
+    def key_for_nodes(self) -> ClientKey:
+        """Return the key for a new connection to another node."""
+        return self.key.as_client()
+
+    def client_of(self, key: str) -> Client | None:
+        """Return the owner of a public key; None if the node does not accept it."""
+        return self._client_by_key.get(key)
+
+    def admits(self, key: str, domain: bytes) -> bool:
+        """Return whether a connection with this public key may use the socket with this ZAP domain."""
+        client = self.client_of(key)
+        if client is None:
+            return False
+        if domain == NODES:
+            return client is CLUSTER_CLIENT
+        return domain != SUBSCRIBERS or client.may_subscribe_to_all
+
+    def facts(self) -> dict[str, int | str]:
+        """Return the part of the node's status that describes its key and its access file."""
+        return {
+            "cluster_keys": " ".join(shown(encode(public)) for public in self.key.publics),
+            "access_digest": self._access.digest,
+            "access_problem": self._problem[:_TEXT_MAX],
+        }
+
+
+def open_access(config: NodeConfig, environment: Mapping[str, str]) -> AccessControl | None:
+    """Return the keys that the node accepts, or None if it needs none.
+
+    Raises:
+        ConfigError: a file cannot be read, or is invalid. Or the node has no key, and other machines could reach it.
+    """
+    file, content = config.cluster_key_file, environment.get(CLUSTER_KEY)
+    if file is None and not content:
+        if config.access_file is not None:
+            raise ConfigError("setting 'access_file' needs the key of the cluster: set 'cluster_key_file' too")
+        _check_exposure(config)
+        return None
+    if file is not None:
+        key = parse_cluster_key(read_text(file, "key of the cluster"), str(file))
+        if file.stat().st_mode & stat.S_IROTH:
+            logger.warning("key of the cluster: every user of this machine can read %s: chmod 600 %s", file, file)
+    else:
+        key = parse_cluster_key(content or "", CLUSTER_KEY)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would contain the secret and all data
+    return AccessControl(key, config.access_file, file)
+
+
+def _check_exposure(config: NodeConfig) -> None:
+    """Refuse to start a node without a key that other machines can reach, unless the user has decided so."""
+    if config.exposed_address is None:
+        return
+    danger = f"node {config.name} without a key serves every program that reaches {config.exposed_address}"
+    if not config.insecure:
+        raise ConfigError(
+            f"{danger}. Give it a key (gimmal keys new cluster, then --cluster-key-file), or use --insecure if all "
+            "programs in this network are trusted"
+        )
+    logger.warning("%s", danger)
+
+
+# Admits connections by their keys: libzmq asks it about each one (ZAP, https://rfc.zeromq.org/spec/27).
+#
+# The gate is a socket in the node's own event loop, bound before the others. While the loop is busy, new connections
+# wait for up to 3 s. The public key of a connection becomes the user id of its messages.
+
+
+_ENDPOINT: Final = "inproc://zeromq.zap.01"
+_VERSION: Final = b"1.0"
+_IPV4: Final = "::ffff:"
+_CURVE: Final = b"CURVE"
+_NOBLOCK: Final = int(zmq.NOBLOCK)
+_REQUESTS_PER_TURN: Final = 64
+_LOG_EVERY_S: Final = 60.0
+_LOGGED_MAX: Final = 256
+
+
+class Gate(ReceivingSocket):
+    """Answers the requests of libzmq. `admits` gets the public key (text) and the ZAP domain of a connection."""
+
+    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], admits: Callable[[str, bytes], bool]) -> None:
+        socket = context.socket(zmq.REP)
+        socket.setsockopt(zmq.LINGER, 0)
+        socket.bind(_ENDPOINT)
+        super().__init__(socket)
+        self._admits = admits
+        self._logged_at_s: dict[tuple[str, str, str], float] = {}
+        self.refused = 0
+
+    def receive(self) -> bool:
+        """Answer requests; return whether the limit of one turn was reached before all were answered."""
+        try:
+            for _ in range(_REQUESTS_PER_TURN):
+                request: Any = self._socket.recv_multipart(_NOBLOCK)
+                self._socket.send_multipart(self._reply(request), _NOBLOCK)
+        except zmq.Again:
+            return False
+        return True
+
+    def _reply(self, request: list[bytes]) -> list[bytes]:
+        version, number, domain, address, _, mechanism, *credentials = request
+        key = encode(credentials[0]) if mechanism == _CURVE and credentials else ""
+        if version == _VERSION and self._admits(key, domain):
+            return [_VERSION, number, b"200", b"", key.encode(), b""]
+        self.refused += 1
+        self._log((address.decode("utf-8", "replace").removeprefix(_IPV4), shown(key), domain.decode()))
+        return [_VERSION, number, b"400", b"unknown key", b"", b""]
+
+    def _log(self, refused: tuple[str, str, str]) -> None:
+        """Log a refused connection: each one at most once a minute, and a limited number of them."""
+        now_s = time.monotonic()
+        self._logged_at_s = {one: at_s for one, at_s in self._logged_at_s.items() if now_s - at_s < _LOG_EVERY_S}
+        if refused not in self._logged_at_s and len(self._logged_at_s) < _LOGGED_MAX:
+            self._logged_at_s[refused] = now_s
+            address, key, domain = refused
+            logger.warning("connection refused: %s, key %s, domain %s (%d in all)", address, key, domain, self.refused)

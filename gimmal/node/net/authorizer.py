@@ -1,0 +1,136 @@
+"""Passes the messages of clients with keys to the core, without the operations for which a client has no right.
+
+A key that was withdrawn ends its connections: libzmq asks the gate only about new ones.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from gimmal.node.net.authenticator import AccessControl
+from gimmal.node.net.connections import Connections
+from gimmal.node.net.listeners import Listeners
+from gimmal.node.net.relay import Relay
+from gimmal.node.net.sockets import KeyedClientSocket
+from gimmal.security.access import Client
+from gimmal.security.curve import CLIENTS, SUBSCRIBERS
+from gimmal.types import Instant, Operation
+from gimmal.wire.codec import encode
+from gimmal.wire.messages import (
+    Disconnect,
+    Fault,
+    FetchStatus,
+    FetchTable,
+    KeepAlive,
+    Message,
+    Problem,
+    Request,
+    Subscribe,
+)
+from gimmal.wire.queue_commands import DECLARE
+from gimmal.wire.rights import ADMIN, RIGHTS_BY_CODE
+
+if TYPE_CHECKING:
+    from gimmal.node.core import NodeCore
+
+_TEXT_MAX: Final = 300
+_LOWEST_VERSION: Final = 1
+_FOR_ALL: Final = frozenset([FetchTable, FetchStatus, KeepAlive, Disconnect])
+"""Messages that need no right."""
+
+
+class Guard:
+    """Checks the rights of clients by the key of each message. The `gate` has to be read when it is signalled."""
+
+    def __init__(
+        self, access: AccessControl, listeners: Listeners, connections: Connections, core: "NodeCore", relay: Relay
+    ) -> None:
+        assert isinstance(listeners.clients, KeyedClientSocket), "a node with keys reads them"
+        assert listeners.gate is not None, "and has a gate"
+        self.gate = listeners.gate
+        self._access = access
+        self._clients = listeners.clients
+        self._subscribers = listeners.subscribers
+        self._connections = connections
+        self._core = core
+        self._relay = relay
+
+    def facts(self) -> dict[str, int | str]:
+        """Return the part of the node's status about keys and rights."""
+        return {"keys_refused": self.gate.refused, **self._access.facts()}
+
+    def update(self) -> bytes | None:
+        """Use the files if they have changed. Return the secret for all sockets if it is another one than before."""
+        before = self._access.key
+        if not self._access.reload():
+            return None
+        key = self._access.key
+        if not set(before.publics) <= set(key.publics):
+            self._connections.end_nodes()  # their messages are not checked one by one
+        self._end_withdrawn()
+        return key.pairs[0].secret if key.pairs[0] != before.pairs[0] else None
+
+    def _end_withdrawn(self) -> None:
+        """End the connections and subscriptions of clients that have lost the right to them."""
+        self._relay.update(self._access)
+        for socket, domain, end in (
+            (self._clients, CLIENTS, self._connections.end_client),
+            (self._subscribers, SUBSCRIBERS, self._connections.end_subscriber),
+        ):
+            for descriptor, key in list(socket.key_by_descriptor.items()):
+                if not self._access.admits(key, domain):
+                    del socket.key_by_descriptor[descriptor]
+                    end(descriptor)
+
+    def receive(self, peer: bytes, message: Message, now: Instant) -> None:
+        """Pass on a message as far as the client has the rights that it needs."""
+        client = self._access.client_of(self._clients.key_by_peer[peer])
+        if client is None:
+            return  # its key was withdrawn, and its connection is ending
+        if isinstance(message, Request):
+            message = self._permitted(peer, message, client, now)
+        elif isinstance(message, Subscribe):
+            self._relay.receive(peer, message, self._clients.key_by_peer[peer], client)
+            return
+        elif type(message) not in _FOR_ALL and not client.is_admin:
+            text = self._explain(client, [ADMIN])
+            self._clients.send(peer, encode(Problem(b"", 0, 0, 0, int(Fault.FORBIDDEN), text)))
+            return
+        self._core.receive(peer, message, now)
+
+    def subscriber_name(self, descriptor: int) -> str | None:
+        """Return the `limited_name` of the client of a connection to the XPUB; None if it has lost the right.
+
+        `update` does not know the key of a connection before its first subscription.
+        """
+        key = self._subscribers.key_by_descriptor.get(descriptor, "")
+        client = self._access.client_of(key)
+        return client.limited_name if client is not None and self._access.admits(key, SUBSCRIBERS) else None
+
+    def _permitted(self, peer: bytes, request: Request, client: Client, now: Instant) -> Request:
+        """Refuse the operations that the client may not send; return a request with the others."""
+        if client.is_admin:
+            return request
+        permitted = tuple(
+            [
+                _without_update(operation) if operation[-1][0] == DECLARE else operation
+                for operation in request.operations
+                if client.may(operation[-1])
+            ]
+        )
+        if permitted == request.operations:
+            return request
+        refused = [operation for operation in request.operations if not client.may(operation[-1])]
+        texts = [(number, self._explain(client, RIGHTS_BY_CODE[command[0]])) for number, *_, command in refused]
+        if texts:
+            self._core.forbid(peer, texts, now)
+        return replace(request, operations=permitted)
+
+    def _explain(self, client: Client, rights: Sequence[str]) -> str:
+        return f"{client.explain(rights)[:_TEXT_MAX]} (access file of node {self._core.name})"
+
+
+def _without_update(operation: Operation) -> Operation:
+    """Return a DECLARE that can only create a shard. Settings with a higher version would replace the stored ones."""
+    code, shard, (*settings, version) = operation[-1]
+    return operation if version is None else (*operation[:-1], (code, shard, (*settings, _LOWEST_VERSION)))

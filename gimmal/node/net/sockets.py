@@ -1,0 +1,430 @@
+"""The sockets on which a node listens: ROUTERs for clients and for other nodes, and an XPUB for subscribers.
+
+A message is one frame after the identity of its connection. The identity is only a return address: it proves nothing.
+No call blocks.
+
+ROUTERs ignore the identities that peers choose, and number the connections. Otherwise a peer could choose the next
+number, and libzmq 4.3.5 would abort the process: `docs/decisions/0015-routers-ignore-chosen-identities.md`.
+
+The receive queues have no ZeroMQ limit (RCVHWM 0). With a limit, libzmq 4.3.5 aborts the process when a connection
+breaks while its queue is full and contains a ZeroMQ heartbeat. Any peer could cause that. So the node limits the work
+of one turn instead, and reads the rest in the next turn.
+"""
+
+import os
+import select
+import struct
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import count
+from typing import Final, TypeAlias
+
+import zmq
+
+from gimmal.node.net.handshake_log import FAILURES
+from gimmal.wire import limits, topics
+
+# Knows which peers of a ROUTER are connected.
+#
+# libzmq reports the end of a connection with its descriptor, but messages with the identity of their connection. The
+# first message of a peer is received with both (`add`). Events are read before each answer: so a message that is
+# produced after a worker was killed is not granted to it.
+#
+# If the node was busy or paused, messages of an ended connection may wait while another one has its descriptor. An
+# identity ends with the number of the connection (`docs/decisions/`, 0015), which shows the later one.
+
+
+_NUMBERS: Final = 2**32
+
+
+class OpenConnections:
+    """The open connections of one socket that have sent a message: `descriptor_by_peer`.
+
+    `read_events` processes the events that wait. `on_ended` is called with each peer whose connection has ended.
+    """
+
+    def __init__(self) -> None:
+        self.descriptor_by_peer: dict[bytes, int] = {}
+        self.read_events: Callable[[], object] = lambda: None
+        self.on_ended: Callable[[bytes], object] = lambda peer: None
+        self._peer_by_descriptor: dict[int, bytes] = {}
+        self._accepted: set[int] = set()  # descriptors
+
+    def is_open(self, peer: bytes) -> bool:
+        """Return whether the connection of a peer is open now."""
+        self.read_events()
+        return peer in self.descriptor_by_peer
+
+    def add(self, peer: bytes, descriptor: int) -> None:
+        """Add a peer with its first message, unless its connection has ended since it was sent."""
+        self.read_events()
+        before = self._peer_by_descriptor.get(descriptor)
+        if before is not None and _is_later(peer, before):
+            self.on_accepted(descriptor)
+        if descriptor in self._accepted and descriptor not in self._peer_by_descriptor:
+            self._peer_by_descriptor[descriptor] = peer
+            self.descriptor_by_peer[peer] = descriptor
+
+    def on_accepted(self, descriptor: int) -> None:
+        """Process that a connection was accepted."""
+        self.on_closed(descriptor)  # libzmq may not have reported the end of the previous one
+        self._accepted.add(descriptor)
+
+    def on_closed(self, descriptor: int) -> None:
+        """Process that a connection has ended."""
+        self._accepted.discard(descriptor)
+        peer = self._peer_by_descriptor.pop(descriptor, None)
+        if peer is not None:
+            del self.descriptor_by_peer[peer]
+            self.on_ended(peer)
+
+
+def _is_later(peer: bytes, other: bytes) -> bool:
+    """Return whether a connection was accepted after another one. The numbers start again after 2^32 connections."""
+    difference = int.from_bytes(peer[1:]) - int.from_bytes(other[1:])
+    return 0 < difference % _NUMBERS < _NUMBERS // 2
+
+
+_RECEIVE_FRAMES_MAX: Final = 256
+_RECEIVE_BYTES_MAX: Final = 128 * 1024
+"""To process 128 KiB of small values takes up to 10 ms. Replies and heartbeats leave at the end of the turn."""
+
+EFFORT_MAX: Final = 4_096
+NO_CONNECTION: Final = -1
+_USER_ID: Final = "User-Id"
+_EVENT_BYTES_MAX: Final = topics.TOPIC_BYTES_MAX + 256  # the ZeroMQ handshake has to fit too
+# Plain integers: arithmetic on pyzmq's enumerations costs more than a send.
+_EVENTS: Final = int(zmq.EVENTS)
+_POLLIN: Final = int(zmq.POLLIN)
+_RCVMORE: Final = int(zmq.RCVMORE)
+_NOBLOCK: Final = int(zmq.NOBLOCK)
+_NOBLOCK_SNDMORE: Final = int(zmq.NOBLOCK) | int(zmq.SNDMORE)
+
+Options: TypeAlias = Mapping[zmq.SocketOption, int | bytes]
+_Context: TypeAlias = zmq.Context[zmq.Socket[bytes]]
+
+_CONNECTION_EVENTS: Final = int(zmq.EVENT_LISTENING | zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
+_monitor_numbers: Final = count()
+_NO_KEYS: Final[Options] = {}
+_OPTIONS: Final[Options] = {
+    zmq.LINGER: 0,
+    # Without a domain, libzmq reads a connection that has no greeting as ZMTP 1.0, in which HTTP headers are valid
+    # frames. Any web page could then send commands to a node on loopback. Sockets with keys set a domain of their own.
+    zmq.ZAP_DOMAIN: b"gimmal",
+    zmq.HANDSHAKE_IVL: 3_000,
+    zmq.BACKLOG: 1_024,
+    zmq.TCP_KEEPALIVE: 1,
+    zmq.TCP_KEEPALIVE_IDLE: 30,
+    zmq.TCP_KEEPALIVE_INTVL: 10,
+    zmq.TCP_KEEPALIVE_CNT: 3,
+    zmq.RCVHWM: 0,
+    zmq.IPV6: 1,
+}
+
+
+def _poller_of(descriptor: int) -> "select.poll":
+    poller = select.poll()
+    poller.register(descriptor, select.POLLIN)
+    return poller
+
+
+class Progress:
+    """How far the loop has processed a socket. `Inflow` reads it in another thread."""
+
+    __slots__ = ("_has_more", "_poller", "processed_bytes", "times_empty")
+
+    def __init__(self) -> None:
+        self.times_empty = 0
+        self.processed_bytes = 0
+        self._has_more = False
+        self._poller = select.poll()
+
+    def watch(self, descriptor: int) -> None:
+        """Use the descriptor of the socket."""
+        self._poller = _poller_of(descriptor)
+
+    def begin(self) -> None:
+        """Record that the loop receives messages now. libzmq may take long to process what has arrived."""
+        self._has_more = True
+
+    def end(self, size_bytes: int, *, has_more: bool) -> None:
+        """Record that the loop has received messages, and whether others wait."""
+        self.processed_bytes += size_bytes
+        self.times_empty += not has_more
+        self._has_more = has_more
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether messages wait that the loop has not received."""
+        return self._has_more or bool(self._poller.poll(0))
+
+
+class ReceivingSocket:
+    """A socket that a loop can wait for."""
+
+    def __init__(self, socket: zmq.Socket[bytes]) -> None:
+        self.progress = Progress()
+        self._use(socket)
+
+    def _use(self, socket: zmq.Socket[bytes]) -> None:
+        self._socket = socket
+        self._poller = _poller_of(self.fileno())
+        self.progress.watch(self.fileno())
+
+    def fileno(self) -> int:
+        """Return the edge-triggered descriptor that signals a change of state."""
+        return self._socket.getsockopt(zmq.FD)  # type: ignore[return-value] # pyzmq types it as int or bytes
+
+    def is_signalled(self) -> bool:
+        """Return whether the descriptor signals now."""
+        return bool(self._poller.poll(0))
+
+    def has_more(self) -> bool:
+        """Return whether frames wait. A send clears the signal of the descriptor, so check this after sending."""
+        return bool(self._socket.getsockopt(_EVENTS) & _POLLIN)  # type: ignore[operator] # likewise
+
+    def close(self) -> None:
+        """Close the socket, and drop messages that are not sent yet."""
+        self._socket.close()
+
+
+class BoundSocket(ReceivingSocket):
+    """A bound socket of one type. The constructor raises `zmq.ZMQError` if the address cannot be bound.
+
+    With keys, `key_by_descriptor` has the public keys of the connections that have sent a message. `events`
+    receives those of all connections, also of the first ones.
+    """
+
+    def __init__(self, context: _Context, address: str, kind: int, options: Options) -> None:
+        self._url = f"tcp://{address}"
+        self._options = {**_OPTIONS, **options}
+        super().__init__(self._bind(context.socket(kind)))
+        _, self._listener = struct.unpack("=HI", self.events.recv_multipart()[0])  # the first one is LISTENING
+        self.connections = OpenConnections()
+        self.key_by_descriptor: dict[int, str] = {}
+
+    def _bind(self, socket: zmq.Socket[bytes]) -> zmq.Socket[bytes]:
+        for option, value in self._options.items():
+            socket.setsockopt(option, value)
+        endpoint = f"inproc://connections-{next(_monitor_numbers)}"
+        socket.monitor(endpoint, _CONNECTION_EVENTS | (FAILURES if zmq.CURVE_SERVER in self._options else 0))
+        self.events: zmq.Socket[bytes] = socket.context.socket(zmq.PAIR)
+        self.events.setsockopt(zmq.LINGER, 0)
+        self.events.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq would stop all connections until events are read
+        self.events.connect(endpoint)
+        socket.bind(self._url)
+        return socket
+
+    def use_secret(self, secret: bytes) -> None:
+        """End all connections, and accept new ones with another key. `fileno` and `events` change.
+
+        The port stays open: a refused connection would prove to other nodes that this process has ended.
+        """
+        self._listener = os.dup(self._listener)
+        os.set_blocking(self._listener, False)  # until the old one is closed, both may try to accept a connection
+        self._options |= {zmq.CURVE_SECRETKEY: secret, zmq.USE_FD: self._listener}
+        self.key_by_descriptor.clear()
+        self._end_events()
+        self._use(self._bind(self._unbind()))
+        self.events.recv_multipart()  # LISTENING
+
+    def _unbind(self) -> zmq.Socket[bytes]:
+        """End all connections, and return the socket to bind next."""
+        self._socket.unbind(self._socket.getsockopt_string(zmq.LAST_ENDPOINT))
+        return self._socket
+
+    def _end_events(self) -> None:
+        self._socket.disable_monitor()  # first: libzmq would wait for a reader of the events
+        self.events.close()
+
+    def close(self) -> None:
+        """Close the socket and that for its events."""
+        if not self._socket.closed:
+            self._end_events()
+        super().close()
+
+    def _source_of(self, frame: zmq.Frame) -> int:
+        """Return the descriptor of the connection that a frame came from."""
+        try:
+            return int(frame.get(zmq.SRCFD))
+        except zmq.ZMQError:
+            return NO_CONNECTION
+
+    @property
+    def domain(self) -> str:
+        """The ZAP domain, which names the port in log lines."""
+        return self._socket.getsockopt_string(zmq.ZAP_DOMAIN)
+
+
+class ListeningSocket(BoundSocket):
+    """A ROUTER, which receives each message with the identity of its sender."""
+
+    def __init__(self, context: _Context, address: str, keys: Options = _NO_KEYS) -> None:
+        size_max = limits.MESSAGE_BYTES_MAX + (limits.ENCRYPTION_BYTES if keys else 0)
+        options = {zmq.ROUTER_MANDATORY: 1, zmq.MAXMSGSIZE: size_max, zmq.SNDHWM: 1_000}
+        super().__init__(context, address, zmq.ROUTER, {**options, **keys})
+
+    def _use(self, socket: zmq.Socket[bytes]) -> None:
+        # Set after the bind, this changes only the identities: connections already have a copy of the options.
+        socket.setsockopt(zmq.ROUTER_RAW, 1)
+        super()._use(socket)
+        self._receive_peer: Callable[[], bytes] = partial(socket.recv, _NOBLOCK)
+
+    def _unbind(self) -> zmq.Socket[bytes]:
+        """Return a new socket. ROUTER_RAW cannot be undone, and a bind with it would skip the handshake."""
+        socket: zmq.Socket[bytes] = self._socket.context.socket(zmq.ROUTER)
+        self._socket.close()
+        return socket
+
+    def receive(self) -> tuple[list[tuple[bytes, bytes | None]], bool]:
+        """Return (peer, frame) pairs, and whether the limit of one turn was reached before the socket was empty.
+
+        A frame of None stands for a message of more than one frame.
+        """
+        received: list[tuple[bytes, bytes | None]] = []
+        receive_peer, receive, get = self._receive_peer, self._socket.recv, self._socket.getsockopt
+        known = self.connections.descriptor_by_peer
+        size_bytes, has_more = 0, True
+        self.progress.begin()
+        try:
+            while len(received) < _RECEIVE_FRAMES_MAX and size_bytes < _RECEIVE_BYTES_MAX:
+                peer = receive_peer()
+                # A ROUTER always has a frame behind the identity.
+                frame: bytes | None = receive(_NOBLOCK) if peer in known else self._receive_first(peer)
+                while get(_RCVMORE):
+                    receive(_NOBLOCK)
+                    frame = None
+                received.append((peer, frame))
+                size_bytes += len(frame or b"")
+                if len(received) == 1 and not self.has_more():  # the usual case, and cheaper than the exception
+                    has_more = False
+                    break
+        except zmq.Again:
+            has_more = False
+        self.progress.end(size_bytes, has_more=has_more)
+        return received, has_more
+
+    def _receive_first(self, peer: bytes) -> bytes:
+        """Receive the first frame of a peer, and with it the descriptor of its connection."""
+        frame = self._socket.recv(_NOBLOCK, copy=False)
+        self.connections.add(peer, self._source_of(frame))
+        return frame.bytes
+
+
+class ClientSocket(ListeningSocket):
+    """The socket for clients. `dropped` counts messages that could not be sent."""
+
+    def __init__(self, context: _Context, address: str, keys: Options = _NO_KEYS) -> None:
+        super().__init__(context, address, keys)
+        self.dropped = 0
+
+    def send(self, peer: bytes, frame: bytes | zmq.Frame) -> bool:
+        """Send a frame; drop it, count it and return False if the client has disconnected or its queue is full."""
+        try:
+            self._socket.send(peer, _NOBLOCK_SNDMORE)
+            self._socket.send(frame, _NOBLOCK)
+        except zmq.ZMQError as error:
+            if error.errno not in (zmq.EAGAIN, zmq.EHOSTUNREACH):
+                raise
+            self.dropped += 1
+            return False
+        return True
+
+
+class SubscriberSocket(BoundSocket):
+    """The XPUB for subscribers. It receives subscription events, and sends messages to the subscribers of a topic.
+
+    At most `waiting_max` messages are queued for each subscriber. Further ones are dropped for this subscriber only.
+    """
+
+    def __init__(self, context: _Context, address: str, waiting_max: int, keys: Options = _NO_KEYS) -> None:
+        size_max = _EVENT_BYTES_MAX + limits.ENCRYPTION_BYTES
+        options = {zmq.MAXMSGSIZE: size_max, zmq.SNDHWM: waiting_max, zmq.XPUB_NODROP: 1}
+        super().__init__(context, address, zmq.XPUB, {**options, **keys})
+
+    def receive(self) -> tuple[list[tuple[bytes, int]], bool]:
+        """Return subscription events, and whether the limit of one turn was reached before the socket was empty.
+
+        An event comes with the descriptor of its connection, or with `NO_CONNECTION` if that has ended.
+        """
+        received: list[tuple[bytes, int]] = []
+        effort = 0
+        self.progress.begin()
+        try:
+            while effort < EFFORT_MAX:
+                frame = self._socket.recv(_NOBLOCK, copy=False)
+                event = frame.bytes
+                received.append((event, self._source_of(frame)))
+                effort += topics.effort_of(event)
+        except zmq.Again:
+            self.progress.end(0, has_more=False)
+            return received, False
+        self.progress.end(0, has_more=True)
+        return received, True
+
+    def send(self, topic: bytes, frame: bytes) -> bool:
+        """Send a message to all subscribers of a topic; return False if a subscriber with a full queue misses it."""
+        try:
+            self._socket.send(topic, _NOBLOCK_SNDMORE)
+        except (
+            zmq.Again
+        ):  # XPUB_NODROP refuses the send if one queue is full; without it, the others receive the message
+            self._socket.setsockopt(zmq.XPUB_NODROP, 0)
+            self._socket.send(topic, _NOBLOCK_SNDMORE)
+            self._socket.send(frame, _NOBLOCK)
+            self._socket.setsockopt(zmq.XPUB_NODROP, 1)
+            return False
+        self._socket.send(frame, _NOBLOCK)
+        return True
+
+
+def _key_of(frame: zmq.Frame) -> str:
+    """Return the public key of the connection that a frame came from, or an empty text, which is no client's key."""
+    try:
+        return str(frame.get(_USER_ID))
+    except zmq.ZMQError:
+        return ""
+
+
+class _KeyedSocket(BoundSocket):
+    """Stores the key of each connection."""
+
+    def _source_of(self, frame: zmq.Frame) -> int:
+        descriptor = super()._source_of(frame)
+        if descriptor != NO_CONNECTION:
+            self.key_by_descriptor[descriptor] = _key_of(frame)
+        return descriptor
+
+
+class KeyedClientSocket(_KeyedSocket, ClientSocket):
+    """A `ClientSocket` for clients with keys. `key_by_peer` has those of the messages that `receive` returned last.
+
+    The key is read for each message, because the identity of a connection proves nothing.
+    """
+
+    def __init__(self, context: _Context, address: str, keys: Options) -> None:
+        super().__init__(context, address, keys)
+        self.key_by_peer: dict[bytes, str] = {}
+
+    def _use(self, socket: zmq.Socket[bytes]) -> None:
+        super()._use(socket)
+        self._receive_peer = self._receive_peer_and_key
+
+    def receive(self) -> tuple[list[tuple[bytes, bytes | None]], bool]:
+        """Return messages as `ListeningSocket` does."""
+        self.key_by_peer = {}
+        return super().receive()
+
+    def _receive_peer_and_key(self) -> bytes:
+        frame = self._socket.recv(_NOBLOCK, copy=False)
+        peer = frame.bytes
+        self.key_by_peer[peer] = _key_of(frame)
+        return peer
+
+
+class KeyedSubscriberSocket(_KeyedSocket, SubscriberSocket):
+    """A `SubscriberSocket` for clients with keys."""
+
+    def __init__(self, context: _Context, address: str, waiting_max: int, keys: Options) -> None:
+        # Without XPUB_VERBOSE, the first subscription to a topic would hide the connections of all others.
+        super().__init__(context, address, waiting_max, {**keys, zmq.XPUB_VERBOSE: 1})

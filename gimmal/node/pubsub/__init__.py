@@ -1,0 +1,1 @@
+"""Channels on their leader. Nothing is logged. No I/O."""

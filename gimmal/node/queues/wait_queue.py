@@ -1,0 +1,214 @@
+"""Consume requests that wait for messages, first in, first out, for each consumer group.
+
+When messages are ready, the leader proposes a GRANT, the command that leases messages, for the first requests.
+`reserved` counts the messages of GRANTs that are not applied yet, so that one new message causes one GRANT.
+
+A request is identified by its client and the client's number, so a retry is the same request. A cancellation can arrive
+before the request, over another connection: the latest `CANCELLED_MAX` cancellations are remembered.
+"""
+
+import heapq
+import math
+from collections import Counter, OrderedDict
+from collections.abc import Set
+from itertools import count, takewhile
+from typing import Final, NamedTuple
+
+from gimmal.node.clients import CONSUME_BYTES, Usage
+
+CANCELLED_MAX: Final = 10_000
+
+_SWEEP_FROM: Final = 10_000
+
+
+class GroupRef(NamedTuple):
+    """One consumer group of one queue shard."""
+
+    partition: int
+    shard: bytes
+    group: bytes
+
+
+class WaitingRequest:
+    """One consume request.
+
+    - `group_ref`: its consumer group. `request_number`: the client's number of the consume.
+    - `peer`, `operation_number`: the connection and the number for the reply.
+    - `until_s`: after this time it receives no messages. `gives_up_at_s`: after this time the client ignores a reply.
+    - `place`: grows with the order of arrival.
+    - `counted_for`: the connection whose memory it counts towards.
+    - `share`: number of messages reserved for its GRANT under way; 0 while it waits.
+    """
+
+    __slots__ = (
+        "client",
+        "consumer",
+        "counted_for",
+        "gives_up_at_s",
+        "group_ref",
+        "is_cancelled",
+        "lease_ms",
+        "max_messages",
+        "operation_number",
+        "peer",
+        "place",
+        "request_number",
+        "share",
+        "until_s",
+    )
+
+    def __init__(self, group_ref: GroupRef, client: bytes, consumer: bytes, request_number: int) -> None:
+        self.group_ref = group_ref
+        self.client = client
+        self.consumer = consumer
+        self.request_number = request_number
+        self.peer = self.counted_for = b""
+        self.operation_number = 0
+        self.max_messages = 1
+        self.lease_ms = 0
+        self.until_s = self.gives_up_at_s = math.inf
+        self.share = self.place = 0
+        self.is_cancelled = False
+
+
+class WaitQueue:
+    """All requests that wait or have a GRANT under way. `memory` counts them for each connection."""
+
+    def __init__(self, memory: Usage) -> None:
+        self._memory = memory
+        self.reserved: Counter[GroupRef] = Counter()
+        self._waiters_by_group: dict[GroupRef, OrderedDict[WaitingRequest, None]] = {}
+        self._by_request: dict[tuple[GroupRef, bytes, int], WaitingRequest] = {}
+        self._by_shard: dict[tuple[int, bytes], dict[WaitingRequest, None]] = {}
+        self._cancelled: OrderedDict[tuple[GroupRef, bytes, int], None] = OrderedDict()
+        self._ends: list[tuple[float, int, WaitingRequest]] = []
+        self._order = count().__next__
+        self._sweep_at = _SWEEP_FROM
+
+    def __len__(self) -> int:
+        return len(self._by_request)
+
+    def find(self, group_ref: GroupRef, client: bytes, request_number: int) -> WaitingRequest | None:
+        """Return the request with this number of a client, or None."""
+        return self._by_request.get((group_ref, client, request_number))
+
+    def is_full_for(self, peer: bytes) -> bool:
+        """Return whether too many requests of a connection wait."""
+        return self._memory.is_exceeded_by(peer)
+
+    def add(self, waiter: WaitingRequest, peer: bytes) -> None:
+        """Add a new request of a connection behind all others of its group."""
+        waiter.counted_for = peer
+        self._memory.add(peer, CONSUME_BYTES)
+        waiter.place = self._order()
+        self._by_request[waiter.group_ref, waiter.client, waiter.request_number] = waiter
+        self._by_shard.setdefault(waiter.group_ref[:2], {})[waiter] = None
+        self._waiters_by_group.setdefault(waiter.group_ref, OrderedDict())[waiter] = None
+
+    def watch(self, waiter: WaitingRequest) -> None:
+        """Schedule the timeout of a request that has to wait."""
+        heapq.heappush(self._ends, (waiter.until_s, self._order(), waiter))
+        if len(self._ends) >= self._sweep_at:  # remove the timeouts of requests that have a reply
+            self._ends = [end for end in self._ends if self._is_known(end[2]) and end[0] == end[2].until_s]
+            heapq.heapify(self._ends)
+            self._sweep_at = max(_SWEEP_FROM, 2 * len(self._ends))
+
+    def remove(self, waiter: WaitingRequest) -> None:
+        """Remove a request that has its reply or was cancelled."""
+        self.unreserve(waiter)
+        if self._by_request.pop((waiter.group_ref, waiter.client, waiter.request_number), None) is not None:
+            self._memory.subtract(waiter.counted_for, CONSUME_BYTES)
+        of_shard = self._by_shard.get(waiter.group_ref[:2])
+        if of_shard is not None:
+            of_shard.pop(waiter, None)
+            if not of_shard:
+                del self._by_shard[waiter.group_ref[:2]]
+        waiters = self._waiters_by_group.get(waiter.group_ref)
+        if waiters is not None:
+            waiters.pop(waiter, None)
+            if not waiters:
+                del self._waiters_by_group[waiter.group_ref]
+
+    def on_cancelled(self, group_ref: GroupRef, client: bytes, request_number: int) -> None:
+        """Remember that a request was cancelled; it may not have arrived yet."""
+        self._cancelled[group_ref, client, request_number] = None
+        if len(self._cancelled) > CANCELLED_MAX:
+            self._cancelled.popitem(last=False)
+
+    def was_cancelled(self, group_ref: GroupRef, client: bytes, request_number: int) -> bool:
+        """Return whether a request was cancelled before it arrived."""
+        return (group_ref, client, request_number) in self._cancelled
+
+    def is_waited_for(self, group_ref: GroupRef) -> bool:
+        """Return whether a request waits for this group."""
+        return group_ref in self._waiters_by_group
+
+    def all_in(self, partition: int) -> list[WaitingRequest]:
+        """Return all requests of a partition, including those with a GRANT under way."""
+        if all(group_ref.partition != partition for group_ref in (*self._waiters_by_group, *self.reserved)):
+            return []  # the common case: there are fewer groups than requests
+        return [waiter for waiter in self._by_request.values() if waiter.group_ref.partition == partition]
+
+    def all_at(self, partition: int, shard: bytes) -> list[WaitingRequest]:
+        """Return all requests for messages of a shard, including those with a GRANT under way."""
+        return list(self._by_shard.get((partition, shard), ()))
+
+    def is_shard_waited_for(self, partition: int, shard: bytes) -> bool:
+        """Return whether a request waits for messages of a shard."""
+        return (partition, shard) in self._by_shard
+
+    def all_of(self, clients: Set[bytes]) -> list[WaitingRequest]:
+        """Return all requests of some clients."""
+        return [waiter for waiter in self._by_request.values() if waiter.client in clients]
+
+    # -- grants -------------------------------------------------------------------------------------------------------
+
+    def first(self, group_ref: GroupRef) -> WaitingRequest | None:
+        """Return the next request of a group, or None."""
+        waiters = self._waiters_by_group.get(group_ref)
+        return next(iter(waiters)) if waiters else None
+
+    def reserve(self, waiter: WaitingRequest, left: int) -> None:
+        """Reserve up to `left` messages for the next request of a group, for which a GRANT is proposed."""
+        waiters = self._waiters_by_group[waiter.group_ref]
+        del waiters[waiter]
+        if not waiters:
+            del self._waiters_by_group[waiter.group_ref]
+        waiter.share = min(waiter.max_messages, left)
+        self.reserved[waiter.group_ref] += waiter.share
+
+    def unreserve(self, waiter: WaitingRequest) -> None:
+        """Release the reservation of a request: its GRANT was applied or failed."""
+        if waiter.share:
+            self.reserved[waiter.group_ref] -= waiter.share
+            if not self.reserved[waiter.group_ref]:
+                del self.reserved[waiter.group_ref]
+            waiter.share = 0
+
+    def requeue(self, waiter: WaitingRequest) -> None:
+        """Put a request that received no messages back into its group, in the order of arrival."""
+        self.unreserve(waiter)
+        waiters = self._waiters_by_group.setdefault(waiter.group_ref, OrderedDict())
+        earlier = list(takewhile(lambda other: other.place < waiter.place, waiters))
+        waiters[waiter] = None
+        for other in (waiter, *reversed(earlier)):
+            waiters.move_to_end(other, last=False)
+
+    # -- time ---------------------------------------------------------------------------------------------------------
+
+    def next_end_s(self) -> float:
+        """Return the time of the next timeout in seconds; infinity if there is none."""
+        return self._ends[0][0] if self._ends else math.inf
+
+    def take_ended(self, now_s: float) -> list[WaitingRequest]:
+        """Remove and return the requests that have timed out, except those with a GRANT under way."""
+        ended: list[WaitingRequest] = []
+        while self._ends and self._ends[0][0] <= now_s:
+            _, _, waiter = heapq.heappop(self._ends)
+            if self._is_known(waiter) and not waiter.share and waiter.until_s <= now_s:
+                self.remove(waiter)
+                ended.append(waiter)
+        return ended
+
+    def _is_known(self, waiter: WaitingRequest) -> bool:
+        return self._by_request.get((waiter.group_ref, waiter.client, waiter.request_number)) is waiter

@@ -1,0 +1,1 @@
+"""The data directory: the write-ahead log of the replicas, and the journal of the meta group."""

@@ -1,0 +1,330 @@
+"""The files of a node's log: the segments in the folder `log` of its data directory (`wire.segments`).
+
+Segments are created, appended to and deleted, never changed. Appended data is on the disk after `sync`; only the last
+segment can have other data. After an error the node has to stop: when fsync fails, the kernel may drop the data, and a
+second fsync succeeds nevertheless. The file `failed` in the data directory says so to the next process.
+"""
+
+import contextlib
+import errno
+import logging
+import os
+import re
+import shutil
+from collections.abc import Callable, Iterable, Iterator
+from itertools import count
+from pathlib import Path
+from typing import Final, TypeVar
+
+from gimmal.errors import GimmalError
+
+# A file that occupies space on the disk, so that a few more writes succeed when the disk is full.
+#
+# The space is freed in small parts, because other programs on the same disk can use it too.
+
+
+logger = logging.getLogger("gimmal.node")
+
+RESERVE_BYTES: Final = 4 * 1024 * 1024
+PART_BYTES: Final = 64 * 1024
+
+_FREE_MIN_BYTES: Final = 4 * RESERVE_BYTES
+"""With less free space, the reserve is not filled again: the disk would be full at once."""
+
+DISK_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
+"""The errors of a write to a full disk."""
+
+_Result = TypeVar("_Result")
+
+
+class DiskReserve:
+    """The file `reserve` in a data directory.
+
+    Raises:
+        OSError: the file cannot be created.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._file = os.open(directory / "reserve", os.O_CREAT | os.O_CLOEXEC | os.O_RDWR, 0o600)
+        self._size_bytes = os.fstat(self._file).st_size
+        self.fill()
+        if self._size_bytes < RESERVE_BYTES:
+            logger.warning(
+                "data directory %s: reserved only %d of %d KiB for a full disk. Free disk space",
+                *(directory, self._size_bytes // 1024, RESERVE_BYTES // 1024),
+            )
+
+    def fill(self) -> None:
+        """Occupy the whole reserve again, if there is enough free space."""
+        if self._size_bytes >= RESERVE_BYTES:
+            return
+        disk = os.fstatvfs(self._file)
+        if disk.f_bavail * disk.f_frsize < _FREE_MIN_BYTES:
+            return
+        try:
+            os.posix_fallocate(self._file, 0, RESERVE_BYTES)
+        except OSError:  # another program was faster, or files may not be that large
+            os.ftruncate(self._file, self._size_bytes)
+        else:
+            self._size_bytes = RESERVE_BYTES
+
+    def spend(self, call: Callable[[], _Result]) -> _Result:
+        """Return the result of a call that needs disk space. While the disk is full, free a part and repeat the call.
+
+        Raises:
+            OSError: the call failed for another reason, or the reserve is used up.
+        """
+        while True:
+            try:
+                return call()
+            except OSError as reason:
+                if reason.errno not in DISK_FULL or not self._size_bytes:
+                    raise
+                self._free_part()
+
+    def _free_part(self) -> None:
+        self._size_bytes = max(0, self._size_bytes - PART_BYTES)
+        os.ftruncate(self._file, self._size_bytes)
+        os.fsync(self._file)  # some file systems reuse the space only after that
+        logger.error(
+            "disk full: the journal in %s uses its reserve, %d KiB left. Free disk space: without the reserve, the "
+            "node stops",
+            *(self._directory, self._size_bytes // 1024),
+        )
+
+    def close(self) -> None:
+        """Close the file. It keeps its space."""
+        os.close(self._file)
+
+
+_FOLDER: Final = "log"
+_NAME: Final = re.compile(r"[0-9]{20}")
+_FLAGS: Final = os.O_CREAT | os.O_CLOEXEC | os.O_APPEND | os.O_WRONLY | os.O_EXCL
+
+
+class LogError(GimmalError):
+    """The stored replicas cannot be read or written. The node stops."""
+
+
+class DiskFull(LogError):
+    """The disk has no space for the data. The call can be repeated. It has only synced the earlier data."""
+
+
+class LogFiles:
+    """The segments in a data directory, by the number of their first frame. `is_broken` after an error."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self.directory = data_dir / _FOLDER
+        self._failed = data_dir / "failed"
+        self._last = -1  # the descriptor of the segment that was created last
+        self.is_broken = False
+
+    def segments(self) -> list[int]:
+        """Return the numbers of all segments, in order.
+
+        Raises:
+            LogError: the folder cannot be read.
+        """
+        with self._fatal("read"):
+            names = os.listdir(self.directory) if self.directory.exists() else []
+        return sorted(int(name) for name in names if _NAME.fullmatch(name))
+
+    def paths(self) -> dict[int, Path]:
+        """Return the files of `segments`, by number."""
+        return {first: self._path(first) for first in self.segments()}
+
+    def read(self, first: int, size_bytes: int = -1) -> bytes:
+        """Return the content of a segment, or its beginning.
+
+        Raises:
+            LogError: the file cannot be read.
+        """
+        with self._fatal("read"), open(self._path(first), "rb") as file:
+            return file.read(size_bytes)
+
+    def create_folder(self) -> bool:
+        """Create the folder of the segments. Return whether it was missing.
+
+        Raises:
+            LogError: the folder cannot be created.
+        """
+        if self.directory.exists():
+            return False
+        with self._fatal("write"):
+            self.directory.mkdir(mode=0o700)
+            _sync_file(self.directory.parent)
+        return True
+
+    def create(self, first: int, data: bytes) -> None:
+        """Sync the last segment, then create one with this content, and return when it is on the disk.
+
+        Raises:
+            DiskFull: the disk has no space for the segment.
+            LogError: the data may not be on the disk.
+        """
+        with self._fatal("write"):
+            self.create_folder()
+            self.close()
+            with self._undo_if_full(lambda: self._discard(first)):
+                self._last = os.open(self._path(first), _FLAGS, 0o600)
+                self._write(data)
+            os.fdatasync(self._last)
+            _sync_file(self.directory)
+
+    def append(self, data: bytes) -> None:
+        """Append to the segment that was created last, and return when the operating system has the data.
+
+        Raises:
+            DiskFull: the disk has no space for the data.
+            LogError: the data was not written, or only a part of it.
+        """
+        with self._fatal("write"):
+            size_bytes = os.fstat(self._last).st_size
+            with self._undo_if_full(lambda: os.ftruncate(self._last, size_bytes)):
+                self._write(data)
+
+    def sync(self) -> None:
+        """Return when all data is on the disk.
+
+        Raises:
+            LogError: the data may not be on the disk.
+        """
+        if self._last >= 0:
+            with self._fatal("write"):
+                os.fdatasync(self._last)
+
+    def delete(self, segments: Iterable[int]) -> None:
+        """Delete segments.
+
+        Raises:
+            LogError: a file cannot be deleted.
+        """
+        with self._fatal("delete"):
+            for first in segments:
+                self._path(first).unlink()
+
+    def set_aside(self, segments: Iterable[int]) -> Path:
+        """Give segments a second name in a new folder of the data directory, and return it. `delete` leaves those.
+
+        This is a rename in two steps. The segments have to stay in the log until new ones replace them, and a process
+        that ends in between must not leave them to the next one as obsolete files.
+
+        Raises:
+            LogError: the folder cannot be written.
+        """
+        with self._fatal("keep"):
+            folders = (self.directory.with_name(f"unreadable-{number}") for number in count(1))
+            folder = next(folder for folder in folders if not folder.exists())
+            folder.mkdir(mode=0o700)
+            for path in map(self._path, segments):
+                try:
+                    os.link(path, folder / path.name)
+                except FileNotFoundError:
+                    continue  # a rewrite has replaced it
+                except OSError:  # a file system without hard links
+                    shutil.copy(path, folder)
+                    _sync_file(folder / path.name)
+            _sync_file(folder)
+            _sync_file(folder.parent)
+        return folder
+
+    def has_failed(self) -> bool:
+        """Return whether the disk had an error, in this process or since `clear_failure`."""
+        return self._failed.exists()
+
+    def clear_failure(self) -> None:
+        """Forget earlier errors: all data has been written anew.
+
+        Raises:
+            LogError: the file cannot be deleted.
+        """
+        with self._fatal("delete"):
+            self._failed.unlink(missing_ok=True)
+
+    def close(self) -> None:
+        """Sync the last segment, unless there was an error, and close it.
+
+        Raises:
+            LogError: the data may not be on the disk.
+        """
+        if self._last >= 0:
+            if not self.is_broken:
+                self.sync()
+            os.close(self._last)
+            self._last = -1
+
+    def space(self) -> tuple[int, int]:
+        """Return the free space for the node, and the size of the disk, in bytes.
+
+        Raises:
+            LogError: the data directory cannot be read.
+        """
+        with self._fatal("read"):
+            disk = os.statvfs(self.directory.parent)
+        return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
+
+    def size_bytes(self) -> int:
+        """Return the size of all segments. Another thread may create and delete some meanwhile.
+
+        Raises:
+            LogError: the folder cannot be read.
+        """
+        size_bytes = 0
+        for first in self.segments():
+            with contextlib.suppress(FileNotFoundError):
+                size_bytes += self._path(first).stat().st_size
+        return size_bytes
+
+    def _discard(self, first: int) -> None:
+        """Delete a segment that could not be created, if it exists."""
+        if self._last >= 0:
+            os.close(self._last)
+            self._last = -1
+            self._path(first).unlink()
+
+    def _write(self, data: bytes) -> None:
+        rest = memoryview(data)
+        while rest:
+            rest = rest[os.write(self._last, rest) :]
+
+    def _path(self, first: int) -> Path:
+        return self.directory / f"{first:020}"
+
+    @contextlib.contextmanager
+    def _undo_if_full(self, undo: Callable[[], None]) -> Iterator[None]:
+        try:
+            yield
+        except OSError as reason:
+            if reason.errno not in DISK_FULL:
+                raise
+            undo()
+            self.sync()  # the next call may be much later
+            raise DiskFull(
+                f"cannot write the stored replicas in {self.directory}: {reason.strerror}. Free disk space"
+            ) from reason
+
+    @contextlib.contextmanager
+    def _fatal(self, action: str) -> Iterator[None]:
+        if self.is_broken:
+            raise LogError(f"cannot {action} the stored replicas in {self.directory} after an error. Restart the node")
+        try:
+            yield
+        except OSError as reason:
+            self.is_broken = True
+            with contextlib.suppress(OSError):
+                self._failed.touch(mode=0o600)
+                _sync_file(self._failed.parent)
+            raise LogError(
+                f"cannot {action} the stored replicas in {self.directory}: {reason.strerror}. The node stops. Check "
+                "the disk, then restart the node"
+            ) from reason
+
+
+def _sync_file(path: Path) -> None:
+    """Return when a file, or the names in a directory, are on the disk."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,220 @@
+"""The journal file of a node, in a data directory that one process at a time can use.
+
+- `append` returns when the data is on the disk. After a crash during the call, the file may end with any prefix of it.
+- `replace` returns when the new content is on the disk. After a crash during the call, the file has the old or the new
+  content.
+- After the first error, every call raises `JournalError`, and the node has to stop. When fsync fails, the kernel may
+  drop the data, and a second fsync succeeds nevertheless.
+- On a full disk, writes use the space of a `DiskReserve`.
+
+The lock on the directory is a kernel lock: it ends with the process.
+"""
+
+import contextlib
+import fcntl
+import logging
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, Protocol
+
+from gimmal.cluster.raft import read_journal, rewritten
+from gimmal.errors import ConfigError, GimmalError
+from gimmal.node.control.meta_member import ProcessStarts
+from gimmal.node.storage.files import DiskReserve
+
+_JOURNAL: Final = "journal"
+_NEW_JOURNAL: Final = "journal.new"
+_LOCK: Final = "lock"
+_FLAGS: Final = os.O_CREAT | os.O_CLOEXEC | os.O_APPEND | os.O_RDWR
+
+
+class JournalError(GimmalError):
+    """The journal cannot be read or written. The node stops."""
+
+
+class JournalFile:
+    """The journal in a data directory. The directory is created if it does not exist.
+
+    Raises:
+        ConfigError: the directory is in use by another process, or cannot be written.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._is_broken = False
+        with contextlib.ExitStack() as undo:
+            try:
+                directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self._lock = os.open(directory / _LOCK, os.O_CREAT | os.O_CLOEXEC | os.O_RDWR, 0o600)
+                undo.callback(os.close, self._lock)
+                self._take_lock()
+                self._reserve = DiskReserve(directory)
+                undo.callback(self._reserve.close)
+                (directory / _NEW_JOURNAL).unlink(missing_ok=True)  # left by a crash during `replace`
+                self._journal = self._reserve.spend(lambda: os.open(directory / _JOURNAL, _FLAGS, 0o600))
+                undo.callback(os.close, self._journal)
+                self._sync_directory()
+            except OSError as reason:
+                raise ConfigError(
+                    f"cannot use the data directory {directory}: {reason.strerror}. "
+                    "Set a writable directory with --data-dir"
+                ) from None
+            undo.pop_all()
+
+    def _take_lock(self) -> None:
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            owner = os.pread(self._lock, 32, 0).decode("ascii", "replace").strip()
+            raise ConfigError(
+                f"cannot use the data directory {self.directory}: it is in use by another node, "
+                f"process {owner or 'unknown'}. Stop that process, or set another directory with --data-dir"
+            ) from None
+        os.pwrite(self._lock, b"%-20d\n" % os.getpid(), 0)  # of one length: overwriting needs no space
+
+    def read(self) -> bytes:
+        """Return the content of the journal.
+
+        Raises:
+            JournalError: the file cannot be read.
+        """
+        with self._fatal("read"):
+            size_bytes = os.fstat(self._journal).st_size
+            parts, position = [], 0
+            while position < size_bytes:
+                part = os.pread(self._journal, size_bytes - position, position)
+                if not part:
+                    raise OSError(0, f"end of file after {position} of {size_bytes} bytes")
+                parts.append(part)
+                position += len(part)
+        return b"".join(parts)
+
+    def append(self, data: bytes) -> None:
+        """Append data, and return when it is on the disk.
+
+        Raises:
+            JournalError: the data may not be on the disk.
+        """
+        with self._fatal("append to"):
+            self._write(self._journal, data)
+            os.fdatasync(self._journal)
+            self._reserve.fill()
+
+    def replace(self, data: bytes) -> None:
+        """Replace the whole content, and return when the new content is on the disk.
+
+        Raises:
+            JournalError: the new content may not be on the disk.
+        """
+        with self._fatal("replace"):
+            path = self.directory / _NEW_JOURNAL
+            journal = self._reserve.spend(lambda: os.open(path, _FLAGS | os.O_TRUNC, 0o600))
+            try:
+                self._write(journal, data)
+                os.fsync(journal)
+                path.rename(self.directory / _JOURNAL)
+                self._sync_directory()
+            except OSError:
+                os.close(journal)
+                raise
+            os.close(self._journal)
+            self._journal = journal
+            self._reserve.fill()
+
+    def close(self) -> None:
+        """Close the files and release the lock."""
+        os.close(self._journal)
+        self._reserve.close()
+        os.close(self._lock)
+
+    def _write(self, descriptor: int, data: bytes) -> None:
+        rest = memoryview(data)
+        while rest:
+            written = self._reserve.spend(lambda rest=rest: os.write(descriptor, rest))  # type: ignore[misc]
+            rest = rest[written:]
+
+    def _sync_directory(self) -> None:
+        directory = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+
+    @contextlib.contextmanager
+    def _fatal(self, action: str) -> Iterator[None]:
+        path = self.directory / _JOURNAL
+        if self._is_broken:
+            raise JournalError(
+                f"cannot {action} {path}: its content is uncertain after an earlier error. Restart the node"
+            )
+        try:
+            yield
+        except OSError as reason:
+            self._is_broken = True
+            raise JournalError(
+                f"cannot {action} {path}: {reason.strerror}. The node stops. Check the disk, then restart the node"
+            ) from reason
+
+
+# Reads the journal of a node at its start, and writes it again.
+#
+# A process reads the page cache, which may have data that is not on the disk: a process was killed before its sync, or
+# a sync has failed. In the second case the pages count as written, and another sync of the same file does nothing. So a
+# node first writes and syncs a new file with everything that it has read.
+
+
+logger = logging.getLogger("gimmal.node")
+
+
+class JournalStorage(Protocol):
+    """A `JournalFile`, or one in memory for tests."""
+
+    directory: Path
+
+    def read(self) -> bytes:
+        """Return the content of the journal."""
+
+    def replace(self, data: bytes) -> None:
+        """Replace the whole content, and return when the new content is on the disk."""
+
+
+def recover_journal(journal: JournalStorage, name: str) -> bytes:
+    """Return the content of the journal of node `name`. All of it is on the disk.
+
+    Raises:
+        ConfigError: the journal belongs to another node, is damaged, or has an unknown format.
+        JournalError: the journal cannot be read or written.
+    """
+    content = journal.read()
+    found = read_journal(content)
+    if found.identity is None:
+        return b""
+    owner = found.identity.voter.rpartition("/")[0]
+    if owner != name:
+        raise ConfigError(
+            f"node {name} cannot use the data directory {journal.directory}: it belongs to node {owner}. Start node "
+            f"{owner} with --name, or set another directory with --data-dir"
+        )
+    if found.length < len(content):
+        logger.warning(
+            "journal %s: truncated %d bytes of an incomplete record", journal.directory, len(content) - found.length
+        )
+    save = rewritten(found.identity, found.stored)
+    journal.replace(save.data)
+    return save.data
+
+
+def confirm_sync(journal: JournalStorage, uuid: bytes) -> None:
+    """Note that all acknowledged writes are on the disk: the process `uuid` has synced its log and stopped.
+
+    Raises:
+        ConfigError: the journal is damaged.
+        JournalError: the journal cannot be read or written.
+    """
+    identity, stored, _ = read_journal(journal.read())
+    if identity is None:
+        return
+    starts = ProcessStarts.from_wire(identity.starts)
+    if starts.states and starts.states[-1][0] == uuid:
+        journal.replace(rewritten(identity._replace(starts=tuple(starts._replace(is_synced=True))), stored).data)

@@ -1,0 +1,339 @@
+"""The log with the replicas of a node: read and written anew at its start, then appended to.
+
+A process reads the page cache, which may have data that is not on the disk: `gimmal.node.storage.journal`. So a node
+first writes and syncs all that it has read. The new segments replace the earlier ones when a later header says that
+those are not needed any more. Until then, a start that is interrupted leaves the earlier ones valid, and the next
+start deletes its incomplete copy. Segments that the node could not read are never deleted: it sets them aside.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import secrets
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from copy import copy
+from pathlib import Path
+from typing import Final, Protocol
+
+from gimmal.errors import ConfigError, GimmalError
+from gimmal.node.storage.files import DiskFull, LogFiles
+from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
+from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
+from gimmal.wire.segments import HEADER_BYTES, MARK_BYTES, LogReader, LogWriter, read_header
+
+logger = logging.getLogger("gimmal.node")
+
+_WRITE_BYTES: Final = 4 * 1024 * 1024
+_READING_PERCENT: Final = 80
+"""The part of `ReplicaLog.restore` that reads. The rest writes the log anew."""
+
+_COPY_BEGINS: Final = append_frame([])
+"""The first message of the copy that a start writes. No other Append is empty."""
+
+
+class SegmentStorage(Protocol):
+    """The methods of `LogFiles`. Tests have one in memory."""
+
+    directory: Path
+    is_broken: bool
+
+    def segments(self) -> list[int]:
+        """Return the numbers of all segments, in order."""
+
+    def read(self, first: int, size_bytes: int = -1) -> bytes:
+        """Return the content of a segment, or its beginning."""
+
+    def create(self, first: int, data: bytes) -> None:
+        """Sync the last segment, then create one, and return when it is on the disk."""
+
+    def append(self, data: bytes) -> None:
+        """Append to the last segment, and return when the operating system has the data."""
+
+    def sync(self) -> None:
+        """Return when all data is on the disk."""
+
+    def delete(self, segments: Iterable[int]) -> None:
+        """Delete segments."""
+
+    def set_aside(self, segments: Iterable[int]) -> Path:
+        """Keep segments in a new folder, also after `delete`, and return the folder."""
+
+    def space(self) -> tuple[int, int]:
+        """Return the free space for the node, and the size of the disk, in bytes."""
+
+    def size_bytes(self) -> int:
+        """Return the size of all segments."""
+
+    def has_failed(self) -> bool:
+        """Return whether the disk had an error since `clear_failure`."""
+
+    def clear_failure(self) -> None:
+        """Forget earlier errors."""
+
+    def close(self) -> None:
+        """Sync and close the last segment."""
+
+
+class ReplicaLog:
+    """The log of a node in `cluster`, which is empty until the node has one. Use `restore` before `append`.
+
+    `is_deleted`: an earlier process has written a log, and its files are missing.
+
+    - `replicas`: those that were read, by partition.
+    - `is_damaged`: whether synced messages are missing, so that some replicas lack their last entries, or all.
+    - `has_failed`: whether unsynced messages may be missing because of an error of the disk, as after a power loss.
+
+    Raises:
+        ConfigError: the log has an unknown format, or belongs to another cluster.
+        LogError: the log cannot be read.
+    """
+
+    def __init__(self, files: SegmentStorage, cluster: bytes, *, is_deleted: bool = False) -> None:
+        self._files = files
+        segments = files.segments()
+        reader = LogReader({first: read_header(files.read(first, HEADER_BYTES)) for first in segments})
+        if reader.cluster not in (b"", cluster):
+            raise ConfigError(
+                f"the replicas in {files.directory} belong to cluster {reader.cluster.hex()}, and the journal of the "
+                f"node to {cluster.hex() or 'none'}. Restore the journal of that cluster, or delete {files.directory}"
+            )
+        self.replicas: dict[int, StoredReplica] = {}
+        self.is_damaged = self._is_deleted = is_deleted
+        self.has_failed = files.has_failed()
+        if self.has_failed:
+            logger.warning("log %s: written anew after an error of the disk", files.directory)
+        self._reader = reader
+        self._writer = LogWriter()
+        self._rewritten_from = self._writer.next
+        self._must_drop = False  # the segments before `_rewritten_from`
+        self._copies: list[int] = []  # the segments with which the copies of earlier starts begin
+        self._appended = 0  # the number of the last write
+
+    def restore(self, cluster: bytes) -> Iterator[int]:
+        """Read the replicas, write and sync them, and delete the earlier files. Yield the finished part in percent.
+
+        If the log lacks messages, only the first `append` deletes them. By then the journal says so.
+
+        Raises:
+            ConfigError: another version has written the log.
+            LogError: the log cannot be read or written.
+        """
+        for percent in self.read():
+            yield percent * _READING_PERCENT // 100
+        self._set_aside_unreadable()
+        if not (self.is_damaged or self.has_failed):  # else a start may have registered the replicas in its copy
+            self._delete_incomplete_copies()
+        if self.replicas:
+            for percent in self._write_replicas(cluster):
+                yield _READING_PERCENT + percent * (100 - _READING_PERCENT) // 100
+        self._must_drop = not self.replicas or self.is_damaged or self.has_failed
+        if not self._must_drop:
+            self._drop_earlier(cluster)
+
+    def read(self) -> Iterator[int]:
+        """Read the replicas. Yield the finished part in percent."""
+        files, reader, stored, read_bytes = self._files, self._reader, StoredReplicas(), 0
+        segments, size_bytes = files.segments(), files.size_bytes()
+        for first in segments:
+            if first >= reader.oldest:
+                for payload in reader.payloads(first, files.read(first)):
+                    stored.receive(payload)
+                    if payload == _COPY_BEGINS:
+                        self._copies.append(first)
+                    before, read_bytes = read_bytes, read_bytes + len(payload)
+                    if before * 100 // size_bytes < read_bytes * 100 // size_bytes:
+                        yield read_bytes * 100 // size_bytes
+        if reader.skipped_bytes:
+            logger.warning("log %s: skipped %d bytes of incomplete writes", files.directory, reader.skipped_bytes)
+        self.replicas = stored.replicas
+        self.is_damaged = self._is_deleted or bool(reader.damage) or stored.lacks_messages
+        if self.is_damaged:
+            reason = "the folder was deleted" if self._is_deleted else reader.damage or "messages are missing"
+            logger.error("log %s: damaged: %s", files.directory, reason)
+        # The last segment may have no valid frame. Its file is kept until the new segments are complete.
+        next_number = max([reader.next, *(first + 1 for first in segments)])
+        self._writer = LogWriter(next_number, reader.synced, reader.oldest)
+        self._rewritten_from = self._writer.next
+
+    def creates_files(self, writes: Iterable[DiskWrite]) -> bool:
+        """Return whether `append` creates a segment for the first of these writes, or to begin or end a rewrite."""
+        rewrites = self._must_drop or any(write.begins_rewrite or write.ends_rewrite for write in writes)
+        return rewrites or self._writer.needs_segment
+
+    def append(self, cluster: bytes, write: DiskWrite) -> None:
+        """Append the messages of a turn, and return when the operating system has them.
+
+        Raises:
+            DiskFull: there is no space. Repeat the call later.
+            LogError: the messages cannot be written.
+        """
+        if self._must_drop:
+            self._drop_earlier(cluster)
+        if write.number <= self._appended:
+            return
+        if write.begins_rewrite:
+            self._writer.end_segment()
+            self._rewritten_from = self._writer.next
+        if self._appended and self._writer.needs_segment:
+            self.sync()  # the header of the next segment says so
+        self._write(cluster, write.frames)
+        self._appended = write.number
+        if write.ends_rewrite:
+            self._drop_earlier(cluster)
+
+    def sync(self) -> None:
+        """Return when all messages are on the disk.
+
+        Raises:
+            LogError: the messages may not be on the disk.
+        """
+        self._files.sync()
+        self._writer.on_synced()
+
+    def confirm(self) -> None:
+        """Append an empty frame, which says that all earlier ones were synced. So later damage to them is found.
+
+        Raises:
+            LogError: the frame cannot be written.
+        """
+        if not self._writer.needs_segment:  # else the header of the next segment says it
+            with contextlib.suppress(DiskFull):
+                self._write(b"", [b""])
+
+    def space(self) -> tuple[int, int]:
+        """Return the free space for the node, and the size of the disk, in bytes."""
+        return self._files.space()
+
+    def size_bytes(self) -> int:
+        """Return the size of the log."""
+        return self._files.size_bytes()
+
+    def close(self) -> None:
+        """Sync and close the files, unless there was an error.
+
+        Raises:
+            LogError: the data may not be on the disk.
+        """
+        if self._appended and not self._files.is_broken:
+            self.sync()
+            self.confirm()
+        self._files.close()
+
+    def _write(self, cluster: bytes, payloads: list[bytes]) -> None:
+        payloads = payloads or [b""]  # a segment without a frame would have the name of the next one
+        writer = copy(self._writer)  # the disk may be full
+        if writer.needs_segment:
+            first, header = writer.next, writer.start_segment(cluster, secrets.token_bytes(MARK_BYTES))
+            self._files.create(first, header + writer.encode(payloads))
+        else:
+            self._files.append(writer.encode(payloads))
+        self._writer = writer
+
+    def _drop_earlier(self, cluster: bytes) -> None:
+        """Write a header which says that the segments before `_rewritten_from` are not needed, and delete them."""
+        self._must_drop = True
+        writer = copy(self._writer)
+        writer.oldest = self._rewritten_from
+        writer.on_synced()  # `create` syncs the last segment first
+        self._files.create(writer.next, writer.start_segment(cluster, secrets.token_bytes(MARK_BYTES)))
+        self._writer, self._must_drop = writer, False
+        self._files.delete([first for first in self._files.segments() if first < writer.oldest])
+        self._files.clear_failure()
+
+    def _set_aside_unreadable(self) -> None:
+        """Keep what this version could not read: the fault may be its own, and another version may read it.
+
+        The segments of a damaged log are of use only together. A segment without a valid header is kept in any case,
+        because nothing shows whether it had been synced.
+        """
+        files = self._files
+        unreadable = [
+            first
+            for first in files.segments()
+            if self.is_damaged or ((start := files.read(first, HEADER_BYTES)) and read_header(start) is None)
+        ]
+        if unreadable:
+            logger.error(
+                "log %s: kept %d segments that cannot be read completely in %s. Delete that folder when the data is "
+                "not needed",
+                files.directory,
+                len(unreadable),
+                files.set_aside(unreadable),
+            )
+
+    def _delete_incomplete_copies(self) -> None:
+        """Delete what interrupted starts have written. The header after a complete copy says that it was synced."""
+        incomplete = [first for first in self._copies if first > self._reader.synced]
+        if incomplete:
+            self._files.delete([first for first in reversed(self._files.segments()) if first >= incomplete[0]])
+
+    def _write_replicas(self, cluster: bytes) -> Iterator[int]:
+        """Write and sync the state of all replicas. It repeats what was read. Yield the finished part in percent."""
+        try:
+            waiting, waiting_bytes = [_COPY_BEGINS], 0
+            for written, (partition, replica) in enumerate(self.replicas.items()):
+                yield written * 100 // len(self.replicas)
+                for frames in state_parts(partition, replica, is_repeated=True):
+                    waiting += frames
+                    waiting_bytes += sum(map(len, frames))
+                    if waiting_bytes >= _WRITE_BYTES:
+                        self._write(cluster, waiting)
+                        waiting, waiting_bytes = [], 0
+            self._write(cluster, waiting)
+            self._files.sync()
+        except GimmalError:  # such as a full disk: the next start needs the space
+            with contextlib.suppress(GimmalError):
+                self._files.delete([segment for segment in self._files.segments() if segment >= self._rewritten_from])
+            raise
+
+
+# Reads the log of a running node once a day, to find damage while the memory still has all data.
+
+
+SCRUB_EVERY_S: Final = 24 * 3600.0
+_BYTES_PER_S: Final = 8 * 1024 * 1024
+
+
+async def scrub(files: LogFiles, on_damage: Callable[[], None]) -> None:
+    """Check the segments every `SCRUB_EVERY_S`, until the task is cancelled."""
+    while True:
+        await asyncio.sleep(SCRUB_EVERY_S)
+        segment, damage = await find_damage(files.paths())
+        if damage:
+            folder = await asyncio.to_thread(files.set_aside, [segment])
+            logger.error(
+                "log damaged, all replicas are written anew: %s. The segment is kept in %s. Check the disk",
+                damage,
+                folder,
+            )
+            on_damage()
+
+
+async def find_damage(segments: dict[int, Path]) -> tuple[int, str]:
+    """Return the first damaged segment and its fault; (0, "") if there is none. The node may write meanwhile."""
+    first = 0
+    try:
+        headers = {}
+        for first, path in segments.items():
+            headers[first] = read_header(await asyncio.to_thread(_read, path, HEADER_BYTES))
+        reader = LogReader(headers)
+        for first, path in segments.items():
+            if first >= reader.oldest:
+                content = await asyncio.to_thread(_read, path)
+                await asyncio.to_thread(deque, reader.payloads(first, content), 0)
+                if reader.damage:  # missing frames at the end of a segment show only in the next one
+                    return max([one for one in segments if one <= reader.first_missing], default=first), reader.damage
+                await asyncio.sleep(len(content) / _BYTES_PER_S)
+    except FileNotFoundError:
+        pass  # a rewrite has replaced these segments
+    except OSError as reason:
+        return first, str(reason)
+    return 0, ""
+
+
+def _read(path: Path, size_bytes: int = -1) -> bytes:
+    with path.open("rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # the page cache would hide the damage
+        return file.read(size_bytes)

@@ -1,0 +1,73 @@
+"""Chooses the nodes that take over the leaderships of a node that is about to stop."""
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from gimmal.replication.leader_state import PartitionState
+from gimmal.replication.replica import Replica
+from gimmal.replication.replica_manager import ReplicaManager
+from gimmal.types import Incarnation
+
+
+class LeadershipTransfer(NamedTuple):
+    """One leadership that moves to the node `target`, valid for one epoch and version of the partition's table row."""
+
+    partition: int
+    epoch: int
+    version: int
+    target: str
+
+
+def successors(replica_manager: ReplicaManager) -> Iterator[tuple[Replica, list[str]]]:
+    """Yield (replica, names of the nodes that can take over) for each replica that leads here and has any."""
+    for replica in replica_manager.replicas.values():
+        state = replica.view
+        if replica.leader_state is not None and state is not None:
+            names = [member.name for member in _others_in_sync(state, replica_manager.me)]
+            if names:
+                yield replica, names
+
+
+def successor(replica: Replica, row: tuple[int, int], name: str) -> Incarnation | None:
+    """Return the incarnation of a node that can take over a leadership, or None if it cannot.
+
+    `row` is the (epoch, version) for which the node was chosen. The choice is void if the partition has another one.
+    """
+    state = replica.view
+    if state is None or (state.epoch, state.version) != row:
+        return None
+    return next((member for member in _others_in_sync(state, replica.me) if member.name == name), None)
+
+
+def _others_in_sync(state: PartitionState, me: Incarnation) -> list[Incarnation]:
+    return [member for member in state.in_sync if member in state.holders and member != me]
+
+
+def has_left(replica_manager: ReplicaManager) -> bool:
+    """Return whether this node leads no partition that has a replica on another node.
+
+    A replica that is not in sync counts too: it may catch up, and can take over then.
+    """
+    for replica in replica_manager.replicas.values():
+        state = replica.view
+        if (
+            replica.leader_state is not None
+            and state is not None
+            and any(member != replica_manager.me for member in state.holders)
+        ):
+            return False
+    return True
+
+
+def leadership_transfers(replica_manager: ReplicaManager) -> list[LeadershipTransfer]:
+    """Return a transfer for each leadership that another node can take, spread evenly over those nodes."""
+    count_by_target: Counter[str] = Counter()
+    found: list[LeadershipTransfer] = []
+    for replica, names in successors(replica_manager):
+        state = replica.view
+        if state is not None:
+            target = min(names, key=lambda name: (count_by_target[name], name))
+            count_by_target[target] += 1
+            found.append(LeadershipTransfer(replica.partition, state.epoch, state.version, target))
+    return found

@@ -1,0 +1,229 @@
+"""Ledgers for a counter and a set of elements. They compare the final state with the acknowledged operations.
+
+Their cost grows linearly, so they check numbers of concurrent operations that are too large for
+`check_linearizability`. Use `leave_open` for operations whose outcome is unknown. Ledgers are thread-safe.
+"""
+
+from array import array
+from collections import Counter
+from collections.abc import Hashable, Iterable, Mapping
+from dataclasses import dataclass
+from threading import Lock
+from typing import Final
+
+from gimmal.errors import InvalidArgument
+from gimmal.testing.checkers.violation import ConsistencyViolation
+
+_SHOWN_MAX: Final = 8
+
+
+@dataclass(frozen=True)
+class CounterResult:
+    """The result of `CounterLedger.check`.
+
+    - `least`, `most`: the range of correct values for `final`.
+    - `lost`: `least` - `final`, if positive. `phantoms`: `final` - `most`, if positive.
+    - `duplicates`: returned totals that include the same increment as another one.
+    - `impossible`: returned totals that the counter cannot have had.
+    - `backwards`: pairs of totals. The second increment began after the first had returned, but its total is not
+      higher.
+    """
+
+    final: int
+    least: int
+    most: int
+    lost: int
+    phantoms: int
+    duplicates: tuple[int, ...]
+    impossible: tuple[int, ...]
+    backwards: tuple[tuple[int, int], ...]
+
+    def raise_if_wrong(self) -> None:
+        """Return if no violation was found.
+
+        Raises:
+            ConsistencyViolation: the message lists the violations.
+        """
+        raise_for(
+            f"the counter is {self.final}; the recorded increments allow {self.least} to {self.most}",
+            {
+                "lost increments": self.lost,
+                "increments that were never requested": self.phantoms,
+                "returned totals that include the same increment twice": self.duplicates,
+                "returned totals that the counter cannot have had": self.impossible,
+                "later increments that returned no higher total": self.backwards,
+            },
+        )
+
+
+class CounterLedger:
+    """The increments of one counter, each by 1 or more, from the value `start`.
+
+    Times are in seconds of one monotonic clock, as in `History`.
+    """
+
+    def __init__(self, start: int = 0) -> None:
+        self._lock = Lock()
+        self._start = start
+        self._totals = array("q")
+        self._amounts = array("q")
+        self._begun_at = array("d")
+        self._ended_at = array("d")
+        self._open = 0
+
+    def acknowledge(self, total: int, begun_at: float, ended_at: float, amount: int = 1) -> None:
+        """Record an increment that returned the new total.
+
+        Raises:
+            InvalidArgument: the amount is less than 1.
+        """
+        _check_amount(amount)
+        with self._lock:
+            self._totals.append(total)
+            self._amounts.append(amount)
+            self._begun_at.append(begun_at)
+            self._ended_at.append(ended_at)
+
+    def leave_open(self, amount: int = 1) -> None:
+        """Record an increment whose outcome is unknown.
+
+        Raises:
+            InvalidArgument: the amount is less than 1.
+        """
+        _check_amount(amount)
+        with self._lock:
+            self._open += amount
+
+    def check(self, final: int) -> CounterResult:
+        """Compare the records with the final value. Call it when no increment can still be applied."""
+        least = self._start + sum(self._amounts)
+        most = least + self._open
+        taken = self._start
+        duplicates: list[int] = []
+        impossible: list[int] = []
+        for total, amount in sorted(zip(self._totals, self._amounts, strict=True)):
+            if total - amount < self._start or total > max(final, least):
+                impossible.append(total)
+            elif total - amount < taken:
+                duplicates.append(total)
+            taken = max(taken, total)
+        return CounterResult(
+            final,
+            least,
+            most,
+            max(0, least - final),
+            max(0, final - most),
+            tuple(dict.fromkeys(duplicates)),
+            tuple(dict.fromkeys(impossible)),
+            self._backwards(),
+        )
+
+    def _backwards(self) -> tuple[tuple[int, int], ...]:
+        """Compare each total with the highest one that was returned before its increment began."""
+        count = len(self._totals)
+        by_end = sorted(range(count), key=self._ended_at.__getitem__)
+        by_begin = sorted(range(count), key=self._begun_at.__getitem__)
+        found: list[tuple[int, int]] = []
+        highest: int | None = None
+        position = 0
+        for number in by_begin:
+            while position < count and self._ended_at[by_end[position]] < self._begun_at[number]:
+                total = self._totals[by_end[position]]
+                highest = total if highest is None else max(highest, total)
+                position += 1
+            if highest is not None and self._totals[number] <= highest:
+                found.append((highest, self._totals[number]))
+        return tuple(found)
+
+
+@dataclass(frozen=True)
+class SetResult:
+    """The result of `SetLedger.check`.
+
+    - `elements`: number of elements in the store.
+    - `lost`: acknowledged elements that are missing.
+    - `phantoms`: elements that were never written.
+    - `undead`: elements that exist although every attempt to write them was refused.
+    - `duplicates`: elements that exist more than once.
+    """
+
+    elements: int
+    lost: tuple[Hashable, ...]
+    phantoms: tuple[Hashable, ...]
+    undead: tuple[Hashable, ...]
+    duplicates: tuple[Hashable, ...]
+
+    def raise_if_wrong(self) -> None:
+        """Return if no violation was found.
+
+        Raises:
+            ConsistencyViolation: the message lists the violations.
+        """
+        raise_for(
+            f"the set has {self.elements} elements",
+            {
+                "acknowledged but missing": self.lost,
+                "present but never written": self.phantoms,
+                "present although refused": self.undead,
+                "present more than once": self.duplicates,
+            },
+        )
+
+
+class SetLedger:
+    """Elements that are written once and never removed, such as keys set with `nx`.
+
+    If an element is written several times, acknowledged takes precedence over unknown, and unknown over refused.
+    """
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._acknowledged: dict[Hashable, None] = {}
+        self._open: set[Hashable] = set()
+        self._refused: set[Hashable] = set()
+
+    def acknowledge(self, element: Hashable) -> None:
+        """Record that an element was written."""
+        with self._lock:
+            self._acknowledged[element] = None
+
+    def leave_open(self, element: Hashable) -> None:
+        """Record that it is unknown whether an element was written."""
+        with self._lock:
+            self._open.add(element)
+
+    def refuse(self, element: Hashable) -> None:
+        """Record that an element was certainly not written."""
+        with self._lock:
+            self._refused.add(element)
+
+    def check(self, elements: Iterable[Hashable]) -> SetResult:
+        """Compare the records with the elements in the store at the end."""
+        counts = Counter(elements)
+        unasked = [element for element in counts if element not in self._acknowledged and element not in self._open]
+        return SetResult(
+            counts.total(),
+            tuple(element for element in self._acknowledged if element not in counts),
+            tuple(element for element in unasked if element not in self._refused),
+            tuple(element for element in unasked if element in self._refused),
+            tuple(element for element, count in counts.items() if count > 1),
+        )
+
+
+def _check_amount(amount: int) -> None:
+    if amount < 1:
+        raise InvalidArgument(f"a counter ledger records increments by 1 or more, not by {amount}")
+
+
+def raise_for(summary: str, findings: Mapping[str, int | tuple[object, ...]]) -> None:
+    """Raise a `ConsistencyViolation` that lists all findings, if there are any."""
+    lines = [f"  {what}: {_shown(found)}" for what, found in findings.items() if found]
+    if lines:
+        raise ConsistencyViolation("\n".join([summary, *lines]))
+
+
+def _shown(found: int | tuple[object, ...]) -> str:
+    if isinstance(found, int):
+        return str(found)
+    more = f", and {len(found) - _SHOWN_MAX} more" if len(found) > _SHOWN_MAX else ""
+    return f"{len(found)}: " + ", ".join(map(repr, found[:_SHOWN_MAX])) + more

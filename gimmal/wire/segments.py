@@ -1,0 +1,236 @@
+"""The format of the log: segments, which consist of a header and numbered frames. Numbers are big-endian.
+
+    header   "GIMMALOG", format u16, cluster id (16 bytes), first u64, synced u64, oldest u64, mark (4 bytes), CRC-32
+    frame    mark (4 bytes), length of the payload u32, CRC-32, number u64, synced u64, payload
+
+- Frames are numbered from 1 over all segments. `first` is the number of the first frame of a segment.
+- `synced` is the last frame that was known to be on the disk when this header or frame was written. So a reader can
+  distinguish an incomplete write from damage (`gimmal.wire.segments`).
+- `oldest` is the first frame that was still needed when the segment was created.
+- The mark is random for each segment. A reader searches it to find the frames behind damaged bytes. Values of users
+  cannot contain it, except by chance.
+- A frame without a payload only says what was synced before it.
+"""
+
+import struct
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from gimmal.errors import ConfigError
+
+MARK_BYTES: Final = 4
+
+_MAGIC: Final = b"GIMMALOG"
+_FORMAT: Final = 1
+_HEADER: Final = struct.Struct(">8sH16sQQQ4s")
+_CRC: Final = struct.Struct(">I")
+_FRAME: Final = struct.Struct(">4sII")
+_NUMBERS: Final = struct.Struct(">QQ")
+
+HEADER_BYTES: Final = _HEADER.size + _CRC.size
+
+
+class Header(NamedTuple):
+    """The header of a segment."""
+
+    cluster: bytes
+    first: int
+    synced: int
+    oldest: int
+    mark: bytes
+
+
+class Frame(NamedTuple):
+    """A frame that ends at offset `end` of its segment."""
+
+    number: int
+    synced: int
+    payload: bytes
+    end: int
+
+
+def encode_header(header: Header) -> bytes:
+    """Return the bytes with which a segment starts."""
+    data = _HEADER.pack(_MAGIC, _FORMAT, *header)
+    return data + _CRC.pack(crc32(data))
+
+
+def read_header(segment: bytes) -> Header | None:
+    """Return the header of a segment, or None if it is incomplete or damaged.
+
+    Raises:
+        ConfigError: a later version has written the segment.
+    """
+    if len(segment) < HEADER_BYTES or crc32(segment[: _HEADER.size]) != _CRC.unpack_from(segment, _HEADER.size)[0]:
+        return None
+    magic, number, *fields = _HEADER.unpack_from(segment)
+    if magic != _MAGIC:
+        return None
+    if number != _FORMAT:
+        raise ConfigError(
+            f"cannot read the stored replicas: they have format {number}, and this version of gimmal reads format "
+            f"{_FORMAT}. Start the version that has written them"
+        )
+    return Header(*fields)
+
+
+def encode_frame(mark: bytes, number: int, synced: int, payload: bytes) -> bytes:
+    """Return the bytes of a frame."""
+    numbers = _NUMBERS.pack(number, synced)
+    return b"".join((_FRAME.pack(mark, len(payload), crc32(payload, crc32(numbers, crc32(mark)))), numbers, payload))
+
+
+def frame_at(segment: bytes, start: int, mark: bytes) -> Frame | None:
+    """Return the frame at an offset, or None if there is no valid one."""
+    begin = start + _FRAME.size
+    if begin + _NUMBERS.size > len(segment):
+        return None
+    found, length, crc = _FRAME.unpack_from(segment, start)
+    end = begin + _NUMBERS.size + length
+    if found != mark or end > len(segment):
+        return None
+    with memoryview(segment) as view, view[begin:end] as content:
+        if crc32(content, crc32(mark)) != crc:
+            return None
+    number, synced = _NUMBERS.unpack_from(segment, begin)
+    return Frame(number, synced, segment[begin + _NUMBERS.size : end], end)
+
+
+def frames_behind(segment: bytes, start: int, mark: bytes) -> Iterator[Frame]:
+    """Yield all valid frames at or after an offset, also those behind invalid bytes."""
+    while (start := segment.find(mark, start)) >= 0:
+        frame = frame_at(segment, start, mark)
+        start = frame.end if frame is not None else start + 1
+        if frame is not None:
+            yield frame
+
+
+# Reads the log, and distinguishes incomplete writes from damage.
+#
+# A power loss or the end of a process can leave an incomplete write: some of its bytes are missing or zeros, others
+# not. The frames in it were not synced, so no message has confirmed them, and the reader skips them with all that
+# follows in the segment. If another header or frame says that a missing frame had been synced, its bytes were damaged
+# afterwards. Then the reader continues behind the damage, and `damage` says where it is.
+
+
+class LogReader:
+    """Reads segments in order. `headers` has those of all segments by number, and None for invalid ones.
+
+    - `oldest`: the first frame that is needed. Segments before it are not read.
+    - `next`: the number after that of the last valid frame.
+    - `synced`: the last frame that is known to have been synced.
+    - `skipped_bytes`: the size of the incomplete writes.
+    - `damage`: where the first missing frame should be; empty if no synced frame is missing.
+    - `first_missing`: the number of that frame.
+    - `cluster`: the cluster id in the headers; empty if there is none.
+
+    Raises:
+        ConfigError: the segments belong to several clusters.
+    """
+
+    def __init__(self, headers: Mapping[int, Header | None]) -> None:
+        valid = [header for header in headers.values() if header is not None]
+        clusters = {header.cluster for header in valid}
+        if len(clusters) > 1:
+            raise ConfigError(
+                "cannot read the stored replicas: their files belong to several clusters. Remove those that were "
+                "copied from another data directory"
+            )
+        self.oldest = valid[-1].oldest if valid else 1
+        self.next = self.oldest
+        self.synced = max((header.synced for header in valid), default=0)
+        self.skipped_bytes = 0
+        self.damage = ""
+        self.first_missing = 0
+        self.cluster = clusters.pop() if clusters else b""
+        self._headers = headers
+
+    def payloads(self, first: int, segment: bytes) -> Iterator[bytes]:
+        """Yield the payloads of the next segment, whose number is `first`."""
+        if first > self.next:
+            if self.synced >= self.next:
+                self._on_damage(first, 0)
+            self.next = first
+        header = self._headers[first]
+        # Each frame begins with the mark too.
+        mark = header.mark if header is not None else segment[HEADER_BYTES : HEADER_BYTES + MARK_BYTES]
+        position = min(HEADER_BYTES, len(segment))
+        while (frame := frame_at(segment, position, mark)) is not None and frame.number == self.next:
+            position = frame.end
+            yield from self._accepted([frame])
+        if position == len(segment):
+            return
+        following = [frame for frame in frames_behind(segment, position, mark) if frame.number > self.next]
+        self.synced = max([self.synced, *(frame.synced for frame in following)])
+        if self.synced >= self.next:
+            self._on_damage(first, position)
+            yield from self._accepted(following)
+        else:
+            self.skipped_bytes += len(segment) - position
+
+    def _accepted(self, frames: Iterable[Frame]) -> Iterator[bytes]:
+        for frame in frames:
+            self.synced = max(self.synced, frame.synced)
+            self.next = frame.number + 1
+            if frame.payload:
+                yield frame.payload
+
+    def _on_damage(self, first: int, position: int) -> None:
+        if not self.damage:
+            self.damage = f"frame {self.next} is missing at offset {position} of segment {first:020}"
+            self.first_missing = self.next
+
+
+# Numbers the frames of the log, and determines its segments. The caller writes and syncs the bytes.
+
+
+SEGMENT_BYTES: Final = 64 * 1024 * 1024
+
+
+class LogWriter:
+    """The end of the log of a node.
+
+    - `next`: the number of the next frame.
+    - `synced`: the last frame that is known to be on the disk.
+    - `oldest`: the first frame that is still needed.
+    """
+
+    def __init__(self, next_number: int = 1, synced: int = 0, oldest: int = 1) -> None:
+        self.next = next_number
+        self.synced = synced
+        self.oldest = oldest
+        self._mark = b""
+        self._segment_bytes = 0
+
+    @property
+    def needs_segment(self) -> bool:
+        """Whether the next frame starts a new segment, because there is none or the last one is full."""
+        return not self._mark or self._segment_bytes >= SEGMENT_BYTES
+
+    def end_segment(self) -> None:
+        """Let the next frame start a new segment, unless it is the first of one."""
+        if self._segment_bytes > HEADER_BYTES:
+            self._mark = b""
+
+    def start_segment(self, cluster: bytes, mark: bytes) -> bytes:
+        """Return the header of a new segment that begins with frame `next`. `mark` has 4 random bytes."""
+        self._mark = mark
+        header = encode_header(Header(cluster, self.next, self.synced, self.oldest, mark))
+        self._segment_bytes = len(header)
+        return header
+
+    def encode(self, payloads: Iterable[bytes]) -> bytes:
+        """Return the frames with these payloads."""
+        assert self._mark, "a segment starts with its header"
+        frames = [
+            encode_frame(self._mark, number, self.synced, payload) for number, payload in enumerate(payloads, self.next)
+        ]
+        self.next += len(frames)
+        data = b"".join(frames)
+        self._segment_bytes += len(data)
+        return data
+
+    def on_synced(self) -> None:
+        """Record that all frames are on the disk."""
+        self.synced = self.next - 1
