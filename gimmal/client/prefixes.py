@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
-from gimmal.client.plans import Plan
+from gimmal.client.flows import Flow
 from gimmal.wire import commands, limits
 
 _START: Final = 0, 0
@@ -77,12 +77,12 @@ def _shown(key: bytes) -> str | bytes:
         return key
 
 
-def count(prefix: bytes, core: ClientCore) -> Plan[int]:
+def count(prefix: bytes, core: ClientCore) -> Flow[int]:
     """Return the number of keys with a prefix."""
     return sum((yield from _count_by_partition(prefix, core)).values())
 
 
-def _count_by_partition(prefix: bytes, core: ClientCore) -> Plan[Counter[int]]:
+def _count_by_partition(prefix: bytes, core: ClientCore) -> Flow[Counter[int]]:
     counts: Counter[int] = Counter()
     sweep = Sweep(commands.COUNT, prefix, core)
     while sweep.is_open:
@@ -91,7 +91,7 @@ def _count_by_partition(prefix: bytes, core: ClientCore) -> Plan[Counter[int]]:
     return counts
 
 
-def delete(prefix: bytes, core: ClientCore) -> Plan[int]:
+def delete(prefix: bytes, core: ClientCore) -> Flow[int]:
     """Delete the keys with a prefix, and return their number. Partitions without such keys get no command."""
     counts = yield from _count_by_partition(prefix, core)
     cursors = {partition: _START for partition, number in counts.items() if number}

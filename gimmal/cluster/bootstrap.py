@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from gimmal.cluster.meta.commands import FOUND, START_SINGLE_EMPTY, Registration, addresses_of, read_registration
+from gimmal.cluster.meta.commands import BOOTSTRAP, START_SINGLE_EMPTY, Registration, addresses_of, read_registration
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.raft import Configuration
@@ -150,7 +150,7 @@ def _peers(table: Table | None) -> tuple[str, ...]:
 def founding_command(
     cluster: bytes, members: Sequence[Registration], partitions: int, copies: int, on_total_loss: str = ""
 ) -> tuple[Any, ...]:
-    """Return the FOUND command of a cluster of these nodes, with `copies` replicas of each partition.
+    """Return the BOOTSTRAP command of a cluster of these nodes, with `copies` replicas of each partition.
 
     There are fewer replicas until there are enough nodes. `on_total_loss` says whether a partition that has lost all
     its replicas starts empty; by default it does so only if it has a single replica.
@@ -162,7 +162,7 @@ def founding_command(
     assignment = plan([Member(node.name, node.weight, node.zone) for node in members], partitions, copies)
     number_by_name = {node.name: number for number, node in enumerate(members)}
     holders = tuple(tuple(number_by_name[name] for name in names) for names in assignment.replicas)
-    return (FOUND, cluster, copies, on_total_loss or START_SINGLE_EMPTY, tuple(map(tuple, members)), holders)
+    return (BOOTSTRAP, cluster, copies, on_total_loss or START_SINGLE_EMPTY, tuple(map(tuple, members)), holders)
 
 
 def founding_configuration(members: Sequence[Registration]) -> Configuration:

@@ -28,11 +28,11 @@ from gimmal.wire import limits
 from gimmal.wire.messages import (
     AdminReply,
     AdminRequest,
-    Fault,
+    ErrorCode,
+    ErrorReply,
     FetchStatus,
     FetchTable,
     Message,
-    Problem,
     Request,
     Status,
 )
@@ -76,7 +76,7 @@ class NodeCore:
             self.control.operate(peer, message.command, now.seconds)  # type: ignore[attr-defined]
         elif kind is FetchTable and self.data.table is None:
             text = self.control.status_reason()[: limits.TEXT_BYTES_MAX]
-            self.data.send(peer, Problem(*self.data.header(), int(Fault.NOT_READY), text))
+            self.data.send(peer, ErrorReply(*self.data.header(), int(ErrorCode.NOT_READY), text))
         elif kind is Request and not self.data.leads_any and (reason := self.control.status_reason()):
             self.data.refuse(peer, message, reason, now)  # type: ignore[arg-type]
         else:
@@ -226,9 +226,9 @@ class NodeCore:
         """Process the free space and the size of the disk, if the node stores its replicas. Call it once a second."""
         self.data.on_disk_space(free_bytes, disk_bytes, now)
 
-    def complaints(self) -> list[tuple[Level, str]]:
+    def log_lines(self) -> list[tuple[Level, str]]:
         """Return and clear the lines for the log."""
-        return self.data.complaints() + self.control.event_log.drain()
+        return self.data.log_lines() + self.control.event_log.drain()
 
     # -- between the planes ---------------------------------------------------------------------------------------
 

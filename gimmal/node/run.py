@@ -26,7 +26,7 @@ from gimmal.node.net.faults import FaultFile
 from gimmal.node.server import Server
 from gimmal.node.storage.files import LogFiles
 from gimmal.node.storage.journal import JournalFile, confirm_sync, recover_journal
-from gimmal.node.storage.wal import ReplicaLog, scrub
+from gimmal.node.storage.wal import WriteAheadLog, scrub
 
 # Unpredictable random numbers without a system call for each. Every reply needs one for its receipt.
 
@@ -118,7 +118,7 @@ async def _serve(server: Server, services: list[_Service]) -> None:
         task.result()
 
 
-def _open_log(config: NodeConfig, journal: bytes) -> ReplicaLog | None:
+def _open_log(config: NodeConfig, journal: bytes) -> WriteAheadLog | None:
     """Return the log with the replicas of the node, or None if it does not store them."""
     if config.data_dir is None:
         return None
@@ -126,7 +126,7 @@ def _open_log(config: NodeConfig, journal: bytes) -> ReplicaLog | None:
     if config.stores_replicas:
         identity = read_journal(journal).identity
         cluster, has_started = (identity.cluster, bool(identity.starts)) if identity is not None else (b"", False)
-        return ReplicaLog(files, cluster, is_deleted=files.create_folder() and has_started)
+        return WriteAheadLog(files, cluster, is_deleted=files.create_folder() and has_started)
     if files.segments():
         raise ConfigError(
             f"{files.directory} has the replicas of node {config.name}, which a node with storage 'memory' would lose. "

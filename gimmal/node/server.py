@@ -24,21 +24,21 @@ from gimmal.node.clocks import drained, read_clocks
 from gimmal.node.config import ALWAYS, DISK, MEMORY, NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.node.net.authenticator import AccessControl
-from gimmal.node.net.authorizer import Guard
+from gimmal.node.net.authorizer import Authorizer
 from gimmal.node.net.connections import ConnectionMonitor, Connections
 from gimmal.node.net.faults import FaultFile, FaultyLinks
 from gimmal.node.net.listeners import open_listeners
 from gimmal.node.net.peers import PeerLinks
 from gimmal.node.net.relay import Relay
 from gimmal.node.net.sockets import ReceivingSocket
-from gimmal.node.net.subscribers import CHECK_AFTER_BYTES, SubscriberBacklog, SubscriptionShares, TopicMemory
-from gimmal.node.storage.flusher import LogSchedule, LogWorker
+from gimmal.node.net.subscribers import CHECK_AFTER_BYTES, SubscriberBacklog, SubscriptionQuota, TopicMemory
+from gimmal.node.storage.flusher import Flusher, LogSchedule
 from gimmal.node.storage.journal import JournalFile
-from gimmal.node.storage.wal import ReplicaLog
+from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.types import Instant
 from gimmal.wire.codec import decode, encode, frames
 from gimmal.wire.kinds import FROM_CLIENTS, FROM_NODES
-from gimmal.wire.messages import Fault, KeepAlive, Message, Problem
+from gimmal.wire.messages import ErrorCode, ErrorReply, KeepAlive, Message
 from gimmal.wire.peer_messages import PeerMessage
 
 logger = logging.getLogger("gimmal.node")
@@ -75,12 +75,12 @@ class Server:
         config: NodeConfig,
         journal: JournalFile | None,
         faults: FaultFile | None = None,
-        log: ReplicaLog | None = None,
+        log: WriteAheadLog | None = None,
         access: AccessControl | None = None,
     ) -> None:
         self._core = core
         schedule = LogSchedule(syncs_writes=config.fsync == ALWAYS)
-        self._log = LogWorker(log, schedule, self._on_stored, core.on_disk_time) if log is not None else None
+        self._log = Flusher(log, schedule, self._on_stored, core.on_disk_time) if log is not None else None
         self._journal = journal
         self._faults = faults
         self._addresses = config.client, config.peer, config.pubsub
@@ -94,9 +94,11 @@ class Server:
         served = self._clients, self._subscribers
         most = config.connections_max, config.connections_per_address
         self._connections = Connections(served, self._nodes, *most)
-        self._shares = SubscriptionShares()
+        self._shares = SubscriptionQuota()
         self._relay = Relay(self._clients, core, self._shares, self._connections.end_client, self._wake_relay)
-        self._guard = Guard(access, listeners, self._connections, core, self._relay) if access is not None else None
+        self._guard = (
+            Authorizer(access, listeners, self._connections, core, self._relay) if access is not None else None
+        )
         self._receive = core.receive if self._guard is None else self._guard.receive
         self._topics = TopicMemory()
         self._backlog = SubscriberBacklog(config.subscriber_backlog)
@@ -273,7 +275,7 @@ class Server:
         if name is None:
             self._end_subscriber(descriptor, "its right was withdrawn", now)
         elif reason := self._shares.on_event(event, descriptor, name):
-            self._publish([(event[1:], Problem(*self._core.data.header(), int(Fault.TOO_MANY), reason))], now)
+            self._publish([(event[1:], ErrorReply(*self._core.data.header(), int(ErrorCode.TOO_MANY), reason))], now)
         else:
             self._core.on_subscription(event)
 
@@ -295,7 +297,7 @@ class Server:
         if self._guard is not None and not self._stopped.is_set() and self._guard.gate.receive():
             self._loop.call_soon(self._on_gate)
 
-    def _update_access(self, guard: Guard) -> None:
+    def _update_access(self, guard: Authorizer) -> None:
         if not self._stopped.is_set():
             secret = guard.update()
             if secret is not None:
@@ -359,7 +361,7 @@ class Server:
             for address, message in core.drain_for_nodes():
                 for part in self._frames_of(message, now):
                     self._links.send(address, part)
-            for level, text in core.complaints():
+            for level, text in core.log_lines():
                 logger.log(_LEVELS[level], text)
             self._write_replicas(is_sent=True)
         if has_work or self._timer is None:
@@ -419,7 +421,7 @@ class Server:
         if stored and self._core.on_written(stored, read_clocks()) and is_sent:
             self._loop.call_soon(self._begin_turn)
 
-    def _on_restored(self, log: ReplicaLog) -> None:
+    def _on_restored(self, log: WriteAheadLog) -> None:
         self._core.on_restored(log.replicas, read_clocks(), is_damaged=log.is_damaged)
         self._check_disk_space(log)
 
@@ -429,7 +431,7 @@ class Server:
             self._core.on_written(number, now)
             self._end_turn(now)
 
-    def _check_disk_space(self, log: ReplicaLog) -> None:
+    def _check_disk_space(self, log: WriteAheadLog) -> None:
         if not self._stopped.is_set():
             now = read_clocks()
             self._core.on_disk_space(*log.space(), now)
@@ -472,7 +474,7 @@ class Server:
         if frame is not None and len(frame) <= _SHORT_FRAME_BYTES:
             with contextlib.suppress(RemoteProtocolError):
                 decode(frame, FROM_CLIENTS)
-                self._nodes.send(peer, encode(Problem(b"", 0, 0, 0, int(Fault.NOT_READY), self._wrong_address)))
+                self._nodes.send(peer, encode(ErrorReply(b"", 0, 0, 0, int(ErrorCode.NOT_READY), self._wrong_address)))
 
     def _find_missed_signals(self) -> None:
         """Process frames that a descriptor did not signal. This covers errors in the use of edge-triggered sockets."""

@@ -18,7 +18,7 @@ from gimmal.replication.leader_state import LeaderState, PartitionState, Progres
 from gimmal.replication.log import Batch, History, Log, LogMemory, Section
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.memory import Holdings
+from gimmal.store.memory import MemoryUsage
 from gimmal.types import Command, Entry, Incarnation, Origin
 from gimmal.wire import commands
 
@@ -103,16 +103,16 @@ class Replica:
         """The size of the uncommitted entries of a leader, in bytes; 0 for a follower."""
         return self.log.bytes_behind(self.commit) if self.leader_state is not None else 0
 
-    def count_in(self, holdings: Holdings) -> None:
+    def count_in(self, memory_usage: MemoryUsage) -> None:
         """Count the memory that this replica takes now, and what the entries that it has not applied may add."""
         partition, commit, log, view = self.partition, self.commit, self.log, self.view
         leader = view.leader.name if view is not None and view.leader is not None else ""
-        holdings.count(partition, leader, self.engine.keys.footprint)
-        holdings.settle(partition, commit, log.last)
+        memory_usage.count(partition, leader, self.engine.keys.footprint)
+        memory_usage.settle(partition, commit, log.last)
         if log.last > commit:
             is_own = self.leader_state is not None
-            for seq in range(max(commit + 1, holdings.first_uncounted(partition)), log.last + 1):
-                holdings.expect(partition, seq, self.engine, log.entries[seq - log.base - 1][5], is_own=is_own)
+            for seq in range(max(commit + 1, memory_usage.first_uncounted(partition)), log.last + 1):
+                memory_usage.expect(partition, seq, self.engine, log.entries[seq - log.base - 1][5], is_own=is_own)
 
     # -- the table --------------------------------------------------------------------------------------------------
 

@@ -25,7 +25,7 @@ from gimmal.replication.snapshot_transfer import COPY_RATE, SnapshotSender
 from gimmal.replication.verify_leader import LeaderVerifier, reply_to
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.memory import Holdings
+from gimmal.store.memory import MemoryUsage
 from gimmal.types import Command, Incarnation, Instant, Origin
 from gimmal.wire.commands import size_of
 from gimmal.wire.peer_messages import (
@@ -163,7 +163,7 @@ class ReplicaManager:
     - `uncommitted_bytes`: the approximate size of the proposals that wait for followers.
     - `freeing`: replicas with deleted state whose memory is not free yet; some were dropped.
     - `unassigned`: the partitions whose replica belongs to other nodes now, with the time at which it is deleted here.
-    - `holdings`: counts the memory of all replicas; None on a node without memory limits.
+    - `memory_usage`: counts the memory of all replicas; None on a node without memory limits.
     - `copy_rate`: bytes per second, as in `SnapshotSender`.
     - `disk`: the stream to the disk; None if this node does not store its replicas. Set it before the first table.
     """
@@ -172,14 +172,14 @@ class ReplicaManager:
         self,
         me: Incarnation,
         log_bytes: int = LOG_BYTES,
-        holdings: Holdings | None = None,
+        memory_usage: MemoryUsage | None = None,
         copy_rate: float = COPY_RATE,
     ) -> None:
         self.me = me
         self.replicas: dict[int, Replica] = {}
         self.alter_queue = AlterPartitionQueue()
         self.leader_verifier = LeaderVerifier()
-        self.holdings = holdings
+        self.memory_usage = memory_usage
         self.disk: DiskStream | None = None
         self.freeing: dict[Replica, None] = {}
         self.uncommitted_bytes = 0
@@ -260,8 +260,8 @@ class ReplicaManager:
         replica.discard()
         if replica.engine.queues.deleted.parts:
             self.freeing[replica] = None
-        if self.holdings is not None:
-            self.holdings.drop(partition)
+        if self.memory_usage is not None:
+            self.memory_usage.drop(partition)
         abandoned = replica.depose()
         return [AbandonedProposals(replica, abandoned)] if abandoned else []
 
@@ -335,8 +335,8 @@ class ReplicaManager:
         """Count the memory that a replica takes now, and what the entries that it has not applied may add."""
         if replica.engine.queues.deleted.parts:
             self.freeing[replica] = None
-        if self.holdings is not None:
-            replica.count_in(self.holdings)
+        if self.memory_usage is not None:
+            replica.count_in(self.memory_usage)
 
     def free_deleted(self) -> None:
         """Free a portion of deleted state."""
@@ -351,8 +351,8 @@ class ReplicaManager:
     @property
     def footprint(self) -> Footprint:
         """The memory that all replicas take."""
-        if self.holdings is not None:
-            return self.holdings.total
+        if self.memory_usage is not None:
+            return self.memory_usage.total
         total = Footprint()
         for replica in self.replicas.values():
             total.add(replica.engine.keys.footprint)

@@ -149,7 +149,7 @@ class _Counted:
         self.upcoming: deque[_Entry] = deque()
 
 
-class Holdings:
+class MemoryUsage:
     """The replicas of one node.
 
     - `total`: their applied state.

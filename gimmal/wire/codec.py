@@ -4,7 +4,7 @@ A frame has one byte for the protocol version, one for the kind of message (`gim
 the message's fields in the order of the dataclass. Messages have no maps and no extension types. Values of keys are
 msgpack inside a byte string: nodes do not decode them, except for INCR.
 
-`Problem` has the same form in all versions, so that a node can refuse a client of the previous one.
+`ErrorReply` has the same form in all versions, so that a node can refuse a client of the previous one.
 
 `decode` checks every field and raises only `RemoteProtocolError`. It first counts the items of large frames and values
 (`gimmal.wire.items`), as a few megabytes of empty arrays would otherwise take a gigabyte of memory.
@@ -21,7 +21,7 @@ from gimmal.errors import LocalProtocolError, RemoteProtocolError, TooLarge
 from gimmal.wire import limits
 from gimmal.wire.items import has_more_items
 from gimmal.wire.kinds import KINDS, WITH_TREES
-from gimmal.wire.messages import Message, PreviousProblem, Problem, Wire, halves
+from gimmal.wire.messages import ErrorReply, Message, PreviousProblem, Wire, halves
 
 VERSION: Final = 3
 _VERSION_BYTE: Final = bytes([VERSION])
@@ -36,7 +36,7 @@ _ENCODERS: Final = {
     message_class: (_VERSION_BYTE + bytes([kind]), attrgetter(*fields))
     for kind, (message_class, fields) in KINDS.items()
 }
-_ENCODERS[PreviousProblem] = bytes([VERSION - 1]) + _ENCODERS[Problem][0][1:], _ENCODERS[Problem][1]
+_ENCODERS[PreviousProblem] = bytes([VERSION - 1]) + _ENCODERS[ErrorReply][0][1:], _ENCODERS[ErrorReply][1]
 
 _pack: Final[Callable[[Any], bytes]] = msgpack.Packer(use_bin_type=True).pack
 

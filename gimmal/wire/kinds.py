@@ -59,7 +59,7 @@ KINDS: Final[dict[int, tuple[type[Message], dict[str, Check]]]] = {
     4: (messages.TableRows, {**_HEADER, "table": checks.is_tuple_or_none}),
     5: (messages.FetchStatus, _HEADER),
     6: (messages.Status, {**_HEADER, "facts": checks.are_facts}),
-    7: (messages.Problem, {**_HEADER, "fault": checks.is_natural, "text": checks.is_text}),
+    7: (messages.ErrorReply, {**_HEADER, "fault": checks.is_natural, "text": checks.is_text}),
     10: (messages.FetchDigests, {**_HEADER, "first": checks.is_natural}),
     11: (messages.Digests, {**_HEADER, "upcoming": checks.is_position, "digests": checks.are_digests}),
     12: (messages.KeepAlive, {**_HEADER, "client": checks.is_uuid}),

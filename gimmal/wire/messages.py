@@ -47,7 +47,7 @@ class Refusal(IntEnum):
     FORBIDDEN = 21  # the client does not have the right to it
 
 
-class Fault(IntEnum):
+class ErrorCode(IntEnum):
     """Why a node refused a whole message."""
 
     MALFORMED = 1  # it is not a well-formed message
@@ -217,16 +217,16 @@ class AdminReply(Message):
 
 
 @dataclass(slots=True)
-class Problem(Message):
-    """Node to client: the message before was refused as a whole, for the reason `fault` (Fault); `text` explains it."""
+class ErrorReply(Message):
+    """The reply to a message that a node cannot process. `fault` is an `ErrorCode`."""
 
     fault: int
     text: str
 
 
 @dataclass(slots=True)
-class PreviousProblem(Problem):
-    """A `Problem` that a client of the previous protocol version can read."""
+class PreviousProblem(ErrorReply):
+    """A `ErrorReply` that a client of the previous protocol version can read."""
 
 
 def halves(message: Message) -> tuple[Message, Message] | None:

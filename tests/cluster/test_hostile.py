@@ -23,7 +23,7 @@ from gimmal.testing import LocalCluster
 from gimmal.wire import commands
 from gimmal.wire.codec import VERSION, decode, encode, pack_value
 from gimmal.wire.limits import MESSAGE_BYTES_MAX, UNREAD_REPLY_BYTES_MAX
-from gimmal.wire.messages import FetchStatus, FetchTable, Message, Problem, Reply, Request, Status, TableRows
+from gimmal.wire.messages import ErrorReply, FetchStatus, FetchTable, Message, Reply, Request, Status, TableRows
 from tests.cluster.waiting import wait_until
 
 FRAMES = 100_000
@@ -105,7 +105,7 @@ class Enemy:
     def _decode(self, frame: bytes) -> Message | None:
         """Return a reply, and count the errors. A client of another version gets its error in that version."""
         message = decode(frame) if frame[0] == VERSION else None
-        self.problems += message is None or isinstance(message, Problem)
+        self.problems += message is None or isinstance(message, ErrorReply)
         return message
 
     def finish(self) -> None:
@@ -171,7 +171,7 @@ def valid_messages(cluster_id: bytes) -> list[Message]:
         Reply(*header, 1, (1, 2), (None, b"x"), ((3, 1, "moved"),)),
         TableRows(*header, (cluster_id, 1, (), ())),
         Status(*header, (("name", "n1"),)),
-        Problem(*header, 1, "no"),
+        ErrorReply(*header, 1, "no"),
     ]
 
 

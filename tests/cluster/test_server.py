@@ -17,7 +17,7 @@ from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.node.server import Server
 from gimmal.node.storage.files import LogFiles
-from gimmal.node.storage.wal import ReplicaLog
+from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.testing.processes import free_places
 from gimmal.types import Instant
 from gimmal.wire import limits
@@ -64,11 +64,11 @@ def test_the_free_space_of_the_disk_is_checked_periodically(
 ) -> None:
     spaces = iter([(10, 1_000)])
     monkeypatch.setattr("gimmal.node.server._DISK_SPACE_EVERY_S", 0.01)
-    monkeypatch.setattr(ReplicaLog, "space", lambda _: next(spaces, (900, 1_000)))
+    monkeypatch.setattr(WriteAheadLog, "space", lambda _: next(spaces, (900, 1_000)))
     (place,) = free_places(1)
     config = NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub, data_dir=tmp_path, storage="disk")
     core = NodeCore(replace(settings("a"), stores_replicas=True), b"", random.Random(1), read_clocks())
-    server = Server(core, config, None, log=ReplicaLog(LogFiles(tmp_path), b""))
+    server = Server(core, config, None, log=WriteAheadLog(LogFiles(tmp_path), b""))
 
     async def run() -> None:
         running = asyncio.ensure_future(server.run())
@@ -124,15 +124,15 @@ def test_the_core_is_told_of_an_end_that_was_found_between_the_events_of_the_loo
 
 
 def test_a_node_answers_and_stops_while_it_reads_its_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def restore(log: ReplicaLog, cluster: bytes) -> Iterator[int]:
+    def restore(log: WriteAheadLog, cluster: bytes) -> Iterator[int]:
         while True:
             yield 45
 
-    monkeypatch.setattr(ReplicaLog, "restore", restore)
+    monkeypatch.setattr(WriteAheadLog, "restore", restore)
     (place,) = free_places(1)
     config = NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub, data_dir=tmp_path)
     core = NodeCore(replace(settings("a"), stores_replicas=True), b"", random.Random(1), read_clocks())
-    server = Server(core, config, None, log=ReplicaLog(LogFiles(tmp_path), b""))
+    server = Server(core, config, None, log=WriteAheadLog(LogFiles(tmp_path), b""))
 
     async def run() -> str:
         running = asyncio.ensure_future(server.run())

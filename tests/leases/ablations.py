@@ -83,7 +83,7 @@ def _decides_itself(_: Any) -> Any:
             if node is not None:
                 _, number, _ = share.group.state._last_request_by_leader.get(node.name, (0, 0, 0))
                 change = (partition, row.epoch, row.version, target)
-                command = (commands.HANDOVER, node.name, node.incarnation, number + 1, (change,))
+                command = (commands.TRANSFER_LEADERSHIP, node.name, node.incarnation, number + 1, (change,))
                 share.group.request(None, command, now)
 
     return advise

@@ -27,7 +27,7 @@ _VOTERS: Final = tuple(member.voter for member in _MEMBERS[:3])
 _HOLDERS: Final = ((0, 1, 2), (1, 2, 0), (3, 0, 2), (3, 2, 1))
 PARTITIONS: Final = len(_HOLDERS)
 
-_BOOTSTRAP: Final = (commands.FOUND, CLUSTER, 3, commands.REFUSE, tuple(map(tuple, _MEMBERS)), _HOLDERS)
+_BOOTSTRAP: Final = (commands.BOOTSTRAP, CLUSTER, 3, commands.REFUSE, tuple(map(tuple, _MEMBERS)), _HOLDERS)
 
 
 class Socket:
@@ -108,7 +108,7 @@ class Host:
             core.on_saved(now)
         self.answers += core.drain()
         self.sent += core.drain_for_nodes()
-        core.complaints()
+        core.log_lines()
 
     def wakes_at(self) -> float:
         """Return the virtual time of the node's next timer, if it is not paused."""

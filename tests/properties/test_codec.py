@@ -24,10 +24,10 @@ from gimmal.wire.codec import (
 )
 from gimmal.wire.kinds import FROM_CLIENTS, TO_CLIENTS, TO_SUBSCRIBERS
 from gimmal.wire.messages import (
+    ErrorReply,
     FetchStatus,
     FetchTable,
     Message,
-    Problem,
     Publication,
     Reply,
     Request,
@@ -196,7 +196,7 @@ MESSAGES: dict[type[Message], SearchStrategy[Message]] = {
         *HEADER,
         st.lists(st.tuples(TEXTS, st.one_of(TEXTS, st.integers(-(2**63), 2**63 - 1))), max_size=4).map(tuple),
     ),
-    Problem: st.builds(Problem, *HEADER, NATURALS, TEXTS),
+    ErrorReply: st.builds(ErrorReply, *HEADER, NATURALS, TEXTS),
     Publication: st.builds(Publication, *HEADER, NATURALS, NATURALS, NATURALS, NATURALS, GROUPS, LAST_SENT),
 }
 ANY_MESSAGE = st.one_of(*MESSAGES.values())
@@ -231,7 +231,7 @@ def check_well_formed(message: Message) -> None:
         assert message.table is None or type(message.table) is tuple
     elif isinstance(message, Status):
         assert all(type(name) is str and type(value) in (str, int) for name, value in message.facts)
-    elif isinstance(message, Problem):
+    elif isinstance(message, ErrorReply):
         assert natural(message.fault)
         assert type(message.text) is str
     elif isinstance(message, Publication):

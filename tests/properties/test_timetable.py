@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.store.queues import time_index as timetable
-from gimmal.store.queues.time_index import Timetable
+from gimmal.store.queues.time_index import TimeIndex
 
 NUMBERS, TIMES = st.integers(1, 30), st.integers(0, 12)
 STEPS = st.lists(
@@ -27,7 +27,7 @@ def _small_blocks() -> object:
 
 @given(STEPS)
 def test_counts_equal_a_recount(steps: list[tuple[str, int, int]]) -> None:
-    table, times = Timetable(), dict[int, int]()
+    table, times = TimeIndex(), dict[int, int]()
     for action, number, at_ms in steps:
         if action == "add" and number not in times:
             table.add(number, at_ms)
@@ -44,5 +44,5 @@ def test_counts_equal_a_recount(steps: list[tuple[str, int, int]]) -> None:
             due_numbers = [one for one, due_ms in times.items() if due_ms <= now_ms]
             assert table.due_count(now_ms) == len(due_numbers)
             assert table.oldest_due(now_ms) == min(due_numbers, default=0)
-    assert sorted(filter(None, table.take_apart())) == sorted(times)
+    assert sorted(filter(None, table.free())) == sorted(times)
     assert (len(table), table.next_ms) == (0, None)

@@ -30,7 +30,7 @@ def left_behind(core: NodeCore) -> list[object]:
         control._collect(messages)  # type: ignore[arg-type]
         found += messages
     if not data.has_work and not control.has_work:
-        found += core.complaints()
+        found += core.log_lines()
     return [thing for thing in found if thing]
 
 

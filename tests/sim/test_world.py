@@ -83,7 +83,7 @@ class RecordingCore:
     def on_written(self, number: int, now: Instant) -> bool:
         raise AssertionError("a toy node stores no replicas")
 
-    def complaints(self) -> list[tuple[str, str]]:
+    def log_lines(self) -> list[tuple[str, str]]:
         return []
 
 

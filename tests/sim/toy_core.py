@@ -145,7 +145,7 @@ class ToyCore:
         row = self._row(self.me.name)
         if row is None:
             cluster = self._rng.getrandbits(128).to_bytes(16, "big")
-            self._decide((commands.FOUND, cluster, 1, commands.REFUSE, (tuple(self.me),), ((0,), (0,))))
+            self._decide((commands.BOOTSTRAP, cluster, 1, commands.REFUSE, (tuple(self.me),), ((0,), (0,))))
         elif row.uuid != self.me.uuid:
             self._decide((commands.FENCE, row.name, row.incarnation))
             self._decide((commands.REGISTER, tuple(self.me)))
@@ -181,7 +181,7 @@ class ToyCore:
     def on_written(self, number: int, now: Instant) -> bool:
         raise AssertionError("a toy node stores no replicas")
 
-    def complaints(self) -> Sequence[tuple[str, str]]:
+    def log_lines(self) -> Sequence[tuple[str, str]]:
         complaints, self._complaints = self._complaints, []
         return complaints
 

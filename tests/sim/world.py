@@ -282,7 +282,7 @@ class World:
         replies = core.drain()
         publications = core.drain_for_subscribers() if has_work else []
         outgoing = core.drain_for_nodes() if has_work else []
-        for level, text in core.complaints() if has_work else ():
+        for level, text in core.log_lines() if has_work else ():
             self._complained(host, level, text)
         self.checks.on_turn(host, inbox, outgoing)
         if has_saved and outgoing and host.crash_point == WHILE_SENDING and self.may_crash(host):

@@ -324,7 +324,7 @@ class World:
     # -- the meta group -----------------------------------------------------------------------------------------------
 
     def _decide(self, source: Incarnation, alter_request: AlterRequest) -> None:
-        code = commands.HANDOVER if alter_request.is_transfer else commands.ALTER_ISR
+        code = commands.TRANSFER_LEADERSHIP if alter_request.is_transfer else commands.ALTER_ISR
         result = self.do(code, source.name, source.number, alter_request.number, alter_request.changes)
         if result == Outcome.DONE:
             self.counts["in-sync requests"] += 1

@@ -231,7 +231,7 @@ class Stage:
             core.on_saved(self.instant())
         for address, message in core.drain_for_nodes():
             self.post(process, address, message)
-        for level, text in core.complaints():
+        for level, text in core.log_lines():
             yield self.line(process.label, text if level == "info" else f"{level.upper()}: {text}")
         self.push(max(core.next_deadline(), self.now), process, None)
 

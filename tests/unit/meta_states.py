@@ -41,7 +41,7 @@ class Meta:
         self.index = 0
         members = tuple(tuple(registration(name)) for name in names)
         rows = tuple(tuple(names.index(name) for name in row) for row in holders)
-        assert self.do(commands.FOUND, CLUSTER, len(holders[0]), on_loss, members, rows).outcome == 0
+        assert self.do(commands.BOOTSTRAP, CLUSTER, len(holders[0]), on_loss, members, rows).outcome == 0
 
     def do(self, *command: Any) -> Result:
         """Apply a command as the next log entry."""
@@ -89,7 +89,7 @@ class Meta:
         leader = changes.get("leader", row.leader)
         change = (partition, row.epoch, row.version, target)
         incarnation = changes.get("incarnation", self.incarnation(leader))
-        return self.do(commands.HANDOVER, leader, incarnation, number, changes.get("rows", (change,)))
+        return self.do(commands.TRANSFER_LEADERSHIP, leader, incarnation, number, changes.get("rows", (change,)))
 
     @property
     def table(self) -> Table:

@@ -13,7 +13,7 @@ from typing import Any
 from gimmal.client.arguments import QueueName, parse_queue_name, settings_of
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.plans import BackgroundStep, Plan
+from gimmal.client.flows import BackgroundStep, Flow
 from gimmal.client.queues import admin, produce, settle
 from gimmal.client.queues.consume import Consume, ConsumeRequest
 from gimmal.client.queues.shards import QueueCache, QueueShards
@@ -30,7 +30,7 @@ VALUES = Values()
 class RunningPlan:
     """A plan that is being executed, its result, and the time at which it ended."""
 
-    def __init__(self, client: "QueueClient", plan: Plan[Any], timeout: float) -> None:
+    def __init__(self, client: "QueueClient", plan: Flow[Any], timeout: float) -> None:
         self.client = client
         self.ended_at: float | None = None
         self.call: Call[Any] | None = None
@@ -98,7 +98,7 @@ class Handle:
         self.client = client
         self.shards = QueueShards(place, settings, client.book)
 
-    def begin(self, plan: Plan[Any], timeout: float = 5.0) -> RunningPlan:
+    def begin(self, plan: Flow[Any], timeout: float = 5.0) -> RunningPlan:
         return RunningPlan(self.client, plan, timeout)
 
     def produce(

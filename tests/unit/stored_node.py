@@ -17,7 +17,7 @@ from gimmal.node.core import NodeCore
 from gimmal.node.storage.files import DiskFull
 from gimmal.node.storage.flusher import LogCall, LogSchedule
 from gimmal.node.storage.journal import recover_journal
-from gimmal.node.storage.wal import ReplicaLog, SegmentStorage
+from gimmal.node.storage.wal import SegmentStorage, WriteAheadLog
 from gimmal.types import Command, Instant
 from gimmal.wire import commands
 from gimmal.wire.messages import AdminReply, Refusal, Reply, Request
@@ -29,16 +29,16 @@ _STEP_S = 0.05
 _DISK_SPACE_EVERY_S = 1.0
 
 
-def read_log(segments: SegmentDisk, cluster: bytes) -> ReplicaLog:
+def read_log(segments: SegmentDisk, cluster: bytes) -> WriteAheadLog:
     """Return the log with the replicas that the next process would read. It writes nothing."""
-    log = ReplicaLog(segments, cluster)
+    log = WriteAheadLog(segments, cluster)
     assert all(0 < percent <= 100 for percent in log.read())
     return log
 
 
-def restore_log(files: SegmentStorage, cluster: bytes) -> ReplicaLog:
+def restore_log(files: SegmentStorage, cluster: bytes) -> WriteAheadLog:
     """Return the log after the next process has read it and written it anew."""
-    log = ReplicaLog(files, cluster)
+    log = WriteAheadLog(files, cluster)
     assert all(0 <= percent <= 100 for percent in log.restore(cluster))
     return log
 
@@ -62,7 +62,7 @@ class StoredNode:
         self.disk_s = self.blocked_s = 0.0
         self.answers: dict[int, Any] = {}
         self.core: NodeCore
-        self.log: ReplicaLog
+        self.log: WriteAheadLog
         self.schedule: LogSchedule
         self.call: tuple[LogCall, float, float] | None  # in the thread, how long it takes, and when it ends
         self.start()
@@ -86,7 +86,7 @@ class StoredNode:
         content = recover_journal(self.journal, "n1")
         identity = read_journal(content).identity
         cluster = identity.cluster if identity is not None else b""
-        self.log = ReplicaLog(self.segments, cluster)
+        self.log = WriteAheadLog(self.segments, cluster)
         self.schedule, self.call = LogSchedule(syncs_writes=self.syncs_writes), None
         self.checks_space_at_s = math.inf
         settings = NodeSettings(

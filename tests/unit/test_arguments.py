@@ -18,7 +18,7 @@ from gimmal.client.arguments import (
 )
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries, Receipt
-from gimmal.client.plans import CancelToken, StepTimeout
+from gimmal.client.flows import CancelToken, StepTimeout
 from gimmal.client.queues import produce
 from gimmal.client.queues.consume import consume_request
 from gimmal.client.queues.consumer_core import ConsumerOptions, LeaseRenewals, settlement_for

@@ -12,7 +12,7 @@ from gimmal.client.arguments import QueueName
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.plans import Plan
+from gimmal.client.flows import Flow
 from gimmal.errors import CommandError, DataLost
 from gimmal.node.data import scans as state_readers
 from gimmal.wire import commands, queue_commands
@@ -27,7 +27,7 @@ SHARD = QueueName(b"emails", is_tagged=False).key(0)
 SETTINGS = (3, 30_000, 500, 300_000, 1, 0, 0, 10, None)
 
 
-def carry_out(client: FakeClient, plan: Plan[T], calls_max: int = 100_000) -> T:
+def run_flow(client: FakeClient, plan: Flow[T], calls_max: int = 100_000) -> T:
     """Run a plan to its end, or interrupt it after some calls."""
     result = None
     try:
@@ -65,13 +65,13 @@ def deliveries_of(client: FakeClient) -> Deliveries:
 def backup_of(client: FakeClient) -> bytes:
     file = BytesIO()
     writer = BackupWriter(file.write, CLUSTER, MARK, 1_000)
-    carry_out(client, read_states(client.core, READER, writer))
+    run_flow(client, read_states(client.core, READER, writer))
     writer.finish(2_000)
     return file.getvalue()
 
 
 def load(client: FakeClient, data: bytes, *, replace: bool = False, calls_max: int = 100_000) -> Loaded:
-    return carry_out(client, load_states(Backup(data), client.core, deliveries_of(client), replace=replace), calls_max)
+    return run_flow(client, load_states(Backup(data), client.core, deliveries_of(client), replace=replace), calls_max)
 
 
 def client_of(partitions: int) -> FakeClient:

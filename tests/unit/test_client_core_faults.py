@@ -22,10 +22,10 @@ from gimmal.errors import (
 )
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import (
+    ErrorReply,
     FetchStatus,
     FetchTable,
     Message,
-    Problem,
     Refusal,
     Reply,
     Request,
@@ -245,7 +245,7 @@ def hostile_messages(rng: random.Random, world: World) -> Message:
         [
             Reply(*header, number, numbers, results, refusals),
             TableRows(*header, rng.choice(tables)),
-            Problem(*header, rng.randint(0, 9), "you are wrong"),
+            ErrorReply(*header, rng.randint(0, 9), "you are wrong"),
             Status(*header, (("name", "n1"),)),
             FetchTable(*header),
             FetchStatus(*header),
@@ -307,7 +307,7 @@ def test_an_interrupted_start_does_not_mix_up_replies(world: World) -> None:
 def test_problem_messages_are_counted_and_end_no_call(world: World) -> None:
     client = world.connect()
     outcome = client.incr("key")
-    client.core.receive("h1:1", Problem(CLUSTER, 1, 0, 1, 1, "malformed"), world.now)
+    client.core.receive("h1:1", ErrorReply(CLUSTER, 1, 0, 1, 1, "malformed"), world.now)
     world.run(1.0)
     assert client.core.counters["problems"] == 1
     assert outcome.result() == 1

@@ -11,7 +11,7 @@ from gimmal.client.net.diagnosis import Diagnosis, no_table
 from gimmal.cluster.table import Table
 from gimmal.errors import DataLost, NoRoute, RemoteProtocolError
 from gimmal.types import Incarnation
-from gimmal.wire.messages import Fault, FetchTable, Message, Problem, Reply, Request, TableRows
+from gimmal.wire.messages import ErrorCode, ErrorReply, FetchTable, Message, Reply, Request, TableRows
 from tests.unit.fake_network import CLUSTER, DROP, World, only_towards, three_nodes
 from tests.unit.tables import with_leaders, with_node, without_node
 
@@ -146,7 +146,7 @@ WAITING = "n1 belongs to no cluster yet: it waits for 2 more nodes"
 
 
 def not_ready(session: ClientCore, address: str, now: float) -> None:
-    session.receive(address, Problem(b"", 0, 0, 0, int(Fault.NOT_READY), WAITING), now)
+    session.receive(address, ErrorReply(b"", 0, 0, 0, int(ErrorCode.NOT_READY), WAITING), now)
 
 
 def test_a_client_waits_for_a_cluster_and_reports_the_reason() -> None:
@@ -228,7 +228,7 @@ def test_other_problem_messages_are_not_a_status(world: World) -> None:
     client = world.join()
     world.fate = only_towards(TableRows, DROP)
     world.run(0.1)
-    client.core.receive("h1:1", Problem(CLUSTER, 1, 0, 1, int(Fault.UNEXPECTED), "what?"), world.now)
+    client.core.receive("h1:1", ErrorReply(CLUSTER, 1, 0, 1, int(ErrorCode.UNEXPECTED), "what?"), world.now)
     assert client.core.counters["problems"] == 1
     assert client.core.why_not_ready == ""
 

@@ -18,12 +18,12 @@ from gimmal.wire.messages import (
     AdminRequest,
     Digests,
     Disconnect,
+    ErrorReply,
     FetchDigests,
     FetchStatus,
     FetchTable,
     KeepAlive,
     Message,
-    Problem,
     Publication,
     Relayed,
     Reply,
@@ -86,7 +86,7 @@ GOLDEN: dict[str, tuple[Message, str]] = {
         "030695c410000102030405060708090a0b0c0d0e0f0200019292a46e616d65a26e3192a7656e747269657303",
     ),
     "problem": (
-        Problem(b"", 2, 0, 1, 1, "a frame of 0 bytes"),
+        ErrorReply(b"", 2, 0, 1, 1, "a frame of 0 bytes"),
         "030796c40002000101b261206672616d65206f662030206279746573",
     ),
     "fetch digests": (
@@ -153,7 +153,7 @@ def test_clients_and_nodes_accept_only_their_kinds_of_messages() -> None:
 
 def test_refusals_and_faults_keep_their_numbers() -> None:
     """They are sent as numbers: new ones are appended, and existing ones never change."""
-    from gimmal.wire.messages import Fault, Refusal
+    from gimmal.wire.messages import ErrorCode, Refusal
 
     assert [refusal.name for refusal in sorted(Refusal)] == [
         *(
@@ -181,7 +181,7 @@ def test_refusals_and_faults_keep_their_numbers() -> None:
         )
     ]
     assert list(map(int, Refusal)) == list(range(1, 22))
-    assert [(fault.name, int(fault)) for fault in Fault] == [
+    assert [(fault.name, int(fault)) for fault in ErrorCode] == [
         *(
             ("MALFORMED", 1),
             ("WRONG_CLUSTER", 2),
@@ -363,7 +363,7 @@ def test_a_bad_field_is_refused(kind: int, rest: tuple[Any, ...]) -> None:
 
 
 def test_text_is_utf_8() -> None:
-    frame = encode(Problem(b"", 0, 0, 0, 1, "abc"))
+    frame = encode(ErrorReply(b"", 0, 0, 0, 1, "abc"))
     refusal_of(frame.replace(b"abc", b"a\xffc"))
     refusal_of(frame.replace(b"abc", b"\xed\xa0\x80"))  # half of a surrogate pair
 

@@ -14,7 +14,7 @@ from gimmal.client.aio.consumer import AsyncConsumer
 from gimmal.client.arguments import check_function, parse_queue_name
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Message, Receipt
-from gimmal.client.plans import CancelToken, PlanCancelled
+from gimmal.client.flows import CancelToken, PlanCancelled
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions, LeaseRenewals, receipt_in
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.sync.consumer import Consumer, stop_all

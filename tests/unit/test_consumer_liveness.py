@@ -215,8 +215,8 @@ def test_a_consume_request_cancels_an_earlier_disconnect(led: dict[int, Any]) ->
 @pytest.mark.parametrize("is_counted", [True, False])
 def test_a_postponed_expiry_is_reported_again_unchanged(is_counted: bool, led: dict[int, Any]) -> None:
     liveness = ConsumerLiveness(led)
-    liveness.put_off(ANNA, 1, b"s", 0.5, is_counted=is_counted)
-    liveness.put_off(ANNA, 2, b"s", 0.5, is_counted=is_counted)
+    liveness.postpone(ANNA, 1, b"s", 0.5, is_counted=is_counted)
+    liveness.postpone(ANNA, 2, b"s", 0.5, is_counted=is_counted)
     assert lost_consumers(liveness, until_s=9.0) == [(0.5, ANNA, is_counted, [1, 2])]
 
 

@@ -15,7 +15,17 @@ from gimmal.node.core import NodeCore
 from gimmal.types import Instant
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.commands import GET
-from gimmal.wire.messages import Fault, FetchStatus, FetchTable, Problem, Refusal, Reply, Request, Status, TableRows
+from gimmal.wire.messages import (
+    ErrorCode,
+    ErrorReply,
+    FetchStatus,
+    FetchTable,
+    Refusal,
+    Reply,
+    Request,
+    Status,
+    TableRows,
+)
 from gimmal.wire.peer_messages import PeerMessage
 from tests.unit.meta_states import Meta, registration
 
@@ -59,7 +69,7 @@ class Node:
         self.to_clients += self.core.drain()
         sent = self.core.drain_for_nodes()
         self.sent += sent
-        self.log += [text for _, text in self.core.complaints()]
+        self.log += [text for _, text in self.core.log_lines()]
         return sent
 
     def wait(self, seconds: float) -> list[tuple[str, PeerMessage]]:
@@ -149,9 +159,9 @@ def test_a_node_without_a_cluster_refuses_clients_with_a_reason() -> None:
     node.wait(1)
     node.core.receive(b"client", FetchTable(b"", 0, 0, 0), node.instant)
     ((_, problem),) = node.core.drain()
-    assert isinstance(problem, Problem)
+    assert isinstance(problem, ErrorReply)
     assert (problem.fault, problem.text) == (
-        Fault.NOT_READY,
+        ErrorCode.NOT_READY,
         "a belongs to no cluster yet: waiting for 2 more nodes (--expect 3)",
     )
     assert node.facts()["why"] == problem.text
@@ -441,7 +451,9 @@ def test_a_single_node_registers_a_new_one() -> None:
     assert node.facts()["nodes_alive"] == 2
 
 
-@pytest.mark.parametrize("command", [(), (commands.FENCE, "a", 1), (commands.FOUND,), (99, 1), (commands.REGISTER, ())])
+@pytest.mark.parametrize(
+    "command", [(), (commands.FENCE, "a", 1), (commands.BOOTSTRAP,), (99, 1), (commands.REGISTER, ())]
+)
 def test_nodes_cannot_request_commands_of_the_meta_leader(command: tuple[Any, ...]) -> None:
     node = joined()
     ((address, reply),) = node.take(messages.MetaRequest(*messages.BLANK, 1, command))
@@ -452,7 +464,7 @@ def test_nodes_cannot_request_commands_of_the_meta_leader(command: tuple[Any, ..
 def test_a_new_meta_leader_applies_earlier_entries_before_it_refuses_a_node() -> None:
     founders = [registration(name) for name in "abcd"]
     voters = tuple(node.voter for node in founders[:3])
-    founding = (commands.FOUND, OTHER_CLUSTER, 1, commands.REFUSE, tuple(map(tuple, founders)), ((0,),) * 8)
+    founding = (commands.BOOTSTRAP, OTHER_CLUSTER, 1, commands.REFUSE, tuple(map(tuple, founders)), ((0,),) * 8)
     origin = genesis(Configuration(voters, ()), founding)
     again = tuple(registration("d", 2))
     # An earlier leader has committed incarnation 2 of d. This voter does not know that yet.

@@ -44,7 +44,7 @@ def test_a_newer_table_of_the_meta_leader_is_fetched_at_once(message: messages.P
 def test_a_restarted_voter_of_an_old_cluster_names_the_voters_that_it_waits_for() -> None:
     founders = [registration(name) for name in "abc"]
     voters = tuple(node.voter for node in founders)
-    founding = (commands.FOUND, OTHER_CLUSTER, 3, commands.REFUSE, tuple(map(tuple, founders)), ((0, 1, 2),) * 8)
+    founding = (commands.BOOTSTRAP, OTHER_CLUSTER, 3, commands.REFUSE, tuple(map(tuple, founders)), ((0, 1, 2),) * 8)
     origin = genesis(Configuration(voters, ()), founding)
     reasons = []
     for entries in ((), (Entry(2, COMMAND, (commands.REGISTER, tuple(founders[0]))),)):

@@ -72,8 +72,8 @@ def test_a_leader_requests_a_transfer_and_gets_the_result() -> None:
     control.alter_partitions(AlterPartitionRequest(2, False, ((0, 2, 2, (("d", 2),)),)), node.now)
     node.wait(0.05)
     codes = {request.command[0]: request for request in requests(node)}
-    assert set(codes) == {commands.HANDOVER, commands.ALTER_ISR}
-    assert codes[commands.HANDOVER].command == (commands.HANDOVER, "d", 2, 1, ((0, 2, 2, "b"),))
+    assert set(codes) == {commands.TRANSFER_LEADERSHIP, commands.ALTER_ISR}
+    assert codes[commands.TRANSFER_LEADERSHIP].command == (commands.TRANSFER_LEADERSHIP, "d", 2, 1, ((0, 2, 2, "b"),))
     for number, request in enumerate(codes.values()):
         reply = messages.MetaReply(*messages.BLANK, request.number, int(Outcome.DONE), number, "", "b:7701")
         node.take(reply)

@@ -16,10 +16,10 @@ from gimmal.types import Command, Instant
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import decode, frames, pack_value
 from gimmal.wire.messages import (
-    Fault,
+    ErrorCode,
+    ErrorReply,
     FetchTable,
     Message,
-    Problem,
     Refusal,
     Reply,
     Request,
@@ -216,14 +216,14 @@ def test_one_key_of_many_in_another_partition_makes_all_invalid(core: DataPlane)
         Reply(CLUSTER, 1, 0, 1, 0, (1,), (None,), ()),
         TableRows(CLUSTER, 1, 0, 9, None),
         Status(CLUSTER, 1, 0, 1, ()),
-        Problem(CLUSTER, 1, 0, 1, 1, "no, you"),
+        ErrorReply(CLUSTER, 1, 0, 1, 1, "no, you"),
     ],
     ids=lambda message: type(message).__name__,
 )
 def test_an_unexpected_message_gets_a_problem_reply(core: DataPlane, message: Message) -> None:
     problem = reply_to(core, message)
-    assert isinstance(problem, Problem)
-    assert problem.fault == Fault.UNEXPECTED
+    assert isinstance(problem, ErrorReply)
+    assert problem.fault == ErrorCode.UNEXPECTED
     assert type(message).__name__ in problem.text
     assert facts(core)["protocol_errors"] == 1
 
@@ -233,15 +233,15 @@ def test_a_malformed_frame_gets_a_reply_and_is_logged_once_a_minute(core: DataPl
     logged = []
     for second in (0, 1, 59, 60, 61):
         core.reject(b"peer", error, later(second))
-        logged.append(len(core.complaints()))
+        logged.append(len(core.log_lines()))
     assert logged == [1, 0, 0, 1, 0]
     core.reject(b"other", error, later(61))
-    assert [(level, b"other".hex() in text) for level, text in core.complaints()] == [("warning", True)]
+    assert [(level, b"other".hex() in text) for level, text in core.log_lines()] == [("warning", True)]
     problems = core.drain()
     assert [peer for peer, _ in problems] == [b"peer"] * 5 + [b"other"]
     for _, problem in problems:
-        assert isinstance(problem, Problem)
-        assert problem.fault == Fault.MALFORMED
+        assert isinstance(problem, ErrorReply)
+        assert problem.fault == ErrorCode.MALFORMED
         assert [decode(frame) for _, frame in frames(problem)] == [problem]
     assert facts(core, later(61))["protocol_errors"] == 6
 

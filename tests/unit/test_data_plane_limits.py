@@ -13,11 +13,11 @@ from gimmal.types import Command, Instant
 from gimmal.wire import commands, limits, queue_commands
 from gimmal.wire.messages import (
     Digests,
-    Fault,
+    ErrorCode,
+    ErrorReply,
     FetchDigests,
     FetchStatus,
     FetchTable,
-    Problem,
     Refusal,
     Reply,
     TableRows,
@@ -46,8 +46,8 @@ def core() -> DataPlane:
 def test_requests_of_another_cluster_are_refused(core: DataPlane) -> None:
     assert execute(core, incr(b"k"), get(b"k"), cluster=bytes(16)) == [Refusal.WRONG_CLUSTER] * 2
     problem = reply_to(core, FetchStatus(bytes(16), 0, 0, 0))
-    assert isinstance(problem, Problem)
-    assert problem.fault == Fault.WRONG_CLUSTER
+    assert isinstance(problem, ErrorReply)
+    assert problem.fault == ErrorCode.WRONG_CLUSTER
     assert CLUSTER.hex() in problem.text
     assert facts(core)["protocol_errors"] == 2
     table = reply_to(core, FetchTable(bytes(16), 0, 0, 9))
@@ -59,7 +59,7 @@ def test_requests_of_another_cluster_are_refused(core: DataPlane) -> None:
 def test_wrong_clusters_and_unexpected_kinds_are_logged_too(core: DataPlane) -> None:
     reply_to(core, FetchStatus(bytes(16), 0, 0, 0))
     core.receive(b"other", TableRows(CLUSTER, 0, 0, 0, None), START)
-    peers = [text.removeprefix("malformed message from client ").split(":")[0] for _, text in core.complaints()]
+    peers = [text.removeprefix("malformed message from client ").split(":")[0] for _, text in core.log_lines()]
     assert peers == [b"peer".hex(), b"other".hex()]
 
 

@@ -93,7 +93,7 @@ def ask(node: Node, command: tuple[Any, ...]) -> Reply:
 HUGE: Final = limits.INTEGER_MAX
 LONG: Final = "x" * limits.NAME_BYTES_MAX
 REGISTRATION: Final = tuple(registration("z"))
-FOUND: Final = (commands.FOUND, CLUSTER, 1, commands.REFUSE, (REGISTRATION,), ((0,),) * PARTITIONS)
+BOOTSTRAP: Final = (commands.BOOTSTRAP, CLUSTER, 1, commands.REFUSE, (REGISTRATION,), ((0,),) * PARTITIONS)
 
 
 def deep(levels: int) -> tuple[Any, ...]:
@@ -132,7 +132,7 @@ class Enemy:
         self.uuids = (control.cluster or CLUSTER, CLUSTER, me.uuid, bytes(16))
         self.voter, self.node = me.voter, node
         table = control.table.to_wire() if control.table is not None else Meta().table.to_wire()
-        bootstrapped = genesis(Configuration(("z/1",), ()), FOUND).state
+        bootstrapped = genesis(Configuration(("z/1",), ()), BOOTSTRAP).state
         self.table = table
         self.states = (bootstrapped, control.meta.group.state.to_wire(), (table, 1, "empty", ("b/1",), ()))
         self.trees: tuple[tuple[Any, ...], ...] = (
@@ -145,7 +145,7 @@ class Enemy:
                 (None,) * 7,
                 ("x" * 100_000,),
             ),
-            *(REGISTRATION, tuple(me), FOUND, (commands.FOUND,), (True, *FOUND[1:]), table, bootstrapped),
+            *(REGISTRATION, tuple(me), BOOTSTRAP, (commands.BOOTSTRAP,), (True, *BOOTSTRAP[1:]), table, bootstrapped),
             (commands.REGISTER, REGISTRATION),
             (commands.REGISTER, tuple(me)),
             *((commands.FENCE, name, life) for name in (me.name, "z") for life in (1, 2, HUGE)),

@@ -10,7 +10,7 @@ import pytest
 import zmq
 
 from gimmal.node.net import backpressure as inflow
-from gimmal.node.net.backpressure import Inflow
+from gimmal.node.net.backpressure import Backpressure
 from gimmal.node.net.sockets import BoundSocket, ClientSocket, SubscriberSocket
 
 MANY = 2_000
@@ -50,7 +50,7 @@ def received(bound: Any) -> list[Any]:
     return found
 
 
-def wait_for_pause(watcher: Inflow, events: zmq.Socket[bytes], add: Callable[[int], None]) -> None:
+def wait_for_pause(watcher: Backpressure, events: zmq.Socket[bytes], add: Callable[[int], None]) -> None:
     while not watcher.pauses:
         if events.poll(1):
             kind, descriptor = struct.unpack("=HI", events.recv_multipart()[0])
@@ -61,7 +61,7 @@ def wait_for_pause(watcher: Inflow, events: zmq.Socket[bytes], add: Callable[[in
 def test_a_client_that_sends_too_much_is_paused_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inflow, "CLIENT_BYTES_MAX", 2_000_000)
     with zmq.Context() as context, listening(ClientSocket, context) as (clients, port):
-        watcher = Inflow(clients.progress, clients.progress)
+        watcher = Backpressure(clients.progress, clients.progress)
         with connected(clients, zmq.DEALER, port) as (peer, events):
             watcher.add_client(struct.unpack("=HI", events.recv_multipart()[0])[1])
             clients.progress.begin()  # the loop is busy
@@ -75,7 +75,7 @@ def test_a_client_that_sends_too_much_is_paused_and_loses_nothing(monkeypatch: p
 def test_a_subscriber_that_sends_too_much_is_paused_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inflow, "SUBSCRIBER_BYTES_MAX", 10_000)
     with zmq.Context() as context, listening(SubscriberSocket, context, waiting_max=9) as (subscribers, port):
-        watcher = Inflow(subscribers.progress, subscribers.progress)
+        watcher = Backpressure(subscribers.progress, subscribers.progress)
         with connected(subscribers, zmq.SUB, port) as (peer, events):
             watcher.add_subscriber(struct.unpack("=HI", events.recv_multipart()[0])[1])
             subscribers.progress.begin()

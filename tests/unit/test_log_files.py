@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from gimmal.node.storage.files import DiskFull, LogError, LogFiles
-from gimmal.node.storage.wal import ReplicaLog
+from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite
 from tests.unit.stored_node import restore_log
 
@@ -98,7 +98,7 @@ def test_the_next_process_finds_an_error_of_the_disk_until_it_has_written_all_da
     monkeypatch.undo()
     log = restore_log(LogFiles(tmp_path), b"")
     assert log.has_failed
-    assert ReplicaLog(LogFiles(tmp_path), b"").has_failed  # its journal may not say it yet
+    assert WriteAheadLog(LogFiles(tmp_path), b"").has_failed  # its journal may not say it yet
     log.append(bytes(16), DiskWrite(1, [b"frame"]))
     log.close()
     assert not files.has_failed()

@@ -89,4 +89,4 @@ def test_a_scrub_finds_damage_and_ignores_a_write_in_progress(tmp_path: Path, mo
 def test_a_restart_logs_no_warning(node: StoredNode) -> None:
     node.kill()
     node.start()
-    assert not [text for _, text in node.core.complaints() if "refused" in text]
+    assert not [text for _, text in node.core.log_lines() if "refused" in text]

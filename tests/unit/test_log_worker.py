@@ -10,8 +10,8 @@ import pytest
 from gimmal.node.storage import flusher as log_schedule
 from gimmal.node.storage import flusher as log_worker
 from gimmal.node.storage.files import DiskFull, LogError, LogFiles
-from gimmal.node.storage.flusher import CONFIRM_AFTER_S, SYNC_AFTER_S, UNSYNCED_S_MAX, LogCall, LogSchedule, LogWorker
-from gimmal.node.storage.wal import ReplicaLog
+from gimmal.node.storage.flusher import CONFIRM_AFTER_S, SYNC_AFTER_S, UNSYNCED_S_MAX, Flusher, LogCall, LogSchedule
+from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite
 
 CLUSTER = bytes(range(16))
@@ -126,7 +126,7 @@ def test_a_thread_creates_files_and_syncs_at_an_interval(tmp_path: Path, monkeyp
             if files.synced_by:
                 is_synced.set()
 
-        worker = LogWorker(ReplicaLog(files, b""), LogSchedule(syncs_writes=False), on_stored)
+        worker = Flusher(WriteAheadLog(files, b""), LogSchedule(syncs_writes=False), on_stored)
         worker.write(CLUSTER, ONE)
         await asyncio.wait_for(is_synced.wait(), 60)
         worker.close()
@@ -143,7 +143,7 @@ def test_writes_are_repeated_after_a_full_disk(tmp_path: Path, monkeypatch: pyte
 
     async def run() -> None:
         stored = asyncio.Queue[int]()
-        worker = LogWorker(ReplicaLog(files, b""), LogSchedule(syncs_writes=True), stored.put_nowait)
+        worker = Flusher(WriteAheadLog(files, b""), LogSchedule(syncs_writes=True), stored.put_nowait)
         for write in (ONE, TWO, THREE):  # the first one creates a file in a thread
             assert (worker.write(CLUSTER, write) or await asyncio.wait_for(stored.get(), 60)) == write.number
         facts = worker.facts()
@@ -162,7 +162,7 @@ def test_the_creation_of_a_file_does_not_count_as_a_slow_write(tmp_path: Path, m
 
     async def run() -> None:
         stored = asyncio.Queue[int]()
-        worker = LogWorker(ReplicaLog(files, b""), LogSchedule(syncs_writes=True), stored.put_nowait)
+        worker = Flusher(WriteAheadLog(files, b""), LogSchedule(syncs_writes=True), stored.put_nowait)
         for write in (ONE, TWO, THREE):
             files.is_full = True  # the next call succeeds
             assert (worker.write(CLUSTER, write) or await asyncio.wait_for(stored.get(), 60)) == write.number
@@ -185,7 +185,7 @@ def test_an_error_in_the_thread_reaches_the_event_loop(tmp_path: Path, monkeypat
     async def run() -> None:
         loop, failures = asyncio.get_running_loop(), asyncio.Queue[BaseException]()
         loop.set_exception_handler(lambda _, context: failures.put_nowait(context["exception"]))
-        worker = LogWorker(ReplicaLog(files, b""), LogSchedule(syncs_writes=False), lambda _: None)
+        worker = Flusher(WriteAheadLog(files, b""), LogSchedule(syncs_writes=False), lambda _: None)
         worker.write(CLUSTER, ONE)
         assert isinstance(await asyncio.wait_for(failures.get(), 60), LogError)
 

@@ -5,11 +5,11 @@ from math import inf
 import pytest
 
 from gimmal.cluster.membership import (
-    LaterLifeRumored,
     MemberAlive,
     MemberDead,
     MemberJoined,
     MemberSuspected,
+    NewerIncarnationSeen,
     Rumor,
     State,
 )
@@ -275,7 +275,7 @@ def test_a_later_incarnation_replaces_a_dead_one_when_the_table_contains_it() ->
     later = Rumor("n3", news.incarnation, news.refutation, State.ALIVE, "", 0, None)
     gossip = Gossip(*BLANK, (later,))
     gossip.sender = "n2"
-    assert zombie.receive(gossip, cluster.now) == [LaterLifeRumored(7)]
+    assert zombie.receive(gossip, cluster.now) == [NewerIncarnationSeen(7)]
     assert zombie.receive(gossip, cluster.now) == []
     assert zombie.adopt([("n3", 8, profile_of("n3"))], cluster.now) == []
     assert zombie.members["n3"].incarnation == 1, "the table decides which incarnation of this node is valid"

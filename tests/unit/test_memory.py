@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.node.data.memory import Memory, MemoryLimits, Policy
+from gimmal.node.data.memory import MemoryLimiter, MemoryLimits, Policy
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Footprint
 from gimmal.store.keys import Refused, record_bytes
-from gimmal.store.memory import Holdings, growth
+from gimmal.store.memory import MemoryUsage, growth
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, dedup_bytes, message_bytes
 from gimmal.wire import commands, queue_commands
 from gimmal.wire.codec import pack_integer
@@ -25,11 +25,11 @@ class Leader:
     """Some partitions under one limit, connected as in a node."""
 
     def __init__(self, limits: MemoryLimits, partitions: int = 3) -> None:
-        self.holdings = Holdings()
-        self.footprint = self.holdings.total
+        self.memory_usage = MemoryUsage()
+        self.footprint = self.memory_usage.total
         self.engines = {number: Engine(Footprint()) for number in range(partitions)}
         led = {number: engine.keys for number, engine in self.engines.items()}
-        self.memory = Memory(limits, self.holdings, led, "n1")
+        self.memory = MemoryLimiter(limits, self.memory_usage, led, "n1")
         self.seq = 0
         self.evicted: list[bytes] = []
 
@@ -54,7 +54,7 @@ class Leader:
         self.seq += 1
         result = self.engines[partition].apply(self.seq, (1, 1_000, 0, 0, 0, command))
         self.engines[partition].deleted.free()
-        self.holdings.count(partition, "n1", self.engines[partition].keys.footprint)
+        self.memory_usage.count(partition, "n1", self.engines[partition].keys.footprint)
         if self.memory.tracks_use:
             self.memory.on_committed(partition, command)
         return result

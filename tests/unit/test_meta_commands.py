@@ -14,7 +14,7 @@ from gimmal.wire.peer_messages import BLANK, RAFT_BLANK, AppendEntries, MetaRequ
 from tests.unit.meta_states import CLUSTER, registration
 
 A, B = tuple(registration("a")), tuple(registration("b"))
-FOUND = (commands.FOUND, CLUSTER, 2, commands.REFUSE, (A, B), ((0, 1), (1, 0)))
+BOOTSTRAP = (commands.BOOTSTRAP, CLUSTER, 2, commands.REFUSE, (A, B), ((0, 1), (1, 0)))
 
 
 def altered(*changes: Any, name: Any = "a", incarnation: Any = 1, number: Any = 1) -> tuple[Any, ...]:
@@ -23,7 +23,7 @@ def altered(*changes: Any, name: Any = "a", incarnation: Any = 1, number: Any = 
 
 def found(**changes: Any) -> tuple[Any, ...]:
     places = {"code": 0, "cluster": 1, "replicas": 2, "on_total_loss": 3, "registrations": 4, "holders": 5}
-    command = list(FOUND)
+    command = list(BOOTSTRAP)
     for field, value in changes.items():
         command[places[field]] = value
     return tuple(command)
@@ -33,7 +33,7 @@ WORDS = ("", commands.REFUSE, commands.START_EMPTY)
 
 
 def test_a_bootstrap_command_is_well_formed() -> None:
-    assert is_founding(FOUND)
+    assert is_founding(BOOTSTRAP)
     members = [registration(name) for name in "abc"]
     assert all(is_founding(founding_command(CLUSTER, members, 8, replicas)) for replicas in (1, 2, 3, 9))
     said = {
@@ -42,13 +42,22 @@ def test_a_bootstrap_command_is_well_formed() -> None:
         for word in WORDS
     }
     assert said == {(1, ""): "single", (2, ""): "single"} | {(c, w): w for c in (1, 2) for w in ("refuse", "empty")}
-    assert not is_well_formed(FOUND), "and no later command"
+    assert not is_well_formed(BOOTSTRAP), "and no later command"
 
 
 @pytest.mark.parametrize(
     "command",
     [
-        *((), None, 7, (commands.FOUND,), FOUND[:-1], (*FOUND, 1), found(code=True), found(code=commands.REGISTER)),
+        *(
+            (),
+            None,
+            7,
+            (commands.BOOTSTRAP,),
+            BOOTSTRAP[:-1],
+            (*BOOTSTRAP, 1),
+            found(code=True),
+            found(code=commands.REGISTER),
+        ),
         *(found(cluster=value) for value in (b"", CLUSTER[:15], "x" * 16, None)),
         *(found(replicas=value) for value in (0, -1, 17, True, "2", None, 2**63)),
         *(found(on_total_loss=value) for value in ("", "panic", None, ())),

@@ -20,7 +20,7 @@ def test_an_announced_address_overrides_a_newer_table() -> None:
     node = joined()
     members = tuple(tuple(registration(name)) for name in "abc")
     entries = (
-        (3, COMMAND, (commands.FOUND, CLUSTER, 3, "refuse", members, ((0, 1, 2), (1, 2, 0)))),
+        (3, COMMAND, (commands.BOOTSTRAP, CLUSTER, 3, "refuse", members, ((0, 1, 2), (1, 2, 0)))),
         *((3, COMMAND, (commands.REGISTER, tuple(registration(name)))) for name in "def"),
     )
     voter, version = node.core.control.meta.voter, node.core.control.tracking.version

@@ -26,7 +26,7 @@ def test_one_entry_assigns_all_partitions() -> None:
 def test_a_cluster_is_bootstrapped_once() -> None:
     meta = Meta()
     before = meta.table
-    again = (commands.FOUND, bytes(16), 1, "refuse", (tuple(registration("z")),), ((0,),))
+    again = (commands.BOOTSTRAP, bytes(16), 1, "refuse", (tuple(registration("z")),), ((0,),))
     assert meta.state.apply(2, again).outcome == Outcome.MALFORMED
     assert meta.table == before
 

@@ -77,7 +77,7 @@ def test_transfers_and_isr_changes_share_request_numbers_and_a_repeated_request_
     assert meta.alter(1, "ab", number=4).outcome == Outcome.REFUSED
     assert meta.table.version == version
     restored = MetaState.from_wire(meta.state.to_wire())
-    assert restored.apply(50, (commands.HANDOVER, "a", 1, 5, rows)).value == 1
+    assert restored.apply(50, (commands.TRANSFER_LEADERSHIP, "a", 1, 5, rows)).value == 1
 
 
 # -- resets ----------------------------------------------------------------------------------
@@ -193,7 +193,7 @@ def test_lost_and_reset_partitions_are_logged() -> None:
 
 
 def handover(*changes: Any, name: Any = "a", incarnation: Any = 1, number: Any = 1) -> tuple[Any, ...]:
-    return (commands.HANDOVER, name, incarnation, number, changes)
+    return (commands.TRANSFER_LEADERSHIP, name, incarnation, number, changes)
 
 
 def test_valid_commands_are_well_formed() -> None:
@@ -213,7 +213,7 @@ def test_valid_commands_are_well_formed() -> None:
         *(handover((value, 1, 1, "b")) for value in (-1, True, None, 2**64)),
         handover((0, 1, 1)),
         handover(*((0, 1, 1, "b"),) * (limits.PARTITIONS_MAX + 1)),
-        (commands.HANDOVER, "a", 1, 1, [(0, 1, 1, "b")]),
+        (commands.TRANSFER_LEADERSHIP, "a", 1, 1, [(0, 1, 1, "b")]),
         *((commands.RECOVER, value) for value in (-1, True, None, "1", 2**60)),
         (commands.RECOVER,),
         (commands.UNSAFE_ELECT, 0),

@@ -8,7 +8,7 @@ from gimmal.client import prefixes
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
-from gimmal.client.plans import Plan
+from gimmal.client.flows import Flow
 from gimmal.wire import commands, limits
 from tests.unit.fake_network import FakeClient, World
 
@@ -23,7 +23,7 @@ def outcome(client: FakeClient, call: Call[T]) -> T:
     return result
 
 
-def carry_out(client: FakeClient, plan: Plan[T], calls: list[Call[Any]] | None = None) -> T:
+def run_flow(client: FakeClient, plan: Flow[T], calls: list[Call[Any]] | None = None) -> T:
     """Run a plan to its end, and append its calls to a list."""
     result = None
     try:
@@ -63,15 +63,15 @@ def test_all_keys_are_found_counted_and_deleted(client: FakeClient, monkeypatch:
     monkeypatch.setattr(limits, "COUNT_EXAMINED_MAX", page)
     assert sorted(scan(client, b"a:")) == sorted(f"a:{number}" for number in range(300))
     for prefix, number in ((b"a:", 300), (b"b:", 350), (b"b:{", 50), (b"", 650), (b"c", 0)):
-        assert carry_out(client, prefixes.count(prefix, client.core)) == number
-    assert carry_out(client, prefixes.delete(b"b:", client.core)) == 350
-    assert carry_out(client, prefixes.count(b"", client.core)) == 300
-    assert carry_out(client, prefixes.delete(b"", client.core)) == 300
+        assert run_flow(client, prefixes.count(prefix, client.core)) == number
+    assert run_flow(client, prefixes.delete(b"b:", client.core)) == 350
+    assert run_flow(client, prefixes.count(b"", client.core)) == 300
+    assert run_flow(client, prefixes.delete(b"", client.core)) == 300
     assert scan(client, b"") == []
 
 
 def test_a_prefix_without_keys_takes_one_operation_for_each_node(client: FakeClient) -> None:
-    assert carry_out(client, prefixes.delete(b"nothing", client.core)) == 0
+    assert run_flow(client, prefixes.delete(b"nothing", client.core)) == 0
     assert scan(client, b"nothing") == []
     for code in (commands.COUNT, commands.SCAN):
         assert sorted(address for address, _ in client.operations(code)) == ["h1:1", "h2:1", "h3:1"]
@@ -81,7 +81,7 @@ def test_a_prefix_without_keys_takes_one_operation_for_each_node(client: FakeCli
 def test_keys_are_deleted_in_steps_of_one_turn_each(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefixes, "_DELETED_AT_ONCE", 100)
     calls: list[Call[Any]] = []
-    assert carry_out(client, prefixes.delete(b"a:", client.core), calls) == 300
+    assert run_flow(client, prefixes.delete(b"a:", client.core), calls) == 300
     steps = [sum(number for _, _, number in call.results) for call in calls if call.is_write]
     assert sum(steps) == 300
     assert max(steps) <= 100

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.plans import Plan
+from gimmal.client.flows import Flow
 from gimmal.client.queues import admin, settle
 from gimmal.errors import GroupNotFound, InvalidArgument, QueueNotFound, QueueSettingsMismatch, StaleLease
 from gimmal.wire import queue_commands as wire
@@ -27,7 +27,7 @@ def client(world: QueueWorld) -> QueueClient:
 
 def test_reading_never_creates_a_queue(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q")
-    looks: list[Callable[[], Plan[Any]]] = [
+    looks: list[Callable[[], Flow[Any]]] = [
         lambda: admin.stats(queue.shards, client.at, b"default"),
         lambda: admin.dead_letters(queue.shards, client.at, b"default", 10, VALUES.decode),
         lambda: admin.groups(queue.shards, client.at),
@@ -88,7 +88,7 @@ def test_a_lost_queue_is_created_again_like_a_new_one(world: QueueWorld, client:
 # -- deleting ----------------------------------------------------------------------------------------------------
 
 
-def do(world: QueueWorld, queue: Handle, plan: Plan[Any]) -> Any:
+def do(world: QueueWorld, queue: Handle, plan: Flow[Any]) -> Any:
     """Run a plan; return its result or its error."""
     trip = queue.begin(plan)
     world.run(0.3)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from gimmal.client.core.calls import Call
-from gimmal.client.plans import Plan
+from gimmal.client.flows import Flow
 from gimmal.client.queues import admin
 from gimmal.errors import (
     GroupNotFound,
@@ -356,7 +356,7 @@ def test_the_next_consume_creates_a_deleted_group_again(world: QueueWorld, clien
 def test_reading_a_missing_group_is_an_error(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q", shards=2)
     queue.declare()
-    plans: list[Callable[[], Plan[Any]]] = [
+    plans: list[Callable[[], Flow[Any]]] = [
         lambda: admin.stats(queue.shards, client.at, b"g"),
         lambda: admin.dead_letters(queue.shards, client.at, b"g", 10, VALUES.decode),
         lambda: admin.redrive(queue.shards, client.at, b"g", None),

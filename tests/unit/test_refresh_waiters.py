@@ -3,7 +3,7 @@
 import pytest
 
 from gimmal.errors import ClientClosed, NoRoute, OperationTimeout
-from gimmal.wire.messages import Fault, FetchTable, Message, Problem, TableRows
+from gimmal.wire.messages import ErrorCode, ErrorReply, FetchTable, Message, TableRows
 from tests.unit.fake_network import CLUSTER, DROP, World, only_towards
 from tests.unit.tables import with_leaders, with_node
 
@@ -104,7 +104,7 @@ def test_a_node_without_a_table_is_asked_again(world: World) -> None:
 
     def fate(address: str, message: Message) -> float | None:
         if isinstance(message, FetchTable) and not is_ready:
-            client.core.receive(address, Problem(b"", 0, 0, 0, int(Fault.NOT_READY), WAITING), world.now)
+            client.core.receive(address, ErrorReply(b"", 0, 0, 0, int(ErrorCode.NOT_READY), WAITING), world.now)
             return DROP
         return 0.001
 

@@ -8,7 +8,7 @@ import pytest
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.net import relay
 from gimmal.node.net.sockets import OpenConnections
-from gimmal.node.net.subscribers import SubscriptionShares
+from gimmal.node.net.subscribers import SubscriptionQuota
 from gimmal.security.access import Client, Patterns
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import decode, encode
@@ -37,7 +37,7 @@ class Node:
         self.ended: list[int] = []
         self.is_full = False
         fake: Any = self
-        self.relay = relay.Relay(fake, fake, SubscriptionShares(), self.ended.append, lambda: None)
+        self.relay = relay.Relay(fake, fake, SubscriptionQuota(), self.ended.append, lambda: None)
 
     def send(self, peer: bytes, frame: bytes) -> bool:
         message = decode(bytes(frame))

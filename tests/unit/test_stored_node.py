@@ -12,7 +12,7 @@ from gimmal.cluster.meta.rows import started_empty
 from gimmal.errors import ConfigError
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.storage.files import LogError
-from gimmal.node.storage.wal import ReplicaLog
+from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication import disk_stream as log_rewrite
 from gimmal.replication.disk_stream import DiskWrite, state_parts
 from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
@@ -386,7 +386,7 @@ def test_a_log_without_its_journal_is_refused() -> None:
     node = StoredNode()
     node.kill()
     with pytest.raises(ConfigError, match="and the journal of the node to none"):
-        ReplicaLog(node.segments, b"")
+        WriteAheadLog(node.segments, b"")
 
 
 def test_a_start_on_a_full_disk_keeps_the_log_and_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -441,7 +441,7 @@ def test_a_full_disk_refuses_new_data_until_there_is_space(monkeypatch: pytest.M
 
 
 def test_a_node_starts_without_space_for_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ReplicaLog, "space", lambda _: (10, 1_000))
+    monkeypatch.setattr(WriteAheadLog, "space", lambda _: (10, 1_000))
     node = StoredNode()
     assert node.ask(incr()) == Refusal.OUT_OF_DISK
     assert str(node.core.data.facts()["disk_refusal"]).startswith("the disk is full")

@@ -12,7 +12,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.types import Instant
 from gimmal.wire.codec import VERSION, UnsupportedVersion, decode, encode, unpack_value
-from gimmal.wire.messages import Fault, FetchTable, Problem
+from gimmal.wire.messages import ErrorCode, ErrorReply, FetchTable
 
 START = Instant(100.0, 1_000_000)
 NODE = "127.0.0.1:1"
@@ -29,11 +29,11 @@ def reply_to_version(version: int) -> bytes:
 
 
 def test_a_client_of_the_previous_version_gets_a_readable_reason() -> None:
-    """That version shows the text of a Problem only if its fault is NOT_READY."""
+    """That version shows the text of a ErrorReply only if its fault is NOT_READY."""
     frame = reply_to_version(VERSION - 1)
     assert frame[:2] == bytes([VERSION - 1, 7])
     *_, fault, text = unpack_value(frame[2:])
-    assert fault == Fault.NOT_READY
+    assert fault == ErrorCode.NOT_READY
     assert f"supports protocol version {VERSION}, and this client uses version {VERSION - 1}" in text
     assert "Install the same version" in text
 
@@ -51,13 +51,13 @@ def test_the_status_of_a_node_with_another_version_names_it(
 
 def test_any_other_version_gets_a_problem_reply_of_this_version() -> None:
     problem = decode(reply_to_version(VERSION + 1))
-    assert isinstance(problem, Problem)
+    assert isinstance(problem, ErrorReply)
     assert f"unsupported protocol version {VERSION + 1}" in problem.text
 
 
 def test_the_error_of_a_client_names_the_version_of_the_nodes() -> None:
     transport = Transport([NODE], None)
-    problem = encode(Problem(b"", 0, 0, 0, int(Fault.MALFORMED), "unsupported protocol version"))
+    problem = encode(ErrorReply(b"", 0, 0, 0, int(ErrorCode.MALFORMED), "unsupported protocol version"))
     transport._received_by_address = {NODE: deque([bytes([VERSION - 1]) + problem[1:]])}
     assert transport._take(NODE) == []
     text = str(no_table(transport.core, (NODE,), 5, Diagnosis([])))

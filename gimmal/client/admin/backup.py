@@ -17,7 +17,7 @@ from gimmal.client.arguments import name_text
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.plans import Plan
+from gimmal.client.flows import Flow
 from gimmal.client.sync.client import Client
 from gimmal.errors import CommandError, GimmalError, RemoteProtocolError
 from gimmal.store.footprint import Footprint
@@ -179,7 +179,7 @@ class Loaded(NamedTuple):
     messages: int
 
 
-def load_states(backup: Backup, core: ClientCore, deliveries: Deliveries, *, replace: bool) -> Plan[Loaded]:
+def load_states(backup: Backup, core: ClientCore, deliveries: Deliveries, *, replace: bool) -> Flow[Loaded]:
     """Load a backup. With `replace`, delete all keys and queues of the cluster first.
 
     Raises:
@@ -218,19 +218,19 @@ def _for_all(deliveries: Deliveries, command: Command) -> Call[list[Any]]:
     return Call([(partition, command) for partition in range(deliveries.partition_count)], list)
 
 
-def _queue_shards(deliveries: Deliveries) -> Plan[list[tuple[int, bytes]]]:
+def _queue_shards(deliveries: Deliveries) -> Flow[list[tuple[int, bytes]]]:
     """Return (partition, key) of the first shards of each partition."""
     pages = yield _for_all(deliveries, (queue_commands.LIST_QUEUES, b""))
     return [(partition, row[0]) for partition, (_, rows) in enumerate(pages) for row in rows]
 
 
-def _delete_queues(deliveries: Deliveries) -> Plan[None]:
+def _delete_queues(deliveries: Deliveries) -> Flow[None]:
     """Delete all shards one by one. An interrupted restore may have left a queue without its first one."""
     while shards := (yield from _queue_shards(deliveries)):
         yield Call([(partition, (queue_commands.DELETE_QUEUE, key)) for partition, key in shards], list)
 
 
-def _check_empty(core: ClientCore, deliveries: Deliveries) -> Plan[None]:
+def _check_empty(core: ClientCore, deliveries: Deliveries) -> Flow[None]:
     keys = yield from prefixes.count(b"", core)
     shards = yield from _queue_shards(deliveries)
     if keys or shards:
@@ -258,7 +258,7 @@ def key_commands(frozen: Frozen, partition_of: Callable[[bytes], int]) -> Iterat
         yield partition, (commands.LOAD, tuple(rows))
 
 
-def _load_queues(shards: dict[bytes, Shard], partition_of: Callable[[bytes], int]) -> Plan[int]:
+def _load_queues(shards: dict[bytes, Shard], partition_of: Callable[[bytes], int]) -> Flow[int]:
     """Load queue shards, and return the number of their messages. The messages of each shard are loaded in order."""
     are_new = yield Call([(partition_of(key), queue_command(key, shard)) for key, shard in shards.items()], list)
     for key, is_new in zip(shards, are_new, strict=True):
@@ -276,7 +276,7 @@ def _load_queues(shards: dict[bytes, Shard], partition_of: Callable[[bytes], int
 # Reads the states of all partitions from their leaders, one partition of each leader at a time.
 
 
-def read_states(core: ClientCore, reader: int, writer: BackupWriter) -> Plan[None]:
+def read_states(core: ClientCore, reader: int, writer: BackupWriter) -> Flow[None]:
     """Add all states to a backup. `reader` is a random number, see `gimmal.node.data.scans`.
 
     If a leader does not have the state any more, for example because it is a new leader, the partition begins again.
@@ -330,7 +330,7 @@ def back_up(client: Client, path: Path, timeout: float) -> None:
         writer.finish(_now_ms())
 
 
-def _paced(plan: Plan[None]) -> Plan[None]:
+def _paced(plan: Flow[None]) -> Flow[None]:
     """Pause after each step of a plan, so that the nodes have time for other clients."""
     outcome = None
     with suppress(StopIteration):

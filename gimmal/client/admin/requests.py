@@ -24,11 +24,11 @@ from gimmal.wire.messages import (
     AdminReply,
     AdminRequest,
     Digests,
-    Fault,
+    ErrorCode,
+    ErrorReply,
     FetchDigests,
     FetchStatus,
     Message,
-    Problem,
     Status,
 )
 
@@ -115,8 +115,8 @@ def _exchange(
 
 
 def _checked(address: str, reply: Message) -> Message:
-    if isinstance(reply, Problem):
-        kind = PermissionDenied if reply.fault == Fault.FORBIDDEN else RemoteProtocolError
+    if isinstance(reply, ErrorReply):
+        kind = PermissionDenied if reply.fault == ErrorCode.FORBIDDEN else RemoteProtocolError
         raise kind(f"request to {address}: {reply.text}")
     return reply
 

@@ -20,10 +20,10 @@ from gimmal.client.commands import Commands, Key
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.deliveries import Deliveries, Message, QueueSummary
+from gimmal.client.flows import Flow, QueueClient, StepTimeout
 from gimmal.client.hooks import HOOKS, observe
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.options import KeySource, options_of
-from gimmal.client.plans import Plan, QueueClient, StepTimeout
 from gimmal.client.pubsub.inbox import Gap, Overflow, channel_bytes, check_callbacks, inbox_for
 from gimmal.client.pubsub.receiver import Receiver
 from gimmal.client.queues import admin
@@ -149,7 +149,7 @@ class AsyncClient(AsyncKeys, ProcessBound):
         return observe(work, self._network_client.core, lambda: call) if HOOKS else work
 
     async def _carry_out(
-        self, make: Callable[[Deliveries], Plan[T]], timeout: float | None, *, is_waiting: bool = False
+        self, make: Callable[[Deliveries], Flow[T]], timeout: float | None, *, is_waiting: bool = False
     ) -> T:
         """Run a plan. `timeout` is for the whole plan, or for each of its steps with `is_waiting`."""
         network_client = self._network_client
@@ -157,7 +157,7 @@ class AsyncClient(AsyncKeys, ProcessBound):
             raise ClientClosed(self._why_closed)
         timeout = self._timeout if timeout is None else check_timeout(timeout)
         steps = StepTimeout(timeout, is_for_each=is_waiting)
-        work = network_client.carry_out(make(network_client.deliveries), steps)
+        work = network_client.run_flow(make(network_client.deliveries), steps)
         return await (observe(work, network_client.core, lambda: steps.last_call) if HOOKS else work)
 
     # -- queues -----------------------------------------------------------------------------------------------

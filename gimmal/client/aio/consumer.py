@@ -15,8 +15,8 @@ from typing import Any, Final, TypeVar
 
 from gimmal.client.arguments import ProcessBound, check_outcome
 from gimmal.client.deliveries import Message, Receipt
+from gimmal.client.flows import AsyncPlanRunner, QueueClient
 from gimmal.client.numbers import patience
-from gimmal.client.plans import AsyncPlanRunner, QueueClient
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions, Handler, Settlement, receipt_in
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed, GimmalError

@@ -10,7 +10,7 @@ from gimmal.client.commands import Commands, Consistency, Key, prefix_bytes
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.plans import Plan
+from gimmal.client.flows import Flow
 from gimmal.wire.commands import SCAN
 
 T = TypeVar("T")
@@ -25,7 +25,7 @@ class AsyncKeys:
         raise NotImplementedError
 
     async def _carry_out(
-        self, make: Callable[[Deliveries], Plan[T]], timeout: float | None, *, is_waiting: bool = False
+        self, make: Callable[[Deliveries], Flow[T]], timeout: float | None, *, is_waiting: bool = False
     ) -> T:
         raise NotImplementedError
 

@@ -16,10 +16,10 @@ from typing import Any, TypeVar
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
+from gimmal.client.flows import ASIDE_TIMEOUT_S, BackgroundStep, Flow, StepTimeout
 from gimmal.client.net.diagnosis import FirstTable
 from gimmal.client.net.keepalive import Keepalive
 from gimmal.client.net.transport import Transport
-from gimmal.client.plans import ASIDE_TIMEOUT_S, BackgroundStep, Plan, StepTimeout
 from gimmal.cluster.table import Table
 from gimmal.errors import ClientClosed, GimmalError
 from gimmal.security.key_pairs import ClientKey
@@ -108,7 +108,7 @@ class AsyncNetworkClient:
             core.forget(call)
             raise
 
-    async def carry_out(self, plan: Plan[T], budget: StepTimeout) -> T:
+    async def run_flow(self, plan: Flow[T], budget: StepTimeout) -> T:
         """Run a plan and return its result."""
         try:
             step = next(plan)

@@ -17,7 +17,7 @@ from gimmal.client.arguments import (
 )
 from gimmal.client.commands import Key
 from gimmal.client.deliveries import DeadLetter, Deliveries, Message
-from gimmal.client.plans import AsyncPlanRunner, Plan, QueueClient
+from gimmal.client.flows import AsyncPlanRunner, Flow, QueueClient
 from gimmal.client.queues import admin, produce, settle
 from gimmal.client.queues.consume import Consume, consume_request
 from gimmal.client.queues.consumer_core import ConsumerOptions, Handler, create_group
@@ -136,7 +136,7 @@ class AsyncQueue(ProcessBound):
         return await self._consume(consumer_id, timeout, group, n)
 
     async def _consume(self, consumer_id: Key | None, timeout: float, group: Key, most: int) -> list[Message]:
-        def make(deliveries: Deliveries) -> Plan[list[Message]]:
+        def make(deliveries: Deliveries) -> Flow[list[Message]]:
             request = consume_request(deliveries, consumer_id, group, most, timeout, None)
             return Consume(self._shards, deliveries, request, self._client.values).steps()
 
@@ -190,7 +190,7 @@ class AsyncQueue(ProcessBound):
         """Acknowledge messages. An error has `done` (the ids acknowledged) and `failed` (id -> error)."""
         messages = messages if isinstance(messages, str | Message) else list(messages)
 
-        def make(deliveries: Deliveries) -> Plan[None]:
+        def make(deliveries: Deliveries) -> Flow[None]:
             return settle.ack_many(self._shards, deliveries, settle.receipts_of(self._shards, deliveries, messages))
 
         await self._client.run(make, timeout)
@@ -224,7 +224,7 @@ class AsyncQueue(ProcessBound):
         """Set the lease of a message to `lease` seconds from now. Raises the same errors as `nack`."""
         lease_ms = lease_to_ms(lease)
 
-        def make(deliveries: Deliveries) -> Plan[None]:
+        def make(deliveries: Deliveries) -> Flow[None]:
             receipt = settle.receipt_of(self._shards, deliveries, message)
             return settle.extend(self._shards, deliveries, receipt, lease_ms)
 
@@ -233,7 +233,7 @@ class AsyncQueue(ProcessBound):
     async def _settle(
         self, code: int, message: Message | str, details: tuple[object, ...], timeout: float | None
     ) -> None:
-        def make(deliveries: Deliveries) -> Plan[None]:
+        def make(deliveries: Deliveries) -> Flow[None]:
             receipt = settle.receipt_of(self._shards, deliveries, message)
             return settle.settle_one(self._shards, deliveries, code, receipt, *details)
 

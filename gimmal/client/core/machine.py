@@ -24,7 +24,7 @@ from gimmal.compilation import mypyc_attr
 from gimmal.errors import ClientClosed, GimmalError, RemoteProtocolError
 from gimmal.types import Operation
 from gimmal.wire import limits
-from gimmal.wire.messages import Disconnect, Fault, FetchTable, Message, Problem, Reply, Request, TableRows
+from gimmal.wire.messages import Disconnect, ErrorCode, ErrorReply, FetchTable, Message, Reply, Request, TableRows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -300,7 +300,7 @@ class ClientCore:
             finished = self._on_reply(address, message)  # type: ignore[arg-type]
         elif kind is TableRows:
             finished = self._on_table_rows(address, message)  # type: ignore[arg-type]
-        elif kind is Problem:
+        elif kind is ErrorReply:
             self._on_problem(address, message)  # type: ignore[arg-type]
         table = self.table
         if (
@@ -409,8 +409,8 @@ class ClientCore:
         self._table_refresh.retain(self._routes.links.keys())
         return finished
 
-    def _on_problem(self, address: str, problem: Problem) -> None:
-        if problem.fault != Fault.NOT_READY:
+    def _on_problem(self, address: str, problem: ErrorReply) -> None:
+        if problem.fault != ErrorCode.NOT_READY:
             self.counters["problems"] += 1
             return
         self.on_refused(address, problem.text)

@@ -20,7 +20,7 @@ from gimmal.cluster.table import ALIVE, Table
 from gimmal.errors import GimmalError, Overloaded, PermissionDenied
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.wire import topics
-from gimmal.wire.messages import Fault, Message, Problem, Publication
+from gimmal.wire.messages import ErrorCode, ErrorReply, Message, Publication
 
 if TYPE_CHECKING:
     from random import Random
@@ -255,7 +255,7 @@ class Subscriber:
         """Handle a message of a node; return the subscription that it confirms or ends."""
         if address not in self._links:
             return None
-        if type(message) is Problem and message.fault == Fault.FORBIDDEN:
+        if type(message) is ErrorReply and message.fault == ErrorCode.FORBIDDEN:
             return self._on_forbidden(topic, message.text)
         if message.cluster != self.table.cluster:
             self._is_cluster_replaced = True
@@ -271,7 +271,7 @@ class Subscriber:
                 return None
             return self._on_confirmation(address, topic, message)
         subscription = self._subscription_by_token.get(topics.token_of(topic))
-        if type(message) is Problem and subscription in self._unconfirmed:
+        if type(message) is ErrorReply and subscription in self._unconfirmed:
             assert subscription is not None, "the token is known"
             subscription.error = Overloaded(f"subscribe: {address} accepts no more subscriptions: {message.text}")
             return subscription

@@ -7,7 +7,7 @@ from typing import Any, Final
 from gimmal.client.arguments import name_text
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import DeadLetter, Deliveries, Failure, QueueSummary
-from gimmal.client.plans import Plan
+from gimmal.client.flows import Flow
 from gimmal.client.queues.headers import split
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound
@@ -23,7 +23,7 @@ LETTERS_MAX: Final = 400
 
 def _in_group(
     shards: QueueShards, deliveries: Deliveries, commands: Sequence[tuple[int, Command]]
-) -> Plan[dict[int, Any]]:
+) -> Flow[dict[int, Any]]:
     """Send commands about a group, (shard, command), and return the results by shard.
 
     Shards without the group are left out: their partition has lost its data, and nothing was produced since.
@@ -38,7 +38,7 @@ def _in_group(
     return results
 
 
-def _counts(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Plan[dict[int, Any]]:
+def _counts(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[dict[int, Any]]:
     """Return the counts of a group by shard.
 
     Raises:
@@ -53,7 +53,7 @@ def _counts(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Plan[d
     return counts
 
 
-def stats(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Plan[dict[str, Any]]:
+def stats(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[dict[str, Any]]:
     """Return the counts of a group over all shards, and the age of its oldest message in seconds."""
     return _sum((yield from _counts(shards, deliveries, group)).values())
 
@@ -64,7 +64,7 @@ def _sum(shards: Collection[Sequence[int]]) -> dict[str, Any]:
     return counts | {"oldest_age": max(counts[len(_COUNTS)] for counts in shards) / 1000}
 
 
-def queues(deliveries: Deliveries) -> Plan[list[QueueSummary]]:
+def queues(deliveries: Deliveries) -> Flow[list[QueueSummary]]:
     """Return all queues, ordered by their names. Each node receives one message, unless a partition has thousands."""
     settings: dict[bytes, Sequence[int]] = {}
     groups: dict[bytes, dict[bytes, list[Sequence[int]]]] = {}
@@ -109,7 +109,7 @@ def _settings(stored: Sequence[int]) -> dict[str, Any]:
 
 def dead_letters(
     shards: QueueShards, deliveries: Deliveries, group: bytes, limit: int, decode: Callable[[bytes], Any]
-) -> Plan[list[DeadLetter]]:
+) -> Flow[list[DeadLetter]]:
     """Return up to `limit` dead letters of a group, in the order of their last failure.
 
     Each shard returns pages of `LETTERS_MAX`, until it has returned `limit` letters or all.
@@ -133,7 +133,7 @@ def dead_letters(
 
 def sample_dead_letters(
     shards: QueueShards, deliveries: Deliveries, group: bytes, limit: int
-) -> Plan[list[DeadLetter]]:
+) -> Flow[list[DeadLetter]]:
     """Return up to `limit` dead letters with encoded payloads, from one shard at a time, to bound the memory."""
     letters: list[DeadLetter] = []
     for shard, counts in (yield from _counts(shards, deliveries, group)).items():
@@ -176,17 +176,17 @@ def _text(data: bytes) -> str:
     return data.decode("utf-8", "backslashreplace")
 
 
-def redrive(shards: QueueShards, deliveries: Deliveries, group: bytes, limit: int | None) -> Plan[int]:
+def redrive(shards: QueueShards, deliveries: Deliveries, group: bytes, limit: int | None) -> Flow[int]:
     """Requeue all dead letters, or those that `dead_letters` returns with `limit`; return how many."""
     return (yield from _end_dead_letters(shards, deliveries, wire.REDRIVE, group, limit))
 
 
-def purge_dead_letters(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Plan[int]:
+def purge_dead_letters(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[int]:
     """Delete all dead letters of a group; return how many."""
     return (yield from _end_dead_letters(shards, deliveries, wire.PURGE_DEAD_LETTERS, group, None))
 
 
-def purge(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Plan[int]:
+def purge(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[int]:
     """Delete all messages of a group that wait or are delayed; return how many."""
     found = yield from shards.find(deliveries)
     command: Command = (wire.PURGE, group)
@@ -198,7 +198,7 @@ def purge(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Plan[int
 
 def _end_dead_letters(
     shards: QueueShards, deliveries: Deliveries, code: int, group: bytes, limit: int | None
-) -> Plan[int]:
+) -> Flow[int]:
     """Redrive or purge in batches, as many as there are now: a redriven message may soon be a dead letter again."""
     left = {shard: counts[_DEAD] for shard, counts in (yield from _counts(shards, deliveries, group)).items()}
     if limit is not None and limit < sum(left.values()):
@@ -220,19 +220,19 @@ def _end_dead_letters(
 # -- groups -------------------------------------------------------------------------------------------------------
 
 
-def groups(shards: QueueShards, deliveries: Deliveries) -> Plan[list[str]]:
+def groups(shards: QueueShards, deliveries: Deliveries) -> Flow[list[str]]:
     """Return the names of all groups."""
     found = yield from shards.find(deliveries)
     return [name_text(name) for name in found.groups]
 
 
-def create_group(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Plan[bool]:
+def create_group(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[bool]:
     """Create a group in all shards; return whether one of them did not have it."""
     _, is_new = yield from shards.create_group(deliveries, group)
     return is_new
 
 
-def delete_group(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Plan[bool]:
+def delete_group(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[bool]:
     """Delete a group in all shards; return whether one of them had it."""
     found = yield from shards.find(deliveries)
     command: Command = (wire.DELETE_GROUP, group)

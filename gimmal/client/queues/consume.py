@@ -15,7 +15,7 @@ from gimmal.client.arguments import count_of, error_text, lease_to_ms, name_byte
 from gimmal.client.core.calls import UNANSWERED, Call, GatherCall
 from gimmal.client.core.retry import GroupDeleted, QueueDeleted
 from gimmal.client.deliveries import Deliveries, Message, Receipt
-from gimmal.client.plans import BackgroundStep, Plan, PlanFactory
+from gimmal.client.flows import BackgroundStep, Flow, PlanFactory
 from gimmal.client.queues.headers import split
 from gimmal.client.queues.shards import QueueInfo, QueueShards
 from gimmal.client.values import Values, unreadable
@@ -66,7 +66,7 @@ class Consume:
         self._numbers: dict[int, int] = {}  # the latest request to each shard
         self.call: Call[Any] | None = None
 
-    def steps(self) -> Plan[list[Message]]:
+    def steps(self) -> Flow[list[Message]]:
         """Return the messages, none if there were none in time."""
         clock, request, shards, deliveries = self._deliveries.clock, self.request, self.shards, self._deliveries
         until = clock() + request.wait_s
@@ -92,11 +92,11 @@ class Consume:
         """Whether a shard has replied with messages."""
         return bool(self._rows)
 
-    def cancel(self) -> Plan[None]:
+    def cancel(self) -> Flow[None]:
         """Cancel all requests. The leaders requeue the messages that they have granted to them."""
         yield from self._cancel(self._open)
 
-    def _poll(self, info: QueueInfo, left_s: float) -> Plan[None]:
+    def _poll(self, info: QueueInfo, left_s: float) -> Flow[None]:
         """Request messages from all shards once; if there are none, wait up to `left_s` seconds, at most 60."""
         wait_s = min(left_s, _WAIT_S)
         most = min(self.request.max_messages, limits.CONSUME_MAX)
@@ -112,7 +112,7 @@ class Consume:
             replies = yield from self._fetch(info, dict.fromkeys(silent, most), 0.0, is_race=True)
             silent = [shard for shard in silent if replies[shard] is UNANSWERED]
 
-    def poll_without_waiting(self, info: QueueInfo) -> Plan[list[int]]:
+    def poll_without_waiting(self, info: QueueInfo) -> Flow[list[int]]:
         """Request the missing messages from shards that may have some; return the shards that do not reply.
 
         The first shard is the one after the last that had messages, so that all shards are drained evenly. If it has
@@ -146,7 +146,7 @@ class Consume:
             untried = [shard for shard in untried if shard not in late]
         return silent
 
-    def _counts(self, info: QueueInfo, shards: list[int]) -> Plan[dict[int, Any]]:
+    def _counts(self, info: QueueInfo, shards: list[int]) -> Flow[dict[int, Any]]:
         """Return the counts of the group in some shards, or an error for each."""
         command: Command = (wire.QUEUE_STATS, self.request.group)
         call = GatherCall(
@@ -163,7 +163,7 @@ class Consume:
         *,
         is_race: bool = False,
         is_patient: bool = True,
-    ) -> Plan[dict[int, Any]]:
+    ) -> Flow[dict[int, Any]]:
         """Send one request to each shard for its share of messages; return the replies.
 
         With `wait_s` or `is_race` the first reply ends the call, and the requests to the other shards are cancelled. If
@@ -187,7 +187,7 @@ class Consume:
             parts.append(self.shards.part(deliveries, shard, command))
         return parts
 
-    def take(self, info: QueueInfo, results: Sequence[Any], *, is_patient: bool) -> Plan[dict[int, Any]]:
+    def take(self, info: QueueInfo, results: Sequence[Any], *, is_patient: bool) -> Flow[dict[int, Any]]:
         """Take the messages in the replies to the latest `open_requests`, and return the replies by shard."""
         request, numbers = self.request, self._numbers
         replies = dict(zip(numbers, results, strict=True))
@@ -231,7 +231,7 @@ class Consume:
         elif errors:
             info.groups.discard(group)
 
-    def _cancel(self, requests: Iterable[tuple[int, int]]) -> Plan[None]:
+    def _cancel(self, requests: Iterable[tuple[int, int]]) -> Flow[None]:
         """Cancel requests, (shard, number), in the background: the leaders requeue the messages granted to them."""
         parts = []
         for shard, number in list(requests):
@@ -241,7 +241,7 @@ class Consume:
         if parts:
             yield BackgroundStep(GatherCall(parts), self.call)
 
-    def messages(self, info: QueueInfo) -> Plan[list[Message]]:
+    def messages(self, info: QueueInfo) -> Flow[list[Message]]:
         """Return the messages. Cancel the requests that brought too many, and nack payloads that cannot be decoded."""
         request = self.request
         lease_s = (request.lease_ms or info.lease_ms) / 1000
@@ -322,7 +322,7 @@ def consume_any(
     if not by_name:
         raise InvalidArgument("consume needs at least one queue")
 
-    def make(deliveries: Deliveries) -> Plan[list[Message]]:
+    def make(deliveries: Deliveries) -> Flow[list[Message]]:
         consumer_id, group, timeout = arguments
         request = consume_request(deliveries, consumer_id, group, 1, timeout, None)
         consumes = [Consume(one, deliveries, request, values) for one in by_name.values()]
@@ -338,7 +338,7 @@ class ConsumeAny:
         self._deliveries = deliveries
         self._consumes = consumes
 
-    def steps(self) -> Plan[list[Message]]:
+    def steps(self) -> Flow[list[Message]]:
         """Return the messages of one queue, none if there were none in time."""
         request, clock = self._consumes[0].request, self._deliveries.clock
         until = clock() + request.wait_s
@@ -364,7 +364,7 @@ class ConsumeAny:
             yield from self._cancel(None)
             raise
 
-    def _poll(self, infos: list[QueueInfo], until: float) -> Plan[list[Message] | None]:
+    def _poll(self, infos: list[QueueInfo], until: float) -> Flow[list[Message] | None]:
         """Request messages from each queue once; if there are none, wait for all of them, at most for 60 s."""
         silent = 0
         for consume, info in zip(self._consumes, infos, strict=True):
@@ -394,7 +394,7 @@ class ConsumeAny:
                 return (yield from consume.messages(info))
         return None
 
-    def _cancel(self, chosen: Consume | None) -> Plan[None]:
+    def _cancel(self, chosen: Consume | None) -> Flow[None]:
         """Cancel the requests to all queues except the chosen one."""
         for consume in self._consumes:
             if consume is not chosen:

@@ -19,7 +19,7 @@ from gimmal.client.arguments import count_of, error_text, lease_to_ms, name_byte
 from gimmal.client.commands import Key
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries, Message, Receipt
-from gimmal.client.plans import BackgroundStep, Plan, PlanFactory
+from gimmal.client.flows import BackgroundStep, Flow, PlanFactory
 from gimmal.client.queues import settle
 from gimmal.client.queues.consume import Consume, consume_request
 from gimmal.client.queues.shards import QueueShards
@@ -70,7 +70,7 @@ def create_group(shards: QueueShards, options: ConsumerOptions) -> PlanFactory[N
     """Return the plan that creates the queue and the group of a consumer, if they do not exist."""
     group = name_bytes("the name of a group", options.group)
 
-    def make(deliveries: Deliveries) -> Plan[None]:
+    def make(deliveries: Deliveries) -> Flow[None]:
         yield from shards.create_group(deliveries, group)
 
     return make
@@ -164,7 +164,7 @@ class ConsumerCore:
         self._values = values
         self._options = options
 
-    def consume(self, deliveries: Deliveries) -> Plan[list[Message]]:
+    def consume(self, deliveries: Deliveries) -> Flow[list[Message]]:
         """Return the plan that waits for the next message."""
         options = self._options
         lease_s = self.renewals.lease_ms / 1000  # also after the queue's setting was changed
@@ -207,7 +207,7 @@ class ConsumerCore:
     def release(self, receipt: Receipt) -> PlanFactory[None]:
         """Return a plan that releases a message in the background."""
 
-        def make(deliveries: Deliveries) -> Plan[None]:
+        def make(deliveries: Deliveries) -> Flow[None]:
             command = wire.RELEASE, receipt.group, receipt.client, ((receipt.number, receipt.token),)
             deliveries.remove([receipt])
             yield BackgroundStep(GatherCall([self.shards.part(deliveries, receipt.shard, command)]))
@@ -218,7 +218,7 @@ class ConsumerCore:
         """Return a plan that renews leases and returns the failures."""
         lease_ms = self.renewals.lease_ms
 
-        def make(deliveries: Deliveries) -> Plan[dict[Receipt, GimmalError]]:
+        def make(deliveries: Deliveries) -> Flow[dict[Receipt, GimmalError]]:
             failed = yield from settle.settle(self.shards, deliveries, wire.EXTEND, receipts, lease_ms)
             for receipt in receipts:
                 if receipt not in failed:
@@ -252,7 +252,7 @@ class Settlement:
         self._core.renewals.end(self._receipt)
         return self._plan
 
-    def _plan(self, deliveries: Deliveries) -> Plan[None]:
+    def _plan(self, deliveries: Deliveries) -> Flow[None]:
         if deliveries.contains(self._receipt):  # an ack would undo a nack of the handler
             yield from settle.settle_one(self._core.shards, deliveries, self._code, self._receipt, *self._details)
 

@@ -15,8 +15,8 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.client.arguments import count_of, delay_to_ms, key_bytes
 from gimmal.client.deliveries import Deliveries, Message
+from gimmal.client.flows import Flow
 from gimmal.client.numbers import milliseconds
-from gimmal.client.plans import Plan
 from gimmal.client.queues.headers import encode_headers, join
 from gimmal.client.queues.settle import check_queue
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
@@ -67,7 +67,7 @@ def encode_messages(
     return [(data, key, b"") for data in encoded]
 
 
-def produce(shards: QueueShards, deliveries: Deliveries, terms: Terms, message: EncodedMessage) -> Plan[str]:
+def produce(shards: QueueShards, deliveries: Deliveries, terms: Terms, message: EncodedMessage) -> Flow[str]:
     """Add one message; return its id."""
     info = yield from shards.ensure_declared(deliveries)
     shard = _shard_of(info, message)
@@ -82,7 +82,7 @@ def produce(shards: QueueShards, deliveries: Deliveries, terms: Terms, message: 
 
 def produce_many(
     shards: QueueShards, deliveries: Deliveries, terms: Terms, messages: list[EncodedMessage]
-) -> Plan[list[str]]:
+) -> Flow[list[str]]:
     """Add messages; return their ids in the same order.
 
     An error has `done` (index -> id) and `failed` (index -> error).
@@ -123,7 +123,7 @@ def parse_message_id(message: Message | str) -> tuple[int, int]:
     return shard, number
 
 
-def cancel(shards: QueueShards, deliveries: Deliveries, message: Message | str) -> Plan[bool]:
+def cancel(shards: QueueShards, deliveries: Deliveries, message: Message | str) -> Flow[bool]:
     """Drop a message that no consumer has; return whether it was waiting."""
     shard, number = parse_message_id(message)
     if isinstance(message, Message):
@@ -139,7 +139,7 @@ def cancel(shards: QueueShards, deliveries: Deliveries, message: Message | str) 
 
 def _send(
     shards: QueueShards, deliveries: Deliveries, info: QueueInfo, terms: Terms, messages: Mapping[int, EncodedMessage]
-) -> Plan[tuple[dict[int, str], dict[int, GimmalError]]]:
+) -> Flow[tuple[dict[int, str], dict[int, GimmalError]]]:
     """Send messages, given by index, to their shards; return the ids and the errors by index."""
     indexes_by_shard: dict[int, list[int]] = {}
     if info.count == 1 and messages:

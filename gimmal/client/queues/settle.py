@@ -9,7 +9,7 @@ from typing import Final
 
 from gimmal.client.arguments import name_text
 from gimmal.client.deliveries import Deliveries, Message, Receipt
-from gimmal.client.plans import Plan
+from gimmal.client.flows import Flow
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import GimmalError, GroupNotFound, InvalidArgument, QueueNotFound, StaleLease
 from gimmal.types import Command
@@ -63,7 +63,7 @@ def receipts_of(shards: QueueShards, deliveries: Deliveries, messages: Iterable[
 
 def settle(
     shards: QueueShards, deliveries: Deliveries, code: int, receipts: Sequence[Receipt], *details: object
-) -> Plan[dict[Receipt, GimmalError]]:
+) -> Flow[dict[Receipt, GimmalError]]:
     """Send ACK, NACK, RELEASE or EXTEND for deliveries; return the failures."""
     batches: dict[tuple[int, bytes, bytes], list[Receipt]] = {}
     for receipt in dict.fromkeys(receipts):
@@ -99,14 +99,14 @@ def settle(
 
 def settle_one(
     shards: QueueShards, deliveries: Deliveries, code: int, receipt: Receipt, *details: object
-) -> Plan[None]:
+) -> Flow[None]:
     """Send ACK, NACK, RELEASE or EXTEND for one delivery; raises its error."""
     failed = yield from settle(shards, deliveries, code, [receipt], *details)
     for error in failed.values():
         raise error
 
 
-def ack_many(shards: QueueShards, deliveries: Deliveries, receipts: Sequence[Receipt]) -> Plan[None]:
+def ack_many(shards: QueueShards, deliveries: Deliveries, receipts: Sequence[Receipt]) -> Flow[None]:
     """Acknowledge deliveries. An error has `done` (the ids acknowledged) and `failed` (id -> error).
 
     A message is acknowledged if one of its deliveries was. Otherwise its error is that of its last delivery.
@@ -125,7 +125,7 @@ def ack_many(shards: QueueShards, deliveries: Deliveries, receipts: Sequence[Rec
         raise error
 
 
-def extend(shards: QueueShards, deliveries: Deliveries, receipt: Receipt, lease_ms: int) -> Plan[None]:
+def extend(shards: QueueShards, deliveries: Deliveries, receipt: Receipt, lease_ms: int) -> Flow[None]:
     """Set the lease of a delivery to `lease_ms` from now."""
     yield from settle_one(shards, deliveries, wire.EXTEND, receipt, lease_ms)
     deliveries.add([receipt], shards.placement(deliveries, receipt.shard)[0], lease_ms / 1000)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from gimmal.client.arguments import DEFAULT_GROUP, QueueName, Settings, name_text
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.plans import Plan
+from gimmal.client.flows import Flow
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
 from gimmal.types import Command
 from gimmal.wire import queue_commands as wire
@@ -144,7 +144,7 @@ class QueueShards:
 
     # -- finding --------------------------------------------------------------------------------------------------
 
-    def find(self, deliveries: Deliveries) -> Plan[Description]:
+    def find(self, deliveries: Deliveries) -> Flow[Description]:
         """Return the settings and consumer groups of the queue, without creating it.
 
         Raises:
@@ -171,7 +171,7 @@ class QueueShards:
 
     # -- changing -------------------------------------------------------------------------------------------------
 
-    def update(self, deliveries: Deliveries, given: Settings) -> Plan[None]:
+    def update(self, deliveries: Deliveries, given: Settings) -> Flow[None]:
         """Change settings, first in shard 0. A repeated call converges if a shard did not reply."""
         (reply,) = yield from self.call_each(deliveries, [(0, (wire.UPDATE, given))])
         if isinstance(reply, QueueNotFound):
@@ -182,7 +182,7 @@ class QueueShards:
             self.follow(info, settings)
         yield from self.call(deliveries, [(shard, (wire.DECLARE, settings)) for shard in range(1, settings[_SHARDS])])
 
-    def delete(self, deliveries: Deliveries) -> Plan[None]:
+    def delete(self, deliveries: Deliveries) -> Flow[None]:
         """Delete the queue. Shard 0 is deleted after the others, so that a repeated call finds them.
 
         The others are deleted once more: a client that knew the queue may have declared them again in the meantime.
@@ -197,7 +197,7 @@ class QueueShards:
 
     # -- declaring ------------------------------------------------------------------------------------------------
 
-    def ensure_declared(self, deliveries: Deliveries) -> Plan[QueueInfo]:
+    def ensure_declared(self, deliveries: Deliveries) -> Flow[QueueInfo]:
         """Declare all shards, if that has not been done; return the information about the queue.
 
         Raises:
@@ -224,7 +224,7 @@ class QueueShards:
         self._agreed = info
         return info
 
-    def _declare_first(self, deliveries: Deliveries) -> Plan[tuple[int, ...]]:
+    def _declare_first(self, deliveries: Deliveries) -> Flow[tuple[int, ...]]:
         """Declare shard 0 with the given settings, and return the stored ones.
 
         If the handle was in use before, another client has created the queue again. Then the handle follows the stored
@@ -237,7 +237,7 @@ class QueueShards:
         settings: tuple[int, ...] = _raise_first([reply])[0]
         return settings
 
-    def _refresh(self, deliveries: Deliveries, info: QueueInfo) -> Plan[QueueInfo | None]:
+    def _refresh(self, deliveries: Deliveries, info: QueueInfo) -> Flow[QueueInfo | None]:
         """Follow changes of the settings. Return None if the queue was deleted, or created again with other shards."""
         info.fresh_until = deliveries.clock() + _FRESH_S
         call = GatherCall([self.part(deliveries, 0, (wire.DESCRIBE,))], patience_s=_PATIENCE_S)
@@ -261,14 +261,14 @@ class QueueShards:
     def _agrees(self, info: QueueInfo) -> bool:
         return all(given in (None, stored) for given, stored in zip(self._given, info.settings, strict=True))
 
-    def ensure_group(self, deliveries: Deliveries, group: bytes) -> Plan[QueueInfo]:
+    def ensure_group(self, deliveries: Deliveries, group: bytes) -> Flow[QueueInfo]:
         """Declare the queue and create a consumer group in all shards, if that has not been done."""
         info = yield from self.ensure_declared(deliveries)
         if group not in info.groups:
             info, _ = yield from self.create_group(deliveries, group)
         return info
 
-    def create_group(self, deliveries: Deliveries, group: bytes) -> Plan[tuple[QueueInfo, bool]]:
+    def create_group(self, deliveries: Deliveries, group: bytes) -> Flow[tuple[QueueInfo, bool]]:
         """Create a consumer group in all shards; return whether one of them did not have it."""
         for _ in range(ATTEMPTS_MAX):
             info = yield from self.ensure_declared(deliveries)
@@ -293,7 +293,7 @@ class QueueShards:
             if info.count > 1 and not is_deleted:
                 self._cache.lost_shards[name] = info.count
 
-    def _restore(self, deliveries: Deliveries, count: int) -> Plan[None]:
+    def _restore(self, deliveries: Deliveries, count: int) -> Flow[None]:
         """Restore missing shards with the settings and groups of the others, if one of `count` shards is left.
 
         If the queue was deleted and created again, it may have fewer shards.
@@ -314,11 +314,11 @@ class QueueShards:
 
     # -- sending --------------------------------------------------------------------------------------------------
 
-    def call(self, deliveries: Deliveries, commands: Sequence[tuple[int, Command]]) -> Plan[list[Any]]:
+    def call(self, deliveries: Deliveries, commands: Sequence[tuple[int, Command]]) -> Flow[list[Any]]:
         """Send commands, (shard, command without its key), and return the results; raises the first error."""
         return _raise_first((yield from self.call_each(deliveries, commands)))
 
-    def call_each(self, deliveries: Deliveries, commands: Sequence[tuple[int, Command]]) -> Plan[list[Any]]:
+    def call_each(self, deliveries: Deliveries, commands: Sequence[tuple[int, Command]]) -> Flow[list[Any]]:
         """Send commands, (shard, command without its key), and return a result or an error for each."""
         if not commands:
             return []

@@ -16,10 +16,10 @@ from gimmal.client.commands import Commands, Key
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.deliveries import Deliveries, Message, QueueSummary
+from gimmal.client.flows import CancelToken, Flow, QueueClient, StepTimeout
 from gimmal.client.hooks import HOOKS, observed
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.options import KeySource, options_of
-from gimmal.client.plans import CancelToken, Plan, QueueClient, StepTimeout
 from gimmal.client.pubsub.inbox import Gap, Overflow, channel_bytes, check_callbacks, inbox_for
 from gimmal.client.queues import admin
 from gimmal.client.queues.consume import consume_any
@@ -129,7 +129,7 @@ class Client(Keys, ProcessBound):
 
     def _carry_out(
         self,
-        make: Callable[[Deliveries], Plan[T]],
+        make: Callable[[Deliveries], Flow[T]],
         timeout: float | None,
         *,
         is_waiting: bool = False,
@@ -140,7 +140,7 @@ class Client(Keys, ProcessBound):
         network_client = self._current_network_client(timeout)
         steps = StepTimeout(timeout, is_for_each=is_waiting)
         with observed(network_client.core, lambda: steps.last_call) if HOOKS else nullcontext():
-            return network_client.carry_out(make(network_client.deliveries), steps, stopper)
+            return network_client.run_flow(make(network_client.deliveries), steps, stopper)
 
     def map(self, prefix: str = "") -> MutableMapping[str, Any]:
         """Return the keys under a prefix as a mutable mapping. Its keys do not include the prefix."""

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 from gimmal.client.arguments import ProcessBound, check_outcome
 from gimmal.client.deliveries import Message, Receipt
+from gimmal.client.flows import CancelToken, PlanCancelled, PlanRunner, QueueClient
 from gimmal.client.numbers import patience
-from gimmal.client.plans import CancelToken, PlanCancelled, PlanRunner, QueueClient
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions, Handler, Settlement, receipt_in
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed, GimmalError

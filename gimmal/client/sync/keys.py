@@ -10,7 +10,7 @@ from gimmal.client.commands import Commands, Consistency, Key, prefix_bytes
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.plans import Plan
+from gimmal.client.flows import Flow
 from gimmal.client.sync.lock import Lock
 from gimmal.wire.commands import SCAN
 
@@ -26,7 +26,7 @@ class Keys:
         raise NotImplementedError
 
     def _carry_out(
-        self, make: Callable[[Deliveries], Plan[T]], timeout: float | None, *, is_waiting: bool = False
+        self, make: Callable[[Deliveries], Flow[T]], timeout: float | None, *, is_waiting: bool = False
     ) -> T:
         raise NotImplementedError
 

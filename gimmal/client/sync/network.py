@@ -25,11 +25,11 @@ from typing import Any, Final, TypeVar
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
+from gimmal.client.flows import ASIDE_TIMEOUT_S, BackgroundStep, CancelToken, Flow, PlanCancelled, StepTimeout
 from gimmal.client.net.diagnosis import FirstTable
 from gimmal.client.net.keepalive import Keepalive
 from gimmal.client.net.sockets import check_descriptors
 from gimmal.client.net.transport import Transport
-from gimmal.client.plans import ASIDE_TIMEOUT_S, BackgroundStep, CancelToken, Plan, PlanCancelled, StepTimeout
 from gimmal.cluster.table import Table
 from gimmal.errors import ClientClosed, GimmalError, LocalProtocolError, OperationTimeout
 from gimmal.security.key_pairs import ClientKey
@@ -223,7 +223,7 @@ class NetworkClient:
 
     # -- calls of several steps ---------------------------------------------------------------------------------
 
-    def carry_out(self, plan: Plan[T], budget: StepTimeout, stopper: CancelToken | None = None) -> T:
+    def run_flow(self, plan: Flow[T], budget: StepTimeout, stopper: CancelToken | None = None) -> T:
         """Run a plan and return its result. `stopper` cancels it from another thread."""
         try:
             step = next(plan)
@@ -527,6 +527,6 @@ def _see_through(calls: "SimpleQueue[Call[Any] | None]", find: "weakref.ref[Netw
 
 _CALLS: Final = {
     NetworkClient.run.__code__,
-    NetworkClient.carry_out.__code__,
+    NetworkClient.run_flow.__code__,
     NetworkClient.wait_in_background.__code__,
 }

@@ -17,7 +17,7 @@ from gimmal.client.arguments import (
 )
 from gimmal.client.commands import Key
 from gimmal.client.deliveries import DeadLetter, Deliveries, Message
-from gimmal.client.plans import Plan, PlanRunner, QueueClient
+from gimmal.client.flows import Flow, PlanRunner, QueueClient
 from gimmal.client.queues import admin, produce, settle
 from gimmal.client.queues.consume import Consume, consume_request
 from gimmal.client.queues.consumer_core import ConsumerOptions, Handler, create_group
@@ -135,7 +135,7 @@ class Queue(ProcessBound):
         return self._consume(consumer_id, timeout, group, n)
 
     def _consume(self, consumer_id: Key | None, timeout: float, group: Key, most: int) -> list[Message]:
-        def make(deliveries: Deliveries) -> Plan[list[Message]]:
+        def make(deliveries: Deliveries) -> Flow[list[Message]]:
             request = consume_request(deliveries, consumer_id, group, most, timeout, None)
             return Consume(self._shards, deliveries, request, self._client.values).steps()
 
@@ -189,7 +189,7 @@ class Queue(ProcessBound):
         """Acknowledge messages. An error has `done` (the ids acknowledged) and `failed` (id -> error)."""
         messages = messages if isinstance(messages, str | Message) else list(messages)
 
-        def make(deliveries: Deliveries) -> Plan[None]:
+        def make(deliveries: Deliveries) -> Flow[None]:
             return settle.ack_many(self._shards, deliveries, settle.receipts_of(self._shards, deliveries, messages))
 
         self._client.run(make, timeout)
@@ -223,14 +223,14 @@ class Queue(ProcessBound):
         """Set the lease of a message to `lease` seconds from now. Raises the same errors as `nack`."""
         lease_ms = lease_to_ms(lease)
 
-        def make(deliveries: Deliveries) -> Plan[None]:
+        def make(deliveries: Deliveries) -> Flow[None]:
             receipt = settle.receipt_of(self._shards, deliveries, message)
             return settle.extend(self._shards, deliveries, receipt, lease_ms)
 
         self._client.run(make, timeout)
 
     def _settle(self, code: int, message: Message | str, details: tuple[object, ...], timeout: float | None) -> None:
-        def make(deliveries: Deliveries) -> Plan[None]:
+        def make(deliveries: Deliveries) -> Flow[None]:
             receipt = settle.receipt_of(self._shards, deliveries, message)
             return settle.settle_one(self._shards, deliveries, code, receipt, *details)
 

@@ -7,12 +7,12 @@ spreads `rumor`s by gossip.
 
 from gimmal.cluster.membership.machine import (
     Event,
-    LaterLifeRumored,
     MemberAlive,
     MemberDead,
     MemberJoined,
     Membership,
     MemberSuspected,
+    NewerIncarnationSeen,
 )
 from gimmal.cluster.membership.members import Member
 from gimmal.cluster.membership.parameters import MembershipParameters
@@ -20,7 +20,6 @@ from gimmal.cluster.membership.rumor import Profile, Rumor, State
 
 __all__ = [
     "Event",
-    "LaterLifeRumored",
     "Member",
     "MemberAlive",
     "MemberDead",
@@ -28,6 +27,7 @@ __all__ = [
     "MemberSuspected",
     "Membership",
     "MembershipParameters",
+    "NewerIncarnationSeen",
     "Profile",
     "Rumor",
     "State",

@@ -60,7 +60,7 @@ class MemberDead(NamedTuple):
     incarnation: int
 
 
-class LaterLifeRumored(NamedTuple):
+class NewerIncarnationSeen(NamedTuple):
     """A rumor names a later incarnation of this node than any before.
 
     Only the cluster table decides whether it exists.
@@ -69,7 +69,7 @@ class LaterLifeRumored(NamedTuple):
     incarnation: int
 
 
-Event: TypeAlias = MemberJoined | MemberAlive | MemberSuspected | MemberDead | LaterLifeRumored
+Event: TypeAlias = MemberJoined | MemberAlive | MemberSuspected | MemberDead | NewerIncarnationSeen
 
 
 _VIEW_EVERY_S: Final = 1.0
@@ -400,7 +400,7 @@ class Membership:
         own = self._members.own
         if rumor.incarnation > self._rumored_incarnation:
             self._rumored_incarnation = rumor.incarnation
-            self._events.append(LaterLifeRumored(rumor.incarnation))
+            self._events.append(NewerIncarnationSeen(rumor.incarnation))
         elif self._is_implausible(rumor, own):
             self.counters["implausible refutations"] += 1
         elif rumor[1:4] > own[1:4] and rumor.incarnation == own.incarnation:

@@ -18,7 +18,7 @@ from gimmal.wire import checks, limits
 from gimmal.wire.checks import are_handovers
 from gimmal.wire.codec import pack_tree
 
-FOUND: Final = 1
+BOOTSTRAP: Final = 1
 """(cluster id, copies, on total loss, registrations, holders): creates the cluster, as the first entry.
 
 `holders` has, for each partition, the indexes of its nodes in `registrations`, leader first.
@@ -41,7 +41,7 @@ ALTER_ISR: Final = 5
 
 Each change is (partition, epoch, version, ISR), with the epoch and version of the row that the leader saw."""
 
-HANDOVER: Final = 6
+TRANSFER_LEADERSHIP: Final = 6
 """As ALTER_ISR, with changes (partition, epoch, version, new leader). Both kinds share the numbers of their leader."""
 
 RECOVER: Final = 7
@@ -74,12 +74,12 @@ ELECT_UNSYNCED: Final = 14
 These are partitions that have not changed since that version, and of which more than half of the replicas are back."""
 
 NAMES: Final = {
-    FOUND: "bootstrap",
+    BOOTSTRAP: "bootstrap",
     REGISTER: "register",
     FENCE: "fence",
     UNFENCE: "unfence",
     ALTER_ISR: "alter ISR",
-    HANDOVER: "transfer leadership",
+    TRANSFER_LEADERSHIP: "transfer leadership",
     RECOVER: "recover",
     UNSAFE_ELECT: "unsafe elect",
     REASSIGN: "reassign",
@@ -196,7 +196,7 @@ def _is_founding(command: tuple[Any, ...]) -> bool:
     code, cluster, copies, on_total_loss, registrations, holders = command
     if not (
         type(code) is int
-        and code == FOUND
+        and code == BOOTSTRAP
         and checks.is_uuid(cluster)
         and _is_number_of_copies(copies)
         and on_total_loss in (START_EMPTY, REFUSE, START_SINGLE_EMPTY)
@@ -333,7 +333,7 @@ _CHECKS: Final[dict[int, Callable[[tuple[Any, ...]], bool]]] = {
     FENCE: _is_fence,
     UNFENCE: _is_of_incarnation,
     ALTER_ISR: _is_alter_isr,
-    HANDOVER: _is_handover,
+    TRANSFER_LEADERSHIP: _is_handover,
     RECOVER: _is_of_version,
     UNSAFE_ELECT: _is_unsafe_elect,
     REASSIGN: _is_reassign,
@@ -347,12 +347,12 @@ _CHECKS: Final[dict[int, Callable[[tuple[Any, ...]], bool]]] = {
 FROM_OPERATORS: Final = frozenset([RECOVER, UNSAFE_ELECT, SET_WEIGHT, SET_REPLICATION_FACTOR, SET_REBALANCING])
 """The commands that operators may send to any node, which forwards them to the leader."""
 
-FROM_NODES: Final = frozenset([REGISTER, ALTER_ISR, HANDOVER]) | FROM_OPERATORS
+FROM_NODES: Final = frozenset([REGISTER, ALTER_ISR, TRANSFER_LEADERSHIP]) | FROM_OPERATORS
 """The commands that nodes may send to the leader. Only the leader itself proposes the others."""
 
 
 def is_well_formed(command: tuple[Any, ...]) -> bool:
-    """Return whether a command has the right shape and is within the limits. False for FOUND: see `is_founding`."""
+    """Return whether a command has the right shape and is within the limits. False for BOOTSTRAP: see `is_founding`."""
     try:
         return _CHECKS[command[0]](command)
     except (ValueError, TypeError, LookupError):
@@ -360,7 +360,7 @@ def is_well_formed(command: tuple[Any, ...]) -> bool:
 
 
 def is_founding(command: tuple[Any, ...]) -> bool:
-    """Return whether a command is a valid FOUND."""
+    """Return whether a command is a valid BOOTSTRAP."""
     try:
         return _is_founding(command)
     except (ValueError, TypeError, LookupError):

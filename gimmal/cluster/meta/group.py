@@ -72,14 +72,14 @@ Event: TypeAlias = Decided | TableChanged | Elected | Deposed
 
 
 def genesis(configuration: Configuration, founding: tuple[Any, ...]) -> Snapshot:
-    """Return the initial snapshot of a new cluster: the state after its FOUND command.
+    """Return the initial snapshot of a new cluster: the state after its BOOTSTRAP command.
 
     Raises:
-        ValueError: the command is not a valid FOUND.
+        ValueError: the command is not a valid BOOTSTRAP.
     """
     state = MetaState()
     if state.apply(GENESIS_INDEX, founding).outcome != Outcome.DONE:
-        raise ValueError("cannot bootstrap a cluster: malformed FOUND command")
+        raise ValueError("cannot bootstrap a cluster: malformed BOOTSTRAP command")
     state.on_configuration(GENESIS_INDEX, configuration.voters)
     return Snapshot(GENESIS_INDEX, GENESIS_TERM, configuration, state.to_wire())
 

@@ -87,12 +87,12 @@ class MetaState:
         self._last_request_by_leader: dict[str, tuple[int, int, int]] = {}  # name -> (incarnation, number, result)
         self._led: Counter[str] = Counter()
         self._handlers: dict[int, Callable[[int, tuple[Any, ...]], Result]] = {
-            commands.FOUND: self._found,
+            commands.BOOTSTRAP: self._found,
             commands.REGISTER: self._register,
             commands.FENCE: self._fence,
             commands.UNFENCE: self._unfence,
             commands.ALTER_ISR: self._alter_isr,
-            commands.HANDOVER: self._transfer_leadership,
+            commands.TRANSFER_LEADERSHIP: self._transfer_leadership,
             commands.RECOVER: self._recover,
             commands.UNSAFE_ELECT: self._unsafe_elect,
             commands.REASSIGN: self._reassign,
@@ -105,12 +105,12 @@ class MetaState:
 
     @property
     def version(self) -> int:
-        """The version of the table: the index of the last entry that changed it; 0 before FOUND."""
+        """The version of the table: the index of the last entry that changed it; 0 before BOOTSTRAP."""
         return self._version
 
     @property
     def table(self) -> Table | None:
-        """The table, or None before FOUND."""
+        """The table, or None before BOOTSTRAP."""
         if self._table is None and self._version:
             nodes = tuple(self._nodes[name] for name in sorted(self._nodes))
             settings = (self._replication_factor, self._rebalancing, self._removed_at)
@@ -120,7 +120,7 @@ class MetaState:
     def apply(self, index: int, command: tuple[Any, ...]) -> Result:
         """Apply the committed command of entry `index`, and return its result."""
         if not (commands.is_well_formed(command) if self._version else commands.is_founding(command)):
-            return Result(Outcome.MALFORMED, 0, "malformed command, or FOUND in an existing cluster")
+            return Result(Outcome.MALFORMED, 0, "malformed command, or BOOTSTRAP in an existing cluster")
         return self._handlers[command[0]](index, command)
 
     def answer_without_entry(self, command: tuple[Any, ...]) -> Result | None:

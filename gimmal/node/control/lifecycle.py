@@ -389,7 +389,7 @@ class NodeLifecycle:
 
     def _on_answered(self, answer: RequestCompleted, version: int, now: float) -> list[Event]:
         command, result = answer
-        if command[0] in (commands.ALTER_ISR, commands.HANDOVER):
+        if command[0] in (commands.ALTER_ISR, commands.TRANSFER_LEADERSHIP):
             return [RequestAnswered(command[3], version)] if command[2] == self.incarnation else []
         if command[0] != commands.REGISTER:
             return [answer]

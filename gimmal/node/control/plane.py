@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from gimmal.cluster.membership import Event as MembershipEvent
-from gimmal.cluster.membership import LaterLifeRumored, MemberDead, Membership, MembershipParameters, Profile
+from gimmal.cluster.membership import MemberDead, Membership, MembershipParameters, NewerIncarnationSeen, Profile
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.client import MetaClient, RequestCompleted
 from gimmal.cluster.meta.commands import Outcome, Result, is_well_formed
@@ -273,7 +273,7 @@ class ControlPlane:
 
     def alter_partitions(self, request: AlterPartitionRequest, now: float) -> None:
         """Request other in-sync sets or other leaders of partitions that this node leads."""
-        code = commands.HANDOVER if request.is_handover else commands.ALTER_ISR
+        code = commands.TRANSFER_LEADERSHIP if request.is_handover else commands.ALTER_ISR
         self._request((code, self.lifecycle.me.name, self.incarnation, request.number, request.changes), now)
 
     def request_own_fencing(self, now: float) -> None:
@@ -458,7 +458,7 @@ class ControlPlane:
     def _on_membership(self, events: Sequence[MembershipEvent], now: float) -> None:
         for event in events:
             self.event_log.counters[type(event).__name__] += 1
-            if isinstance(event, LaterLifeRumored):
+            if isinstance(event, NewerIncarnationSeen):
                 self.lifecycle.verify_registration(now)
             elif isinstance(event, MemberDead):
                 node = f"node {event.name} (incarnation {event.incarnation})"

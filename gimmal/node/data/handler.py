@@ -20,10 +20,10 @@ from gimmal.hashing import SLOTS, key_slot
 from gimmal.node.clients import Replies
 from gimmal.node.cluster_clock import HybridClock
 from gimmal.node.data.expiry import Expiry, expire_if_due
-from gimmal.node.data.memory import Memory, MemoryLimits
+from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
 from gimmal.node.data.purgatory import RETRY_EVERY_S, Admission, DelayedOperations, Publisher
 from gimmal.node.data.scans import DigestResponder, Scanner, StateReaders
-from gimmal.node.data.sessions import IdleSessions, SessionShares
+from gimmal.node.data.sessions import IdleSessions, SessionQuota
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.node.queues.dispatcher import QueueDispatcher, QueueProposal
 from gimmal.replication import controlled_shutdown
@@ -32,7 +32,7 @@ from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import AbandonedProposals, ReplicaManager
 from gimmal.store.keys import Keys, Refused
-from gimmal.store.memory import ADDING, Holdings
+from gimmal.store.memory import ADDING, MemoryUsage
 from gimmal.store.queues import Queues
 from gimmal.store.sessions import Sessions
 from gimmal.types import Command, Incarnation, Instant, Operation, Origin
@@ -122,8 +122,10 @@ class LedPartitions:
         self._queues: dict[int, Queues] = {}
         self.expiry: Final = Expiry(self._keys)
         self.idle_sessions: Final = IdleSessions(self._sessions)
-        self.session_shares: Final = SessionShares(self._sessions)
-        self.memory: Final = Memory(memory_limits, replica_manager.holdings or Holdings(), self._keys, self._me.name)
+        self.session_shares: Final = SessionQuota(self._sessions)
+        self.memory: Final = MemoryLimiter(
+            memory_limits, replica_manager.memory_usage or MemoryUsage(), self._keys, self._me.name
+        )
         self.queue_dispatcher: Final = QueueDispatcher(self._queues, replies)
         self.delayed_operations: Final = DelayedOperations(replies.memory.delayed)
 

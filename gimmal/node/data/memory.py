@@ -1,6 +1,6 @@
 """Enforces the memory limits of a node.
 
-The limits apply to all replicas on the node (`Holdings`), also to those of other leaders. Writes under way count.
+The limits apply to all replicas on the node (`MemoryUsage`), also to those of other leaders. Writes under way count.
 
 - Policy `refuse` refuses a write that would exceed a limit. If this depends on writes under way, the write waits.
 - Policy `lru` accepts it. Then each leader evicts its share of the excess (`shares`): the least recently used keys of
@@ -17,7 +17,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Keys, version_of
-from gimmal.store.memory import Holdings, growth
+from gimmal.store.memory import MemoryUsage, growth
 from gimmal.store.queues import Queues
 from gimmal.types import Command
 from gimmal.wire import commands, queue_commands
@@ -101,15 +101,15 @@ class Objection(NamedTuple):
     may_wait: bool
 
 
-class Memory:
+class MemoryLimiter:
     """Refuses writes and evicts keys on node `me`. `led` maps each partition that it leads to its keys.
 
     The order of use is tracked only with policy `lru` and a limit.
     """
 
-    def __init__(self, limits: MemoryLimits, holdings: Holdings, led: Mapping[int, Keys], me: str) -> None:
+    def __init__(self, limits: MemoryLimits, memory_usage: MemoryUsage, led: Mapping[int, Keys], me: str) -> None:
         self._limits = limits
-        self._holdings = holdings
+        self._memory_usage = memory_usage
         self._led = led
         self._me = me
         self.is_limited = limits.is_limited
@@ -120,7 +120,7 @@ class Memory:
     @property
     def used(self) -> float:
         """The part of its limits that the node uses. Keys that policy `lru` can evict do not count."""
-        limits, total = self._limits, self._holdings.total
+        limits, total = self._limits, self._memory_usage.total
         entries, size_bytes = (0, total.pinned_bytes) if self._evicts else (total.entries, total.size_bytes)
         return max(entries / (limits.max_entries or inf), size_bytes / (limits.max_memory_bytes or inf))
 
@@ -138,8 +138,8 @@ class Memory:
         entries, size_bytes = growth(_NO_KEYS if self._evicts else keys, queues, command)
         if entries <= 0 and size_bytes <= 0:
             return None
-        limits, holdings = self._limits, self._holdings
-        total, upcoming, own = holdings.total, holdings.upcoming, holdings.own_upcoming
+        limits, memory_usage = self._limits, self._memory_usage
+        total, upcoming, own = memory_usage.total, memory_usage.upcoming, memory_usage.own_upcoming
         if limits.max_entries is not None and entries > 0:
             used = (0, 0, 0) if self._evicts else (total.entries, upcoming.entries, own.entries + entries)
             if not self._fits(limits.max_entries, entries, used, (now_ms, waited_s)):
@@ -173,7 +173,7 @@ class Memory:
         rest = limit - applied - upcoming - needed
         if rest < 0:
             return False
-        leaders = self._holdings.by_leader
+        leaders = self._memory_usage.by_leader
         now_ms, waited_s = when
         if rest >= reserved * (len(leaders) - 1):
             return True
@@ -185,13 +185,13 @@ class Memory:
 
     def _object(self, text: str, limit: int, certain: int, waited_s: float) -> Objection:
         """Return the objection to a write with which a node would hold at least `certain`, unless memory is freed."""
-        may_wait = waited_s < (_SHARE_WAIT_S_MAX if certain <= limit else WAIT_S_MAX * (self._holdings.freeing > 0))
+        may_wait = waited_s < (_SHARE_WAIT_S_MAX if certain <= limit else WAIT_S_MAX * (self._memory_usage.freeing > 0))
         return Objection(text, may_wait)
 
     def _is_flooded(self) -> bool:
         """Return whether so much more than the limits is written that keys have to be evicted first."""
-        limits, total = self._limits, self._holdings.total
-        upcoming, leaving = self._holdings.upcoming, self._holdings.leaving
+        limits, total = self._limits, self._memory_usage.total
+        upcoming, leaving = self._memory_usage.upcoming, self._memory_usage.leaving
         return (
             limits.max_entries is not None
             and total.entries + upcoming.entries - leaving.entries > limits.max_entries + _EXCESS_ENTRIES_MAX
@@ -243,8 +243,8 @@ class Memory:
 
     def _exceeds_share(self) -> bool:
         """Return whether this leader has to evict another key."""
-        limits, total, leaving = self._limits, self._holdings.total, self._holdings.leaving
-        by_leader = self._holdings.by_leader
+        limits, total, leaving = self._limits, self._memory_usage.total, self._memory_usage.leaving
+        by_leader = self._memory_usage.by_leader
         if limits.max_entries is not None and total.entries - leaving.entries > limits.max_entries:
             sizes = {leader: part.entries for leader, part in by_leader.items()}
             if self._is_above(sizes, limits.max_entries):
@@ -259,7 +259,7 @@ class Memory:
         if self._me not in sizes:
             return False  # it leads no partition any more
         limit -= sizes.pop("", 0)
-        return sizes[self._me] > share_of(self._me, limit, sizes, self._holdings.partitions_by_leader)
+        return sizes[self._me] > share_of(self._me, limit, sizes, self._memory_usage.partitions_by_leader)
 
 
 _NO_KEYS = Keys(Footprint())  # an empty node's; never written to

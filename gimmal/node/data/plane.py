@@ -28,20 +28,20 @@ from gimmal.replication.controlled_shutdown import LeadershipTransfer, has_left
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.replica_manager import LOG_BYTES, ReplicaManager
 from gimmal.replication.snapshot_transfer import COPY_RATE
-from gimmal.store.memory import Holdings
+from gimmal.store.memory import MemoryUsage
 from gimmal.types import Incarnation, Instant
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import VERSION, UnsupportedVersion
 from gimmal.wire.messages import (
     Digests,
     Disconnect,
-    Fault,
+    ErrorCode,
+    ErrorReply,
     FetchDigests,
     FetchTable,
     KeepAlive,
     Message,
     PreviousProblem,
-    Problem,
     Refusal,
     Request,
     TableRows,
@@ -107,9 +107,9 @@ class DataPlane:
         self.serving = self._new_handler(0)
 
     def _new_handler(self, incarnation: int) -> OperationHandler:
-        holdings = Holdings() if self._memory_limits.is_limited else None
+        memory_usage = MemoryUsage() if self._memory_limits.is_limited else None
         me = Incarnation(self.name, incarnation)
-        replica_manager = ReplicaManager(me, self._log_bytes, holdings, self._copy_rate)
+        replica_manager = ReplicaManager(me, self._log_bytes, memory_usage, self._copy_rate)
         replica_manager.disk = self.disk
         handler = OperationHandler(
             replica_manager, self._memory_limits, self._replies, self.counters, self.clock, self.broadcaster
@@ -184,7 +184,9 @@ class DataPlane:
         if is_for_other_cluster:
             self._on_wrong_cluster(peer, message)
         elif receiver is None:
-            self._problem(peer, Fault.UNEXPECTED, f"a node does not accept a {type(message).__name__} from a client")
+            self._problem(
+                peer, ErrorCode.UNEXPECTED, f"a node does not accept a {type(message).__name__} from a client"
+            )
         else:
             receiver(peer, message, now)
 
@@ -230,9 +232,9 @@ class DataPlane:
                 "Install the same version of gimmal on all nodes and clients"
             )
             self._complain(peer, text)
-            self.send(peer, PreviousProblem(*self.header(), int(Fault.NOT_READY), text))
+            self.send(peer, PreviousProblem(*self.header(), int(ErrorCode.NOT_READY), text))
         else:
-            self._problem(peer, Fault.MALFORMED, str(error)[: limits.TEXT_BYTES_MAX])
+            self._problem(peer, ErrorCode.MALFORMED, str(error)[: limits.TEXT_BYTES_MAX])
 
     def send(self, peer: bytes, message: Message) -> None:
         """Send a message to a client at the end of the turn, after its replies."""
@@ -253,7 +255,7 @@ class DataPlane:
         """Return and clear the (topic, message) pairs to be published."""
         return self.broadcaster.drain(self.header) if self.has_work else []
 
-    def complaints(self) -> list[tuple[Level, str]]:
+    def log_lines(self) -> list[tuple[Level, str]]:
         """Return and clear log lines about malformed messages: at most one for each client and minute."""
         complaints, self._complaints = self._complaints, []
         return complaints
@@ -405,16 +407,16 @@ class DataPlane:
             self._complain(peer, text)
             self._refuse_all(peer, message, Refusal.WRONG_CLUSTER, text)
         else:
-            self._problem(peer, Fault.WRONG_CLUSTER, text)
+            self._problem(peer, ErrorCode.WRONG_CLUSTER, text)
 
     def _complain(self, peer: bytes, text: str) -> None:
         self.counters["protocol_errors"] += 1
         if self._clients.may_complain(peer, self._now):
             self._complaints.append(("warning", f"malformed message from client {peer.hex()}: {text}"))
 
-    def _problem(self, peer: bytes, fault: Fault, text: str) -> None:
+    def _problem(self, peer: bytes, fault: ErrorCode, text: str) -> None:
         self._complain(peer, text)
-        self.send(peer, Problem(*self.header(), int(fault), text))
+        self.send(peer, ErrorReply(*self.header(), int(fault), text))
 
     # -- table, digests, status -----------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from gimmal.node.clients import Replies, Usage
-from gimmal.node.data.memory import Memory
+from gimmal.node.data.memory import MemoryLimiter
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.replication.replica import Replica
 from gimmal.types import Command, Instant, Operation
@@ -109,7 +109,7 @@ class Admission:
     `waiting` has those that wait. Call `retry` every `RETRY_EVERY_S` while there are any.
     """
 
-    def __init__(self, name: str, memory: Memory, served: Mapping[int, Replica], replies: Replies) -> None:
+    def __init__(self, name: str, memory: MemoryLimiter, served: Mapping[int, Replica], replies: Replies) -> None:
         self._name = name
         self._memory = memory
         self._served = served

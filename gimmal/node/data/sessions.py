@@ -41,7 +41,7 @@ class IdleSessions:
 # partition.
 
 
-class SessionShares:
+class SessionQuota:
     """The sessions of each client. `led` maps each partition that this node leads to its sessions."""
 
     def __init__(self, led: Mapping[int, Sessions]) -> None:

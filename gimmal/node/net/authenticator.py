@@ -165,7 +165,7 @@ _LOG_EVERY_S: Final = 60.0
 _LOGGED_MAX: Final = 256
 
 
-class Gate(ReceivingSocket):
+class Authenticator(ReceivingSocket):
     """Answers the requests of libzmq. `admits` gets the public key (text) and the ZAP domain of a connection."""
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], admits: Callable[[str, bytes], bool]) -> None:

@@ -18,12 +18,12 @@ from gimmal.types import Instant, Operation
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import (
     Disconnect,
-    Fault,
+    ErrorCode,
+    ErrorReply,
     FetchStatus,
     FetchTable,
     KeepAlive,
     Message,
-    Problem,
     Request,
     Subscribe,
 )
@@ -39,7 +39,7 @@ _FOR_ALL: Final = frozenset([FetchTable, FetchStatus, KeepAlive, Disconnect])
 """Messages that need no right."""
 
 
-class Guard:
+class Authorizer:
     """Checks the rights of clients by the key of each message. The `gate` has to be read when it is signalled."""
 
     def __init__(
@@ -94,7 +94,7 @@ class Guard:
             return
         elif type(message) not in _FOR_ALL and not client.is_admin:
             text = self._explain(client, [ADMIN])
-            self._clients.send(peer, encode(Problem(b"", 0, 0, 0, int(Fault.FORBIDDEN), text)))
+            self._clients.send(peer, encode(ErrorReply(b"", 0, 0, 0, int(ErrorCode.FORBIDDEN), text)))
             return
         self._core.receive(peer, message, now)
 

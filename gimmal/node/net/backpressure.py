@@ -124,7 +124,7 @@ class Connection:
                 one.setsockopt(socket.SOL_SOCKET, option, value)
 
 
-class Inflow:
+class Backpressure:
     """Watches the connections of the sockets for clients and for subscribers, in a thread of its own.
 
     `pauses` counts how often a connection was paused.

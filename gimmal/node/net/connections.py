@@ -24,7 +24,7 @@ from typing import Any, Final, Protocol
 
 import zmq
 
-from gimmal.node.net.backpressure import DescriptorView, Inflow
+from gimmal.node.net.backpressure import Backpressure, DescriptorView
 from gimmal.node.net.handshake_log import FAILURES, HandshakeLog
 from gimmal.node.net.peers import LINKS_MAX
 from gimmal.node.net.sockets import NO_CONNECTION, BoundSocket, ReceivingSocket
@@ -342,7 +342,7 @@ class Connections:
         self._nodes = ConnectionLimits(most_of_nodes, most_of_nodes)
         self._view = DescriptorView()
         requests, subscribers = for_clients
-        self._inflow = Inflow(requests.progress, subscribers.progress)
+        self._inflow = Backpressure(requests.progress, subscribers.progress)
         self.requests = ConnectionMonitor(requests, self._clients, self._view, self._inflow.add_client)
         self._subscribers = ConnectionMonitor(subscribers, self._clients, self._view, self._inflow.add_subscriber)
         self._from_nodes = ConnectionMonitor(for_nodes, self._nodes, self._view, lambda descriptor: None)

@@ -8,7 +8,7 @@ import zmq
 
 from gimmal.errors import ConfigError
 from gimmal.node.config import NodeConfig
-from gimmal.node.net.authenticator import AccessControl, Gate
+from gimmal.node.net.authenticator import AccessControl, Authenticator
 from gimmal.node.net.sockets import (
     BoundSocket,
     ClientSocket,
@@ -29,7 +29,7 @@ class Listeners(NamedTuple):
     clients: ClientSocket
     nodes: ClientSocket
     subscribers: SubscriberSocket
-    gate: Gate | None = None
+    gate: Authenticator | None = None
 
 
 def open_listeners(context: _Context, config: NodeConfig, access: AccessControl | None) -> Listeners:
@@ -58,7 +58,7 @@ def open_listeners(context: _Context, config: NodeConfig, access: AccessControl 
             listen("peer", ClientSocket),
             listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max)),
         )
-    gate = Gate(context, access.admits)
+    gate = Authenticator(context, access.admits)
     options = partial(listening_options, access.key)
     return Listeners(
         listen("client", partial(KeyedClientSocket, keys=options(CLIENTS))),

@@ -14,11 +14,11 @@ import zmq
 
 from gimmal.node.net.authenticator import AccessControl
 from gimmal.node.net.sockets import EFFORT_MAX, ClientSocket
-from gimmal.node.net.subscribers import SubscriptionShares
+from gimmal.node.net.subscribers import SubscriptionQuota
 from gimmal.security.access import Client
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import encode
-from gimmal.wire.messages import Fault, Problem, Relayed, Subscribe, SubscribeReply
+from gimmal.wire.messages import ErrorCode, ErrorReply, Relayed, Subscribe, SubscribeReply
 from gimmal.wire.rights import SUBSCRIBE
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class Relay:
         self,
         socket: ClientSocket,
         core: "NodeCore",
-        shares: SubscriptionShares,
+        shares: SubscriptionQuota,
         end_connection: Callable[[int], object],
         wake: Callable[[], object],
     ) -> None:
@@ -123,7 +123,7 @@ class Relay:
         else:
             reason = self._shares.add(receiver, connection.descriptor, connection.client.limited_name, peer)
         if reason:
-            self._refuse(peer, receiver, Fault.TOO_MANY, reason)
+            self._refuse(peer, receiver, ErrorCode.TOO_MANY, reason)
             return
         connection.receivers.add(receiver)
         self._count(peer, receiver, 1)
@@ -155,11 +155,11 @@ class Relay:
         if client.may_subscribe_to(topics.topic_received(receiver)):
             return True
         text = f"{client.explain([SUBSCRIBE])[:_TEXT_MAX]} (access file of node {self._core.name})"
-        self._refuse(peer, receiver, Fault.FORBIDDEN, text)
+        self._refuse(peer, receiver, ErrorCode.FORBIDDEN, text)
         return False
 
-    def _refuse(self, peer: bytes, receiver: bytes, fault: Fault, text: str) -> None:
-        problem = Problem(*self._core.data.header(), int(fault), text)
+    def _refuse(self, peer: bytes, receiver: bytes, fault: ErrorCode, text: str) -> None:
+        problem = ErrorReply(*self._core.data.header(), int(fault), text)
         self._reply(peer, Relayed(b"", 0, 0, 0, receiver, encode(problem)))
 
     def _reply(self, peer: bytes, message: SubscribeReply | Relayed) -> None:

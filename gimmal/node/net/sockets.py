@@ -129,7 +129,7 @@ def _poller_of(descriptor: int) -> "select.poll":
 
 
 class Progress:
-    """How far the loop has processed a socket. `Inflow` reads it in another thread."""
+    """How far the loop has processed a socket. `Backpressure` reads it in another thread."""
 
     __slots__ = ("_has_more", "_poller", "processed_bytes", "times_empty")
 

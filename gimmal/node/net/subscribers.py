@@ -58,7 +58,7 @@ class SubscriberBacklog:
 # limits.
 
 
-class SubscriptionShares:
+class SubscriptionQuota:
     """The receivers (`gimmal.wire.topics`) of connections, by descriptor, and of clients, by name.
 
     A receiver belongs to a `peer` of the client socket. All connections of the XPUB are the empty peer, because it

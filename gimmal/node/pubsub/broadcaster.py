@@ -18,7 +18,7 @@ from typing import Final
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.node.pubsub.patterns import Patterns
 from gimmal.wire import limits, topics
-from gimmal.wire.messages import Fault, Group, LastSent, Message, Problem, Publication
+from gimmal.wire.messages import ErrorCode, ErrorReply, Group, LastSent, Message, Publication
 from gimmal.wire.peer_messages import BLANK, ChannelsLastSent
 
 # The messages of one topic: numbers them, and splits them into publications of limited size.
@@ -488,6 +488,6 @@ class Broadcaster:
         ]
         for receiver in self._refused:
             text = f"the node has reached {limits.RECEIVERS_MAX} subscriptions or {limits.PATTERNS_MAX} patterns"
-            outbox.append((receiver, Problem(cluster, source, destination, version, int(Fault.TOO_MANY), text)))
+            outbox.append((receiver, ErrorReply(cluster, source, destination, version, int(ErrorCode.TOO_MANY), text)))
         self._outbox, self._refused = [], []
         return outbox

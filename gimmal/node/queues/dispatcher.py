@@ -268,7 +268,7 @@ class QueueDispatcher:
             return
         if code == queue_commands.CONSUMER_LOST and result == limits.DELIVERIES_MAX:  # the rest follows in another turn
             _, key, client, is_counted = command
-            self._consumer_liveness.put_off(client, partition, key, self.now.seconds, is_counted=is_counted)
+            self._consumer_liveness.postpone(client, partition, key, self.now.seconds, is_counted=is_counted)
         self._watch_expiry(partition, command[1], shard)
         if not len(self._waiting):
             return
@@ -379,7 +379,7 @@ class QueueDispatcher:
             if writable[partition]:
                 yield partition, None, command
             else:
-                self._leases.put_off(command, partition, self.now.seconds + _RETRY_AFTER_S)
+                self._leases.postpone(command, partition, self.now.seconds + _RETRY_AFTER_S)
 
     def _expire_consumers(self, writable: Mapping[int, bool]) -> Iterator[QueueProposal]:
         lost = self._consumer_liveness.take_expired(self.now.seconds)
@@ -394,7 +394,7 @@ class QueueDispatcher:
                     yield partition, None, (queue_commands.CONSUMER_LOST, shard, client, is_counted)
                 else:
                     again_at_s = self.now.seconds + _RETRY_AFTER_S
-                    self._consumer_liveness.put_off(client, partition, shard, again_at_s, is_counted=is_counted)
+                    self._consumer_liveness.postpone(client, partition, shard, again_at_s, is_counted=is_counted)
 
     def _take_due_groups(self) -> Iterable[GroupRef]:
         """Return the groups with due messages, or with a partition that refused writes `_RETRY_AFTER_S` ago."""

@@ -246,7 +246,7 @@ class ConsumerLiveness:
         queues = self._led.get(place[0])
         return queues is not None and place[1] in queues.shards
 
-    def put_off(self, client: bytes, partition: int, shard: bytes, again_at_s: float, *, is_counted: bool) -> None:
+    def postpone(self, client: bytes, partition: int, shard: bytes, again_at_s: float, *, is_counted: bool) -> None:
         """Report a lost client again at `again_at_s` unless it sends a keepalive: the partition takes no writes now."""
         self._start_checks(again_at_s)
         counts_from_s = -math.inf if is_counted else again_at_s

@@ -81,7 +81,7 @@ class MessageLeases:
                 portion = tuple(deliveries[first : first + limits.DELIVERIES_MAX])
                 yield line.partition, (queue_commands.LEASE_EXPIRED, line.shard, line.group, portion)
 
-    def put_off(self, command: Command, partition: int, until_s: float) -> None:
+    def postpone(self, command: Command, partition: int, until_s: float) -> None:
         """Propose LEASE_EXPIRED again at `until_s`: the partition takes no writes now."""
         _, shard, group, deliveries = command
         for number, lease in deliveries:

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import ALWAYS, INTERVAL
 from gimmal.node.storage.files import DiskFull
-from gimmal.node.storage.wal import ReplicaLog
+from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite
 from gimmal.types import Instant
 
@@ -113,7 +113,7 @@ logger = logging.getLogger("gimmal.node")
 RETRY_AFTER_S: Final = 1.0
 
 
-class LogWorker:
+class Flusher:
     """Uses `log` from the running event loop.
 
     `on_stored` is called when the thread has stored all writes up to one, and `on_timed` with the seconds of each call.
@@ -121,7 +121,7 @@ class LogWorker:
 
     def __init__(
         self,
-        log: ReplicaLog,
+        log: WriteAheadLog,
         schedule: LogSchedule,
         on_stored: Callable[[int], None],
         on_timed: Callable[[float, Instant], None] = lambda took_s, now: None,
@@ -136,7 +136,7 @@ class LogWorker:
         self._is_closed = False
 
     def restore(
-        self, cluster: bytes, on_loading: Callable[[int], None], on_restored: Callable[[ReplicaLog], None]
+        self, cluster: bytes, on_loading: Callable[[int], None], on_restored: Callable[[WriteAheadLog], None]
     ) -> None:
         """Restore the replicas in the thread. Call `write` only after `on_restored` was called.
 

@@ -27,7 +27,7 @@ logger = logging.getLogger("gimmal.node")
 
 _WRITE_BYTES: Final = 4 * 1024 * 1024
 _READING_PERCENT: Final = 80
-"""The part of `ReplicaLog.restore` that reads. The rest writes the log anew."""
+"""The part of `WriteAheadLog.restore` that reads. The rest writes the log anew."""
 
 _COPY_BEGINS: Final = append_frame([])
 """The first message of the copy that a start writes. No other Append is empty."""
@@ -76,7 +76,7 @@ class SegmentStorage(Protocol):
         """Sync and close the last segment."""
 
 
-class ReplicaLog:
+class WriteAheadLog:
     """The log of a node in `cluster`, which is empty until the node has one. Use `restore` before `append`.
 
     `is_deleted`: an earlier process has written a log, and its files are missing.

@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from gimmal.store.queues.message import Delivery, Failure, Message
-from gimmal.store.queues.ordering import Lanes, ReadyMessages
-from gimmal.store.queues.time_index import Timetable
+from gimmal.store.queues.ordering import MessageGroups, ReadyMessages
+from gimmal.store.queues.time_index import TimeIndex
 from gimmal.wire import limits
 
 FINISHED_MAX: Final = 10_000
@@ -27,7 +27,7 @@ _DOUBLINGS_MAX: Final = 40
 _SPREAD: Final = 2_654_435_761  # 2**32 / golden ratio: spreads the similar checksums of similar inputs
 
 
-_NO_TIMES: Final = Timetable()
+_NO_TIMES: Final = TimeIndex()
 _NONE_FINISHED: Final[OrderedDict[int, int]] = OrderedDict()
 """Stand for containers that are empty. They are never written to. An empty group takes half the memory with them."""
 
@@ -77,7 +77,7 @@ class Group:
         self.is_claimed = is_claimed
         self.ready = ReadyMessages()
         self.delayed = self.expiring = _NO_TIMES
-        self.lanes = Lanes()
+        self.lanes = MessageGroups()
         self.deliveries: dict[int, Delivery] = {}
         self.held: dict[int, Delivery] = {}
         self.by_client: dict[bytes, dict[int, list[int]]] = {}
@@ -167,13 +167,13 @@ class Group:
     def delay(self, number: int, due_ms: int) -> None:
         """Make a message ready at a time."""
         if self.delayed is _NO_TIMES:
-            self.delayed = Timetable()
+            self.delayed = TimeIndex()
         self.delayed.add(number, due_ms)
 
     def expire_at(self, number: int, expires_ms: int) -> None:
         """Drop a message at a time, if it waits until then."""
         if self.expiring is _NO_TIMES:
-            self.expiring = Timetable()
+            self.expiring = TimeIndex()
         self.expiring.add(number, expires_ms)
 
     def withdraw(self, message: Message, now_ms: int) -> bool:
@@ -387,7 +387,7 @@ class Group:
 
     def shrink(self) -> None:
         """Free the memory of empty containers: the shard has no messages left."""
-        self.ready, self.lanes = ReadyMessages(), Lanes()
+        self.ready, self.lanes = ReadyMessages(), MessageGroups()
         self.delayed = self.expiring = _NO_TIMES
         for container in (self.deliveries, self.held, self.by_client, self.dead):
             container.clear()
@@ -408,13 +408,13 @@ class Group:
         kept.redelivered, kept.expired = self.redelivered, self.expired
         return kept
 
-    def take_apart(self) -> Iterator[int]:
+    def free(self) -> Iterator[int]:
         """Empty a deleted group, and yield the number of each message that it needed; 0 for other items."""
         while number := self.ready.take():
             yield number
-        yield from self.delayed.take_apart()
-        yield from self.lanes.take_apart()
-        for _ in self.expiring.take_apart():
+        yield from self.delayed.free()
+        yield from self.lanes.free()
+        for _ in self.expiring.free():
             yield 0
         for messages in (self.held, self.dead):
             while messages:

@@ -113,7 +113,7 @@ class ReadyMessages:
 # The order of messages that have the same group key.
 
 
-class Lanes:
+class MessageGroups:
     """The unsettled messages of each group key, in order. The first one can be delivered, those behind it wait.
 
     `waiting` counts those behind. A key with a single message has only its number here, which takes less memory.
@@ -166,7 +166,7 @@ class Lanes:
         for key, lane in self._lanes.items():
             yield key, (lane,) if isinstance(lane, int) else tuple(lane)
 
-    def take_apart(self) -> Iterator[int]:
+    def free(self) -> Iterator[int]:
         """Empty the lanes. Yield the number of each message behind another one, and 0 for the first ones."""
         while self._lanes:
             _, lane = self._lanes.popitem()

@@ -266,7 +266,7 @@ class Shard:
         """Add a group without a name to `deleted`. It takes `size_bytes` besides its messages."""
 
         def steps() -> Iterator[None]:
-            for number in group.take_apart():
+            for number in group.free():
                 if number:
                     self.settled((number,))
                 yield
@@ -276,7 +276,7 @@ class Shard:
         self.unfreed += 1
         deleted.add(steps())
 
-    def take_apart(self) -> Iterator[None]:
+    def free(self) -> Iterator[None]:
         """Free a deleted shard, one item in each step. Deleted groups of it were freed before."""
         pin, messages, dedup = self.footprint.pin, self.messages, self.dedup
         while messages:
@@ -286,7 +286,7 @@ class Shard:
             pin(-dedup_bytes(dedup.popitem()[0]))
             yield
         while self.groups:
-            for _ in self.groups.popitem()[1].take_apart():
+            for _ in self.groups.popitem()[1].free():
                 yield
             pin(-GROUP_BYTES)
         pin(-SHARD_BYTES)
@@ -325,7 +325,7 @@ class Queues:
         if shard is None:
             return False
         self.deleted_last = max(self.deleted_last, shard.last)
-        self.deleted.add(shard.take_apart())
+        self.deleted.add(shard.free())
         return True
 
     def discard(self) -> None:

@@ -13,7 +13,7 @@ _NUMBER_BITS: Final = 63
 _NUMBER: Final = (1 << _NUMBER_BITS) - 1
 
 
-class Timetable:
+class TimeIndex:
     """A time in Unix milliseconds for each of some messages.
 
     - `times`: the time of each message, by number.
@@ -116,7 +116,7 @@ class Timetable:
         block = self._blocks[whole] if whole < len(self._blocks) else []
         return whole, block[: bisect_left(block, after)]
 
-    def take_apart(self) -> Iterator[int]:
+    def free(self) -> Iterator[int]:
         """Empty the timetable, and yield the number of each message."""
         while self.times:
             yield self.times.popitem()[0]

@@ -32,9 +32,9 @@ class BackgroundStep(NamedTuple):
     ended: Call[Any] | None = None
 
 
-Plan: TypeAlias = Generator[Call[Any] | BackgroundStep, Any, T]
+Flow: TypeAlias = Generator[Call[Any] | BackgroundStep, Any, T]
 
-PlanFactory: TypeAlias = Callable[[Deliveries], Plan[T]]
+PlanFactory: TypeAlias = Callable[[Deliveries], Flow[T]]
 """Returns a new plan. Its argument is the delivery state of the client, which is new after a fork."""
 
 
