@@ -80,7 +80,7 @@ def cluster_info(core: ClientCore) -> Cluster:
     table = core.table
     assert table is not None, "a connected client has a table"
     led = Counter(row.leader for row in table.partitions)
-    held = Counter(name for row in table.partitions for name in row.holders)
+    held = Counter(name for row in table.partitions for name in row.assigned)
     in_sync = Counter(member.name for row in table.partitions for member in row.in_sync)
     return Cluster(
         id=table.cluster.hex(),

@@ -76,9 +76,9 @@ class JoinResponder:
         if row is not None and row.voter == node.voter and self._may_send(node.peer, _GENESIS_EVERY_S, now):
             self._outbox.append((node.peer, self._genesis()))
         else:
-            self.tell(node.peer, table, leader, now)
+            self.send(node.peer, table, leader, now)
 
-    def tell(self, address: str, table: Table | None, leader: str, now: float) -> None:
+    def send(self, address: str, table: Table | None, leader: str, now: float) -> None:
         """Send the cluster id, the leader of the meta group and some members to an address."""
         if self._may_send(address, _INFO_EVERY_S, now):
             self._outbox.append((address, ClusterInfo(*BLANK, leader, _peers(table))))
@@ -111,7 +111,7 @@ class JoinResponder:
         self._invite_at = now + _INVITE_EVERY_S
         for row in table.nodes if table is not None else ():
             if row.status == FENCED:
-                self.tell(row.peer, table, leader, now)
+                self.send(row.peer, table, leader, now)
 
     def drain(self) -> list[tuple[str, PeerMessage]]:
         """Return and clear the (peer address, message) pairs to send."""

@@ -133,7 +133,7 @@ class PartitionRow(NamedTuple):
     returned: tuple[ReturnedReplica, ...] = ()
 
     @property
-    def holders(self) -> tuple[str, ...]:
+    def assigned(self) -> tuple[str, ...]:
         """The nodes that have a replica or are getting one."""
         return (*self.replicas, *self.adding)
 

@@ -41,7 +41,7 @@ def successor(replica: Replica, row: tuple[int, int], name: str) -> Incarnation 
 
 
 def _others_in_sync(state: PartitionState, me: Incarnation) -> list[Incarnation]:
-    return [member for member in state.in_sync if member in state.holders and member != me]
+    return [member for member in state.in_sync if member in state.assigned and member != me]
 
 
 def has_left(replica_manager: ReplicaManager) -> bool:
@@ -54,7 +54,7 @@ def has_left(replica_manager: ReplicaManager) -> bool:
         if (
             replica.leader_state is not None
             and state is not None
-            and any(member != replica_manager.me for member in state.holders)
+            and any(member != replica_manager.me for member in state.assigned)
         ):
             return False
     return True

@@ -120,7 +120,7 @@ class FollowerHandler:
                 continue
             if replica.aligned_epoch == view.epoch:
                 del self._unaligned[replica]  # send it once more; if it is lost, the leader guesses again
-            if self._me in view.holders:
+            if self._me in view.assigned:
                 assert view.leader is not None
                 by_leader.setdefault(view.leader, []).append((replica.partition, view.epoch, replica.history()))
         for leader, histories in by_leader.items():

@@ -87,7 +87,7 @@ class PartitionState(NamedTuple):
 
     - `epoch`: the leader epoch; increases with each change of leader (Kafka KIP-101).
     - `version`: increases with each change of the row (Kafka's partition epoch).
-    - `holders`: the nodes that are assigned a replica and are not fenced, in their registered incarnation.
+    - `assigned`: the nodes that are assigned a replica and are not fenced, in their registered incarnation.
     - `in_sync`: the in-sync replicas (ISR). Nothing commits while there are fewer than `min_in_sync`.
     - `reset_epoch`: entries of lower epochs are void, because an operator or the configuration accepted data loss.
       Only the log of node `survivor` still counts; if that is empty, the partition has started empty.
@@ -97,7 +97,7 @@ class PartitionState(NamedTuple):
     epoch: int
     version: int
     leader: Incarnation | None
-    holders: tuple[Incarnation, ...]
+    assigned: tuple[Incarnation, ...]
     in_sync: tuple[Incarnation, ...]
     min_in_sync: int
     reset_epoch: int = 0
@@ -156,7 +156,7 @@ class LeaderState:
             self.pending_isr = None
         known = self.followers_by_member
         proposed = self.pending_isr.in_sync if self.pending_isr is not None else ()
-        members = dict.fromkeys((*view.holders, *view.in_sync, *proposed))
+        members = dict.fromkeys((*view.assigned, *view.in_sync, *proposed))
         self.followers_by_member = {
             member: known.get(member) or Progress(member, self.epoch_start) for member in members if member != self._me
         }
@@ -192,7 +192,7 @@ class LeaderState:
         return (
             progress.member not in self.view.in_sync
             and self.pending_isr is None
-            and progress.member in self.view.holders
+            and progress.member in self.view.assigned
             and progress.match >= commit
             and progress.match > self.epoch_start
         )

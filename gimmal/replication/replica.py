@@ -125,7 +125,7 @@ class Replica:
         assert before is None or view.epoch >= before.epoch, f"the epoch of partition {self.partition} went back"
         is_new_epoch = before is None or view.epoch > before.epoch
         self.epoch = view.epoch
-        self.source = view.leader if self.me in view.holders else None
+        self.source = view.leader if self.me in view.assigned else None
         self._discard_void_entries(view)
         abandoned = self.depose() if is_new_epoch or view.leader != self.me else []
         if view.leader == self.me:

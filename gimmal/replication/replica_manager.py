@@ -212,7 +212,7 @@ class ReplicaManager:
 
     # -- the table --------------------------------------------------------------------------------------------------
 
-    def see(self, partition: int, view: PartitionState, now: Instant) -> list[AbandonedProposals]:
+    def apply_state(self, partition: int, view: PartitionState, now: Instant) -> list[AbandonedProposals]:
         """Apply a newer row of a partition that is assigned to this node; return the proposals it has abandoned."""
         self._is_touched = True
         self.unassigned.pop(partition, None)
@@ -320,7 +320,7 @@ class ReplicaManager:
         self._is_touched = True
         self._transfers.begin(replica, target)
 
-    def tell(self, member: Incarnation, message: PeerMessage) -> None:
+    def send(self, member: Incarnation, message: PeerMessage) -> None:
         """Send a message of another component to a node with replicas, after the messages queued before."""
         message.destination = member.number
         self._outbox.append((member, message))

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import pytest
 
 from gimmal.cluster.meta.commands import Outcome
-from gimmal.cluster.meta.rows import least_in_sync
+from gimmal.cluster.meta.rows import min_in_sync
 from gimmal.cluster.table import ALIVE, COMPLETE, UNSYNCED
 from tests.slow import slow_after
 from tests.unit.meta_states import Meta
@@ -95,7 +95,7 @@ class Replicas:
     def commit(self) -> None:
         row = self.meta.row(0)
         members = [self.logs[member.name] for member in row.in_sync]
-        if row.leader is None or len(members) < least_in_sync(row):
+        if row.leader is None or len(members) < min_in_sync(row):
             return
         log = self.logs[row.leader]
         count = len(log)

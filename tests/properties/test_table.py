@@ -45,7 +45,7 @@ def changes(draw: Any, before: Table) -> Table:
         epoch = row.epoch + (leader != row.leader)
         partitions[number] = PartitionRow(leader, epoch, row.version + 1, row.replicas, members, changed_at=version)
     voters = tuple(draw(st.lists(st.sampled_from([f"{name}/a" for name in NAMES]), max_size=3, unique=True)))
-    needed = {name for row in partitions for name in (*row.holders, row.leader)}
+    needed = {name for row in partitions for name in (*row.assigned, row.leader)}
     removed = [name for name in sorted(row_by_name) if name not in needed and draw(st.booleans())]
     nodes = tuple(row_by_name[name] for name in sorted(row_by_name) if name not in removed)
     removed_at = version if any(before.node(name) for name in removed) else before.removed_at

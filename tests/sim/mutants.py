@@ -180,7 +180,7 @@ def _unchanged(original: Any) -> Any:
 
 
 def _of_any_epoch(original: Any) -> Any:
-    return lambda replica, leader, epoch: replica.view is not None and replica.me in replica.view.holders
+    return lambda replica, leader, epoch: replica.view is not None and replica.me in replica.view.assigned
 
 
 def _replica_faults(plan: Plan) -> Plan:

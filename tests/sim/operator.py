@@ -92,7 +92,7 @@ class Operator:
         table = self._world.checks.tables.newest(HOME)
         remaining = [host.name for host in self._world.hosts if not host.retired]
         for number, row in enumerate(table.partitions if table is not None else ()):
-            names = [host.name for host in self._world.hosts if host.name in row.holders and self._is_running(host)]
+            names = [host.name for host in self._world.hosts if host.name in row.assigned and self._is_running(host)]
             returned = {replica.name: replica.end for replica in row.returned if replica.name in names}
             is_waiting = any(member.name in remaining for member in row.eligible) or (returned and not row.eligible)
             if row.leader is None and names and not is_waiting:

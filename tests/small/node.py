@@ -52,7 +52,7 @@ class Node:
             if view is None:
                 abandoned += self.replica_manager.unassign(partition, now)
             else:
-                abandoned += self.replica_manager.see(partition, view, now)
+                abandoned += self.replica_manager.apply_state(partition, view, now)
         self.replica_manager.on_table(table.version, now)
         return abandoned
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from gimmal.cluster.meta import rows
-from gimmal.cluster.meta.rows import least_in_sync
+from gimmal.cluster.meta.rows import min_in_sync
 from gimmal.cluster.table import PartitionRow, Table
 from gimmal.replication import replica_manager
 from gimmal.replication.replica_manager import AbandonedProposals, ReplicaManager
@@ -26,7 +26,7 @@ def _completes_with(is_enough: Callable[[PartitionRow, int], bool]) -> Callable[
 
 
 def _least_of_target(row: PartitionRow, count: int) -> bool:
-    return count >= least_in_sync(row._replace(replicas=row.target))
+    return count >= min_in_sync(row._replace(replicas=row.target))
 
 
 def _whoever_leads(original: Any) -> Any:
@@ -58,7 +58,7 @@ def _dropped_early(original: Any) -> Any:
             is_removed = me.name in table.partitions[partition].removing
             if not is_removed:
                 yield partition, state
-            elif before is not None and me.name in before.partitions[partition].holders:
+            elif before is not None and me.name in before.partitions[partition].assigned:
                 yield partition, None
 
     return partition_states

@@ -12,7 +12,7 @@
 from typing import Any
 
 from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.rows import least_in_sync
+from gimmal.cluster.meta.rows import min_in_sync
 from gimmal.cluster.table import PartitionRow, Table
 from gimmal.types import Incarnation
 from tests.sim.violation import require
@@ -37,8 +37,8 @@ class RowChecks:
 
     def _check_epoch(self, partition: int, old: PartitionRow, new: PartitionRow, text: str) -> None:
         departed = self._departed[partition]
-        returning = [name for name in new.holders if name in departed and name not in old.holders]
-        departed |= dict.fromkeys(name for name in old.holders if name not in new.holders)
+        returning = [name for name in new.assigned if name in departed and name not in old.assigned]
+        departed |= dict.fromkeys(name for name in old.assigned if name not in new.assigned)
         if new.epoch > old.epoch:
             is_needed = new.leader != old.leader or bool(returning) or len(departed) > _DEPARTED_MAX
             require(is_needed or old.is_lost, "epochs", f"for no reason, {text}")
@@ -68,19 +68,19 @@ def _removed(old: PartitionRow, partition: int, command: tuple[Any, ...]) -> lis
 def _check_valid(row: PartitionRow, text: str) -> None:
     names = [member.name for member in (*row.in_sync, *row.eligible)]
     is_valid = (
-        len(dict.fromkeys(row.holders)) == len(row.holders)
+        len(dict.fromkeys(row.assigned)) == len(row.assigned)
         and all(name in row.replicas for name in row.removing)
-        and all(name in row.holders for name in names)
+        and all(name in row.assigned for name in names)
         and len(dict.fromkeys(names)) == len(names)
         and (row.leader is None or row.leader in [member.name for member in row.in_sync])
     )
     require(is_valid, "a valid row", text)
-    require(not row.eligible or len(row.in_sync) < least_in_sync(row), "ELR emptied", text)
+    require(not row.eligible or len(row.in_sync) < min_in_sync(row), "ELR emptied", text)
 
 
 def _check_in_sync(old: PartitionRow, new: PartitionRow, removed: list[Incarnation], text: str) -> None:
     kept = [member for member in old.in_sync if member not in removed]
     kept_replicas = [member for member in kept if member.name in old.replicas]
     is_kept = len(new.in_sync) >= min(len(new.replicas), len(kept_replicas))
-    is_writable = len(new.in_sync) >= least_in_sync(new) or len(kept) < least_in_sync(old)
+    is_writable = len(new.in_sync) >= min_in_sync(new) or len(kept) < min_in_sync(old)
     require(is_kept and is_writable, "no replica lost by a reassignment", text)

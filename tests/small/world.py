@@ -431,7 +431,7 @@ class World:
         other = self.nodes[self.recovering]
         return all(
             other.is_up and other.me in row.in_sync
-            if other.me.name in row.holders
+            if other.me.name in row.assigned
             else len(row.in_sync) + len(row.eligible) > 1
             for row in self.meta.table.partitions
         )

@@ -333,5 +333,5 @@ class Stage:
             return f"leads epoch {view.epoch}, {ready}{short}; counts on {counted}; committed is {replica.commit}"
         leader = view.leader.name if view.leader is not None else "nobody"
         aligned = "" if replica.aligned_epoch == view.epoch else ", not aligned"
-        listed = "" if replica.me in view.holders else ", not listed"
+        listed = "" if replica.me in view.assigned else ", not listed"
         return f"follows {leader} in epoch {view.epoch}{listed}{aligned}; committed is {replica.commit}"

@@ -18,17 +18,19 @@ def members(names: str) -> tuple[Incarnation, ...]:
     return tuple(map(life, names))
 
 
-def view(epoch: int, version: int, leader: str, in_sync: str, holders: str = "abc", least: int = 2) -> PartitionState:
+def view(
+    epoch: int, version: int, leader: str, in_sync: str, assigned: str = "abc", min_in_sync: int = 2
+) -> PartitionState:
     """Return the state of a partition whose nodes are all in their first incarnation."""
     leads = life(leader) if leader else None
-    is_under_replicated = len(in_sync) < len(holders)
+    is_under_replicated = len(in_sync) < len(assigned)
     return PartitionState(
         epoch,
         version,
         leads,
-        members(holders),
+        members(assigned),
         members(in_sync),
-        least,
+        min_in_sync,
         is_under_replicated=is_under_replicated,
     )
 
@@ -48,10 +50,10 @@ class Copies:
     def replica(self, name: str, partition: int = 0) -> Replica:
         return self.replica_manager[name].replicas[partition]
 
-    def see(self, row: PartitionState, names: str = "", partition: int = 0) -> None:
+    def apply_state(self, row: PartitionState, names: str = "", partition: int = 0) -> None:
         """Apply a partition state on some nodes, by default on all. Its version is used as the table version."""
         for name in names or self.replica_manager:
-            self.replica_manager[name].see(partition, row, self.now)
+            self.replica_manager[name].apply_state(partition, row, self.now)
             self.replica_manager[name].on_table(row.version, self.now)
 
     def write(self, name: str, count: int = 1, partition: int = 0) -> None:

@@ -62,7 +62,7 @@ class RebalancedCluster(Meta):
             before = self.table.partitions
             assert self.do(*command).value == len(command[1]), "the meta group refused a proposed row"
             self.moved += sum(
-                len({*row.adding} - {*old.holders}) for old, row in zip(before, self.table.partitions, strict=True)
+                len({*row.adding} - {*old.assigned}) for old, row in zip(before, self.table.partitions, strict=True)
             )
             self.rebalancer.on_decided(command)
         for partition, target in self.rebalancer.due_transfers(self.table, {}, self.now):
@@ -76,7 +76,7 @@ class RebalancedCluster(Meta):
         alive = {node.name for node in self.table.nodes if node.status == ALIVE}
         for number, row in enumerate(self.table.partitions):
             in_sync = {member.name for member in row.in_sync}
-            ready = [name for name in row.holders if name in in_sync or (name in alive and name not in self.slow)]
+            ready = [name for name in row.assigned if name in in_sync or (name in alive and name not in self.slow)]
             if row.leader is not None and len(ready) > len(in_sync):
                 self.alter(number, "".join(ready), number=self.index)
 

@@ -110,7 +110,7 @@ class ReplicaGroup:
                 if state is None:
                     abandoned = replica_manager.unassign(partition, self.instant())
                 else:
-                    abandoned = replica_manager.see(partition, state, self.instant())
+                    abandoned = replica_manager.apply_state(partition, state, self.instant())
                 for _, tickets in abandoned:
                     self.undecided += tickets
             replica_manager.on_table(self.version, self.instant())
@@ -120,7 +120,7 @@ class ReplicaGroup:
         """Return the partition states for a node; None for a partition that is no longer assigned to it."""
         alive = {name: incarnation for name, incarnation in self.incarnations.items() if name not in self.fenced}
         for partition, row in self.rows.items():
-            if name in row.holders:
+            if name in row.assigned:
                 yield partition, partition_state(row, alive)
             elif partition in self.replica_manager[name].replicas:
                 yield partition, None

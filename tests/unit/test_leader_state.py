@@ -13,8 +13,8 @@ def members(names: str) -> tuple[Incarnation, ...]:
     return tuple(LIVES[name] for name in names.split())
 
 
-def view(in_sync: str, holders: str = "n1 n2 n3", version: int = 1, least: int = 2) -> PartitionState:
-    return PartitionState(5, version, N1, members(holders), members(in_sync), least)
+def view(in_sync: str, assigned: str = "n1 n2 n3", version: int = 1, min_in_sync: int = 2) -> PartitionState:
+    return PartitionState(5, version, N1, members(assigned), members(in_sync), min_in_sync)
 
 
 def leader_state(first: PartitionState, epoch_start: int = 0) -> LeaderState:
@@ -67,7 +67,7 @@ def test_nothing_commits_without_an_entry_of_this_epoch(epoch_start: int, commit
 
 
 def test_a_single_replica_commits_its_log_if_the_minimum_is_one() -> None:
-    leader = leader_state(view("n1", "n1", least=1))
+    leader = leader_state(view("n1", "n1", min_in_sync=1))
     assert (leader.followers, leader.required_acks, leader.committed(3)) == ((), (), 3)
 
 

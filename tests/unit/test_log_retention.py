@@ -16,13 +16,13 @@ def group(monkeypatch: pytest.MonkeyPatch) -> Copies:
     monkeypatch.setattr(snapshot_transfer, "CHUNKS_AHEAD", 1)
     group = Copies(log_bytes=LOG_BYTES)
     for partition in (0, 1):
-        group.see(view(1, 1, "a", "abc"), partition=partition)
+        group.apply_state(view(1, 1, "a", "abc"), partition=partition)
         group.write("a", 200, partition)
         group.settle(0.2)
-        group.see(view(1, 2, "a", "ab", holders="ab"), "ab", partition)  # c is fenced
+        group.apply_state(view(1, 2, "a", "ab", assigned="ab"), "ab", partition)  # c is fenced
     group.replica_manager["c"] = Copies("c").replica_manager["c"]
     for partition in (0, 1):
-        group.see(view(1, 3, "a", "ab"), partition=partition)
+        group.apply_state(view(1, 3, "a", "ab"), partition=partition)
     return group
 
 
@@ -59,8 +59,8 @@ def test_a_leader_keeps_all_entries_behind_a_snapshot_that_it_sends(group: Copie
 
 
 def test_the_entries_kept_for_a_snapshot_are_limited(group: Copies) -> None:
-    group.see(
-        view(1, 4, "a", "ab", holders="ab"), "ab", partition=1
+    group.apply_state(
+        view(1, 4, "a", "ab", assigned="ab"), "ab", partition=1
     )  # else c receives the snapshot of partition 1 first
     assert len(snapshots(group, 100, 5)) > 1, "the transfer was restarted: the memory limit has priority"
     group.settle(5.0)
@@ -77,7 +77,7 @@ def test_a_log_is_compacted_when_the_follower_has_caught_up(group: Copies) -> No
 def test_a_log_is_compacted_when_the_follower_is_fenced(group: Copies) -> None:
     snapshots(group, 3, 1)
     for partition in (0, 1):
-        group.see(view(1, 4, "a", "ab", holders="ab"), "ab", partition)
+        group.apply_state(view(1, 4, "a", "ab", assigned="ab"), "ab", partition)
     group.write("a", 200)
     group.settle(0.2)
     assert group.replica_manager["a"].facts()["log_bytes"] <= LOG_BYTES

@@ -67,7 +67,7 @@ def test_a_change_of_a_node_changes_all_rows_that_name_it(field: str, change: di
     ((number, view),) = partition_states(with_node(before, "n4", **change), N1, before)
     assert view is not None
     assert (number, view.version) == (0, 4)
-    assert view.holders == (N1, N2, N3, *((Incarnation("n4", 9),) if "incarnation" in change else ()))
+    assert view.assigned == (N1, N2, N3, *((Incarnation("n4", 9),) if "incarnation" in change else ()))
 
 
 def test_a_change_of_another_node_changes_nothing() -> None:
@@ -78,13 +78,13 @@ def test_a_fenced_node_holds_no_replica_although_the_row_names_it() -> None:
     fenced = with_node(TABLE, "n3", status=FENCED)
     ((_, view),) = partition_states(fenced, N1, TABLE)
     assert view is not None
-    assert view.holders == (N1, N2)
+    assert view.assigned == (N1, N2)
 
 
 def test_a_new_replica_is_held_and_does_not_count_towards_the_minimum() -> None:
     ((_, view),) = partition_states(changed(TABLE, 0, adding=("n4",)), N4, TABLE)
     assert view is not None
-    assert (view.holders, view.min_in_sync) == ((N1, N2, N3, N4), 2)
+    assert (view.assigned, view.min_in_sync) == ((N1, N2, N3, N4), 2)
 
 
 @pytest.mark.parametrize(("count", "least"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)])
@@ -100,7 +100,7 @@ def test_the_leader_is_the_incarnation_that_is_in_sync() -> None:
     ((_, view),) = partition_states(reborn, N3, TABLE)
     assert view is not None
     assert view.leader == N1, "the row names the incarnation, and the next one does not lead"
-    assert view.holders[0] == Incarnation("n1", 9)
+    assert view.assigned[0] == Incarnation("n1", 9)
     ((_, view),) = partition_states(changed(TABLE, 0, leader=None), N3, TABLE)
     assert view is not None
     assert view.leader is None
@@ -109,4 +109,4 @@ def test_the_leader_is_the_incarnation_that_is_in_sync() -> None:
 def test_a_leader_that_is_replaced_leads_until_another_one_does() -> None:
     ((_, view),) = partition_states(changed(TABLE, 0, adding=("n4",), removing=("n1",)), N1, TABLE)
     assert view is not None
-    assert (view.leader, view.holders) == (N1, (N1, N2, N3, N4))
+    assert (view.leader, view.assigned) == (N1, (N1, N2, N3, N4))

@@ -259,7 +259,7 @@ def test_partitions_with_the_fewest_in_sync_replicas_move_first() -> None:
     cluster = RebalancedCluster("abcd", 512)
     cluster.wait(2)
     cluster.fence("b")
-    repaired = [number for number, row in enumerate(cluster.table.partitions) if "b" in row.holders]
+    repaired = [number for number, row in enumerate(cluster.table.partitions) if "b" in row.assigned]
     weakest = repaired[-5:]
     cluster.skip(LOST - 1)
     cluster.slow = "acd"

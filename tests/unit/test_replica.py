@@ -22,10 +22,10 @@ def view(
     epoch: int,
     version: int,
     leader: Incarnation | None = N1,
-    holders: tuple[Incarnation, ...] = (N1, N2, N3),
+    assigned: tuple[Incarnation, ...] = (N1, N2, N3),
     in_sync: tuple[Incarnation, ...] = (N1, N2, N3),
 ) -> PartitionState:
-    return PartitionState(epoch, version, leader, holders, in_sync, len(holders) // 2 + 1)
+    return PartitionState(epoch, version, leader, assigned, in_sync, len(assigned) // 2 + 1)
 
 
 def see(replica: Replica, seen: PartitionState, now_ms: int = 1_000) -> list[Any]:

@@ -27,14 +27,14 @@ def test_a_leader_without_enough_in_sync_replicas_sends_the_snapshot_that_adds_o
     leader, follower = ReplicaManager(N1, log_bytes=1), ReplicaManager(N2, log_bytes=1)
     view = PartitionState(1, 1, N1, (N1, N2), (N1, N2), min_in_sync=2)
     for replica_manager in (leader, follower):
-        replica_manager.see(0, view, Instant(0.0, 0))
+        replica_manager.apply_state(0, view, Instant(0.0, 0))
     exchange(leader, follower, 0.0)
     leader.propose(leader.replicas[0], None, (0, 0, 0), COMMAND, 0)
     exchange(leader, follower, 1.0)
     assert leader.replicas[0].log.base == leader.replicas[0].commit == 2
     restarted = ReplicaManager(N2_AGAIN)
     for replica_manager in (leader, restarted):
-        replica_manager.see(0, PartitionState(2, 2, N1, (N1, N2_AGAIN), (N1,), min_in_sync=2), Instant(2.0, 0))
+        replica_manager.apply_state(0, PartitionState(2, 2, N1, (N1, N2_AGAIN), (N1,), min_in_sync=2), Instant(2.0, 0))
     exchange(leader, restarted, 2.0)
     request = leader.alter_queue.take()
     assert request is not None

@@ -18,7 +18,7 @@ SMALL_LOG_BYTES = 1_000
 def led_by_a(log_bytes: int = 1 << 20) -> Copies:
     """Return three in-sync replicas with a few entries; a leads."""
     group = Copies(log_bytes=log_bytes)
-    group.see(view(1, 1, "a", "abc"))
+    group.apply_state(view(1, 1, "a", "abc"))
     group.write("a", 3)
     group.settle(0.2)
     assert [group.replica(name).commit for name in "abc"] == [4, 4, 4]
@@ -27,7 +27,7 @@ def led_by_a(log_bytes: int = 1 << 20) -> Copies:
 
 def test_a_fenced_replica_appends_nothing() -> None:
     group = led_by_a()
-    group.see(view(1, 2, "a", "ab", holders="ab"), "c")
+    group.apply_state(view(1, 2, "a", "ab", assigned="ab"), "c")
     group.write("a")
     group.settle()
     assert group.replica("c").log.last == 4
@@ -37,19 +37,19 @@ def test_a_fenced_replica_appends_nothing() -> None:
 def test_a_leader_sends_no_snapshot_before_its_no_op_commits() -> None:
     group = led_by_a(SMALL_LOG_BYTES)
     group.write("a", 10)
-    group.see(view(1, 2, "a", "ab"))
+    group.apply_state(view(1, 2, "a", "ab"))
     group.settle(0.2)
     del group.replica_manager["c"]
     group.replica_manager["c"] = Copies("c").replica_manager["c"]  # c is empty, and all logs are compacted
     row = view(2, 3, "b", "ab")
-    group.see(row, "bc")
+    group.apply_state(row, "bc")
     group.settle()
     assert not group.replica("b").is_ready, "a does not have the new row and has not acknowledged the no-op"
     (histories,) = [packet for packet in _turned(group, "c", 0.4) if isinstance(packet[2], Histories)]
     group.deliver(histories)
     assert not [packet for packet in group.turn("b") if isinstance(packet[2], SnapshotChunk)]
     group.net.clear()
-    group.see(row, "a")
+    group.apply_state(row, "a")
     group.settle(1.0)
     assert group.replica("c").commit == group.replica("b").log.last
 
@@ -60,7 +60,7 @@ def test_a_leader_without_enough_in_sync_replicas_sends_snapshots_before_its_no_
     group.settle(0.2)
     for name in "ac":  # both are restarted: b is left and cannot commit alone
         group.replica_manager[name] = Copies(name).replica_manager[name]
-    group.see(view(2, 2, "b", "b"))
+    group.apply_state(view(2, 2, "b", "b"))
     group.settle(1.0)
     assert [group.replica(name).log.last for name in "abc"] == [15, 15, 15]
     request = group.replica_manager["b"].alter_queue.take()
@@ -70,13 +70,13 @@ def test_a_leader_without_enough_in_sync_replicas_sends_snapshots_before_its_no_
 
 def test_an_acknowledgement_of_an_older_epoch_is_ignored() -> None:
     group = Copies("ab")
-    group.see(view(1, 1, "a", "ab", holders="ab"))
+    group.apply_state(view(1, 1, "a", "ab", assigned="ab"))
     group.turn("a")
     group.deliver(group.net.pop())
     (late,) = group.turn("b")
     group.settle(1.0)
-    group.see(view(2, 2, "b", "ab", holders="ab"), "a")  # a stops its pipeline to b
-    group.see(view(3, 3, "a", "ab", holders="ab"), "a")
+    group.apply_state(view(2, 2, "b", "ab", assigned="ab"), "a")  # a stops its pipeline to b
+    group.apply_state(view(3, 3, "a", "ab", assigned="ab"), "a")
     group.net.clear()
     group.turn("a")
     group.deliver(late)
@@ -88,7 +88,7 @@ def test_an_unfenced_replica_sends_its_alignment_to_a_leader_that_dropped_its_pr
 ) -> None:
     monkeypatch.setattr(append_pipeline, "BATCH_BYTES", 1)
     group = led_by_a()
-    group.see(view(1, 2, "a", "ab"))
+    group.apply_state(view(1, 2, "a", "ab"))
     group.write("a", 3)
     while group.turn("a"):  # the entries reach b, the next leader, but not c
         for packet in group.net:
@@ -98,7 +98,7 @@ def test_an_unfenced_replica_sends_its_alignment_to_a_leader_that_dropped_its_pr
         for packet in group.turn("b"):
             group.deliver(packet)
         group.net.clear()
-    group.see(view(2, 3, "b", "ab"))
+    group.apply_state(view(2, 3, "b", "ab"))
     (histories,) = [packet for packet in group.turn("c") if isinstance(packet[2], Histories)]
     group.deliver(histories)
     group.net.clear()
@@ -107,8 +107,8 @@ def test_an_unfenced_replica_sends_its_alignment_to_a_leader_that_dropped_its_pr
     group.net.clear()
     assert group.replica("c").aligned_epoch == 2
     assert group.replica("c").log.last == 5, "b had 7 entries when it became leader"
-    group.see(view(2, 4, "b", "ab", holders="ab"), "b")
-    group.see(view(2, 5, "b", "ab"))
+    group.apply_state(view(2, 4, "b", "ab", assigned="ab"), "b")
+    group.apply_state(view(2, 5, "b", "ab"))
     group.settle(1.0)
     assert group.replica("c").log.last == group.replica("b").log.last == 8
 
@@ -117,11 +117,11 @@ def test_a_replica_that_is_unfenced_in_the_same_epoch_needs_no_snapshot() -> Non
     group = led_by_a(SMALL_LOG_BYTES)
     group.write("a", 10)
     group.settle(0.2)
-    group.see(view(1, 2, "a", "ab", holders="ab"))
+    group.apply_state(view(1, 2, "a", "ab", assigned="ab"))
     group.write("a", 2)
     group.settle(0.2)
     assert group.replica("a").log.base > 1
-    group.see(view(1, 3, "a", "ab"))
+    group.apply_state(view(1, 3, "a", "ab"))
     sent = [packet[2] for packet in group.turn("a")]
     assert not [message for message in sent if isinstance(message, SnapshotChunk)]
     group.settle(0.2)
@@ -154,12 +154,12 @@ def test_a_malformed_snapshot_does_not_replace_a_replica(tree: Wire) -> None:
 
 def test_a_node_owes_no_acknowledgement_after_its_leader_has_changed() -> None:
     group = led_by_a()
-    group.see(view(1, 1, "a", "abc"), partition=1)
+    group.apply_state(view(1, 1, "a", "abc"), partition=1)
     group.settle(0.2)
     group.write("a")
     group.turn("a")
     group.net.clear()
-    group.see(view(2, 2, "b", "abc"))  # the messages that a has sent get no acknowledgement
+    group.apply_state(view(2, 2, "b", "abc"))  # the messages that a has sent get no acknowledgement
     group.settle(0.5)
     alter_queue = group.replica_manager["a"].alter_queue
     while (request := alter_queue.take()) is not None:  # b and c did not respond for a while; the meta group refuses
@@ -170,12 +170,12 @@ def test_a_node_owes_no_acknowledgement_after_its_leader_has_changed() -> None:
 
 def test_a_leader_that_commits_alone_limits_the_log_it_keeps_for_a_learner() -> None:
     group = Copies("ab", log_bytes=SMALL_LOG_BYTES)
-    group.see(view(1, 1, "a", "a", holders="ab", least=1), "a")
+    group.apply_state(view(1, 1, "a", "a", assigned="ab", min_in_sync=1), "a")
     group.write("a", 50)
     group.turn("a")
     assert group.replica("a").commit == 51
     assert group.replica("a").log.size_bytes <= SMALL_LOG_BYTES
-    group.see(view(1, 1, "a", "a", holders="ab", least=1), "b")
+    group.apply_state(view(1, 1, "a", "a", assigned="ab", min_in_sync=1), "b")
     group.settle(1.0)
     assert group.replica("b").commit == 51
 
@@ -191,17 +191,17 @@ def test_a_learner_is_identified_by_its_registered_incarnation(has_copy: bool) -
     if has_copy:
         row_seen = seen[0]
         assert row_seen is not None
-        assert [member.name for member in row_seen.holders] == ["a", "b", "c"]
+        assert [member.name for member in row_seen.assigned] == ["a", "b", "c"]
 
 
 def _without_c() -> Copies:
     """Return three replicas; a leads and needs to send a snapshot to c, which is empty."""
     group = led_by_a(SMALL_LOG_BYTES)
-    group.see(view(1, 2, "a", "ab", holders="ab"), "ab")
+    group.apply_state(view(1, 2, "a", "ab", assigned="ab"), "ab")
     group.write("a", 10)
     group.settle(0.2)
     group.replica_manager["c"] = Copies("c").replica_manager["c"]  # empty
-    group.see(view(1, 3, "a", "ab"))
+    group.apply_state(view(1, 3, "a", "ab"))
     (histories,) = group.turn("c")
     group.deliver(histories)
     return group

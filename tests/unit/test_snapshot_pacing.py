@@ -17,8 +17,8 @@ def copies() -> Copies:
     """Partitions 0 to 9, led by a and in sync on a and b."""
     copies = Copies("abcde")
     for partition in range(10):
-        row = view(1, 1, "a", "ab", holders="abcde")
-        copies.see(row._replace(is_under_replicated=False), "ab", partition)
+        row = view(1, 1, "a", "ab", assigned="abcde")
+        copies.apply_state(row._replace(is_under_replicated=False), "ab", partition)
     copies.settle(0.1)
     return copies
 
@@ -55,7 +55,7 @@ class Sender:
 
 
 def under_replicated(copies: Copies, partition: int) -> None:
-    copies.see(view(1, 2, "a", "a", holders="abcde", least=1), "a", partition)
+    copies.apply_state(view(1, 2, "a", "a", assigned="abcde", min_in_sync=1), "a", partition)
 
 
 def test_a_turn_sends_one_chunk(copies: Copies) -> None:

@@ -63,7 +63,7 @@ def test_a_turn_deletes_one_replica() -> None:
     me, leader = Incarnation("n1", 1), Incarnation("n2", 1)
     manager = ReplicaManager(me)
     for partition in range(3):
-        manager.see(partition, PartitionState(1, 1, leader, (me, leader), (me, leader), 2), Instant(0.0, 0))
+        manager.apply_state(partition, PartitionState(1, 1, leader, (me, leader), (me, leader), 2), Instant(0.0, 0))
         manager.unassign(partition, Instant(1.0, 1_000))
     later = Instant(1.0 + DELETE_AFTER_S, 3_000)
     for left in (2, 1, 0):

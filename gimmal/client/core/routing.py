@@ -90,7 +90,7 @@ class Routes:
         table = self._table
         if table is None or self._network is None:
             return []
-        names = {name for partition in partitions for name in table.partitions[partition].holders}
+        names = {name for partition in partitions for name in table.partitions[partition].assigned}
         rows = [row for row in table.nodes if row.name in names]
         return [addresses.client for row in rows if (addresses := row.addresses(self._network)) is not None]
 

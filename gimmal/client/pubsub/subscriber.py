@@ -216,7 +216,7 @@ class Subscriber:
         if partition is None:
             rows = [row for row in self.table.nodes if row.status == ALIVE]
         else:
-            names = self.table.partitions[partition].holders
+            names = self.table.partitions[partition].assigned
             rows = [row for name in names if (row := self.table.node(name)) is not None]
         found = [row.addresses(self._network) for row in rows]
         nodes = tuple(dict.fromkeys(addresses.pubsub for addresses in found if addresses is not None))

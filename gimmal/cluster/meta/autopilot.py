@@ -44,7 +44,7 @@ def removal_commands(
     return [
         (commands.REMOVE_NODE, row.name, row.incarnation)
         for row in view.table.nodes
-        if is_due(row) and not any(row.name in partition.holders for partition in view.table.partitions)
+        if is_due(row) and not any(row.name in partition.assigned for partition in view.table.partitions)
     ]
 
 

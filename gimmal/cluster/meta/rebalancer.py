@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from gimmal.cluster.meta import commands, rows
 from gimmal.cluster.meta.balance import TRANSFERS_TO_NODE_MAX, LeaderBalancer, Move
 from gimmal.cluster.meta.parameters import AutopilotParameters
-from gimmal.cluster.meta.rows import least_in_sync
+from gimmal.cluster.meta.rows import min_in_sync
 from gimmal.cluster.table import ALIVE, FENCED, REBALANCE_ALL, REBALANCE_NONE, PartitionRow, Table
 from gimmal.hashing import Assignment, Member, Steps, planning
 from gimmal.wire import limits
@@ -125,8 +125,8 @@ class PlacementPlanner:
             return True
         if self._named[0] != table.version:
             named = {name for row in table.partitions for name in row.target}
-            stuck = [row for row in table.partitions if row.leader and len(row.in_sync) < least_in_sync(row)]
-            self._named = (table.version, frozenset(named), frozenset(name for row in stuck for name in row.holders))
+            stuck = [row for row in table.partitions if row.leader and len(row.in_sync) < min_in_sync(row)]
+            self._named = (table.version, frozenset(named), frozenset(name for row in stuck for name in row.assigned))
         _, named_nodes, urgent_nodes = self._named
         return name not in named_nodes or (name in urgent_nodes and fenced_for >= limits.urgent_after_s)
 
@@ -334,7 +334,7 @@ class Rebalancer:
 
     def _free_places(self, table: Table, replicas_max: Mapping[str, int]) -> dict[str, int]:
         """Return for how many more replicas each receiver has room. Those that will be removed still count."""
-        held = Counter(name for row in table.partitions for name in row.holders)
+        held = Counter(name for row in table.partitions for name in row.assigned)
         return {name: replicas_max.get(name, limits.PARTITIONS_MAX) - held[name] for name in self._receivers}
 
     def _next_replicas(self, table: Table, number: int, alive: Collection[str]) -> tuple[str, tuple[str, ...]]:
@@ -346,7 +346,7 @@ class Rebalancer:
         row, planned = table.partitions[number], self._plan[number]
         if table.rebalancing != REBALANCE_ALL and self._urgency(table, number)[0] != _REPAIR:
             return "rebalancing is limited to repairs", ()
-        if row.leader is None and any(name in alive for name in row.holders):
+        if row.leader is None and any(name in alive for name in row.assigned):
             return f"partition {number} has no leader", ()  # an operator may elect a live replica, not a new empty one
         complete = [member.name for member in (*row.in_sync, *row.eligible)]
         needed = [name for name in row.adding if name in complete and name not in planned]
@@ -406,7 +406,7 @@ class Rebalancer:
 
 
 def _added(row: PartitionRow, planned: tuple[str, ...]) -> list[str]:
-    return [name for name in planned if name not in row.holders]
+    return [name for name in planned if name not in row.assigned]
 
 
 def _blocker(table: Table, number: int, alive: Collection[str]) -> str:

@@ -22,7 +22,7 @@ Choice: TypeAlias = Callable[[Sequence[str]], str]
 """Chooses a leader from a non-empty list of node names."""
 
 
-def least_in_sync(row: PartitionRow) -> int:
+def min_in_sync(row: PartitionRow) -> int:
     """Return the minimal size of the ISR: more than half of the replicas. Nothing commits with fewer."""
     return len(row.replicas) // 2 + 1
 
@@ -53,7 +53,7 @@ def settled(row: PartitionRow) -> PartitionRow:
     They are empty if the ISR has its minimal size, because writes commit without them, and never have members of the
     ISR.
     """
-    if len(row.in_sync) >= least_in_sync(row):
+    if len(row.in_sync) >= min_in_sync(row):
         return row._replace(eligible=(), returned=())
     return row._replace(
         eligible=tuple(member for member in row.eligible if member not in row.in_sync),
@@ -90,7 +90,7 @@ def _with_returned_leader(row: PartitionRow, may_lead: Collection[str], choose: 
         return row
     alive = [replica for replica in row.returned if replica.name in may_lead]
     expected = len(row.eligible) + len(row.returned)
-    if len(alive) >= min(least_in_sync(row), expected) and any(replica.state == COMPLETE for replica in alive):
+    if len(alive) >= min(min_in_sync(row), expected) and any(replica.state == COMPLETE for replica in alive):
         return settled(row._replace(leader=best.name, epoch=row.epoch + 1, in_sync=(best.incarnation,)))
     if len(alive) == expected and best.state == UNSYNCED:
         return with_unclean_leader(row, best.incarnation)
@@ -111,7 +111,7 @@ def may_continue_unsynced(row: PartitionRow, may_lead: Collection[str]) -> bool:
 
     The replicas that are not back may have these writes. `ELECT_UNSYNCED` ends the wait.
     """
-    if row.leader is not None or sum(replica.name in may_lead for replica in row.returned) < least_in_sync(row):
+    if row.leader is not None or sum(replica.name in may_lead for replica in row.returned) < min_in_sync(row):
         return False
     best = most_complete(row, may_lead, min)
     return best is not None and best.state == UNSYNCED
@@ -140,7 +140,7 @@ def handed_over(row: PartitionRow, target: str) -> PartitionRow:
 def with_in_sync(row: PartitionRow, in_sync: Collection[Incarnation]) -> PartitionRow:
     """Return the row with the ISR that its leader has requested. Removed members may move to the ELR."""
     removed = [member for member in row.in_sync if member not in in_sync]
-    eligible = (*row.eligible, *removed) if len(in_sync) < least_in_sync(row) else row.eligible
+    eligible = (*row.eligible, *removed) if len(in_sync) < min_in_sync(row) else row.eligible
     return settled(row._replace(in_sync=in_order(row, in_sync), eligible=eligible))
 
 
@@ -185,7 +185,7 @@ def _may_drop(row: PartitionRow, added: Collection[str]) -> bool:
     in_sync = [member for member in row.in_sync if member.name not in added]
     return (
         row.leader not in added
-        and len(in_sync) >= min(len(row.in_sync), least_in_sync(row))
+        and len(in_sync) >= min(len(row.in_sync), min_in_sync(row))
         and not any(member.name in added for member in row.eligible)
         and not any(replica.name in added for replica in row.returned)
     )
@@ -201,5 +201,5 @@ def _without(row: PartitionRow, names: Collection[str]) -> PartitionRow:
 
 def in_order(row: PartitionRow, members: Collection[Incarnation]) -> tuple[Incarnation, ...]:
     """Return members in the order of the row's replicas, so that equal sets make equal rows."""
-    holders = row.holders
+    holders = row.assigned
     return tuple(sorted(members, key=lambda member: holders.index(member.name) if member.name in holders else -1))

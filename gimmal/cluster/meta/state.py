@@ -310,7 +310,7 @@ class MetaState:
         for partition, row in enumerate(self._partitions):
             if row.leader is not None or row.changed_at > version:
                 continue
-            names = [name for name in row.holders if name in may_lead]
+            names = [name for name in row.assigned if name in may_lead]
             if self._elect_incomplete(index, partition, may_lead):
                 continued += 1
             elif row.is_lost and names:
@@ -355,8 +355,8 @@ class MetaState:
         if row.leader is not None:
             outcome = Outcome.DONE if row.leader == name else Outcome.REFUSED
             return Result(outcome, row.epoch, f"partition {partition} is led by {row.leader}")
-        if name not in self._may_lead() or name not in row.holders:
-            replicas = ", ".join(row.holders)
+        if name not in self._may_lead() or name not in row.assigned:
+            replicas = ", ".join(row.assigned)
             reason = f"{name} is not alive or has no replica; replicas: {replicas}"
             return Result(Outcome.REFUSED, 0, f"cannot elect a leader of partition {partition}: {reason}")
         leader = Incarnation(name, self._nodes[name].incarnation)
@@ -371,7 +371,7 @@ class MetaState:
             row = self._partitions[partition] if partition < len(self._partitions) else None
             if row is None or row.version != version:
                 continue
-            if not all(name in row.holders or self._may_get_replicas(name) for name in names):
+            if not all(name in row.assigned or self._may_get_replicas(name) for name in names):
                 continue
             moved = rows.reassigned(row, names, self._departed.get(partition, frozenset()))
             if moved != row:
@@ -422,7 +422,7 @@ class MetaState:
         row = self._nodes.get(name)
         if row is None or row.incarnation != incarnation or row.status != FENCED:
             return Result(Outcome.REFUSED, 0, f"cannot remove {name}: incarnation {incarnation} is not fenced")
-        if row.voter in self._voters or any(name in partition.holders for partition in self._partitions):
+        if row.voter in self._voters or any(name in partition.assigned for partition in self._partitions):
             return Result(Outcome.REFUSED, 0, f"cannot remove {name}: it has a vote or replicas")
         del self._nodes[name]
         self._last_request_by_leader.pop(name, None)
@@ -435,7 +435,7 @@ class MetaState:
         if leader not in in_sync or len(dict.fromkeys(in_sync)) != len(in_sync):
             return False
         return all(
-            member in row.in_sync or (self._is_alive(member) and member.name in row.holders) for member in in_sync
+            member in row.in_sync or (self._is_alive(member) and member.name in row.assigned) for member in in_sync
         )
 
     # -- changes of rows ------------------------------------------------------------------------------------------
@@ -459,7 +459,7 @@ class MetaState:
         """Elect leaders for partitions without one that have a replica on node `name`, which has just returned."""
         may_lead = self._may_lead()
         for partition, row in enumerate(self._partitions):
-            if row.leader is None and name in row.holders:
+            if row.leader is None and name in row.assigned:
                 if row.is_lost and self._may_start_empty(row):
                     self._start_empty(index, partition, name)
                 else:
@@ -484,7 +484,7 @@ class MetaState:
         row = rows.completed(row)
         if row == before and not is_touched:
             return
-        departed = self._departed.get(partition, frozenset()).union(before.holders).difference(row.holders)
+        departed = self._departed.get(partition, frozenset()).union(before.assigned).difference(row.assigned)
         if row.epoch == before.epoch and len(departed) > _DEPARTED_MAX:
             row = row._replace(epoch=row.epoch + 1)
         self._departed.pop(partition, None)

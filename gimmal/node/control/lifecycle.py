@@ -202,7 +202,7 @@ class NodeLifecycle:
     def on_vote_request(self, message: messages.VoteRequest, leader: str, now: float) -> None:
         """Invite a candidate that was removed from the cluster while it was down. It registers as a new node."""
         if self.join_responder is not None and self._table is not None and self._table.node(message.sender) is None:
-            self.join_responder.tell(message.peer, self._table, leader, now)
+            self.join_responder.send(message.peer, self._table, leader, now)
 
     def on_genesis(self, message: messages.Genesis, now: float) -> list[Event]:
         """Process the first state of a new cluster. A node that knows a later one ignores it."""
@@ -226,7 +226,7 @@ class NodeLifecycle:
         )
         self._event_log.log_limited("warning", f"cluster {message.sender}", text, now)
         if isinstance(message, messages.MetaRequest | messages.Hello) and self.join_responder is not None:
-            self.join_responder.tell(peer_of(message), self._table, leader, now)
+            self.join_responder.send(peer_of(message), self._table, leader, now)
 
     def on_answer(self, message: messages.MetaReply | messages.HeartbeatReply, source: str, now: float) -> list[Event]:
         """Process a reply of the meta group from the node with peer address `source`."""

@@ -58,22 +58,24 @@ def partition_states(
     alive = {row.name: Incarnation(row.name, row.incarnation) for row in table.nodes if row.status == ALIVE}
     changed = frozenset(row.name for row in table.nodes if row.changed_at > since)
     for number, row in enumerate(table.partitions):
-        if row.changed_at <= since and (not changed or changed.isdisjoint(row.holders)):
+        if row.changed_at <= since and (not changed or changed.isdisjoint(row.assigned)):
             continue
-        if me.name in row.holders:
+        if me.name in row.assigned:
             yield number, partition_state(row, alive)
-        elif before is not None and me.name in before.partitions[number].holders:
+        elif before is not None and me.name in before.partitions[number].assigned:
             yield number, None
 
 
 def partition_state(row: PartitionRow, alive: dict[str, Incarnation]) -> PartitionState:
     """Return the state for a row. `alive` has the incarnations of all nodes that are not fenced, by name."""
-    holders = tuple(alive[name] for name in row.holders if name in alive)
+    assigned = tuple(alive[name] for name in row.assigned if name in alive)
     leader = next((member for member in row.in_sync if member.name == row.leader), None)
-    least = len(row.replicas) // 2 + 1
+    min_in_sync = len(row.replicas) // 2 + 1
     is_under_replicated = len(row.in_sync) < len(row.replicas)
     reset = row.reset_epoch, row.survivor
-    return PartitionState(row.epoch, row.version, leader, holders, row.in_sync, least, *reset, is_under_replicated)
+    return PartitionState(
+        row.epoch, row.version, leader, assigned, row.in_sync, min_in_sync, *reset, is_under_replicated
+    )
 
 
 # Decides which partitions this node serves as their leader, for one incarnation of the node.
@@ -141,7 +143,7 @@ class LedPartitions:
             if state is None:
                 self._stop_and_refuse(partition, self._replica_manager.unassign(partition, now))
                 continue
-            for replica, tickets in self._replica_manager.see(partition, state, now):
+            for replica, tickets in self._replica_manager.apply_state(partition, state, now):
                 self._refuse_undecided(replica, tickets)
             replica = self._replica_manager.replicas[partition]
             if replica.leader_state is None:
@@ -219,9 +221,9 @@ class LedPartitions:
             self.stop_serving(partition)
             self._replica_manager.transfer_leadership(replica, target)
             if last_seen.silences:
-                self._replica_manager.tell(successor, last_seen)
+                self._replica_manager.send(successor, last_seen)
             if last_sent.streams:
-                self._replica_manager.tell(successor, last_sent)
+                self._replica_manager.send(successor, last_sent)
 
     def on_transfer(self, sender: Incarnation, message: ConsumersLastSeen | ChannelsLastSent) -> None:
         """Store what the leader of a partition reports to the next one. Ignore other senders."""

@@ -445,7 +445,7 @@ class DataPlane:
     def _under_replicated_count(self) -> int:
         """Return how many partitions of this node lack an in-sync replica, here or on another node."""
         rows = self.table.partitions if self.table is not None else ()
-        return sum(len(row.in_sync) < len(row.replicas) and self.name in row.holders for row in rows)
+        return sum(len(row.in_sync) < len(row.replicas) and self.name in row.assigned for row in rows)
 
     def _count_filling(self) -> int:
         """Return how many replicas are being added to this node and are not in sync yet."""
