@@ -143,7 +143,7 @@ async def _queues(core: MeteredCore) -> list[str]:
             await asyncio.sleep(0)
             turn_at_s = read_clocks().seconds + _TURN_S
         try:
-            group = core.data.serving.partitions.served[partition].engine.queues.shards[key].groups[group_name]
+            group = core.data.serving.served[partition].engine.queues.shards[key].groups[group_name]
         except KeyError:
             continue
         count += 1
@@ -158,7 +158,7 @@ async def _queues(core: MeteredCore) -> list[str]:
 
 
 def _groups(core: MeteredCore) -> Iterator[tuple[int, bytes, bytes]]:
-    for partition, replica in core.data.serving.partitions.served.copy().items():
+    for partition, replica in core.data.serving.served.copy().items():
         for key, shard in replica.engine.queues.shards.copy().items():
             for name in list(shard.groups):
                 yield partition, key, name

@@ -26,7 +26,7 @@ from gimmal.cluster.raft.raft_log import AppendResult
 from gimmal.cluster.table import Table
 from gimmal.node import clocks
 from gimmal.node.control.meta_member import MetaMember
-from gimmal.node.data.handler import LedPartitions, OperationHandler
+from gimmal.node.data.handler import OperationHandler
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.replication.replica import Replica
 from gimmal.types import Incarnation
@@ -154,21 +154,21 @@ def _from_receipt(original: Any) -> Any:
 def _keeps_reading(original: Any) -> Any:
     """Reads go on while a leadership transfer is under way; writes have stopped."""
 
-    def transfer_leadership(partitions: LedPartitions, transfer: LeadershipTransfer) -> None:
-        stop, partitions.stop_serving = partitions.stop_serving, lambda partition: None  # type: ignore[method-assign]
-        original(partitions, transfer)
-        partitions.stop_serving = stop  # type: ignore[method-assign]
+    def transfer_leadership(handler: OperationHandler, transfer: LeadershipTransfer) -> None:
+        stop, handler.stop_serving = handler.stop_serving, lambda partition: None  # type: ignore[method-assign]
+        original(handler, transfer)
+        handler.stop_serving = stop  # type: ignore[method-assign]
 
     return transfer_leadership
 
 
 def _serves_while_leaving(original: Any) -> Any:
-    def serve(partitions: LedPartitions, replica: Replica) -> bool:
+    def serve(handler: OperationHandler, replica: Replica) -> bool:
         leader_state = replica.leader_state
         transferee = leader_state.transferee if leader_state is not None else ""
         if leader_state is not None:
             leader_state.transferee = ""
-        is_new: bool = original(partitions, replica)
+        is_new: bool = original(handler, replica)
         if leader_state is not None:
             leader_state.transferee = transferee
         return is_new
@@ -191,7 +191,7 @@ def _resumes(original: Any) -> Any:
                 asked_at.pop(replica, None)
             elif serving.now.seconds > asked_at.setdefault(replica, serving.now.seconds) + _PATIENCE_S:
                 leader_state.transferee = ""
-                serving.partitions.serve(replica)
+                serving.serve(replica)
 
     return tick
 
@@ -245,7 +245,7 @@ ABLATIONS: Final = (
     Ablation("no margin", ((fencing, "_LEASE_WAIT_S", _is(LEASE_S)),), "leases_drift"),
     Ablation(
         "reads served during a leadership transfer",
-        ((LedPartitions, "transfer_leadership", _keeps_reading), (LedPartitions, "serve", _serves_while_leaving)),
+        ((OperationHandler, "transfer_leadership", _keeps_reading), (OperationHandler, "serve", _serves_while_leaving)),
         "leases_give",
     ),
     Ablation("leader resumes after a transfer timeout", ((OperationHandler, "tick", _resumes),), "leases_give"),

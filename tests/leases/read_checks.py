@@ -66,7 +66,7 @@ class ReadChecks:
     def read_old(self, partition: int) -> None:
         """Read from all leaders of a partition in epochs before the latest."""
         for host in self._hosts:
-            if partition in host.core.data.serving.partitions.served:
+            if partition in host.core.data.serving.served:
                 replica = host.core.data.serving.replica_manager.replicas[partition]
                 if replica.epoch < self._ready[partition][0]:
                     self.read(host, partition)

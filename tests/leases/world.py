@@ -203,7 +203,7 @@ class World:
 
     def _read(self) -> None:
         host, partition = self.rng.choice(self.hosts), self.rng.randrange(PARTITIONS)
-        if partition in host.core.data.serving.partitions.served:
+        if partition in host.core.data.serving.served:
             host.time = self.time
             self.read_checks.read(host, partition)
             self.look(host, host.from_clients)
@@ -372,7 +372,7 @@ class World:
             serving = host.core.data.serving
             for replica, names in list(successors(serving.replica_manager)):
                 view = replica.view
-                if replica.partition in serving.partitions.served and view is not None and not host.hangs:
+                if replica.partition in serving.served and view is not None and not host.hangs:
                     target = self.rng.choice(names)
                     self.note(f"{host.name} transfers the leadership of partition {replica.partition} to {target}")
                     transfer = LeadershipTransfer(replica.partition, view.epoch, view.version, target)

@@ -104,7 +104,7 @@ class NodeInspector:
         return seconds < self._control.lease_until()
 
     def serves(self, partition: int) -> bool:
-        return partition in self._data.serving.partitions.served
+        return partition in self._data.serving.served
 
     def changed_replicas(self, known: Mapping[int, ReplicaState]) -> Sequence[ReplicaState]:
         changed, logs = [], self._logs

@@ -20,7 +20,7 @@ def left_behind(core: NodeCore) -> list[object]:
     data, control = core.data, core.control
     if not data.has_work:
         serving, replica_manager = data.serving, data.serving.replica_manager
-        found.append(serving.partitions.is_open and replica_manager.alter_queue.is_due)
+        found.append(serving.is_open and replica_manager.alter_queue.is_due)
         found += [data._outbox, data._complaints, data._table_responder.waiting, data.broadcaster.drain(data.header)]
         replica_manager._is_touched = True
         serving.tick()

@@ -3,7 +3,7 @@
 from random import Random
 
 from gimmal.cluster.table import Table
-from gimmal.node.data.handler import partition_states
+from gimmal.node.data.partition_states import partition_states
 from gimmal.replication.alter_partition import AlterPartitionRequest as IsrRequest
 from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.replica_manager import AbandonedProposals, ReplicaManager

@@ -461,7 +461,7 @@ class World:
 
 
 def _is_served(replica: Replica) -> bool:
-    """Return whether a node would serve the partition: see `LedPartitions.serve`."""
+    """Return whether a node would serve the partition: see `OperationHandler.serve`."""
     return replica.is_ready and replica.leader_state is not None and not replica.leader_state.transferee
 
 

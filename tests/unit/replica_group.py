@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from gimmal.cluster.meta import rows
 from gimmal.cluster.table import PartitionRow
-from gimmal.node.data.handler import partition_state
+from gimmal.node.data.partition_states import partition_state
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Committed, Replica

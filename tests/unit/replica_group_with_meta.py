@@ -5,7 +5,7 @@ from typing import Any
 
 from gimmal.cluster.meta import commands, rows
 from gimmal.cluster.table import ALIVE, Table
-from gimmal.node.data.handler import partition_states
+from gimmal.node.data.partition_states import partition_states
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica_manager import LOG_BYTES, ReplicaManager

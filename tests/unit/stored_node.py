@@ -77,7 +77,7 @@ class StoredNode:
         for _ in range(200):
             self.wait(_STEP_S)
             is_leased = self.core.control.lease_until() > self.seconds
-            if is_leased and len(self.core.data.serving.partitions.served) == PARTITIONS:
+            if is_leased and len(self.core.data.serving.served) == PARTITIONS:
                 return
         raise AssertionError(f"n1 does not serve: {self.core.control.facts()}")
 

@@ -51,7 +51,7 @@ def test_a_leader_that_is_elected_again_has_its_data() -> None:
     plane.adopt(FENCED_TABLE, 1, START)
     plane.adopt(BACK_TABLE, 1, START)
     assert execute(plane, get(b"k")) == [NEW + ONE]
-    assert {replica.epoch for replica in plane.serving.partitions.served.values()} == {3}
+    assert {replica.epoch for replica in plane.serving.served.values()} == {3}
 
 
 def test_keys_of_a_partition_that_is_led_again_expire() -> None:
@@ -78,7 +78,7 @@ def test_keys_of_a_partition_that_is_led_again_can_be_evicted() -> None:
 def test_eviction_skips_keys_of_partitions_without_a_leader() -> None:
     plane = new_core(MemoryLimits(max_entries=1, policy="lru"))
     execute(plane, set_(b"k"))
-    (home,) = [partition for partition, keys in plane.serving.partitions._keys.items() if keys.records]
+    (home,) = [partition for partition, keys in plane.serving._keys.items() if keys.records]
     one_lost = list(TABLE.partitions)
     one_lost[home] = FENCED_TABLE.partitions[home]
     plane.adopt(Table(TABLE.cluster, 2, TABLE.voters, TABLE.nodes, tuple(one_lost)), 1, START)

@@ -35,5 +35,5 @@ def test_messages_for_many_patterns_use_up_the_turn(node: Broadcaster) -> None:
     for _ in range(1_000):
         publisher.publish(0, (commands.PUBLISH, b"news", (b"a",)))
     must_delay = publisher.must_delay
-    publisher.end_turn()
+    publisher.reset_turn_limits()
     assert (must_delay, publisher.must_delay) == (True, False)

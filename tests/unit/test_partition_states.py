@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from gimmal.cluster.table import FENCED, PartitionRow, Table
-from gimmal.node.data.handler import partition_states
+from gimmal.node.data.partition_states import partition_states
 from gimmal.replication.leader_state import PartitionState
 from gimmal.types import Incarnation
 from tests.unit.tables import static_nodes, static_table, with_node

@@ -61,7 +61,7 @@ def test_one_client_cannot_use_up_all_sessions() -> None:
     ((_, reply),) = core.drain()
     assert isinstance(reply, Reply)
     (victim,) = reply.results
-    windows = core.serving.partitions.served[0].engine.sessions.write_sessions
+    windows = core.serving.served[0].engine.sessions.write_sessions
     for _ in range(30):
         execute(core, *[(commands.OPEN_SESSION,)] * 500)
         assert len(windows) <= limits.SESSIONS_PER_CLIENT_MAX + 1

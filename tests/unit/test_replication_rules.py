@@ -4,7 +4,7 @@ import pytest
 
 from gimmal.cluster.table import PartitionRow, Table
 from gimmal.errors import RemoteProtocolError
-from gimmal.node.data.handler import partition_states
+from gimmal.node.data.partition_states import partition_states
 from gimmal.replication import append_pipeline
 from gimmal.replication.snapshot_transfer import checksum
 from gimmal.wire.messages import Wire

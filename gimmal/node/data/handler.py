@@ -1,5 +1,9 @@
 """Executes the operations of clients on the replicas of one incarnation. It contains no protocol rules.
 
+A partition is served when the table names this node as its leader, the replica knows what is committed, and no
+leadership transfer has begun. Components that only a leader needs (expiry, eviction, the queue dispatcher and the
+broadcaster) start and stop together with the partition. A leader without a lease still serves.
+
 - A read is answered from committed state: at once under a lease, else when the followers have confirmed the leader.
   The same holds for publishing.
 - A write is proposed to the log and answered when it has committed.
@@ -15,12 +19,13 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from gimmal.cluster.lease import LEASE_S
-from gimmal.cluster.table import ALIVE, PartitionRow, Table
+from gimmal.cluster.table import Table
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.node.clients import Replies
 from gimmal.node.cluster_clock import HybridClock
 from gimmal.node.data.expiry import Expiry, expire_if_due
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
+from gimmal.node.data.partition_states import partition_states
 from gimmal.node.data.purgatory import RETRY_EVERY_S, Admission, DelayedOperations, Publisher
 from gimmal.node.data.scans import DigestResponder, Scanner, StateReaders
 from gimmal.node.data.sessions import IdleSessions, SessionQuota
@@ -28,7 +33,6 @@ from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.node.queues.dispatcher import QueueDispatcher, QueueProposal
 from gimmal.replication import controlled_shutdown
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
-from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import AbandonedProposals, ReplicaManager
 from gimmal.store.keys import Keys, Refused
@@ -43,47 +47,18 @@ from gimmal.wire.peer_messages import ChannelsLastSent, ConsumersLastSeen, PeerM
 if TYPE_CHECKING:
     from random import Random
 
-# Converts the table rows of the partitions on one node to `PartitionState`.
+_EXPIRIES_PER_TICK: Final = 512
+_CHECK_WALL_CLOCK_S: Final = 1.0
+"""Expiry is due by the wall clock, and the timer runs by another one. So the timer never waits longer than this."""
 
+_TIMER: Final = (0, 0, 0)
+"""The session, number and floor of a command that no client has sent."""
 
-def partition_states(
-    table: Table, me: Incarnation, before: Table | None
-) -> Iterator[tuple[int, PartitionState | None]]:
-    """Yield (partition, state) for each partition of a node that has changed since the table `before`.
-
-    The state is None if the partition is not assigned to the node any more. A row has changed if it was written since,
-    or names a node whose own row was.
-    """
-    since = before.version if before is not None else 0
-    alive = {row.name: Incarnation(row.name, row.incarnation) for row in table.nodes if row.status == ALIVE}
-    changed = frozenset(row.name for row in table.nodes if row.changed_at > since)
-    for number, row in enumerate(table.partitions):
-        if row.changed_at <= since and (not changed or changed.isdisjoint(row.assigned)):
-            continue
-        if me.name in row.assigned:
-            yield number, partition_state(row, alive)
-        elif before is not None and me.name in before.partitions[number].assigned:
-            yield number, None
-
-
-def partition_state(row: PartitionRow, alive: dict[str, Incarnation]) -> PartitionState:
-    """Return the state for a row. `alive` has the incarnations of all nodes that are not fenced, by name."""
-    assigned = tuple(alive[name] for name in row.assigned if name in alive)
-    leader = next((member for member in row.in_sync if member.name == row.leader), None)
-    min_in_sync = len(row.replicas) // 2 + 1
-    is_under_replicated = len(row.in_sync) < len(row.replicas)
-    reset = row.reset_epoch, row.survivor
-    return PartitionState(
-        row.epoch, row.version, leader, assigned, row.in_sync, min_in_sync, *reset, is_under_replicated
-    )
-
-
-# Decides which partitions this node serves as their leader, for one incarnation of the node.
-#
-# A partition is served when the table names this node as its leader, the replica knows what is committed, and no
-# leadership transfer has begun. Components that only a leader needs (expiry, eviction, the queue dispatcher and the
-# broadcaster) are started and stopped here, together with the partition. Leases do not matter here: without a lease, a
-# leader still serves, and `OperationHandler` asks the followers before it answers a read.
+_TOO_MANY_SCANS: Final = "the limit of scans in one turn is reached; retry"
+_TOO_MANY_WRITES: Final = "too many writes wait for followers or the disk; retry"
+_TOO_MANY_SESSIONS: Final = "this client opens too many write sessions; retry"
+_TOO_MANY_PUBLISHED: Final = "too many messages wait to be compared with patterns; retry"
+_TOO_MANY_DELAYED: Final = "the new leader is not ready and its queue of delayed operations is full; retry"
 
 
 class WaitingRead(NamedTuple):
@@ -93,68 +68,83 @@ class WaitingRead(NamedTuple):
     operation: Operation
 
 
-class LedPartitions:
-    """The partitions that one incarnation serves as their leader.
-
-    `served` maps the number of each served partition to its replica. `is_open` is False while the node is not
-    registered: then it serves no partition. `table` is the last table that was applied.
-    """
+class OperationHandler:
+    """The replicas of one incarnation, and the operations on them. Results leave through `replies`."""
 
     def __init__(
         self,
         replica_manager: ReplicaManager,
+        *,
         memory_limits: MemoryLimits,
         replies: Replies,
         counters: Counter[str],
         clock: HybridClock,
         broadcaster: Broadcaster,
+        rng: "Random",
     ) -> None:
-        self.served: dict[int, Replica] = {}
-        self.table: Table | None = None
-        self.is_open = False
-        self.slots_per_partition = SLOTS
-        self._me = replica_manager.me
-        self._replica_manager = replica_manager
+        self.me = replica_manager.me
+        self.replica_manager = replica_manager
         self._replies = replies
         self._counters = counters
         self._clock = clock
         self._broadcaster = broadcaster
-        self._keys: dict[int, Keys] = {}
-        self._sessions: dict[int, Sessions] = {}
-        self._queues: dict[int, Queues] = {}
-        self.expiry: Final = Expiry(self._keys)
-        self.idle_sessions: Final = IdleSessions(self._sessions)
-        self.session_shares: Final = SessionQuota(self._sessions)
-        self.memory: Final = MemoryLimiter(
-            memory_limits, replica_manager.memory_usage or MemoryUsage(), self._keys, self._me.name
-        )
-        self.queue_dispatcher: Final = QueueDispatcher(self._queues, replies)
-        self.delayed_operations: Final = DelayedOperations(replies.memory.delayed)
+        self._rng = rng
+
+        self.now = Instant(0.0, 0)  # `DataPlane` sets it before each call
+        self.lease_until_s = -math.inf
+        self.is_leaving = False  # the node transfers all leaderships that another node can take
+        self.is_open = False  # False while the node is not registered
+        self.table: Table | None = None  # the last one that was applied
+        self._slots_per_partition = SLOTS
+
+        # These four have the same partitions: only `serve` and `stop_serving` change them. The components below keep
+        # references to them, so they are never replaced.
+        self.served: Final[dict[int, Replica]] = {}
+        self._keys: Final[dict[int, Keys]] = {}
+        self._sessions: Final[dict[int, Sessions]] = {}
+        self._queues: Final[dict[int, Queues]] = {}
+
+        memory_usage = replica_manager.memory_usage or MemoryUsage()
+        self.memory = MemoryLimiter(memory_limits, memory_usage, self._keys, self.me.name)
+        self.queue_dispatcher = QueueDispatcher(self._queues, replies)
+        self.digest_responder = DigestResponder(replica_manager)
+        self.delayed_operations = DelayedOperations(replies.memory.delayed)
+        self._expiry = Expiry(self._keys)
+        self._idle_sessions = IdleSessions(self._sessions)
+        self._session_quota = SessionQuota(self._sessions)
+        self._admission = Admission(self.me.name, self.memory, self.served, replies)
+        self._scanner = Scanner(self.served)
+        self._publisher = Publisher(broadcaster, replies.memory.delayed)
+        self._state_readers = StateReaders()
+        self._proposals: list[Iterator[QueueProposal]] = []  # of the queue dispatcher; the last one runs first
 
     # -- the table ----------------------------------------------------------------------------------------------
 
-    def apply_table(self, table: Table, now: Instant) -> list[int]:
-        """Apply a newer table that names this incarnation; return the partitions that are served from now on."""
+    def apply_table(self, table: Table) -> None:
+        """Apply a newer table that names this incarnation, and run the delayed operations of partitions now served."""
+        now = self.now
         was_open, self.is_open = self.is_open, True
-        self.slots_per_partition = self._broadcaster.slots_per_partition = SLOTS // len(table.partitions)
+        self._slots_per_partition = self._broadcaster.slots_per_partition = SLOTS // len(table.partitions)
         before, self.table = self.table, table
         started = []
-        for partition, state in partition_states(table, self._me, before):
+        for partition, state in partition_states(table, self.me, before):
             if state is None:
-                self._stop_and_refuse(partition, self._replica_manager.unassign(partition, now))
+                self._stop_and_refuse(partition, self.replica_manager.unassign(partition, now))
                 continue
-            for replica, tickets in self._replica_manager.apply_state(partition, state, now):
+            for replica, tickets in self.replica_manager.apply_state(partition, state, now):
                 self._refuse_undecided(replica, tickets)
-            replica = self._replica_manager.replicas[partition]
+            replica = self.replica_manager.replicas[partition]
             if replica.leader_state is None:
                 self._stop_and_refuse_delayed(partition)
             elif self.serve(replica):
                 started.append(partition)
         if not was_open:  # the registration may have been confirmed: the replicas are still those of this incarnation
-            self._replica_manager.alter_queue.on_lost()
-            started += [number for number, replica in self._replica_manager.replicas.items() if self.serve(replica)]
-        self._replica_manager.on_table(table.version, now)
-        return started
+            self.replica_manager.alter_queue.on_lost()
+            started += [number for number, replica in self.replica_manager.replicas.items() if self.serve(replica)]
+        self.replica_manager.on_table(table.version, now)
+        for partition in started:
+            self._run_delayed(partition)
+        self._take_committed()
 
     def suspend(self) -> None:
         """Serve no partition until the next `apply_table`: the node is not registered."""
@@ -164,8 +154,12 @@ class LedPartitions:
 
     def end(self) -> None:
         """Drop all replicas, and refuse the operations that wait for them: the incarnation has ended."""
-        for partition in list(self._replica_manager.replicas):
-            self._stop_and_refuse(partition, self._replica_manager.drop(partition))
+        for partition in list(self.replica_manager.replicas):
+            self._stop_and_refuse(partition, self.replica_manager.drop(partition))
+        for write in self._admission.take_all():
+            self._refuse_moved(write.peer, *write.operation[:2])
+        for peer, operation in self._publisher.take_all():
+            self._refuse_moved(peer, *operation[:2])
 
     # -- one partition ------------------------------------------------------------------------------------------
 
@@ -184,7 +178,7 @@ class LedPartitions:
         self._keys[partition] = replica.engine.keys
         self._sessions[partition] = replica.engine.sessions
         self._queues[partition] = replica.engine.queues
-        self.expiry.on_led(partition)
+        self._expiry.on_led(partition)
         self.memory.on_led(partition)
         self.queue_dispatcher.on_led(partition, replica.epoch)
         return True
@@ -193,16 +187,16 @@ class LedPartitions:
         """Stop serving a partition. Consumers that wait for its messages are refused with MOVED."""
         if self.served.pop(partition, None) is not None:
             del self._keys[partition], self._sessions[partition], self._queues[partition]
-            self.session_shares.on_not_led(partition)
+            self._session_quota.on_not_led(partition)
             self._broadcaster.stop_leading(partition)
             for request in self.queue_dispatcher.on_not_led(partition):
-                self.refuse_moved(request.peer, request.operation_number, partition)
+                self._refuse_moved(request.peer, request.operation_number, partition)
 
     def _stop_and_refuse_delayed(self, partition: int) -> None:
         """Stop serving a partition that has another leader, and refuse its delayed operations."""
         self.stop_serving(partition)
         for peer, operation in self.delayed_operations.take(partition):
-            self.refuse_moved(peer, operation[0], partition)
+            self._refuse_moved(peer, operation[0], partition)
 
     def _stop_and_refuse(self, partition: int, abandoned: list[AbandonedProposals]) -> None:
         """Stop serving a partition whose replica was dropped, and refuse all operations that wait for it."""
@@ -219,15 +213,15 @@ class LedPartitions:
             last_seen = self.queue_dispatcher.silences(partition, epoch)
             last_sent = self._broadcaster.last_sent(partition, version)
             self.stop_serving(partition)
-            self._replica_manager.transfer_leadership(replica, target)
+            self.replica_manager.transfer_leadership(replica, target)
             if last_seen.silences:
-                self._replica_manager.send(successor, last_seen)
+                self.replica_manager.send(successor, last_seen)
             if last_sent.streams:
-                self._replica_manager.send(successor, last_sent)
+                self.replica_manager.send(successor, last_sent)
 
-    def on_transfer(self, sender: Incarnation, message: ConsumersLastSeen | ChannelsLastSent) -> None:
+    def _on_transfer(self, sender: Incarnation, message: ConsumersLastSeen | ChannelsLastSent) -> None:
         """Store what the leader of a partition reports to the next one. Ignore other senders."""
-        replica = self._replica_manager.replicas.get(message.partition)
+        replica = self.replica_manager.replicas.get(message.partition)
         if replica is None or not replica.follows(sender, message.epoch):
             return
         if isinstance(message, ChannelsLastSent):
@@ -237,7 +231,7 @@ class LedPartitions:
 
     # -- refusals -----------------------------------------------------------------------------------------------
 
-    def refuse_moved(self, peer: bytes, number: int, partition: int) -> None:
+    def _refuse_moved(self, peer: bytes, number: int, partition: int) -> None:
         """Refuse an operation with MOVED, or with DATA_LOST if the partition has lost all in-sync replicas."""
         rows = self.table.partitions if self.table is not None else ()
         if partition < len(rows) and rows[partition].is_lost:
@@ -245,78 +239,19 @@ class LedPartitions:
             self._replies.refuse(peer, number, Refusal.DATA_LOST, text)
             return
         self._counters["moved"] += 1
-        self._replies.refuse(peer, number, Refusal.MOVED, f"{self._me.name} is not the leader of partition {partition}")
+        self._replies.refuse(peer, number, Refusal.MOVED, f"{self.me.name} is not the leader of partition {partition}")
 
     def _refuse_undecided(self, replica: Replica, tickets: list[Any]) -> None:
         """Refuse the operations whose commands were proposed and not committed when the leader was replaced."""
-        text = f"{self._me.name} was replaced as the leader of partition {replica.partition} before the write committed"
+        text = f"{self.me.name} was replaced as the leader of partition {replica.partition} before the write committed"
         for ticket in tickets:
             if type(ticket) is WaitingRead:
-                self.refuse_moved(ticket.peer, ticket.operation[0], replica.partition)
+                self._refuse_moved(ticket.peer, ticket.operation[0], replica.partition)
             elif type(ticket) is tuple:  # a consume request is refused by `stop_serving`
                 peer, number = ticket
                 self._replies.refuse(peer, number, Refusal.UNDECIDED, text)
 
-
-_EXPIRIES_PER_TICK: Final = 512
-_CHECK_WALL_CLOCK_S: Final = 1.0
-"""Expiry is due by the wall clock, and the timer runs by another one. So the timer never waits longer than this."""
-
-_TIMER: Final = (0, 0, 0)
-"""The session, number and floor of a command that no client has sent."""
-
-_TOO_MANY_SCANS: Final = "the limit of scans in one turn is reached; retry"
-_TOO_MANY_WRITES: Final = "too many writes wait for followers or the disk; retry"
-_TOO_MANY_SESSIONS: Final = "this client opens too many write sessions; retry"
-_TOO_MANY_PUBLISHED: Final = "too many messages wait to be compared with patterns; retry"
-_TOO_MANY_DELAYED: Final = "the new leader is not ready and its queue of delayed operations is full; retry"
-
-
-class OperationHandler:
-    """The replicas of one incarnation, and the operations on them. Results leave through `replies`.
-
-    The caller sets `rng` first, and `now` at the start of each turn. `lease_until_s` is the end of the node's lease.
-    With `is_leaving`, the node transfers all leaderships that another node can take.
-    """
-
-    def __init__(
-        self,
-        replica_manager: ReplicaManager,
-        memory_limits: MemoryLimits,
-        replies: Replies,
-        counters: Counter[str],
-        clock: HybridClock,
-        broadcaster: Broadcaster,
-    ) -> None:
-        self.me = replica_manager.me
-        self.rng: Random
-        self.now = Instant(0.0, 0)
-        self.lease_until_s = -math.inf
-        self.is_leaving = False
-        self.replica_manager = replica_manager
-        self.partitions = LedPartitions(replica_manager, memory_limits, replies, counters, clock, broadcaster)
-        self.delayed_operations = self.partitions.delayed_operations
-        self.queue_dispatcher = self.partitions.queue_dispatcher
-        self.digest_responder = DigestResponder(replica_manager)
-        self._expiry = self.partitions.expiry
-        self._idle_sessions = self.partitions.idle_sessions
-        self._session_shares = self.partitions.session_shares
-        self._memory = self.partitions.memory
-        self._admission = Admission(self.me.name, self._memory, self.partitions.served, replies)
-        self._replies = replies
-        self._counters = counters
-        self._scanner = Scanner(self.partitions.served)
-        self._publisher = Publisher(broadcaster, replies.memory.delayed)
-        self._state_readers = StateReaders()
-        self._proposals: list[Iterator[QueueProposal]] = []  # of the queue dispatcher; the last one runs first
-
     # -- nodes, time --------------------------------------------------------------------------------------------
-
-    def apply_table(self, table: Table) -> None:
-        """Apply a newer table that names this incarnation, and run the delayed operations of partitions now served."""
-        for partition in self.partitions.apply_table(table, self.now):
-            self._run_delayed(partition)
-        self._take_committed()
 
     def receive(self, message: PeerMessage) -> None:
         """Process a message about replicas from another node of this cluster.
@@ -326,7 +261,7 @@ class OperationHandler:
         """
         sender = Incarnation(message.sender, message.source)
         if isinstance(message, (ConsumersLastSeen, ChannelsLastSent)):
-            self.partitions.on_transfer(sender, message)
+            self._on_transfer(sender, message)
         else:
             self.replica_manager.receive(message, sender, self.now)
             self._take_committed()
@@ -345,7 +280,7 @@ class OperationHandler:
     def tick(self) -> None:
         """Run everything that is due."""
         now_ms = self.now.unix_ms
-        led = self.partitions.served
+        led = self.served
         if self._expiry.next_ms() <= now_ms:
             for partition, command in self._expiry.due(now_ms, _EXPIRIES_PER_TICK):
                 self._propose(led[partition], None, _TIMER, command)
@@ -358,12 +293,12 @@ class OperationHandler:
             self._propose_all(self.queue_dispatcher.tick(writable))
         if self.is_leaving:
             for transfer in controlled_shutdown.leadership_transfers(self.replica_manager):
-                self.partitions.transfer_leadership(transfer)
+                self.transfer_leadership(transfer)
         self.replica_manager.tick(self.now)
         self._take_committed()
         self.delayed_operations.tick(self.now.seconds)
         self._state_readers.tick(self.now.seconds)
-        if self._memory.tracks_use:
+        if self.memory.tracks_use:
             self._evict()
         if self.replica_manager.freeing or self._admission.waiting or self._publisher.delayed:
             self._continue_delayed()
@@ -376,14 +311,6 @@ class OperationHandler:
             self.on_operation(write.peer, write.operation)
         self._publish_delayed()
 
-    def end(self) -> None:
-        """Drop all replicas, and refuse the operations that wait for them: the incarnation has ended."""
-        self.partitions.end()
-        for write in self._admission.take_all():
-            self.partitions.refuse_moved(write.peer, *write.operation[:2])
-        for peer, operation in self._publisher.take_all():
-            self.partitions.refuse_moved(peer, *operation[:2])
-
     def next_deadline(self) -> float:
         """Return when to call `tick` next, by `Instant.seconds`."""
         if self._publisher.delayed or self.replica_manager.freeing:
@@ -391,7 +318,7 @@ class OperationHandler:
         due_s = self.queue_dispatcher.next_deadline()
         if self._admission.waiting:
             due_s = min(due_s, self.now.seconds + RETRY_EVERY_S)
-        if self.partitions.is_open:
+        if self.is_open:
             if self.replica_manager.alter_queue.is_due:
                 return -math.inf
             due_s = min(due_s, self.replica_manager.next_deadline())
@@ -409,30 +336,29 @@ class OperationHandler:
             or bool(self.delayed_operations)
             or bool(self._publisher.delayed)
             or bool(self.replica_manager.freeing)
-            or (not self.partitions.is_open and bool(self.replica_manager.replicas))
+            or (not self.is_open and bool(self.replica_manager.replicas))
         )
 
-    def end_turn(self) -> None:
-        """Reset the limits of one turn."""
-        self._scanner.end_turn()
-        self.digest_responder.end_turn()
-        self._publisher.end_turn()
+    def reset_turn_limits(self) -> None:
+        self._scanner.reset_turn_limits()
+        self.digest_responder.reset_turn_limits()
+        self._publisher.reset_turn_limits()
 
     def _take_committed(self) -> None:
         for committed in self.replica_manager.take_committed():
             self._on_committed(*committed)
         confirmed, refused = self.replica_manager.leader_verifier.take()
         for peer, operation in confirmed:
-            replica = self.partitions.served.get(operation[1])
+            replica = self.served.get(operation[1])
             if replica is None:
-                self.partitions.refuse_moved(peer, operation[0], operation[1])
+                self._refuse_moved(peer, operation[0], operation[1])
                 continue
             self._counters["reads_confirmed"] += 1
             self._answer(replica, peer, operation)
         for peer, operation in refused:
             held = self.replica_manager.replicas.get(operation[1])
             if held is None or held.leader_state is None:
-                self.partitions.refuse_moved(peer, operation[0], operation[1])
+                self._refuse_moved(peer, operation[0], operation[1])
             else:
                 self._refuse_not_enough(held, peer, operation[0])
 
@@ -445,13 +371,13 @@ class OperationHandler:
     def on_operation(self, peer: bytes, operation: Operation) -> bool:
         """Execute one operation, now or later; return whether it left work besides its reply."""
         number, partition, epoch, _, _, command = operation
-        replica = self.partitions.served.get(partition)
+        replica = self.served.get(partition)
         code = command[0]
         if replica is None or (epoch and epoch != replica.epoch):
             self._on_not_served(peer, operation)
             return True
         if not (
-            key_slot(command[1]) // self.partitions.slots_per_partition == partition
+            key_slot(command[1]) // self._slots_per_partition == partition
             if code in commands.ONE_KEY
             else self._keys_belong_to(partition, command)
         ):
@@ -500,8 +426,8 @@ class OperationHandler:
         command = operation[-1]
         if replica.engine.keys.expires_at_ms and self._waits_for_expiry(replica, peer, operation):
             return True
-        if self._memory.tracks_use:
-            self._memory.on_read(command)
+        if self.memory.tracks_use:
+            self.memory.on_read(command)
         self._replies.add_read(peer, operation[0], command[0], replica.read(command, self.now.unix_ms))
         return False
 
@@ -523,9 +449,9 @@ class OperationHandler:
     def _publish_delayed(self) -> None:
         """Publish what earlier turns had no time for, unless this node may have been replaced as the leader."""
         for peer, operation in self._publisher.take_delayed():
-            replica = self.partitions.served.get(operation[1])
+            replica = self.served.get(operation[1])
             if replica is None:
-                self.partitions.refuse_moved(peer, operation[0], operation[1])
+                self._refuse_moved(peer, operation[0], operation[1])
             elif self.now.seconds < self.lease_until_s:
                 self._replies.add(peer, operation[0], self._publisher.publish(replica.partition, operation[-1]))
             else:
@@ -536,11 +462,11 @@ class OperationHandler:
         number, partition, epoch, _, _, command = operation
         replica = self.replica_manager.replicas.get(partition)
         if replica is None or (epoch and epoch != replica.epoch):
-            self.partitions.refuse_moved(peer, number, partition)
+            self._refuse_moved(peer, number, partition)
         elif replica.leader_state is None:
             is_stale_read = not epoch and command[0] in commands.STALE_READS
-            if not (is_stale_read and replica.aligned_epoch and self.partitions.is_open):
-                self.partitions.refuse_moved(peer, number, partition)
+            if not (is_stale_read and replica.aligned_epoch and self.is_open):
+                self._refuse_moved(peer, number, partition)
             elif not self._keys_belong_to(partition, command):
                 self._refuse_wrong_partition(peer, number, partition)
             elif command[0] in commands.PAGED:
@@ -550,14 +476,14 @@ class OperationHandler:
             else:
                 self._replies.add_read(peer, number, command[0], replica.read(command, self.now.unix_ms))
         elif command[0] == commands.PUBLISH and replica.leader_state.transferee:
-            self.partitions.refuse_moved(peer, number, partition)  # a client does not resend it without a refusal
+            self._refuse_moved(peer, number, partition)  # a client does not resend it without a refusal
         elif not replica.leader_state.can_commit:
             self._refuse_not_enough(replica, peer, number)
         elif not self.delayed_operations.add(partition, peer, operation):
             self._refuse_overloaded(peer, number, _TOO_MANY_DELAYED)
 
     def _keys_belong_to(self, partition: int, command: Command) -> bool:
-        slots = self.partitions.slots_per_partition
+        slots = self._slots_per_partition
         return all(key_slot(key) // slots == partition for key in commands.keys_of(command))
 
     def _waits_for_expiry(self, replica: Replica, peer: bytes, operation: Operation) -> bool:
@@ -586,7 +512,7 @@ class OperationHandler:
     def _write(self, replica: Replica, peer: bytes, operation: Operation) -> None:
         number, _, _, session, floor, command = operation
         expires_at_s = self.delayed_operations.expires_at_s
-        if self._memory.is_limited and not self._admission.admits(replica, peer, operation, self.now, expires_at_s):
+        if self.memory.is_limited and not self._admission.admits(replica, peer, operation, self.now, expires_at_s):
             return
         disk = self.replica_manager.disk
         if not self._may_write(replica):
@@ -600,14 +526,14 @@ class OperationHandler:
             and not replica.engine.sessions.is_over(session, number)  # a retry needs only its reply
         ):
             self._replies.refuse(peer, number, Refusal.OUT_OF_DISK, f"{self.me.name}: {disk.refusal}")
-        elif command[0] == commands.OPEN_SESSION and not self._session_shares.may_open(replica.partition, peer):
+        elif command[0] == commands.OPEN_SESSION and not self._session_quota.may_open(replica.partition, peer):
             self._refuse_overloaded(peer, number, _TOO_MANY_SESSIONS)
         else:
             logged: Command | None = command
             if command[0] == commands.DELETE_PREFIX:
                 logged = self._scanner.found(replica, command, self.now.unix_ms)
             elif command[0] == commands.OPEN_SESSION:
-                logged = commands.OPEN_SESSION, self.rng.getrandbits(62) or 1
+                logged = commands.OPEN_SESSION, self._rng.getrandbits(62) or 1
             if logged is None:
                 self._refuse_overloaded(peer, number, _TOO_MANY_SCANS)
             else:
@@ -647,7 +573,7 @@ class OperationHandler:
                 self._proposals.pop()
             else:
                 partition, ticket, command = proposal
-                self._propose(self.partitions.served[partition], ticket, _TIMER, command)
+                self._propose(self.served[partition], ticket, _TIMER, command)
 
     def _on_committed(self, replica: Replica, ticket: Any, command: Command | None, result: Any) -> None:
         partition = replica.partition
@@ -658,14 +584,14 @@ class OperationHandler:
         elif type(ticket) is tuple:
             peer, number = ticket
             self._reply(peer, number, result)
-        if partition not in self.partitions.served:
-            if self.partitions.serve(replica):
+        if partition not in self.served:
+            if self.serve(replica):
                 self._run_delayed(partition)
             return
         if command is None:
             return  # a duplicate gets its stored reply and has no other effect
         if command[0] == commands.OPEN_SESSION and type(ticket) is tuple:
-            for _, close in tuple(self._session_shares.on_opened(partition, ticket[0], result)):
+            for _, close in tuple(self._session_quota.on_opened(partition, ticket[0], result)):
                 self._propose(replica, None, _TIMER, close)
         elif command[0] in queue_commands.CODES:
             may_write = self._may_write(replica)
@@ -673,14 +599,14 @@ class OperationHandler:
             self._propose_all(proposals)
         if replica.engine.keys.expires_at_ms:
             self._expiry.on_committed(partition, command)
-        if self._memory.tracks_use:
-            self._memory.on_committed(partition, command)
+        if self.memory.tracks_use:
+            self.memory.on_committed(partition, command)
             if ticket is not None:
                 self._evict()
 
     def _evict(self) -> None:
-        for partition, command in self._memory.victims():
-            self._propose(self.partitions.served[partition], None, _TIMER, command)
+        for partition, command in self.memory.victims():
+            self._propose(self.served[partition], None, _TIMER, command)
 
     # -- replies ------------------------------------------------------------------------------------------------
 

@@ -111,11 +111,15 @@ class DataPlane:
         me = Incarnation(self.name, incarnation)
         replica_manager = ReplicaManager(me, self._log_bytes, memory_usage, self._copy_rate)
         replica_manager.disk = self.disk
-        handler = OperationHandler(
-            replica_manager, self._memory_limits, self._replies, self.counters, self.clock, self.broadcaster
+        return OperationHandler(
+            replica_manager,
+            memory_limits=self._memory_limits,
+            replies=self._replies,
+            counters=self.counters,
+            clock=self.clock,
+            broadcaster=self.broadcaster,
+            rng=self._rng,
         )
-        handler.rng = self._rng
-        return handler
 
     # -- from the control plane -----------------------------------------------------------------------------------
 
@@ -134,13 +138,13 @@ class DataPlane:
         self.table = table
         self._filling_count = self._count_filling()
         if table is None or not incarnation:
-            self.serving.partitions.suspend()
+            self.serving.suspend()
         else:
             self.serving.apply_table(table)
 
     def _keeps_replicas(self, table: Table | None, incarnation: int) -> bool:
         """Return whether the present replicas stay valid. With incarnation 0 they do: it may be confirmed again."""
-        applied = self.serving.partitions.table
+        applied = self.serving.table
         is_same_cluster = applied is None or table is None or _shape(applied) == _shape(table)
         return is_same_cluster and incarnation in (0, self.serving.me.number)
 
@@ -152,7 +156,7 @@ class DataPlane:
     @property
     def leads_any(self) -> bool:
         """Whether this node serves any partition as its leader."""
-        return bool(self.serving.partitions.served)
+        return bool(self.serving.served)
 
     @property
     def replicas_max(self) -> int:
@@ -160,7 +164,7 @@ class DataPlane:
         if self.disk is not None and (self.disk.is_short or self.disk.is_slow(self._now.seconds)):
             return 0
         count = len(self.serving.replica_manager.replicas) - self._filling_count
-        return self.serving.partitions.memory.replicas_max(count)
+        return self.serving.memory.replicas_max(count)
 
     def _begin_work(self, now: Instant) -> None:
         self.has_work = True
@@ -264,7 +268,7 @@ class DataPlane:
         """Return and clear the (client, message) pairs to be sent."""
         if not self.has_work:
             return [*self._replies.drain()]
-        self.serving.end_turn()
+        self.serving.reset_turn_limits()
         if self._table_responder.waiting and self.table is not None:
             self._send_tables(self.table)
         outbox, self._outbox = self._outbox, []
@@ -327,7 +331,7 @@ class DataPlane:
         """Begin the leadership transfers that the meta group suggests."""
         self._begin_work(now)
         for transfer in transfers:
-            self.serving.partitions.transfer_leadership(transfer)
+            self.serving.transfer_leadership(transfer)
 
     def leave(self, now: Instant) -> None:
         """Begin to transfer all leaderships that another node can take."""
@@ -458,7 +462,7 @@ class DataPlane:
         replica_manager = self.serving.replica_manager
         footprint = replica_manager.footprint
         return {
-            "partitions_led": len(self.serving.partitions.served),
+            "partitions_led": len(self.serving.served),
             "partitions_held": len(replica_manager.replicas) - len(replica_manager.unassigned),
             "partitions_under_replicated": self._under_replicated_count(),
             "replicas_filling": self._filling_count,

@@ -217,7 +217,6 @@ class Publisher:
         self._memory.subtract(peer, size_of(operation))
         return peer, operation
 
-    def end_turn(self) -> None:
-        """Reset the limit of one turn."""
+    def reset_turn_limits(self) -> None:
         self._broadcaster.fan_out_cost = 0
         self._budget = limits.MATCHING_TURN_MAX

@@ -35,8 +35,7 @@ class Scanner:
         self._served = served
         self._steps_left = limits.SCAN_TURN_MAX
 
-    def end_turn(self) -> None:
-        """Reset the limit."""
+    def reset_turn_limits(self) -> None:
         self._steps_left = limits.SCAN_TURN_MAX
 
     def may_read(self, replica: Replica, command: Command) -> bool:
@@ -222,8 +221,7 @@ class DigestResponder:
         self._replica_manager = replica_manager
         self._budget = limits.DIGEST_TURN_MAX
 
-    def end_turn(self) -> None:
-        """Reset the limit of one turn."""
+    def reset_turn_limits(self) -> None:
         self._budget = limits.DIGEST_TURN_MAX
 
     def digests(self, first: int) -> tuple[int, tuple[tuple[int, int, int, bytes], ...]]:

@@ -1,0 +1,46 @@
+"""Converts the table rows of the partitions on one node to `PartitionState`."""
+
+from collections.abc import Iterator
+
+from gimmal.cluster.table import ALIVE, PartitionRow, Table
+from gimmal.replication.leader_state import PartitionState
+from gimmal.types import Incarnation
+
+
+def partition_states(
+    table: Table, me: Incarnation, before: Table | None
+) -> Iterator[tuple[int, PartitionState | None]]:
+    """Yield (partition, state) for each partition of a node that has changed since the table `before`.
+
+    The state is None if the partition is not assigned to the node any more. A row has changed if it was written since,
+    or names a node whose own row was.
+    """
+    since = before.version if before is not None else 0
+    alive = {row.name: Incarnation(row.name, row.incarnation) for row in table.nodes if row.status == ALIVE}
+    changed = frozenset(row.name for row in table.nodes if row.changed_at > since)
+    for number, row in enumerate(table.partitions):
+        if row.changed_at <= since and (not changed or changed.isdisjoint(row.assigned)):
+            continue
+        if me.name in row.assigned:
+            yield number, partition_state(row, alive)
+        elif before is not None and me.name in before.partitions[number].assigned:
+            yield number, None
+
+
+def partition_state(row: PartitionRow, alive: dict[str, Incarnation]) -> PartitionState:
+    """Return the state for a row. `alive` has the incarnations of all nodes that are not fenced, by name."""
+    assigned = tuple(alive[name] for name in row.assigned if name in alive)
+    leader = next((member for member in row.in_sync if member.name == row.leader), None)
+    min_in_sync = len(row.replicas) // 2 + 1
+    is_under_replicated = len(row.in_sync) < len(row.replicas)
+    return PartitionState(
+        row.epoch,
+        row.version,
+        leader,
+        assigned,
+        row.in_sync,
+        min_in_sync,
+        row.reset_epoch,
+        row.survivor,
+        is_under_replicated,
+    )
