@@ -10,7 +10,7 @@ from time import perf_counter
 from benchmarks.harness.report import table, table_of
 from benchmarks.pages import DOCS, replace_section
 from gimmal.hashing import Assignment, Member, Ring, plan
-from gimmal.hashing.replicas import copy_quotas, zone_bounds
+from gimmal.hashing.replicas import replica_quotas, zone_bounds
 
 PARTITIONS = 1024
 REPLICAS = 3
@@ -35,8 +35,8 @@ def timed_plan(members: Sequence[Member], previous: Assignment | None = None) ->
 def balance(members: Sequence[Member]) -> dict[str, object]:
     """Return the cells about the first plan for these members."""
     assignment, seconds = timed_plan(members)
-    held, led = assignment.copies_held(), assignment.partitions_led()
-    quotas = copy_quotas(members, PARTITIONS, REPLICAS)
+    held, led = assignment.replicas_held(), assignment.partitions_led()
+    quotas = replica_quotas(members, PARTITIONS, REPLICAS)
     shares = {one.name: Fraction(PARTITIONS * one.weight, sum(each.weight for each in members)) for one in members}
     ring = Ring(members)
     ring_only = Assignment(tuple(ring.preference(partition)[:REPLICAS] for partition in range(PARTITIONS)))
@@ -64,8 +64,8 @@ def balance(members: Sequence[Member]) -> dict[str, object]:
 def least_moves(before: Assignment, members: Sequence[Member]) -> int:
     """Return a lower bound of the replicas that a balanced plan moves: those to be received, or replaced."""
     replicas = min(REPLICAS, len(members))
-    quotas = copy_quotas(members, PARTITIONS, replicas)
-    had = before.copies_held()
+    quotas = replica_quotas(members, PARTITIONS, replicas)
+    had = before.replicas_held()
     zone_of = {one.name: one.zone for one in members}
     bounds = zone_bounds(members, replicas)
     must_receive = sum(max(0, floor(quota) - had.get(name, 0)) for name, quota in quotas.items())
@@ -77,7 +77,7 @@ def least_moves(before: Assignment, members: Sequence[Member]) -> int:
         gaps_here = max(0, replicas - len(zones))
         gaps += gaps_here
         for zone, bound in bounds.items():
-            fillable[zone] += max(0, min(gaps_here, bound.most - zones.count(zone)))
+            fillable[zone] += max(0, min(gaps_here, bound.max_replicas - zones.count(zone)))
     room_made = 0
     for zone in bounds:
         names_here = [name for name in zone_of if zone_of[name] == zone]
@@ -89,7 +89,7 @@ def least_moves(before: Assignment, members: Sequence[Member]) -> int:
 def movement(before: Assignment, members: Sequence[Member]) -> Iterator[object]:
     """Yield the cells about a change to these members."""
     after, seconds = timed_plan(members, before)
-    moved, least = after.copies_moved_from(before), least_moves(before, members)
+    moved, least = after.replicas_moved_from(before), least_moves(before, members)
     yield f"{moved} / {least}"
     yield f"{moved / least:.3f}" if least else "-"
     yield sum(change.leader != change.leader_before for change in after.changes_from(before))

@@ -101,7 +101,7 @@ class Run:
                 time.sleep(4 * POLL_S)  # until the last calls have ended, and `_watch` has seen the last table
                 after, previous = client.cluster(), Assignment(tuple(row.replicas for row in before.partitions))
                 members = [Member(node.name) for node in after.nodes if node.partitions_held]
-                least = plan(members, previous.partitions, 3, previous).copies_moved_from(previous)
+                least = plan(members, previous.partitions, 3, previous).replicas_moved_from(previous)
                 times_ms = [1000 * took for at, took in self.calls if started <= at < ended]
                 row = {"phase": name, "seconds": f"{ended - started:.0f}"}
                 row["replicas moved / minimum"] = f"{self._moved} / {least}"

@@ -54,7 +54,7 @@ class JoinResponder:
         self._cluster = cluster
         self._origin = origin
         table = MetaState.from_wire(origin.state).table if origin is not None else None
-        self._founders = {row.name: row for row in table.nodes} if table is not None else {}
+        self._first_rows = {row.name: row for row in table.nodes} if table is not None else {}
         self._sent_at: dict[str, float] = {}
         self._invite_at = inf
         self._outbox: list[tuple[str, PeerMessage]] = []
@@ -72,7 +72,7 @@ class JoinResponder:
             RemoteProtocolError: the message has a malformed registration.
         """
         node = introduced(message)
-        row = self._founders.get(node.name)
+        row = self._first_rows.get(node.name)
         if row is not None and row.voter == node.voter and self._may_send(node.peer, _GENESIS_EVERY_S, now):
             self._outbox.append((node.peer, self._genesis()))
         else:
@@ -147,10 +147,10 @@ def _peers(table: Table | None) -> tuple[str, ...]:
 # Plans a new cluster: the placement of replicas and the first voters, from the nodes that bootstrap it.
 
 
-def founding_command(
-    cluster: bytes, members: Sequence[Registration], partitions: int, copies: int, on_total_loss: str = ""
+def bootstrap_command(
+    cluster: bytes, members: Sequence[Registration], partitions: int, replication_factor: int, on_total_loss: str = ""
 ) -> tuple[Any, ...]:
-    """Return the BOOTSTRAP command of a cluster of these nodes, with `copies` replicas of each partition.
+    """Return the BOOTSTRAP command of a cluster of these nodes, with `replication_factor` replicas of each partition.
 
     There are fewer replicas until there are enough nodes. `on_total_loss` says whether a partition that has lost all
     its replicas starts empty; by default it does so only if it has a single replica.
@@ -159,13 +159,20 @@ def founding_command(
         ValueError: a number is out of range.
     """
     members = sorted(members)
-    assignment = plan([Member(node.name, node.weight, node.zone) for node in members], partitions, copies)
+    assignment = plan([Member(node.name, node.weight, node.zone) for node in members], partitions, replication_factor)
     number_by_name = {node.name: number for number, node in enumerate(members)}
-    holders = tuple(tuple(number_by_name[name] for name in names) for names in assignment.replicas)
-    return (BOOTSTRAP, cluster, copies, on_total_loss or START_SINGLE_EMPTY, tuple(map(tuple, members)), holders)
+    assigned = tuple(tuple(number_by_name[name] for name in names) for names in assignment.replicas)
+    return (
+        BOOTSTRAP,
+        cluster,
+        replication_factor,
+        on_total_loss or START_SINGLE_EMPTY,
+        tuple(map(tuple, members)),
+        assigned,
+    )
 
 
-def founding_configuration(members: Sequence[Registration]) -> Configuration:
+def bootstrap_configuration(members: Sequence[Registration]) -> Configuration:
     """Return the first voters: the first of `members`, which bootstraps the cluster, then others from different zones.
 
     In a cluster of two nodes both vote until they are registered. If the first one alone were a majority, it could lead
@@ -195,9 +202,9 @@ _SEEDS_TIMEOUT_S: Final = 2.0
 
 
 class Ready(NamedTuple):
-    """All nodes of attempt `founding` are locked: create the cluster of `members`, of which the first is this node."""
+    """All nodes of an attempt are locked: create the cluster of `members`, of which the first is this node."""
 
-    founding: bytes
+    cluster: bytes  # the number of the attempt becomes the id of the cluster
     members: tuple[Registration, ...]
 
 
@@ -332,7 +339,7 @@ class Bootstrapper:
         addresses = addresses_of(other)
         conflict = self._conflict_with(other, addresses)
         if not message.is_answer:
-            self._outbox.append((other.peer, self._hello(is_answer=True, trouble=self._conflict_of(other.name))))
+            self._outbox.append((other.peer, self._hello(is_answer=True, reason=self._conflict_of(other.name))))
         if message.trouble:
             self._note_conflict(self._me.name, message.trouble)
         if conflict:
@@ -493,8 +500,8 @@ class Bootstrapper:
         for number in sorted(owner.attempts):
             self._outbox.append((owner.coordinator.peer, Locked(*BLANK, number, self._me.uuid)))
 
-    def _hello(self, *, is_answer: bool, trouble: str = "") -> Hello:
-        return Hello(*BLANK, tuple(self._me), self._expect, is_answer, trouble)
+    def _hello(self, *, is_answer: bool, reason: str = "") -> Hello:
+        return Hello(*BLANK, tuple(self._me), self._expect, is_answer, reason)
 
     def _start_attempt_if_possible(self) -> list[Event]:
         recent = self._recent()

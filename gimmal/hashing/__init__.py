@@ -2,7 +2,7 @@
 
 `slots` maps keys to partitions. `ring` gives the order of preference of the nodes for each partition. `placement`
 computes a balanced assignment from it, and the next assignment with the fewest moves. `leaders` balances leaders alone.
-`quotas`, `copies` and `flow` are internal to this package.
+`replicas` and `flow` are internal to this package.
 """
 
 from gimmal.hashing.placement import Assignment, Change, plan, planning

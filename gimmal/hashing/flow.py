@@ -34,13 +34,14 @@ class Network:
 
     def add(self, tail: int, head: int, bounds: tuple[int, int], wanted: int, cost: int) -> int:
         """Add an arc with an initial flow of `wanted`, clipped to its bounds. Return the arc's number."""
-        least, most = bounds
-        flow = min(max(wanted, least), most)
-        assert cost >= 0 or flow == most
-        assert cost <= 0 or flow == least
+        min_flow, max_flow = bounds
+        flow = min(max(wanted, min_flow), max_flow)
+        # All prices start at 0, so a direction with spare capacity must not have a negative cost.
+        assert cost >= 0 or flow == max_flow
+        assert cost <= 0 or flow == min_flow
         arc = len(self._head)
         self._head += (head, tail)
-        self._room += (most - flow, flow - least)
+        self._room += (max_flow - flow, flow - min_flow)
         self._cost += (cost, -cost)
         self._arcs[tail].append(arc)
         self._arcs[head].append(arc + 1)

@@ -22,16 +22,16 @@ from gimmal.hashing.steps import WORK_PER_STEP, Steps
 _PARTITIONS_PER_STEP: Final = WORK_PER_STEP // 4  # each has several arcs
 
 
-def leader_shares(weights: Mapping[str, int], holders: Sequence[Sequence[str]]) -> dict[str, Fraction]:
+def leader_shares(weights: Mapping[str, int], assigned: Sequence[Sequence[str]]) -> dict[str, Fraction]:
     """Return how many partitions each member should lead: by weight, but at most as many as it has replicas.
 
     Args:
-        weights: the weight of each member, by name; all members in `holders` have one, and it may be 0.
-        holders: for each partition, the names of the replicas that can lead it.
+        weights: the weight of each member, by name; all members in `assigned` have one, and it may be 0.
+        assigned: for each partition, the names of the replicas that can lead it.
     """
-    held = Counter(chain.from_iterable(holders))
+    held = Counter(chain.from_iterable(assigned))
     shares: dict[str, Fraction] = {}
-    free, rest = dict(weights), len(holders)
+    free, rest = dict(weights), len(assigned)
     while True:
         total = sum(free.values())
         full = [name for name, weight in free.items() if held[name] * total <= rest * weight]
@@ -44,22 +44,22 @@ def leader_shares(weights: Mapping[str, int], holders: Sequence[Sequence[str]]) 
 
 
 def choose_leaders(
-    shares: Mapping[str, Fraction], holders: Sequence[Sequence[str]], before: Sequence[Sequence[str]]
+    shares: Mapping[str, Fraction], assigned: Sequence[Sequence[str]], before: Sequence[Sequence[str]]
 ) -> Steps[list[str]]:
     """Compute the name of the leader of each partition.
 
     Args:
         shares: the number of partitions that each member should lead, by name. The sum is the number of partitions.
-        holders: for each partition, the names of its replicas, at least one.
+        assigned: for each partition, the names of its replicas, at least one.
         before: for each partition, the names of its replicas before, the leader first; may have former members.
 
-    The replicas that `place_copies` chooses allow balanced leaders, except for rounding when members have one or two
+    The replicas that `place_replicas` chooses allow balanced leaders, except for rounding when members have one or two
     replicas each. Proof: group the members by the limit on their quota: a full member, a zone at one of its bounds, or
     none. Each partition has the same number of replicas in each group, and within a group replicas are proportional to
     weight. If a set of members holds all replicas of some partitions, its part of each group's weight is at least the
     part of these partitions, and so is its part of the total weight. So its share covers these partitions.
     """
-    partitions = len(holders)
+    partitions = len(assigned)
     # Each cost is higher than the sum of all lower ones.
     change_cost = partitions + 1
     outside_cost = partitions * (change_cost + 1) + 1
@@ -70,7 +70,7 @@ def choose_leaders(
     network = Network(counted + 1)
     load = [0] * len(shares)
     arcs: list[dict[str, int]] = []
-    for vertex, (names, old) in enumerate(zip(holders, before, strict=True), start=len(shares)):
+    for vertex, (names, old) in enumerate(zip(assigned, before, strict=True), start=len(shares)):
         network.excess[vertex] += 1
         arcs.append({})
         for name in names:
@@ -82,10 +82,11 @@ def choose_leaders(
             yield
     network.excess[counted] -= partitions
     for name, number in number_of.items():
-        least, most = floor(shares[name]), ceil(shares[name])
-        network.add(number, counted, (least, most), load[number], 0)
+        min_led, max_led = floor(shares[name]), ceil(shares[name])
+        network.add(number, counted, (min_led, max_led), load[number], 0)
+        # Two expensive arcs let a member lead more or fewer than its share, so the flow always has a solution.
         network.add(number, counted, (0, partitions), 0, outside_cost)
-        network.add(counted, number, (0, least), 0, outside_cost)
+        network.add(counted, number, (0, min_led), 0, outside_cost)
     yield from network.settle()
     leaders = []
     for partition, arc_of in enumerate(arcs):

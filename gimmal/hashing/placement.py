@@ -3,8 +3,8 @@
 `planning` is the same in steps of a few milliseconds, for event loops.
 
 - The replicas of a partition are on different members, and in different zones if there are enough zones.
-- Each member holds its quota of replicas (`quotas`) and leads its share by weight (`leaders`), rounded down or up.
-- The fewest replicas move from the previous assignment (`copies`), then the fewest leaders change.
+- Each member holds its quota of replicas (`replicas`) and leads its share by weight (`leaders`), rounded down or up.
+- The fewest replicas move from the previous assignment, then the fewest leaders change.
 - The result of `plan` as the previous assignment gives the same result.
 
 Partition sizes, traffic and health are ignored. The caller decides when replicas move.
@@ -16,7 +16,7 @@ from fractions import Fraction
 from itertools import chain
 
 from gimmal.hashing.leaders import choose_leaders
-from gimmal.hashing.replicas import place_copies
+from gimmal.hashing.replicas import place_replicas
 from gimmal.hashing.ring import Member, Ring
 from gimmal.hashing.slots import check_partitions
 from gimmal.hashing.steps import WORK_PER_STEP, Steps, run
@@ -40,7 +40,7 @@ class Assignment:
     """The replicas of all partitions. Immutable."""
 
     replicas: tuple[tuple[str, ...], ...]
-    """For each partition the names of its holders, leader first; never empty, no name twice."""
+    """For each partition the names of its replicas, leader first; never empty, no name twice."""
 
     def __post_init__(self) -> None:
         for partition, names in enumerate(self.replicas):
@@ -56,7 +56,7 @@ class Assignment:
         """Return the name of the member that leads a partition."""
         return self.replicas[partition][0]
 
-    def copies_held(self) -> dict[str, int]:
+    def replicas_held(self) -> dict[str, int]:
         """Return the number of replicas of each member, sorted by name, without members that have none."""
         return _count(chain.from_iterable(self.replicas))
 
@@ -80,28 +80,30 @@ class Assignment:
                 changes.append(Change(partition, added, dropped, old[0], new[0]))
         return tuple(changes)
 
-    def copies_moved_from(self, before: "Assignment") -> int:
+    def replicas_moved_from(self, before: "Assignment") -> int:
         """Return the number of replicas that must be transferred to get here from another assignment."""
         return sum(len(change.added) for change in self.changes_from(before))
 
 
-def plan(members: Iterable[Member], partitions: int, copies: int, previous: Assignment | None = None) -> Assignment:
+def plan(
+    members: Iterable[Member], partitions: int, replication_factor: int, previous: Assignment | None = None
+) -> Assignment:
     """Return a balanced assignment of the partitions to the members.
 
     Args:
         members: the nodes that can hold replicas, in any order.
         partitions: the number of partitions, a power of two from 1 to 16384.
-        copies: the number of replicas of each partition, at least 1; at most one per member is used.
+        replication_factor: the number of replicas of each partition, at least 1; at most one per member is used.
         previous: the present assignment, which may name former members; None for a new cluster.
 
     Raises:
         ValueError: an argument is out of range, two members share a name, or `previous` does not fit.
     """
-    return run(planning(members, partitions, copies, previous))
+    return run(planning(members, partitions, replication_factor, previous))
 
 
 def planning(
-    members: Iterable[Member], partitions: int, copies: int, previous: Assignment | None = None
+    members: Iterable[Member], partitions: int, replication_factor: int, previous: Assignment | None = None
 ) -> Steps[Assignment]:
     """Compute `plan` in steps: each `next` works for a few milliseconds. The last one returns the assignment.
 
@@ -109,24 +111,24 @@ def planning(
         ValueError: as `plan`, with the first step.
     """
     check_partitions(partitions)
-    if copies < 1:
-        raise ValueError(f"a partition needs at least one replica, not {copies}")
+    if replication_factor < 1:
+        raise ValueError(f"a partition needs at least one replica, not {replication_factor}")
     if previous is not None and previous.partitions != partitions:
         raise ValueError(f"cannot plan {partitions} partitions from an assignment of {previous.partitions}")
     ring = yield from Ring.building(members)
-    copies = min(copies, len(ring.members))
+    replication_factor = min(replication_factor, len(ring.members))
     preferences = []
     for partition in range(partitions):
         preferences.append(ring.preference(partition))
         if (partition + 1) % max(1, WORK_PER_STEP // len(ring.members)) == 0:
             yield
-    before = previous.replicas if previous is not None else tuple(names[:copies] for names in preferences)
-    holders = yield from place_copies(ring.members, preferences, before, copies)
+    before = previous.replicas if previous is not None else tuple(names[:replication_factor] for names in preferences)
+    assigned = yield from place_replicas(ring.members, preferences, before, replication_factor)
     total = sum(member.weight for member in ring.members)
     shares = {member.name: Fraction(partitions * member.weight, total) for member in ring.members}
-    leaders = yield from choose_leaders(shares, holders, before)
+    leaders = yield from choose_leaders(shares, assigned, before)
     replicas = []
-    for partition, (leader, names) in enumerate(zip(leaders, holders, strict=True)):
+    for partition, (leader, names) in enumerate(zip(leaders, assigned, strict=True)):
         replicas.append((leader, *(name for name in names if name != leader)))
         if (partition + 1) % WORK_PER_STEP == 0:
             yield

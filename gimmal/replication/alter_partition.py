@@ -15,11 +15,11 @@ class AlterPartitionRequest(NamedTuple):
     """A numbered request with changes of several partitions.
 
     A change is (partition, epoch, version, ISR), or (partition, epoch, version, name of the new leader) if
-    `is_handover`. Epoch and version are those of the partition row that the leader saw.
+    `is_transfer`. Epoch and version are those of the partition row that the leader saw.
     """
 
     number: int
-    is_handover: bool
+    is_transfer: bool
     changes: tuple[tuple[Any, ...], ...]
 
 
@@ -55,10 +55,10 @@ class AlterPartitionQueue:
         if self._is_lost:
             self._is_lost = False
             return self._in_flight
-        is_handover = bool(self._leaders)
-        changes = self._leaders if is_handover else self._in_sync_sets
+        is_transfer = bool(self._leaders)
+        changes = self._leaders if is_transfer else self._in_sync_sets
         self._number += 1
-        self._in_flight = AlterPartitionRequest(self._number, is_handover, tuple(changes.values()))
+        self._in_flight = AlterPartitionRequest(self._number, is_transfer, tuple(changes.values()))
         self._answered_at_version = None
         changes.clear()
         return self._in_flight
@@ -82,6 +82,6 @@ class AlterPartitionQueue:
         if self._in_flight is None or self._answered_at_version is None or version < self._answered_at_version:
             return []
         decided, self._in_flight = self._in_flight, None
-        if decided.is_handover:
+        if decided.is_transfer:
             return []
         return [(partition, row_version) for partition, _, row_version, _ in decided.changes]

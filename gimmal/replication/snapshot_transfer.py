@@ -133,7 +133,7 @@ class SnapshotSender:
         self.sent = 0
         self.sent_bytes = 0
         self._copy_rate = copy_rate
-        self._copies_at_s = -inf  # when the snapshots sent so far comply with `copy_rate`
+        self._paced_until_s = -inf  # when the snapshots sent so far comply with `copy_rate`
         self._continues_at_s = inf  # when there may be another chunk to send, without an acknowledgement
         self._numbers = count()
         self._waiting: dict[Incarnation, dict[Progress, _Waiting]] = {}
@@ -164,7 +164,7 @@ class SnapshotSender:
             chunk_bytes = outgoing.sent_bytes - before_bytes
             self.sent_bytes += chunk_bytes
             if not outgoing.is_repair:
-                self._copies_at_s = max(now, self._copies_at_s) + chunk_bytes / self._copy_rate
+                self._paced_until_s = max(now, self._paced_until_s) + chunk_bytes / self._copy_rate
             self._continues_at_s = -inf
         return found
 
@@ -218,8 +218,8 @@ class SnapshotSender:
                     self._take_waiting(progress)
                 elif not _may_send_state(replica):
                     continue
-                elif now < self._copies_at_s and not leader_state.view.is_under_replicated:
-                    self._continues_at_s = self._copies_at_s
+                elif now < self._paced_until_s and not leader_state.view.is_under_replicated:
+                    self._continues_at_s = self._paced_until_s
                 else:
                     found[len(leader_state.view.in_sync), number] = progress
         return found[min(found)] if found else None

@@ -63,22 +63,22 @@ def test_the_highest_rumor_of_each_member_is_believed(heard: list[Rumor]) -> Non
 
 
 @given(st.lists(rumors, max_size=40), st.integers(1, 9), st.integers(60, 300), st.randoms(use_true_random=False))
-def test_dissemination_is_bounded(told_of: list[Rumor], copies_max: int, budget: int, rng: random.Random) -> None:
+def test_dissemination_is_bounded(told_of: list[Rumor], max_sends: int, budget: int, rng: random.Random) -> None:
     news = Dissemination(budget)
     sent: dict[Rumor, int] = {}
     for rumor in told_of:
         news.add(rumor)
-        riding = news.take(rng.choice(NAMES), copies_max, may_repeat=rng.random() < 0.5)
+        riding = news.take(rng.choice(NAMES), max_sends, may_repeat=rng.random() < 0.5)
         assert len(riding) <= 1 or sum(len(pack_tree(one)) for one in riding) <= budget
         for one in riding:
             sent[one] = sent.get(one, 0) + 1
         assert len(news) <= len(NAMES) * 3
-    for _ in range(copies_max * len(NAMES) * 3):
-        news.take("n7", copies_max, may_repeat=True)
+    for _ in range(max_sends * len(NAMES) * 3):
+        news.take("n7", max_sends, may_repeat=True)
     assert not news
     times_told = {rumor: told_of.count(rumor) for rumor in told_of}
     for rumor, count in sent.items():
-        assert count <= copies_max * sum(
+        assert count <= max_sends * sum(
             times for other, times in times_told.items() if other._replace(profile=None) == rumor._replace(profile=None)
         )
 
@@ -109,10 +109,10 @@ def test_a_suspicion_is_never_shorter_than_its_least_and_nobody_is_given_up_unhe
                 assert suspicion.due_at <= max(due_at, now)
         else:
             now = suspicion.due_at
-    assert now >= terms.least_s
+    assert now >= terms.min_s
     assert called >= calls
     assert not called or now - called_at >= 0.499
-    assert now <= terms.most_s + (calls + 2) * 0.5 + 0.001
+    assert now <= terms.max_s + (calls + 2) * 0.5 + 0.001
 
 
 trees = st.recursive(

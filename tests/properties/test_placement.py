@@ -87,7 +87,7 @@ def least_moves(before: Assignment, members: Sequence[Member], copies: int) -> i
     limits = zone_limits(members, copies)
     fair = fair_copies(members, before.partitions, copies)
     zone_of = {member.name: member.zone for member in members}
-    had = before.copies_held()
+    had = before.replicas_held()
 
     # What members and zones must receive, and what must move since nobody may keep it.
     must_receive = all_may_stay = 0
@@ -122,7 +122,7 @@ def assert_moves_are_the_fewest(before: Assignment, after: Assignment, members: 
     limits = zone_limits(members, copies)
     fair = fair_copies(members, before.partitions, copies)
     zone_of = {member.name: member.zone for member in members}
-    held = dict.fromkeys(zone_of, 0) | after.copies_held()
+    held = dict.fromkeys(zone_of, 0) | after.replicas_held()
     arcs: list[tuple[object, object, int]] = []
 
     def add(tail: object, head: object, flow: int, bounds: tuple[int, int], cost: int = 0) -> None:
@@ -144,7 +144,7 @@ def assert_moves_are_the_fewest(before: Assignment, after: Assignment, members: 
         add(("zone", zone), "all", sum(held[name] for name in inside), (floor(share), ceil(share)))
 
     distance: dict[object, int] = {end: 0 for arc in arcs for end in arc[:2]}
-    lowest = -after.copies_moved_from(before)  # what a path that meets no vertex twice can cost
+    lowest = -after.replicas_moved_from(before)  # what a path that meets no vertex twice can cost
     changed = True
     while changed:
         changed = False
@@ -167,7 +167,7 @@ def assert_copies_are_right(assignment: Assignment, members: Sequence[Member], c
         zones = [zone_of[name] for name in names]
         for zone, (least, most) in limits.items():
             assert least <= zones.count(zone) <= most, f"uneven over zones: {zones}"
-    held = assignment.copies_held()
+    held = assignment.replicas_held()
     fair = fair_copies(members, assignment.partitions, copies)
     for name, share in fair.items():
         assert floor(share) <= held.get(name, 0) <= ceil(share), f"{name} holds {held.get(name)} for {share}"
@@ -228,7 +228,7 @@ def test_plan_after_any_change(
     assert_copies_are_right(after, new, copies)
     assert_leaders_are_right(after, new)
     assert_moves_are_the_fewest(before, after, new, copies)
-    assert after.copies_moved_from(before) >= least_moves(before, new, copies)
+    assert after.replicas_moved_from(before) >= least_moves(before, new, copies)
     assert plan(new, partitions, copies, after) == after
 
 
@@ -280,7 +280,7 @@ def test_planning_yields_within_each_phase() -> None:
         while inner.gi_yieldfrom is not None:
             inner = inner.gi_yieldfrom
         phases.add(inner.__name__)
-    assert {"planning", "_virtual_nodes", "place_copies", "_extend_prices", "_push_from"} <= phases
+    assert {"planning", "_virtual_nodes", "place_replicas", "_extend_prices", "_push_from"} <= phases
 
 
 # --- Tiny clusters: every assignment there is ---
@@ -324,7 +324,7 @@ def test_moves_are_the_fewest_of_all_assignments(
 
     fewest = min(moves(choice) for choice in product(sets, repeat=partitions) if balanced(choice))
     after = plan(new, partitions, copies, before)
-    assert after.copies_moved_from(before) == fewest
+    assert after.replicas_moved_from(before) == fewest
     assert fewest >= least_moves(before, new, copies)
 
     def shared_by_weight(leaders: Sequence[str]) -> bool:
@@ -383,9 +383,9 @@ def test_full_size(scenario: str, count: int) -> None:
         assert_copies_are_right(after, now, 3)
         assert_leaders_have_their_share(after, now)
         if scenario in ("no zones", "each its zone"):
-            for counts in (after.copies_held(), after.partitions_led()):
+            for counts in (after.replicas_held(), after.partitions_led()):
                 assert max(counts.values()) - min(counts.values()) <= 1
-        moved, least = after.copies_moved_from(founded), least_moves(founded, now, 3)
+        moved, least = after.replicas_moved_from(founded), least_moves(founded, now, 3)
         assert least <= moved <= 1.05 * least
 
 
@@ -417,14 +417,14 @@ def test_a_new_plan_stays_near_the_ring() -> None:
     ring = Ring(members)
     walks = Assignment(tuple(ring.preference(partition)[:3] for partition in range(1024)))
     assert plan(members, 1024, 3) == plan(members, 1024, 3, walks)
-    assert plan(members, 1024, 3).copies_moved_from(walks) == least_moves(walks, members, 3)
+    assert plan(members, 1024, 3).replicas_moved_from(walks) == least_moves(walks, members, 3)
 
 
 def test_a_change_of_weight_moves_leaders_without_moving_data() -> None:
     """With as many members as copies everyone holds everything, so only roles can follow the weights."""
     before = plan([Member("a"), Member("b"), Member("c")], 64, 3)
     after = plan([Member("a", 2), Member("b"), Member("c")], 64, 3, before)
-    assert after.copies_moved_from(before) == 0
+    assert after.replicas_moved_from(before) == 0
     assert after.partitions_led() == {"a": 32, "b": 16, "c": 16}
     for change in after.changes_from(before):
         assert not change.added
@@ -436,7 +436,7 @@ def test_a_join_takes_copies_from_followers() -> None:
     members = [Member(f"node-{number}") for number in range(10)]
     before = plan(members, 256, 3)
     after = plan([*members, Member("new")], 256, 3, before)
-    assert after.copies_held()["new"] == 69
+    assert after.replicas_held()["new"] == 69
     assert all(change.leader_before not in change.dropped for change in after.changes_from(before))
 
 
@@ -468,8 +468,8 @@ def test_changes_between_assignments() -> None:
         Change(1, (), (), "b", "c"),
         Change(3, ("d",), ("c",), "c", "d"),
     )
-    assert after.copies_moved_from(before) == 1
-    assert after.copies_held() == {"a": 3, "b": 3, "c": 2, "d": 1}
+    assert after.replicas_moved_from(before) == 1
+    assert after.replicas_held() == {"a": 3, "b": 3, "c": 2, "d": 1}
     assert after.partitions_led() == {"a": 2, "c": 1, "d": 1}
     assert after.leader(3) == "d"
 

@@ -66,7 +66,7 @@ def test_replicas_end_as_planned_and_stay(steps: list[tuple[str, str, int, float
     assert cluster.moving() == 0
     before = cluster.assignment()
     planned = plan(members(cluster), PARTITIONS, cluster.table.replication_factor, before)
-    assert planned.copies_moved_from(before) == before.copies_moved_from(planned) == 0
+    assert planned.replicas_moved_from(before) == before.replicas_moved_from(planned) == 0
     assert planned.partitions_led() == cluster.led()
     cluster.skip(PARAMETERS.lost_after_s)
     assert cluster.wait(5) == 0
@@ -84,4 +84,4 @@ def test_the_fewest_replicas_move_if_no_node_fails(steps: list[tuple[str, str, i
         cluster.moved, before = 0, cluster.assignment()
         cluster.wait(10)
         planned = plan(members(cluster), PARTITIONS, 3, before)
-        assert cluster.moved == planned.copies_moved_from(before)
+        assert cluster.moved == planned.replicas_moved_from(before)

@@ -259,7 +259,7 @@ class Stage:
             return
         wanted = decision.request.changes[0][3]
         outcome = "granted" if decision.made else "refused"
-        if decision.request.is_handover:
+        if decision.request.is_transfer:
             yield f"{name}: asks for {wanted} as the leader: {outcome}"
         else:
             yield f"{name}: asks for {' '.join(f'{n}@{number}' for n, number in wanted)}: {outcome}"

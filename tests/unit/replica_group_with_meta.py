@@ -112,4 +112,4 @@ class ReplicaGroupWithMeta(ReplicaGroup):
 
 
 def _code(request: AlterPartitionRequest) -> int:
-    return commands.TRANSFER_LEADERSHIP if request.is_handover else commands.ALTER_ISR
+    return commands.TRANSFER_LEADERSHIP if request.is_transfer else commands.ALTER_ISR

@@ -28,7 +28,9 @@ def static_nodes(*names: str) -> list[StaticNode]:
 
 def static_table(cluster: bytes, nodes: Sequence[StaticNode], partitions: int = 1_024) -> Table:
     """Return version 1 of the table of these nodes. Incarnations are 1, 2, 3, ... in the order of the list."""
-    assignment = plan([Member(node.name, node.weight, node.zone) for node in nodes], partitions=partitions, copies=1)
+    assignment = plan(
+        [Member(node.name, node.weight, node.zone) for node in nodes], partitions=partitions, replication_factor=1
+    )
     rows = tuple(
         NodeRow(
             name=node.name,

@@ -387,4 +387,4 @@ def test_no_node_joins_two_bootstraps_despite_losses(seed: int) -> None:
             assert len(members) >= 3
             for other in bound.values():
                 assert not {*members} & {*other}, f"{members} and {other}"
-            bound[event.founding] = members
+            bound[event.cluster] = members

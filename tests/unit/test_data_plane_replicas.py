@@ -309,7 +309,7 @@ def test_the_only_in_sync_replica_shuts_down_after_others_have_caught_up(planes:
     planes.run(1.0)
     request = planes["n1"].take_request()
     assert request is not None
-    assert not request.is_handover, "the first request is for the ISR"
+    assert not request.is_transfer, "the first request is for the ISR"
     planes.change(in_sync=planes.in_sync("n1", "n2", "n3"), eligible=())
     planes["n1"].on_request_answered(request.number, planes.table.version, planes.instant())
     planes.adopt()

@@ -85,7 +85,7 @@ def test_a_later_incarnation_overrides_a_refutation_which_overrides_a_suspicion(
 
 # -- suspicion ------------------------------------------------------------------------------------------------
 
-TERMS = Terms(least_s=2.0, most_s=8.0, confirmations=3, accuser_pings=2, observer_pings=3, interval_s=0.5)
+TERMS = Terms(min_s=2.0, max_s=8.0, confirmations=3, accuser_pings=2, observer_pings=3, interval_s=0.5)
 
 
 def test_a_suspicion_timeout_shrinks_with_the_logarithm_of_its_confirmations() -> None:
@@ -163,12 +163,12 @@ def test_health_is_limited_and_extends_timeouts() -> None:
 # -- parameters -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("size", "least_s", "times"), [(1, 1.5, 3), (2, 1.5, 3), (10, 1.5, 6), (100, 3.0, 9)])
+@pytest.mark.parametrize(("size", "min_s", "times"), [(1, 1.5, 3), (2, 1.5, 3), (10, 1.5, 6), (100, 3.0, 9)])
 def test_suspicion_timeouts_and_retransmissions_grow_with_the_logarithm_of_the_cluster(
-    size: int, least_s: float, times: int
+    size: int, min_s: float, times: int
 ) -> None:
     parameters = MembershipParameters()
-    assert parameters.suspicion_least_s(size) == pytest.approx(least_s)
+    assert parameters.min_suspicion_s(size) == pytest.approx(min_s)
     assert parameters.retransmissions(size) == times
 
 

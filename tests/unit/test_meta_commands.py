@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.cluster.bootstrap import founding_command
+from gimmal.cluster.bootstrap import bootstrap_command
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import is_founding, is_well_formed, read_registration
 from gimmal.cluster.table import Addresses
@@ -35,9 +35,9 @@ WORDS = ("", commands.REFUSE, commands.START_EMPTY)
 def test_a_bootstrap_command_is_well_formed() -> None:
     assert is_founding(BOOTSTRAP)
     members = [registration(name) for name in "abc"]
-    assert all(is_founding(founding_command(CLUSTER, members, 8, replicas)) for replicas in (1, 2, 3, 9))
+    assert all(is_founding(bootstrap_command(CLUSTER, members, 8, replicas)) for replicas in (1, 2, 3, 9))
     said = {
-        (replicas, word): founding_command(CLUSTER, members, 8, replicas, word)[3]
+        (replicas, word): bootstrap_command(CLUSTER, members, 8, replicas, word)[3]
         for replicas in (1, 2)
         for word in WORDS
     }

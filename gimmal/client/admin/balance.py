@@ -41,7 +41,7 @@ def planned(cluster: "Cluster") -> list[NodePlan]:
         after = plan(members, len(target), cluster.replication_factor, previous=Assignment(target))
     copied = Counter(name for change in after.changes_from(now) for name in change.added)
     led = Counter(partition.leader for partition in cluster.partitions)
-    held, held_after, led_after = now.copies_held(), after.copies_held(), after.partitions_led()
+    held, held_after, led_after = now.replicas_held(), after.replicas_held(), after.partitions_led()
     return [
         NodePlan(
             name=node.name,

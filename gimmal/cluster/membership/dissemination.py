@@ -60,10 +60,10 @@ class Dissemination:
         kept = [queued for queued in before if _stand_side_by_side(queued.rumor, rumor)]
         self._queued[rumor.name] = [_Queued(rumor), *kept]
 
-    def take(self, receiver: str, copies_max: int, *, may_repeat: bool) -> tuple[Rumor, ...]:
+    def take(self, receiver: str, max_sends: int, *, may_repeat: bool) -> tuple[Rumor, ...]:
         """Return the rumors for one message, and count them as sent.
 
-        `copies_max` limits how often each rumor is sent in total. `may_repeat` allows rumors that `receiver` has been
+        `max_sends` limits how often each rumor is sent in total. `may_repeat` allows rumors that `receiver` has been
         sent.
         """
         waiting = [
@@ -78,7 +78,7 @@ class Dissemination:
         for queued in waiting:
             queued.sent += 1
             queued.receivers.append(receiver)
-            if queued.sent >= copies_max:
+            if queued.sent >= max_sends:
                 self._forget(queued)
         return tuple([queued.rumor for queued in waiting])
 
@@ -165,8 +165,8 @@ class Outbox:
     def _rumors_for(self, name: str, *, with_own: bool = False, may_repeat: bool = False) -> tuple[Rumor, ...]:
         rumors: tuple[Rumor, ...] = ()
         if self.rumors:
-            copies_max = self._parameters.retransmissions(len(self._members.all))
-            rumors = self.rumors.take(name, copies_max, may_repeat=may_repeat)
+            max_sends = self._parameters.retransmissions(len(self._members.all))
+            rumors = self.rumors.take(name, max_sends, may_repeat=may_repeat)
         member = self._members.all.get(name)
         if member is not None and member.state is not State.ALIVE:
             rumors = (member.rumor(with_profile=False), *rumors)

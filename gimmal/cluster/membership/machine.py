@@ -444,10 +444,10 @@ class Membership:
     def _terms(self) -> Terms:
         parameters = self._parameters
         size = len(self._members.reachable) + 1
-        least_s = parameters.suspicion_least_s(size)
+        min_s = parameters.min_suspicion_s(size)
         return Terms(
-            least_s,
-            least_s * parameters.suspicion_stretch,
+            min_s,
+            min_s * parameters.suspicion_stretch,
             max(0, min(parameters.confirmations, size - 2)),
             parameters.accuser_pings,
             parameters.observer_pings,

@@ -94,7 +94,7 @@ class MembershipParameters:
     health_interval_s: float = 1.0
     """The shortest interval between two reports of a node's own health. Each report is a rumor to all nodes."""
 
-    def suspicion_least_s(self, size: int) -> float:
+    def min_suspicion_s(self, size: int) -> float:
         """Return the shortest duration of a suspicion in a cluster of `size` members."""
         return self.suspicion_factor * max(1.0, log10(max(size, 1))) * self.probe_interval_s
 

@@ -17,13 +17,13 @@ from typing import NamedTuple
 class Terms(NamedTuple):
     """The timing of suspicions, for a cluster of a certain size.
 
-    - `least_s`, `most_s`: the duration with `confirmations` further accusers, and with none.
+    - `min_s`, `max_s`: the duration with `confirmations` further accusers, and with none.
     - `accuser_pings`: pings of an accuser before the end. `observer_pings`: pings of other nodes, after that time.
     - `interval_s`: the time between two pings, and after the last one.
     """
 
-    least_s: float
-    most_s: float
+    min_s: float
+    max_s: float
     confirmations: int
     accuser_pings: int
     observer_pings: int
@@ -33,8 +33,8 @@ class Terms(NamedTuple):
 def timeout_s(confirmed: int, terms: Terms) -> float:
     """Return the duration of a suspicion with `confirmed` accusers beyond the first."""
     if confirmed >= terms.confirmations:
-        return terms.least_s
-    return terms.most_s - (terms.most_s - terms.least_s) * log(confirmed + 1) / log(terms.confirmations + 1)
+        return terms.min_s
+    return terms.max_s - (terms.max_s - terms.min_s) * log(confirmed + 1) / log(terms.confirmations + 1)
 
 
 class Suspicion:

@@ -67,13 +67,13 @@ class Campaign:
         return tally(self._votes, configuration.voters)
 
 
-def random_timeout(least_s: float, campaigns: int, rng: "Random") -> float:
-    """Return an election timeout in seconds, from one to two times `least_s`.
+def random_timeout(min_s: float, campaigns: int, rng: "Random") -> float:
+    """Return an election timeout in seconds, from one to two times `min_s`.
 
     It grows up to `_GROWTH_MAX` times when several `campaigns` have found no leader: on overloaded machines, votes may
     arrive later than the next campaign begins.
     """
-    return backoff_s(max(0, campaigns - _GROWS_AFTER), least_s, _GROWTH_MAX * least_s) * (1 + rng.random())
+    return backoff_s(max(0, campaigns - _GROWS_AFTER), min_s, _GROWTH_MAX * min_s) * (1 + rng.random())
 
 
 _APPROACH_EVERY_S: Final = 1.0

@@ -21,8 +21,8 @@ from gimmal.cluster.bootstrap import (
     GenesisReceived,
     JoinResponder,
     Ready,
-    founding_command,
-    founding_configuration,
+    bootstrap_command,
+    bootstrap_configuration,
 )
 from gimmal.cluster.bootstrap import Event as BootstrapEvent
 from gimmal.cluster.meta import commands
@@ -359,12 +359,12 @@ class NodeLifecycle:
     def _create_cluster(self, ready: Ready, now: float) -> list[Event]:
         """Create a cluster of the nodes that have all agreed to it."""
         settings, members = self._settings, ready.members
-        command = founding_command(
-            ready.founding, members, settings.partitions, settings.copies, settings.on_total_loss
+        command = bootstrap_command(
+            ready.cluster, members, settings.partitions, settings.copies, settings.on_total_loss
         )
         names = ", ".join(sorted(node.name for node in members))
-        self._event_log.log("info", f"node {self.me.name} bootstraps cluster {ready.founding.hex()}: {names}")
-        found = self._begin(genesis(founding_configuration(members), command), now)
+        self._event_log.log("info", f"node {self.me.name} bootstraps cluster {ready.cluster.hex()}: {names}")
+        found = self._begin(genesis(bootstrap_configuration(members), command), now)
         self._meta.stand()
         assert self.join_responder is not None
         assert self._table is not None

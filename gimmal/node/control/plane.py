@@ -273,7 +273,7 @@ class ControlPlane:
 
     def alter_partitions(self, request: AlterPartitionRequest, now: float) -> None:
         """Request other in-sync sets or other leaders of partitions that this node leads."""
-        code = commands.TRANSFER_LEADERSHIP if request.is_handover else commands.ALTER_ISR
+        code = commands.TRANSFER_LEADERSHIP if request.is_transfer else commands.ALTER_ISR
         self._request((code, self.lifecycle.me.name, self.incarnation, request.number, request.changes), now)
 
     def request_own_fencing(self, now: float) -> None:
