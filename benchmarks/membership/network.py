@@ -84,25 +84,25 @@ class Network:
         rows = [(node.name, node.incarnation, node.profile) for node in nodes]
         for node in to:
             node.machine.adopt(rows, self.now)
-            self._end_turn(node, ())
+            self._process_output(node, ())
 
     def _deliver(self, node: Node, message: PeerMessage) -> None:
         if node.stalled_until > self.now:
             node.unread.append(message)
         elif node.is_up:
-            self._end_turn(node, node.machine.receive(message, self.now))
+            self._process_output(node, node.machine.receive(message, self.now))
 
     def _tick(self, node: Node) -> None:
         if node.is_up and node.stalled_until <= self.now == node.timer_at:
             node.timer_at = inf
-            self._end_turn(node, node.machine.tick(self.now))
+            self._process_output(node, node.machine.tick(self.now))
 
     def _resume(self, node: Node) -> None:
         events = [event for message in node.unread for event in node.machine.receive(message, self.now)]
         node.unread, node.timer_at = [], inf
-        self._end_turn(node, [*events, *node.machine.tick(self.now)])
+        self._process_output(node, [*events, *node.machine.tick(self.now)])
 
-    def _end_turn(self, node: Node, events: Iterable[Event]) -> None:
+    def _process_output(self, node: Node, events: Iterable[Event]) -> None:
         """Send the messages of a node, set its timer, and report its events."""
         for name, message in node.machine.drain():
             message.sender, message.source = node.name, node.incarnation

@@ -3,16 +3,15 @@
 - `control_plane`: cluster membership, registration and the table. Talks to other nodes.
 - `data_plane`: the partitions that the table assigns to this node. Talks to clients.
 
-One turn: `receive`, `receive_from_node` and the other events, then `tick`. If `tick` returns True, call `unsaved` and
-`on_saved` until everything is saved; then `drain`, `drain_for_subscribers`, `drain_for_nodes`, `complaints` and
-`next_deadline`. If it returns False, the turn only read: call `drain` alone.
+A turn has two steps. The caller passes events to `receive`, `receive_from_node` and the `on_*` methods. Then it calls
+`end_turn` with its I/O, and sets a timer for `next_deadline`. Only `end_turn` knows the order of saving and sending, so
+the server and the simulator run the same order.
 
-If the node stores its replicas, it does not register before `on_restored`. After that, also call `take_write` before
-`drain` and after `drain_for_nodes`. Store the messages, then call `on_written`, in this turn or later.
+A node that stores its replicas does not register before `on_restored`.
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, Protocol
 
 from gimmal.cluster.raft import Save
 from gimmal.errors import RemoteProtocolError
@@ -40,6 +39,37 @@ from gimmal.wire.peer_messages import PeerMessage
 
 if TYPE_CHECKING:
     from random import Random
+
+_SAVES_PER_TURN_MAX: Final = 1_000
+
+
+class NodeIo(Protocol):
+    """The disk and the sockets of a node, as `NodeCore.end_turn` uses them. An exception ends the process."""
+
+    def save(self, save: Save, now: Instant, /) -> Instant:
+        """Write to the journal and sync it. Return the time afterwards."""
+
+    def write(self, write: DiskWrite, now: Instant, /) -> tuple[int, Instant]:
+        """Write to the log of the replicas. Return the number of the last stored write, or 0, and the time afterwards.
+
+        A write that is stored later is reported to `NodeCore.on_written`.
+        """
+
+    def reply(self, replies: list[tuple[bytes, Message]], now: Instant, /) -> None:
+        """Send (client, message) pairs."""
+
+    def send(
+        self,
+        publications: list[tuple[bytes, Message]],
+        messages: list[tuple[str, PeerMessage]],
+        log_lines: list[tuple[Level, str]],
+        now: Instant,
+        /,
+    ) -> None:
+        """Publish (topic, message) pairs, send (peer address, message) pairs, and log lines."""
+
+    def request_turn(self) -> None:
+        """Run another turn soon, also without an event."""
 
 
 class NodeCore:
@@ -137,7 +167,42 @@ class NodeCore:
         """Whether the process can stop: no leadership is left to transfer, and the node is fenced."""
         return self.data.has_left and (not self.had_to_leave or self.control.is_fenced)
 
-    # -- time -----------------------------------------------------------------------------------------------------
+    # -- the turn -------------------------------------------------------------------------------------------------
+
+    def end_turn(self, io: NodeIo, now: Instant) -> bool:
+        """Run what is due, then store, then send. Return False if the turn only read: the deadline is unchanged."""
+        if not self.tick(now):
+            io.reply(self.drain(), now)
+            return False
+        # A vote or an acknowledgement must not leave before the journal has it: a restarted node could contradict it.
+        now = self._save(io, now)
+        # What a fast disk stores here is acknowledged in this turn. Otherwise the core holds it until `on_written`.
+        self._write(io, now, is_sent=False)
+        io.reply(self.drain(), now)
+        io.send(self.drain_for_subscribers(), self.drain_for_nodes(), self.log_lines(), now)
+        # A leader writes after sending, so that its followers write at the same time.
+        if self._write(io, now, is_sent=True):
+            io.request_turn()
+        return True
+
+    def _save(self, io: NodeIo, now: Instant) -> Instant:
+        """Save until the journal has everything: each save may cause the next one. Return the time afterwards."""
+        for _ in range(_SAVES_PER_TURN_MAX):
+            save = self.control.unsaved()
+            if save is None:
+                return now
+            now = io.save(save, now)
+            self.control.on_saved(now.seconds)
+            self._sync_planes(now)
+        raise AssertionError(f"the core had data to save {_SAVES_PER_TURN_MAX} times in one turn")
+
+    def _write(self, io: NodeIo, now: Instant, *, is_sent: bool) -> bool:
+        """Write the new entries of the replicas. Return whether they are stored and there is more to send."""
+        write = self.data.take_write(is_sent=is_sent) if self.data.disk is not None else None
+        if write is None:
+            return False
+        stored, now = io.write(write, now)
+        return stored > 0 and self.data.on_written(stored, now)
 
     def tick(self, now: Instant) -> bool:
         """Run everything that is due; return whether this turn has work besides replies to clients."""
@@ -157,19 +222,10 @@ class NodeCore:
         return data.has_work or control.has_work
 
     def next_deadline(self) -> float:
-        """Return when to call `tick` next, by `Instant.seconds`; infinity if there is no deadline."""
+        """Return when the next turn is due, by `Instant.seconds`; infinity if there is no deadline."""
         return min(self.control.next_deadline(), self.data.next_deadline())
 
     # -- out ------------------------------------------------------------------------------------------------------
-
-    def unsaved(self) -> Save | None:
-        """Return the data that must be in the journal before any `drain`, or None."""
-        return self.control.unsaved()
-
-    def on_saved(self, now: Instant) -> None:
-        """Continue after the journal holds the data that `unsaved` returned last."""
-        self.control.on_saved(now.seconds)
-        self._sync_planes(now)
 
     def drain(self) -> list[tuple[bytes, Message]]:
         """Return and clear the (client, message) pairs to be sent."""
@@ -191,10 +247,6 @@ class NodeCore:
             if type(message) in TIMED:
                 self._cluster_clock.stamp(message, self._now, is_leader=self.control.meta.is_leader)
         return outbox
-
-    def take_write(self, *, is_sent: bool) -> DiskWrite | None:
-        """Return what the disk gets now, before or after the messages of this turn are sent; else None."""
-        return self.data.take_write(is_sent=is_sent) if self.data.disk is not None else None
 
     def on_loading(self, percent: int) -> None:
         """Record how much of the stored replicas was read."""

@@ -1,8 +1,7 @@
 """The shell of a node: one asyncio loop that feeds the core with messages and carries out its output.
 
-A turn: drain the socket that is readable, read the clocks, pass each message to the core, and call `tick`. If there is
-work besides replies, save first and send afterwards: no message leaves before the data that it confirms is on the disk.
-Then arm one timer for the core's next deadline. A turn that only read sends its replies and ends.
+A turn: drain the socket that is readable, read the clocks, pass each message to the core, and call `NodeCore.end_turn`.
+The server is the `NodeIo` of that call. Then it arms one timer for the core's next deadline.
 
 The clocks are read after the socket was drained, see `gimmal.node.clocks`. Only writes to the journal,
 and to the log of a fast disk, block the loop.
@@ -19,10 +18,12 @@ from typing import Any, Final, TypeAlias
 
 import zmq
 
+from gimmal.cluster.raft import Save
 from gimmal.errors import GimmalError, LocalProtocolError, RemoteProtocolError
 from gimmal.node.clocks import drained, read_clocks
 from gimmal.node.config import ALWAYS, DISK, MEMORY, NodeConfig
 from gimmal.node.core import NodeCore
+from gimmal.node.event_log import Level
 from gimmal.node.net.authenticator import AccessControl
 from gimmal.node.net.authorizer import Authorizer
 from gimmal.node.net.connections import ConnectionMonitor, Connections
@@ -35,6 +36,7 @@ from gimmal.node.net.subscribers import CHECK_AFTER_BYTES, SubscriberBacklog, Su
 from gimmal.node.storage.flusher import Flusher, LogSchedule
 from gimmal.node.storage.journal import JournalFile
 from gimmal.node.storage.wal import WriteAheadLog
+from gimmal.replication.disk_stream import DiskWrite
 from gimmal.types import Instant
 from gimmal.wire.codec import decode, encode, frames
 from gimmal.wire.kinds import FROM_CLIENTS, FROM_NODES
@@ -53,7 +55,6 @@ _REDIRECTS_FOR_S: Final = 0.3
 """How long a node that has transferred its leaderships still redirects clients before it stops."""
 
 _SHORT_FRAME_BYTES: Final = 128
-_SAVES_PER_TURN_MAX: Final = 1_000
 _LEVELS: Final = {"info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 _Context: TypeAlias = zmq.Context[zmq.Socket[bytes]]
@@ -128,6 +129,7 @@ class Server:
         self._failure: BaseException | None = None
         self._leaving_because = ""
         self._has_left = False
+        self._has_replied = False  # in the current turn
         self._malformed = 0
         self._logs_malformed_at_s = 0.0
         self._too_long = 0
@@ -203,7 +205,7 @@ class Server:
         self._loop.call_later(_LEAVES_WITHIN_S, self._stop_late)
         now = read_clocks()
         self._core.leave(now)
-        self._end_turn(now)
+        self._finish_turn(now)
 
     def _stop_late(self) -> None:
         if not self._stopped.is_set():
@@ -231,7 +233,7 @@ class Server:
             if type(message) is KeepAlive:
                 self._connections.requests.on_keepalive(peer, now.seconds)
             receive(peer, message, now)
-        self._end_turn(now, clients_have_more=has_more)
+        self._finish_turn(now, clients_have_more=has_more)
 
     def _on_nodes(self) -> None:
         if self._stopped.is_set():
@@ -253,7 +255,7 @@ class Server:
             self._core.receive_from_node(message, now)
         if has_more:
             self._loop.call_soon(self._on_nodes)
-        self._end_turn(now)
+        self._finish_turn(now)
 
     def _on_subscribers(self) -> None:
         if self._stopped.is_set():
@@ -268,7 +270,7 @@ class Server:
             self._end_subscriber(descriptor, "its subscriptions take too much memory", now)
         if has_more:
             self._loop.call_soon(self._on_subscribers)
-        self._end_turn(now)
+        self._finish_turn(now)
 
     def _on_subscription(self, event: bytes, descriptor: int, now: Instant) -> None:
         name = self._guard.subscriber_name(descriptor) if self._guard is not None and event[:1] == b"\1" else ""
@@ -285,7 +287,7 @@ class Server:
     def _on_relay(self) -> None:
         if not self._stopped.is_set():
             self._relay.turn()
-            self._end_turn(read_clocks(), clients_have_more=self._clients.has_more())
+            self._finish_turn(read_clocks(), clients_have_more=self._clients.has_more())
 
     def _on_connections(self, monitor: ConnectionMonitor) -> None:
         if self._stopped.is_set():
@@ -327,14 +329,14 @@ class Server:
             self._core.on_connection_ended(peer, now)
             self._relay.on_connection_ended(peer)
         self._ended_peers.clear()
-        self._end_turn(now)
+        self._finish_turn(now)
 
     def _on_link_failure(self, report: Callable[[str, Instant], None], address: str) -> None:
         if self._stopped.is_set() or (self._faults is not None and not self._faults.filter().reaches(address)):
             return
         now = read_clocks()
         report(address, now)
-        self._end_turn(now)
+        self._finish_turn(now)
 
     def _on_timer(self) -> None:
         self._timer, self._timer_at_s = None, math.inf
@@ -342,35 +344,59 @@ class Server:
 
     def _begin_turn(self) -> None:
         if not self._stopped.is_set():
-            self._end_turn(read_clocks())
+            self._finish_turn(read_clocks())
 
-    def _end_turn(self, now: Instant, *, clients_have_more: bool = False) -> None:
+    def _finish_turn(self, now: Instant, *, clients_have_more: bool = False) -> None:
         core = self._core
-        has_work = core.tick(now)
-        if has_work:
-            self._save(now)
-            self._write_replicas(is_sent=False)
-        replies = core.drain()
-        if self._faults is not None and self._faults.filter().loses_clients:
-            replies = []
-        for peer, reply in replies:
-            for part in self._frames_of(reply, now):
-                self._clients.send(peer, part)
-        if has_work:
-            self._publish(core.drain_for_subscribers(), now)
-            for address, message in core.drain_for_nodes():
-                for part in self._frames_of(message, now):
-                    self._links.send(address, part)
-            for level, text in core.log_lines():
-                logger.log(_LEVELS[level], text)
-            self._write_replicas(is_sent=True)
-        if has_work or self._timer is None:
+        if core.end_turn(self, now) or self._timer is None:
             self._arm_timer()
-        if clients_have_more or (replies and self._clients.has_more()):  # a send clears the signal of the descriptor
+        if clients_have_more or (self._has_replied and self._clients.has_more()):  # a send clears the socket's signal
             self._loop.call_soon(self._on_clients)
         if self._leaving_because and not self._has_left and core.has_left:
             self._has_left = True
             self._loop.call_later(_REDIRECTS_FOR_S if core.had_to_leave else 0.0, self.stop, self._leaving_because)
+
+    # -- `NodeIo` ---------------------------------------------------------------------------------------------
+
+    def save(self, save: Save, now: Instant) -> Instant:
+        if self._journal is not None:
+            began_at_s = read_clocks().seconds
+            (self._journal.replace if save.replaces else self._journal.append)(save.data)
+            now = read_clocks()  # the disk may have taken long
+            self._core.on_disk_time(now.seconds - began_at_s, now)
+        return now
+
+    def write(self, write: DiskWrite, now: Instant) -> tuple[int, Instant]:
+        assert self._log is not None, "the core writes only after the log was restored"
+        stored = self._log.write(self._core.control.cluster, write)
+        return stored, read_clocks()
+
+    def reply(self, replies: list[tuple[bytes, Message]], now: Instant) -> None:
+        if self._faults is not None and self._faults.filter().loses_clients:
+            replies = []
+        self._has_replied = bool(replies)
+        for peer, reply in replies:
+            for part in self._frames_of(reply, now):
+                self._clients.send(peer, part)
+
+    def send(
+        self,
+        publications: list[tuple[bytes, Message]],
+        messages: list[tuple[str, PeerMessage]],
+        log_lines: list[tuple[Level, str]],
+        now: Instant,
+    ) -> None:
+        self._publish(publications, now)
+        for address, message in messages:
+            for part in self._frames_of(message, now):
+                self._links.send(address, part)
+        for level, text in log_lines:
+            logger.log(_LEVELS[level], text)
+
+    def request_turn(self) -> None:
+        self._loop.call_soon(self._begin_turn)
+
+    # -- subscribers, the disk, the timer -----------------------------------------------------------------------
 
     def _publish(self, publications: list[tuple[bytes, Message]], now: Instant) -> None:
         if not publications or (self._faults is not None and self._faults.filter().loses_clients):
@@ -398,29 +424,6 @@ class Server:
             self._logs_ended_at_s = now.seconds + _LOG_EVERY_S
             logger.warning("subscriber disconnected (%d since the start): %s", self._ended_subscribers, reason)
 
-    def _save(self, now: Instant) -> None:
-        """Save until the core has no more data to save: each `on_saved` may cause the next save."""
-        for _ in range(_SAVES_PER_TURN_MAX):
-            save = self._core.unsaved()
-            if save is None:
-                return
-            if self._journal is not None:
-                began_at_s = read_clocks().seconds
-                (self._journal.replace if save.replaces else self._journal.append)(save.data)
-                now = read_clocks()  # the disk may have taken long
-                self._core.on_disk_time(now.seconds - began_at_s, now)
-            self._core.on_saved(now)
-        raise AssertionError(f"the core had data to save {_SAVES_PER_TURN_MAX} times in one turn")
-
-    def _write_replicas(self, *, is_sent: bool) -> None:
-        """Write the new entries of the replicas, before or after the messages of the turn are sent."""
-        write = self._core.take_write(is_sent=is_sent) if self._log is not None else None
-        if write is None or self._log is None:
-            return
-        stored = self._log.write(self._core.control.cluster, write)
-        if stored and self._core.on_written(stored, read_clocks()) and is_sent:
-            self._loop.call_soon(self._begin_turn)
-
     def _on_restored(self, log: WriteAheadLog) -> None:
         self._core.on_restored(log.replicas, read_clocks(), is_damaged=log.is_damaged)
         self._check_disk_space(log)
@@ -429,13 +432,13 @@ class Server:
         if not self._stopped.is_set():
             now = read_clocks()
             self._core.on_written(number, now)
-            self._end_turn(now)
+            self._finish_turn(now)
 
     def _check_disk_space(self, log: WriteAheadLog) -> None:
         if not self._stopped.is_set():
             now = read_clocks()
             self._core.on_disk_space(*log.space(), now)
-            self._end_turn(now)
+            self._finish_turn(now)
             self._loop.call_later(_DISK_SPACE_EVERY_S, self._check_disk_space, log)
 
     def _arm_timer(self) -> None:

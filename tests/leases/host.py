@@ -10,13 +10,14 @@ from random import Random
 from typing import Any, Final
 
 from gimmal.cluster.meta import commands
-from gimmal.cluster.raft import EMPTY, Configuration, Identity, Stored, rewritten
+from gimmal.cluster.raft import EMPTY, Configuration, Identity, Save, Stored, rewritten
 from gimmal.node import clocks
 from gimmal.node.core import NodeCore
 from gimmal.types import Instant
 from gimmal.wire.messages import Message
 from gimmal.wire.peer_messages import PeerMessage
 from tests.leases.plan import NAMES
+from tests.memory_io import MemoryIo
 from tests.sim.clocks import HostClock
 from tests.unit.meta_states import CLUSTER, genesis_without_moves, registration
 from tests.unit.test_control_plane import settings
@@ -43,6 +44,22 @@ class Socket:
         self.on_read()
         received, self.waiting = self.waiting, []
         return received, False
+
+
+class _IoWithoutGossip(MemoryIo):
+    """Removes the membership of a core after its tick. Gossip decides nothing here, but would be most messages."""
+
+    def __init__(self, core: NodeCore) -> None:
+        super().__init__()
+        self._control = core.control
+
+    def save(self, save: Save, now: Instant) -> Instant:
+        self._control.membership = None
+        return now
+
+    def reply(self, replies: list[tuple[bytes, Message]], now: Instant) -> None:
+        self._control.membership = None
+        super().reply(replies, now)
 
 
 class Host:
@@ -80,35 +97,30 @@ class Host:
         received, _, now = clocks.drained(self.from_nodes.receive, self.read)
         for message in received:
             self.core.receive_from_node(message, now)
-        self.end_turn(now)
+        self._finish_turn(now)
 
     def on_clients(self) -> None:
         """Run a turn for messages of clients."""
         received, _, now = clocks.drained(self.from_clients.receive, self.read)
         for peer, message in received:
             self.core.receive(peer, message, now)
-        self.end_turn(now)
+        self._finish_turn(now)
 
     def on_timer(self) -> None:
         """Run a turn without messages."""
-        self.end_turn(self.read())
+        self._finish_turn(self.read())
 
     def on_refused(self, address: str) -> None:
         """Run a turn after an address has refused a connection."""
         now = self.read()
         self.core.on_refused(address, now)
-        self.end_turn(now)
+        self._finish_turn(now)
 
-    def end_turn(self, now: Instant) -> None:
-        """Run the end of a turn, like the real event loop. Writes to the disk take no time."""
-        core = self.core
-        core.tick(now)
-        core.control.membership = None  # gossip decides nothing here, but would be most of the messages
-        while core.unsaved() is not None:
-            core.on_saved(now)
-        self.answers += core.drain()
-        self.sent += core.drain_for_nodes()
-        core.log_lines()
+    def _finish_turn(self, now: Instant) -> None:
+        io = _IoWithoutGossip(self.core)
+        self.core.end_turn(io, now)
+        self.answers += io.replies
+        self.sent += io.messages
 
     def wakes_at(self) -> float:
         """Return the virtual time of the node's next timer, if it is not paused."""

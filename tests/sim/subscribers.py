@@ -100,17 +100,17 @@ class Subscribers:
     def listen(self, reader: Reader, topic: bytes, inbox: MessageSink) -> SubscriptionState:
         """Subscribe a client to a topic."""
         state = reader.subscriber.listen(topic, inbox, self._world.now)
-        self._end_turn(reader)
+        self._process_output(reader)
         return state
 
     def end(self, reader: Reader, state: SubscriptionState) -> None:
         """End a subscription of a client."""
         reader.subscriber.end(state)
-        self._end_turn(reader)
+        self._process_output(reader)
 
     # -- a client's turn ------------------------------------------------------------------------------------------
 
-    def _end_turn(self, reader: Reader) -> None:
+    def _process_output(self, reader: Reader) -> None:
         events_by_address: dict[str, list[bytes]] = {}
         for action, address, topic in reader.subscriber.take_actions():
             if action is Action.CONNECT:
@@ -154,7 +154,7 @@ class Subscribers:
             call.waiter = lambda call, now: None
             self._clients.start(reader.machine, [call], _REFRESH_TIMEOUT_S)
         subscriber.tick(now)
-        self._end_turn(reader)
+        self._process_output(reader)
 
     # -- connections ----------------------------------------------------------------------------------------------
 
@@ -301,4 +301,4 @@ class Subscribers:
         if confirmed is not None:
             reader.on_confirmed(confirmed)
         if topic == topics.HEARTBEAT and reader.subscriber.needs_table_refresh:
-            self._end_turn(reader)
+            self._process_output(reader)

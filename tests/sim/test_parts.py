@@ -246,6 +246,7 @@ def start_toy_cluster(is_durable: bool, *, may_lose: bool = True) -> Simulation:
     return simulation
 
 
+@pytest.mark.source_only
 def test_a_node_without_a_disk_may_not_crash_if_the_quorum_needs_it() -> None:
     simulation = start_toy_cluster(is_durable=False)
     leader, follower, _ = simulation.world.hosts
@@ -253,11 +254,13 @@ def test_a_node_without_a_disk_may_not_crash_if_the_quorum_needs_it() -> None:
     assert simulation.budget.may_crash(follower)
 
 
+@pytest.mark.source_only
 def test_a_node_with_a_disk_may_crash_at_any_time() -> None:
     simulation = start_toy_cluster(is_durable=True)
     assert simulation.budget.may_crash(simulation.world.hosts[0])
 
 
+@pytest.mark.source_only
 def test_the_only_replica_may_not_crash() -> None:
     simulation = start_toy_cluster(is_durable=True, may_lose=False)
     leader, follower, _ = simulation.world.hosts
@@ -277,6 +280,7 @@ def set_replicas(simulation: Simulation, in_sync: Sequence[Host], eligible: Sequ
     tables.history(newest.cluster).newest = replace(newest, partitions=(row,))
 
 
+@pytest.mark.source_only
 def test_the_second_of_two_replicas_may_not_crash_before_the_first_is_replaced() -> None:
     simulation = start_toy_cluster(is_durable=True, may_lose=False)
     one, other, third = simulation.world.hosts
@@ -287,6 +291,7 @@ def test_the_second_of_two_replicas_may_not_crash_before_the_first_is_replaced()
     assert not simulation.budget.may_crash(one)
 
 
+@pytest.mark.source_only
 def test_a_replica_may_not_crash_if_a_machine_that_starts_later_may_replace_the_other() -> None:
     simulation = start_toy_cluster(is_durable=True, may_lose=False)
     one, other, _ = simulation.world.hosts
@@ -296,6 +301,7 @@ def test_a_replica_may_not_crash_if_a_machine_that_starts_later_may_replace_the_
     assert not simulation.budget.may_crash(one)
 
 
+@pytest.mark.source_only
 def test_the_last_seed_may_not_leave_the_cluster() -> None:
     simulation = start_toy_cluster(is_durable=True)
     _, one, other = simulation.world.hosts
@@ -305,6 +311,7 @@ def test_the_last_seed_may_not_leave_the_cluster() -> None:
     assert not simulation.budget.may_lose(one)
 
 
+@pytest.mark.source_only
 def test_a_coordinator_may_not_be_lost_for_good_before_it_has_joined() -> None:
     simulation = start_toy_cluster(is_durable=True)
     _, one, _ = simulation.world.hosts
@@ -313,6 +320,7 @@ def test_a_coordinator_may_not_be_lost_for_good_before_it_has_joined() -> None:
     assert not simulation.budget.may_lose(one)
 
 
+@pytest.mark.source_only
 def test_unregistered_nodes_must_stay_too_few_to_bootstrap() -> None:
     simulation = start_toy_cluster(is_durable=False)
     _, one, other = simulation.world.hosts
@@ -325,6 +333,7 @@ def test_unregistered_nodes_must_stay_too_few_to_bootstrap() -> None:
     assert simulation.budget.may_crash(other)
 
 
+@pytest.mark.source_only
 def test_one_member_may_lose_its_memory_during_the_bootstrap() -> None:
     simulation = start_toy_cluster(is_durable=False)
     budget = Budget(simulation.world, may_lose=True)

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from gimmal.cluster.raft import Save
 from gimmal.types import Instant
 from gimmal.wire.messages import Message
 from gimmal.wire.peer_messages import Heartbeat, PeerMessage
@@ -18,15 +19,17 @@ from tests.sim.plan import draw_plan
 from tests.sim.replica_checks import ReplicaChecks
 from tests.sim.simulation import Simulation
 from tests.sim.subject import Inspector
-from tests.sim.toy_core import ToySave, start_toy
+from tests.sim.toy_core import ToyTurn, start_toy
 from tests.sim.violation import Violation
 from tests.sim.world import World
+
+pytestmark = pytest.mark.source_only
 
 OTHER = "other.sim:7701"
 
 
 @dataclass
-class RecordingCore:
+class RecordingCore(ToyTurn):
     """A core that records its calls. It requests a tick every second, and writes `to_save`."""
 
     journal: bytes
@@ -60,8 +63,8 @@ class RecordingCore:
     def next_deadline(self) -> float:
         return self.deadline
 
-    def unsaved(self) -> ToySave | None:
-        return ToySave(self.to_save[0]) if self.to_save else None
+    def unsaved(self) -> Save | None:
+        return Save(self.to_save[0], replaces=False) if self.to_save else None
 
     def on_saved(self, now: Instant) -> None:
         self.calls.append(f"saved {self.to_save.pop(0).decode()}")
@@ -76,12 +79,6 @@ class RecordingCore:
         messages, self.to_send = self.to_send, []
         self.calls += ["send"] * len(messages)
         return [(OTHER, message) for message in messages]
-
-    def take_write(self, *, is_sent: bool) -> None:
-        return None
-
-    def on_written(self, number: int, now: Instant) -> bool:
-        raise AssertionError("a toy node stores no replicas")
 
     def log_lines(self) -> list[tuple[str, str]]:
         return []

@@ -6,12 +6,14 @@ with it, send heartbeats and receive the table. While the leader is down, nothin
 
 from collections.abc import Mapping, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Registration
 from gimmal.cluster.meta.state import MetaState
+from gimmal.cluster.raft import Save
 from gimmal.cluster.table import ALIVE, Addresses, Table
+from gimmal.node.core import NodeCore, NodeIo
 from gimmal.types import Entry as DataEntry
 from gimmal.types import Instant
 from gimmal.wire.codec import pack_tree, unpack_tree
@@ -27,12 +29,28 @@ _FENCE_AFTER_S: Final = 2.0
 _LENGTH_BYTES: Final = 4
 
 
-class ToySave(NamedTuple):
-    data: bytes
-    replaces: bool = False
+class ToyTurn:
+    """Runs the product's turn on a core that stores no replicas. Compiled code refuses such a core."""
+
+    end_turn: ClassVar[Any] = NodeCore.end_turn
+
+    def unsaved(self) -> Save | None:
+        raise NotImplementedError
+
+    def on_saved(self, now: Instant) -> None:
+        raise NotImplementedError
+
+    def _save(self, io: NodeIo, now: Instant) -> Instant:
+        while (save := self.unsaved()) is not None:
+            now = io.save(save, now)
+            self.on_saved(now)
+        return now
+
+    def _write(self, io: NodeIo, now: Instant, *, is_sent: bool) -> bool:
+        return False
 
 
-class ToyCore:
+class ToyCore(ToyTurn):
     """A node of that cluster. `ToyInspector` reads its attributes."""
 
     def __init__(self, host: "Host", journal: bytes, rng: Random, now: Instant) -> None:
@@ -159,8 +177,8 @@ class ToyCore:
     def next_deadline(self) -> float:
         return self._heartbeat_at
 
-    def unsaved(self) -> ToySave | None:
-        return ToySave(self._unsaved) if self._unsaved else None
+    def unsaved(self) -> Save | None:
+        return Save(self._unsaved, replaces=False) if self._unsaved else None
 
     def on_saved(self, now: Instant) -> None:
         self._unsaved = b""
@@ -174,12 +192,6 @@ class ToyCore:
     def drain_for_nodes(self) -> list[tuple[str, PeerMessage]]:
         outbox, self._outbox = self._outbox, []
         return outbox
-
-    def take_write(self, *, is_sent: bool) -> None:
-        return None
-
-    def on_written(self, number: int, now: Instant) -> bool:
-        raise AssertionError("a toy node stores no replicas")
 
     def log_lines(self) -> Sequence[tuple[str, str]]:
         complaints, self._complaints = self._complaints, []

@@ -1,11 +1,10 @@
 """A whole cluster in one process, in virtual time, determined by one seed.
 
 The world is a heap of events: a message that arrives, a host whose timer is due, or a step of the schedule. A host's
-turn follows the real event loop: receive, `tick`, write and sync, `on_saved`, send. Guarantees:
+turn is that of the real event loop: receive, then `NodeCore.end_turn` with simulated I/O. Guarantees:
 
 - A host reads only its own clocks, never virtual time.
-- No message leaves before the writes requested before it are synced. A process can crash before the write, between
-  write and sync, between sync and sending, and while sending.
+- A process can crash before a write, between write and sync, between sync and sending, and while sending.
 - All randomness is derived from the seed. No result depends on `hash()` or on the order of a set.
 
 Messages do not pass real sockets; `tests/cluster` covers those.
@@ -20,8 +19,12 @@ from itertools import count
 from random import Random
 from typing import Any, Final
 
+from gimmal.cluster.raft import Save
+from gimmal.node.event_log import Level
+from gimmal.replication.disk_stream import DiskWrite
 from gimmal.types import Instant
 from gimmal.wire.messages import Message
+from gimmal.wire.peer_messages import PeerMessage
 from tests.sim.checks import Checks
 from tests.sim.client import FromClient
 from tests.sim.disk import Disk
@@ -261,43 +264,13 @@ class World:
                     core.receive(item.connection.peer, item.message, now)
                 else:
                     core.receive_from_node(item, now)  # type: ignore[arg-type]
-        has_work = core.tick(now)  # as in the server, a turn without work only replies
-        save = core.unsaved() if has_work else None
-        has_saved = save is not None
-        while save is not None:
-            if host.disk is not None:
-                if not self._survives_write(host, save):
-                    return
-                time += self.sync_s
-                host.stopped_until = time
-                now = host.clock.instant(time, now.seconds)
-            elif self._crashes_at(host, BEFORE_WRITE):
-                return
-            core.on_saved(now)
-            save = core.unsaved()
-        if has_work and host.stored_log is not None:
-            if not self._store(host, now, is_sent=False):
-                return
-            time += self.sync_s
-        replies = core.drain()
-        publications = core.drain_for_subscribers() if has_work else []
-        outgoing = core.drain_for_nodes() if has_work else []
-        for level, text in core.log_lines() if has_work else ():
-            self._complained(host, level, text)
-        self.checks.on_turn(host, inbox, outgoing)
-        if has_saved and outgoing and host.crash_point == WHILE_SENDING and self.may_crash(host):
-            self._send(host, outgoing[: self.rng.randrange(len(outgoing))], time)
-            self._crashes_at(host, WHILE_SENDING)
+        io = _TurnIo(self, host, inbox, time)
+        try:
+            if not core.end_turn(io, now):
+                io.transmit([], [])
+        except _Crashed:
             return
-        if outgoing:
-            self._send(host, outgoing, time)
-        if replies:
-            self.on_replies(host, replies, time)
-        if self.on_publications is not None and publications:
-            self.on_publications(host, publications, time)
-        if has_work and host.stored_log is not None and not self._store(host, now, is_sent=True):
-            return
-        self._set_deadline(host, core.next_deadline(), time)
+        self._set_deadline(host, core.next_deadline(), io.time)
 
     def _send(self, host: Host, outgoing: list[tuple[str, Any]], time: float) -> None:
         checks, send = self.checks, self.network.send
@@ -315,30 +288,6 @@ class World:
         if host.deadline < host.armed_at:
             self._arm(host, host.deadline)
 
-    def _survives_write(self, host: Host, save: Any) -> bool:
-        assert host.disk is not None
-        if host.crash_point == BEFORE_WRITE and self._crashes_at(host, BEFORE_WRITE):
-            return False
-        host.disk.write(save)
-        if host.crash_point == BEFORE_SYNC and self._crashes_at(host, BEFORE_SYNC):
-            return False
-        host.disk.sync()
-        return not (host.crash_point == BEFORE_SEND and self._crashes_at(host, BEFORE_SEND))
-
-    def _store(self, host: Host, now: Instant, *, is_sent: bool) -> bool:
-        """Write the new entries of a host's replicas. Return whether its process survives that."""
-        assert host.core is not None
-        assert host.stored_log is not None
-        write = host.core.take_write(is_sent=is_sent)
-        if write is None:
-            return True
-        host.stored_log.write(write)
-        if host.crash_point == BEFORE_SYNC and self._crashes_at(host, BEFORE_SYNC):
-            return False
-        if host.core.on_written(host.stored_log.confirm(), now) and is_sent:
-            self.plan_in(0.0, lambda core=host.core: self.poke(host) if host.core is core else None)  # type: ignore[misc]
-        return True
-
     def _crashes_at(self, host: Host, point: str) -> bool:
         """Crash a process if it is marked to crash at this step and the budget permits. Return whether it crashed."""
         if host.crash_point != point:
@@ -355,3 +304,80 @@ class World:
         self.counts["complaints"] += 1
         if self.trace is not None:
             self.note(f"{host.name} logs [{level}] {text}")
+
+
+class _Crashed(Exception):
+    """The process was killed in the middle of its turn."""
+
+
+class _TurnIo:
+    """The `NodeIo` of one turn of a host. `time` is virtual time, which passes while the disk syncs."""
+
+    def __init__(self, world: World, host: Host, inbox: list[Any], time: float) -> None:
+        self.time = time
+        self._world = world
+        self._host = host
+        self._inbox = inbox
+        self._has_saved = False
+        self._replies: list[tuple[bytes, Message]] = []
+
+    def save(self, save: Save, now: Instant) -> Instant:
+        host = self._host
+        self._has_saved = True
+        self._reach(BEFORE_WRITE)
+        if host.disk is None:
+            return now
+        host.disk.write(save)
+        self._reach(BEFORE_SYNC)
+        host.disk.sync()
+        self._reach(BEFORE_SEND)
+        self.time += self._world.sync_s
+        host.stopped_until = self.time
+        return host.clock.instant(self.time, now.seconds)
+
+    def write(self, write: DiskWrite, now: Instant) -> tuple[int, Instant]:
+        log = self._host.stored_log
+        assert log is not None
+        log.write(write)
+        self._reach(BEFORE_SYNC)
+        return log.confirm(), now
+
+    def reply(self, replies: list[tuple[bytes, Message]], now: Instant) -> None:
+        """Keep the replies for `transmit`: the checkers inspect the host before a client sees them."""
+        self._replies = replies
+
+    def send(
+        self,
+        publications: list[tuple[bytes, Message]],
+        messages: list[tuple[str, PeerMessage]],
+        log_lines: list[tuple[Level, str]],
+        now: Instant,
+    ) -> None:
+        if self._host.stored_log is not None:
+            self.time += self._world.sync_s
+        for level, text in log_lines:
+            self._world._complained(self._host, level, text)
+        self.transmit(publications, messages)
+
+    def transmit(self, publications: list[tuple[bytes, Message]], messages: list[tuple[str, PeerMessage]]) -> None:
+        """Check the host, then pass the output of its turn to the network."""
+        world, host, time = self._world, self._host, self.time
+        world.checks.on_turn(host, self._inbox, messages)
+        if self._has_saved and messages and host.crash_point == WHILE_SENDING and world.may_crash(host):
+            world._send(host, messages[: world.rng.randrange(len(messages))], time)
+            world._crashes_at(host, WHILE_SENDING)
+            raise _Crashed
+        if messages:
+            world._send(host, messages, time)
+        if self._replies:
+            world.on_replies(host, self._replies, time)
+        if world.on_publications is not None and publications:
+            world.on_publications(host, publications, time)
+
+    def request_turn(self) -> None:
+        world, host, core = self._world, self._host, self._host.core
+        world.plan_in(0.0, lambda: world.poke(host) if host.core is core else None)
+
+    def _reach(self, crash_point: str) -> None:
+        if self._world._crashes_at(self._host, crash_point):
+            raise _Crashed

@@ -31,6 +31,7 @@ from gimmal.node.core import NodeCore
 from gimmal.types import Instant
 from gimmal.wire import peer_messages
 from gimmal.wire.peer_messages import PeerMessage
+from tests.memory_io import MemoryIo
 
 DELAY_S = 0.001
 CLUSTER_ID = re.compile(r"\b[0-9a-f]{32}\b")
@@ -225,13 +226,11 @@ class Stage:
         process.core.receive_from_node(message, self.instant())
 
     def turn(self, process: Process) -> Iterator[str]:
-        core = process.core
-        core.tick(self.instant())
-        while core.unsaved() is not None:
-            core.on_saved(self.instant())
-        for address, message in core.drain_for_nodes():
+        core, io = process.core, MemoryIo()
+        core.end_turn(io, self.instant())
+        for address, message in io.messages:
             self.post(process, address, message)
-        for level, text in core.log_lines():
+        for level, text in io.log_lines:
             yield self.line(process.label, text if level == "info" else f"{level.upper()}: {text}")
         self.push(max(core.next_deadline(), self.now), process, None)
 

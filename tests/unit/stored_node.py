@@ -9,7 +9,7 @@ import math
 from random import Random
 from typing import Any
 
-from gimmal.cluster.raft import read_journal
+from gimmal.cluster.raft import Save, read_journal
 from gimmal.cluster.table import Addresses
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.config import NodeSettings
@@ -18,9 +18,10 @@ from gimmal.node.storage.files import DiskFull
 from gimmal.node.storage.flusher import LogCall, LogSchedule
 from gimmal.node.storage.journal import recover_journal
 from gimmal.node.storage.wal import SegmentStorage, WriteAheadLog
+from gimmal.replication.disk_stream import DiskWrite
 from gimmal.types import Command, Instant
 from gimmal.wire import commands
-from gimmal.wire.messages import AdminReply, Refusal, Reply, Request
+from gimmal.wire.messages import AdminReply, Message, Refusal, Reply, Request
 from tests.sim.disk import Disk, SegmentDisk
 
 PARTITIONS = 4
@@ -125,33 +126,34 @@ class StoredNode:
             self.turn()
 
     def turn(self) -> None:
-        """End a turn as `gimmal.node.server` does, and run those that it causes."""
-        core, now = self.core, self.instant()
-        has_work = core.tick(now)
-        while has_work and (save := core.unsaved()) is not None:
-            self.journal.write(save)
-            self.journal.sync()
-            core.on_saved(now)
-        if has_work:
-            self.write(is_sent=False)
-        for _, reply in core.drain():
+        """End a turn, with this object as the `NodeIo`, and run the turns that it causes."""
+        self.core.end_turn(self, self.instant())
+        if self.use_log():
+            self.turn()
+
+    def save(self, save: Save, now: Instant) -> Instant:
+        self.journal.write(save)
+        self.journal.sync()
+        return now
+
+    def reply(self, replies: list[tuple[bytes, Message]], now: Instant) -> None:
+        for _, reply in replies:
             if isinstance(reply, AdminReply):
                 continue
             assert isinstance(reply, Reply)
             self.answers |= dict(zip(reply.numbers, reply.results, strict=True))
             self.answers |= {number: Refusal(refusal) for number, refusal, _ in reply.refusals}
-        if has_work:
-            core.drain_for_nodes()
-            self.write(is_sent=True)
-        if self.use_log():
-            self.turn()
 
-    def write(self, *, is_sent: bool) -> None:
-        """Write the new entries of the replicas, as `gimmal.node.server` does."""
-        write = self.core.take_write(is_sent=is_sent) if not self.is_stalled else None
-        if write is not None:
-            self.schedule.add(write)
-            self.use_log()
+    def send(self, *_: object) -> None:
+        """Drop the output: there are no subscribers and no other nodes."""
+
+    def write(self, write: DiskWrite, now: Instant) -> tuple[int, Instant]:
+        self.schedule.add(write)
+        self.use_log()
+        return 0, now
+
+    def request_turn(self) -> None:
+        raise AssertionError("`use_log` reports the stored writes")
 
     def use_log(self) -> bool:
         """Make the calls that are due, as the flusher does. Return whether there is work for a turn."""
@@ -178,7 +180,7 @@ class StoredNode:
 
     def begin_call(self) -> bool:
         """Begin the next call that is due, if any."""
-        call = self.schedule.next_call(self.seconds)
+        call = None if self.is_stalled else self.schedule.next_call(self.seconds)
         if call is None:
             return False
         self.call = call, self.disk_s, self.seconds + self.disk_s

@@ -1,6 +1,7 @@
 """The control plane of a node: messages that it accepts, its registration and its cluster."""
 
 import random
+import re
 from typing import Any
 
 import pytest
@@ -27,6 +28,7 @@ from gimmal.wire.messages import (
     TableRows,
 )
 from gimmal.wire.peer_messages import PeerMessage
+from tests.memory_io import MemoryIo
 from tests.unit.meta_states import Meta, registration
 
 OTHER_CLUSTER = b"o" * 16
@@ -62,15 +64,13 @@ class Node:
         return Instant(self.now, int(self.now * 1000))
 
     def turn(self) -> list[tuple[str, PeerMessage]]:
-        self.core.tick(self.instant)
-        while (save := self.core.unsaved()) is not None:
-            self.journal = save.data if save.replaces else self.journal + save.data
-            self.core.on_saved(self.instant)
-        self.to_clients += self.core.drain()
-        sent = self.core.drain_for_nodes()
-        self.sent += sent
-        self.log += [text for _, text in self.core.log_lines()]
-        return sent
+        io = MemoryIo(self.journal)
+        self.core.end_turn(io, self.instant)
+        self.journal = io.journal
+        self.to_clients += io.replies
+        self.sent += io.messages
+        self.log += [text for _, text in io.log_lines]
+        return io.messages
 
     def wait(self, seconds: float) -> list[tuple[str, PeerMessage]]:
         end = self.now + seconds
@@ -152,6 +152,34 @@ def test_a_single_node_serves_at_once() -> None:
     )
     assert facts["partitions_led"] == 8
     assert node.sent == []
+
+
+def test_a_turn_saves_and_writes_before_it_sends(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The turns of a node that stores its replicas, from its start until it serves."""
+    node = Node(is_durable=True, stores_replicas=True)
+    node.core.on_restored({}, node.instant)
+    calls: list[str] = []
+
+    def record(name: str) -> None:
+        method = getattr(MemoryIo, name)
+
+        def recorded(*arguments: Any) -> Any:
+            calls.append(name)
+            return method(*arguments)
+
+        monkeypatch.setattr(MemoryIo, name, recorded)
+
+    for name in ("save", "write", "reply", "send"):
+        record(name)
+    turns = set()
+    for _ in range(40):
+        node.now += 0.05
+        node.turn()
+        turns.add(" ".join(calls))
+        calls.clear()
+    assert all(re.fullmatch("reply|(save )*(write )?reply send( write)?", turn) for turn in turns), turns
+    assert any("save" in turn for turn in turns)
+    assert any("write reply" in turn for turn in turns)
 
 
 def test_a_node_without_a_cluster_refuses_clients_with_a_reason() -> None:

@@ -170,7 +170,7 @@ class Receiver:
         inbox.on_half_full = self._on_half_full
         subscription = self._subscriber.listen(topic, inbox, time.monotonic())
         confirmation = self._confirmations[subscription] = self._loop.create_future()
-        self._end_turn()
+        self._finish_turn()
         try:
             async with asyncio.timeout(timeout):
                 await confirmation
@@ -203,7 +203,7 @@ class Receiver:
         self._half_full = {inbox: until for inbox, until in self._half_full.items() if inbox is not subscription.inbox}
         if not self._is_closed:
             self._subscriber.end(subscription)
-            self._end_turn()
+            self._finish_turn()
 
     def forget(self, subscription: SubscriptionState) -> None:
         """End a subscription in the next turn of the loop. The garbage collector may call this in any thread."""
@@ -231,7 +231,7 @@ class Receiver:
 
     # -- turns ----------------------------------------------------------------------------------------------------
 
-    def _end_turn(self) -> None:
+    def _finish_turn(self) -> None:
         """Apply the actions on sockets, and set the timer for the next turn."""
         actions = self._subscriber.take_actions()
         for action in actions:
@@ -271,7 +271,7 @@ class Receiver:
             source.request_table_refresh()
         self._subscriber.tick(now)
         self._flush(self._relays.by_address)
-        self._end_turn()
+        self._finish_turn()
 
     def _receive(self, address: str) -> None:
         """Handle the messages of a node, unless an inbox requires a pause."""
@@ -335,7 +335,7 @@ class Receiver:
             elif subscription.error is not None:
                 self.forget(subscription)
         if topic == topics.HEARTBEAT and self._subscriber.needs_table_refresh:
-            self._end_turn()
+            self._finish_turn()
 
     # -- slow subscriptions ---------------------------------------------------------------------------------------
 
