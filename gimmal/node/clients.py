@@ -29,6 +29,23 @@ CONSUME_BYTES: Final = 1_024
 """Approximate memory of a consume request that waits."""
 
 
+class Caller:
+    """The sender of one request: its connection, and when it stops waiting for replies, by `Instant.seconds`.
+
+    All operations of the request share it, and keep it while they wait in the log or in the purgatory.
+    """
+
+    __slots__ = ("deadline_s", "peer")
+
+    def __init__(self, peer: bytes, deadline_s: float) -> None:
+        self.peer = peer
+        self.deadline_s = deadline_s
+
+
+WriteTicket: TypeAlias = tuple[Caller, int]
+"""Who gets the result of a proposed command: (caller, operation number). A plain tuple is the fastest to create."""
+
+
 class Usage:
     """The memory for one purpose, in bytes. `size_bytes` is that of all clients together."""
 

@@ -2,10 +2,8 @@
 
 import pytest
 
-from gimmal.node.clients import PeerMemory
-from gimmal.node.data.purgatory import Publisher
 from gimmal.node.pubsub.broadcaster import Broadcaster
-from gimmal.wire import commands, limits, topics
+from gimmal.wire import limits, topics
 from gimmal.wire.messages import Publication
 
 PATTERNS = [topics.topic_of(topics.PATTERN, b"*" * length) for length in range(1, 21)]
@@ -31,9 +29,8 @@ def test_patterns_beyond_the_limit_skip_the_number(node: Broadcaster, monkeypatc
 
 
 def test_messages_for_many_patterns_use_up_the_turn(node: Broadcaster) -> None:
-    publisher = Publisher(node, PeerMemory().delayed)
     for _ in range(1_000):
-        publisher.publish(0, (commands.PUBLISH, b"news", (b"a",)))
-    must_delay = publisher.must_delay
-    publisher.reset_turn_limits()
-    assert (must_delay, publisher.must_delay) == (True, False)
+        node.publish(0, b"news", (b"a",))
+    may_publish = node.may_publish
+    node.reset_turn_limits()
+    assert (may_publish, node.may_publish) == (False, True)

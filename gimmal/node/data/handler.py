@@ -7,7 +7,7 @@ broadcaster) start and stop together with the partition. A leader without a leas
 - A read is answered from committed state: at once under a lease, else when the followers have confirmed the leader.
   The same holds for publishing.
 - A write is proposed to the log and answered when it has committed.
-- While this node leads a partition and does not yet know what is committed, operations wait (`DelayedOperations`).
+- While this node leads a partition and does not yet know what is committed, operations wait (`Purgatory`).
 - A follower refuses operations with MOVED, except reads under leader epoch 0: those accept stale data.
 
 After each commit expiry, eviction and queues see the command, and may propose others, such as EXPIRE and EVICT.
@@ -16,21 +16,22 @@ After each commit expiry, eviction and queues see the command, and may propose o
 import math
 from collections import Counter
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from gimmal.cluster.lease import LEASE_S
 from gimmal.cluster.table import Table
 from gimmal.hashing import SLOTS, key_slot
-from gimmal.node.clients import Replies
+from gimmal.node.clients import Caller, Replies, WriteTicket
 from gimmal.node.cluster_clock import HybridClock
 from gimmal.node.data.expiry import Expiry, expire_if_due
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
 from gimmal.node.data.partition_states import partition_states
-from gimmal.node.data.purgatory import RETRY_EVERY_S, Admission, DelayedOperations, Publisher
+from gimmal.node.data.purgatory import FREE_MEMORY, NEXT_TURN, Purgatory
 from gimmal.node.data.scans import DigestResponder, Scanner, StateReaders
 from gimmal.node.data.sessions import IdleSessions, SessionQuota
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.node.queues.dispatcher import QueueDispatcher, QueueProposal
+from gimmal.node.queues.wait_queue import WaitingRequest
 from gimmal.replication import controlled_shutdown
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.replication.replica import Replica
@@ -51,21 +52,32 @@ _EXPIRIES_PER_TICK: Final = 512
 _CHECK_WALL_CLOCK_S: Final = 1.0
 """Expiry is due by the wall clock, and the timer runs by another one. So the timer never waits longer than this."""
 
+_RETRY_WRITES_EVERY_S: Final = 0.01
+"""Interval at which writes that wait for free memory are checked."""
+
 _TIMER: Final = (0, 0, 0)
 """The session, number and floor of a command that no client has sent."""
 
 _TOO_MANY_SCANS: Final = "the limit of scans in one turn is reached; retry"
 _TOO_MANY_WRITES: Final = "too many writes wait for followers or the disk; retry"
+_TOO_MANY_FOR_MEMORY: Final = "too many writes wait for free memory; retry"
 _TOO_MANY_SESSIONS: Final = "this client opens too many write sessions; retry"
 _TOO_MANY_PUBLISHED: Final = "too many messages wait to be compared with patterns; retry"
 _TOO_MANY_DELAYED: Final = "the new leader is not ready and its queue of delayed operations is full; retry"
 
 
-class WaitingRead(NamedTuple):
-    """The ticket of a read that waits for a command to commit, or for followers to confirm the leader."""
+class WaitingRead:
+    """The ticket of a read that waits for an EXPIRE to commit, or for followers to confirm the leader."""
 
-    peer: bytes
-    operation: Operation
+    __slots__ = ("caller", "operation")
+
+    def __init__(self, caller: Caller, operation: Operation) -> None:
+        self.caller = caller
+        self.operation = operation
+
+
+Ticket: TypeAlias = WriteTicket | WaitingRead | WaitingRequest | None
+"""What waits in the log for a command to commit. None: no client waits for it."""
 
 
 class OperationHandler:
@@ -108,13 +120,11 @@ class OperationHandler:
         self.memory = MemoryLimiter(memory_limits, memory_usage, self._keys, self.me.name)
         self.queue_dispatcher = QueueDispatcher(self._queues, replies)
         self.digest_responder = DigestResponder(replica_manager)
-        self.delayed_operations = DelayedOperations(replies.memory.delayed)
+        self._purgatory = Purgatory(replies.memory.delayed)
         self._expiry = Expiry(self._keys)
         self._idle_sessions = IdleSessions(self._sessions)
         self._session_quota = SessionQuota(self._sessions)
-        self._admission = Admission(self.me.name, self.memory, self.served, replies)
         self._scanner = Scanner(self.served)
-        self._publisher = Publisher(broadcaster, replies.memory.delayed)
         self._state_readers = StateReaders()
         self._proposals: list[Iterator[QueueProposal]] = []  # of the queue dispatcher; the last one runs first
 
@@ -156,10 +166,10 @@ class OperationHandler:
         """Drop all replicas, and refuse the operations that wait for them: the incarnation has ended."""
         for partition in list(self.replica_manager.replicas):
             self._stop_and_refuse(partition, self.replica_manager.drop(partition))
-        for write in self._admission.take_all():
-            self._refuse_moved(write.peer, *write.operation[:2])
-        for peer, operation in self._publisher.take_all():
-            self._refuse_moved(peer, *operation[:2])
+        for condition in (FREE_MEMORY, NEXT_TURN):
+            for delayed in self._purgatory.take(condition):
+                number, partition, _, _, _, _ = delayed.operation
+                self._refuse_moved(delayed.caller, number, partition)
 
     # -- one partition ------------------------------------------------------------------------------------------
 
@@ -190,13 +200,13 @@ class OperationHandler:
             self._session_quota.on_not_led(partition)
             self._broadcaster.stop_leading(partition)
             for request in self.queue_dispatcher.on_not_led(partition):
-                self._refuse_moved(request.peer, request.operation_number, partition)
+                self._refuse_moved(request.caller, request.operation_number, partition)
 
     def _stop_and_refuse_delayed(self, partition: int) -> None:
         """Stop serving a partition that has another leader, and refuse its delayed operations."""
         self.stop_serving(partition)
-        for peer, operation in self.delayed_operations.take(partition):
-            self._refuse_moved(peer, operation[0], partition)
+        for caller, operation, _ in self._purgatory.take(partition):
+            self._refuse_moved(caller, operation[0], partition)
 
     def _stop_and_refuse(self, partition: int, abandoned: list[AbandonedProposals]) -> None:
         """Stop serving a partition whose replica was dropped, and refuse all operations that wait for it."""
@@ -231,25 +241,27 @@ class OperationHandler:
 
     # -- refusals -----------------------------------------------------------------------------------------------
 
-    def _refuse_moved(self, peer: bytes, number: int, partition: int) -> None:
+    def _refuse_moved(self, caller: Caller, number: int, partition: int) -> None:
         """Refuse an operation with MOVED, or with DATA_LOST if the partition has lost all in-sync replicas."""
         rows = self.table.partitions if self.table is not None else ()
         if partition < len(rows) and rows[partition].is_lost:
             text = f"partition {partition} has lost all in-sync replicas; see `gimmal recover`"
-            self._replies.refuse(peer, number, Refusal.DATA_LOST, text)
+            self._replies.refuse(caller.peer, number, Refusal.DATA_LOST, text)
             return
         self._counters["moved"] += 1
-        self._replies.refuse(peer, number, Refusal.MOVED, f"{self.me.name} is not the leader of partition {partition}")
+        self._replies.refuse(
+            caller.peer, number, Refusal.MOVED, f"{self.me.name} is not the leader of partition {partition}"
+        )
 
-    def _refuse_undecided(self, replica: Replica, tickets: list[Any]) -> None:
+    def _refuse_undecided(self, replica: Replica, tickets: list[Ticket]) -> None:
         """Refuse the operations whose commands were proposed and not committed when the leader was replaced."""
         text = f"{self.me.name} was replaced as the leader of partition {replica.partition} before the write committed"
         for ticket in tickets:
             if type(ticket) is WaitingRead:
-                self._refuse_moved(ticket.peer, ticket.operation[0], replica.partition)
+                self._refuse_moved(ticket.caller, ticket.operation[0], replica.partition)
             elif type(ticket) is tuple:  # a consume request is refused by `stop_serving`
-                peer, number = ticket
-                self._replies.refuse(peer, number, Refusal.UNDECIDED, text)
+                caller, number = ticket
+                self._replies.refuse(caller.peer, number, Refusal.UNDECIDED, text)
 
     # -- nodes, time --------------------------------------------------------------------------------------------
 
@@ -296,28 +308,23 @@ class OperationHandler:
                 self.transfer_leadership(transfer)
         self.replica_manager.tick(self.now)
         self._take_committed()
-        self.delayed_operations.tick(self.now.seconds)
+        self._purgatory.tick(self.now.seconds)
         self._state_readers.tick(self.now.seconds)
         if self.memory.tracks_use:
             self._evict()
-        if self.replica_manager.freeing or self._admission.waiting or self._publisher.delayed:
-            self._continue_delayed()
-
-    def _continue_delayed(self) -> None:
-        """Free deleted state, and execute writes that wait for memory and messages that wait for this turn."""
-        self.replica_manager.free_deleted()
-        for write in self._admission.retry(self.now):
-            self.delayed_operations.expires_at_s = write.expires_at_s
-            self.on_operation(write.peer, write.operation)
-        self._publish_delayed()
+        if self.replica_manager.freeing:
+            self.replica_manager.free_deleted()
+        if self._purgatory.waiting:
+            self._retry_writes()
+            self._publish_delayed()
 
     def next_deadline(self) -> float:
         """Return when to call `tick` next, by `Instant.seconds`."""
-        if self._publisher.delayed or self.replica_manager.freeing:
+        if NEXT_TURN in self._purgatory.waiting or self.replica_manager.freeing:
             return -math.inf
         due_s = self.queue_dispatcher.next_deadline()
-        if self._admission.waiting:
-            due_s = min(due_s, self.now.seconds + RETRY_EVERY_S)
+        if FREE_MEMORY in self._purgatory.waiting:
+            due_s = min(due_s, self.now.seconds + _RETRY_WRITES_EVERY_S)
         if self.is_open:
             if self.replica_manager.alter_queue.is_due:
                 return -math.inf
@@ -331,10 +338,10 @@ class OperationHandler:
     @property
     def is_unsettled(self) -> bool:
         """Whether to call `tick` in every turn, although no deadline asks for one."""
+        waiting = self._purgatory.waiting
         return (
             self.is_leaving
-            or bool(self.delayed_operations)
-            or bool(self._publisher.delayed)
+            or (bool(waiting) and (NEXT_TURN in waiting or self._purgatory.waits_for_leader))
             or bool(self.replica_manager.freeing)
             or (not self.is_open and bool(self.replica_manager.replicas))
         )
@@ -342,151 +349,169 @@ class OperationHandler:
     def reset_turn_limits(self) -> None:
         self._scanner.reset_turn_limits()
         self.digest_responder.reset_turn_limits()
-        self._publisher.reset_turn_limits()
+        self._broadcaster.reset_turn_limits()
 
     def _take_committed(self) -> None:
         for committed in self.replica_manager.take_committed():
             self._on_committed(*committed)
         confirmed, refused = self.replica_manager.leader_verifier.take()
-        for peer, operation in confirmed:
-            replica = self.served.get(operation[1])
-            if replica is None:
-                self._refuse_moved(peer, operation[0], operation[1])
-                continue
+        for read in confirmed:
+            self._on_confirmed(read)
+        for read in refused:
+            self._on_not_confirmed(read)
+
+    def _on_confirmed(self, read: WaitingRead) -> None:
+        number, partition, _, _, _, _ = read.operation
+        replica = self.served.get(partition)
+        if replica is None:
+            self._refuse_moved(read.caller, number, partition)
+        else:
             self._counters["reads_confirmed"] += 1
-            self._answer(replica, peer, operation)
-        for peer, operation in refused:
-            held = self.replica_manager.replicas.get(operation[1])
-            if held is None or held.leader_state is None:
-                self._refuse_moved(peer, operation[0], operation[1])
-            else:
-                self._refuse_not_enough(held, peer, operation[0])
+            self._answer(replica, read.caller, read.operation)
+
+    def _on_not_confirmed(self, read: WaitingRead) -> None:
+        number, partition, _, _, _, _ = read.operation
+        replica = self.replica_manager.replicas.get(partition)
+        if replica is None or replica.leader_state is None:
+            self._refuse_moved(read.caller, number, partition)
+        else:
+            self._refuse_not_enough(replica, read.caller, number)
 
     def _run_delayed(self, partition: int) -> None:
-        for peer, operation in self.delayed_operations.take(partition):
-            self.on_operation(peer, operation)
+        for caller, operation, _ in self._purgatory.take(partition):
+            self.on_operation(caller, operation)
 
     # -- operations ---------------------------------------------------------------------------------------------
 
-    def on_operation(self, peer: bytes, operation: Operation) -> bool:
-        """Execute one operation, now or later; return whether it left work besides its reply."""
+    def on_operation(self, caller: Caller, operation: Operation, waited_s: float = 0.0) -> bool:
+        """Execute one operation, now or later; return whether it left work besides its reply.
+
+        `waited_s` is how long a write has waited for free memory.
+        """
         number, partition, epoch, _, _, command = operation
         replica = self.served.get(partition)
         code = command[0]
         if replica is None or (epoch and epoch != replica.epoch):
-            self._on_not_served(peer, operation)
+            self._on_not_served(caller, operation)
             return True
         if not (
             key_slot(command[1]) // self._slots_per_partition == partition
             if code in commands.ONE_KEY
             else self._keys_belong_to(partition, command)
         ):
-            self._refuse_wrong_partition(peer, number, partition)
+            self._refuse_wrong_partition(caller, number, partition)
             return False
         is_certain = self.now.seconds < self.lease_until_s or not epoch  # under epoch 0, any replica may answer
         if code < commands.SCAN and is_certain:
-            return self._read(replica, peer, operation)
+            return self._read(replica, caller, operation)
         if code >= commands.FIRST_WRITE:
-            self._write(replica, peer, operation)
+            self._write(replica, caller, operation, waited_s)
         elif code == commands.PUBLISH:
-            (self._publish if self.now.seconds < self.lease_until_s else self._confirm)(replica, peer, operation)
+            (self._publish if self.now.seconds < self.lease_until_s else self._confirm)(replica, caller, operation)
         elif code in queue_commands.FOR_CONSUMERS:
-            expires_at_s = self.delayed_operations.expires_at_s
             may_write = self._may_write(replica) and not self._is_congested
-            self._propose_all(self.queue_dispatcher.on_operation(peer, operation, expires_at_s, may_write=may_write))
+            self._propose_all(self.queue_dispatcher.on_operation(caller, operation, may_write=may_write))
         elif code >= commands.SCAN and code not in commands.PAGED and not self._scanner.may_read(replica, command):
-            self._refuse_overloaded(peer, number, _TOO_MANY_SCANS)
+            self._refuse_overloaded(caller, number, _TOO_MANY_SCANS)
         else:
-            (self._answer if is_certain else self._confirm)(replica, peer, operation)
+            (self._answer if is_certain else self._confirm)(replica, caller, operation)
         return True
 
-    def _confirm(self, replica: Replica, peer: bytes, operation: Operation) -> None:
+    def _confirm(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Answer a read without a lease: when the followers have confirmed that this node still leads."""
         leader_state = replica.leader_state
         assert leader_state is not None, "a served partition is led"
         if leader_state.can_commit and leader_state.required_acks:
-            self.replica_manager.confirm(replica, WaitingRead(peer, operation))
+            self.replica_manager.confirm(replica, WaitingRead(caller, operation))
         else:  # without followers there is no confirmation, and the meta group may have replaced this node
-            self._refuse_not_enough(replica, peer, operation[0])
+            self._refuse_not_enough(replica, caller, operation[0])
 
-    def _answer(self, replica: Replica, peer: bytes, operation: Operation) -> None:
+    def _answer(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Answer a read, or publish, as the leader."""
         code = operation[-1][0]
         if code == commands.PUBLISH:
-            self._publish(replica, peer, operation)
+            self._publish(replica, caller, operation)
         elif code in commands.PAGED:
-            self._scan(replica, peer, operation)
+            self._scan(replica, caller, operation)
         elif code == commands.READ_STATE:
-            self._reply(peer, operation[0], self._state_readers.read(replica, operation[-1], self.now.seconds))
+            self._reply(caller, operation[0], self._state_readers.read(replica, operation[-1], self.now.seconds))
         else:
-            self._read(replica, peer, operation)
+            self._read(replica, caller, operation)
 
-    def _read(self, replica: Replica, peer: bytes, operation: Operation) -> bool:
+    def _read(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
         """Answer a read from committed state; return whether it waits for the expiry of a key."""
         command = operation[-1]
-        if replica.engine.keys.expires_at_ms and self._waits_for_expiry(replica, peer, operation):
+        if replica.engine.keys.expires_at_ms and self._waits_for_expiry(replica, caller, operation):
             return True
         if self.memory.tracks_use:
             self.memory.on_read(command)
-        self._replies.add_read(peer, operation[0], command[0], replica.read(command, self.now.unix_ms))
+        self._replies.add_read(caller.peer, operation[0], command[0], replica.read(command, self.now.unix_ms))
         return False
 
-    def _scan(self, replica: Replica, peer: bytes, operation: Operation) -> None:
+    def _scan(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Answer a `PAGED` read. Without a lease, this node is only known to lead the partition of the operation."""
         is_leased = self.now.seconds < self.lease_until_s and replica.leader_state is not None
         pages = self._scanner.pages(replica, operation[-1], self.now.unix_ms, is_leased=is_leased)
         if pages is None:
-            self._refuse_overloaded(peer, operation[0], _TOO_MANY_SCANS)
+            self._refuse_overloaded(caller, operation[0], _TOO_MANY_SCANS)
         else:
-            self._replies.add(peer, operation[0], pages)
+            self._replies.add(caller.peer, operation[0], pages)
 
-    def _publish(self, replica: Replica, peer: bytes, operation: Operation) -> None:
-        if not self._publisher.must_delay:
-            self._replies.add(peer, operation[0], self._publisher.publish(replica.partition, operation[-1]))
-        elif not self._publisher.delay(peer, operation):
-            self._refuse_overloaded(peer, operation[0], _TOO_MANY_PUBLISHED)
+    def _publish(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        """Publish now, unless this turn has no time left or earlier messages wait: messages keep their order."""
+        if self._broadcaster.may_publish and NEXT_TURN not in self._purgatory.waiting:
+            self._broadcast(caller, operation)
+        elif not self._purgatory.add(NEXT_TURN, caller, operation, self.now.seconds):
+            self._refuse_overloaded(caller, operation[0], _TOO_MANY_PUBLISHED)
 
     def _publish_delayed(self) -> None:
         """Publish what earlier turns had no time for, unless this node may have been replaced as the leader."""
-        for peer, operation in self._publisher.take_delayed():
-            replica = self.served.get(operation[1])
+        while NEXT_TURN in self._purgatory.waiting and self._broadcaster.may_publish:
+            caller, operation, _ = self._purgatory.pop(NEXT_TURN)
+            number, partition, _, _, _, _ = operation
+            replica = self.served.get(partition)
             if replica is None:
-                self._refuse_moved(peer, operation[0], operation[1])
+                self._refuse_moved(caller, number, partition)
             elif self.now.seconds < self.lease_until_s:
-                self._replies.add(peer, operation[0], self._publisher.publish(replica.partition, operation[-1]))
+                self._broadcast(caller, operation)
             else:
-                self._refuse_not_enough(replica, peer, operation[0])
+                self._refuse_not_enough(replica, caller, number)
 
-    def _on_not_served(self, peer: bytes, operation: Operation) -> None:
+    def _broadcast(self, caller: Caller, operation: Operation) -> None:
+        number, partition, _, _, _, command = operation
+        _, channel, payloads = command
+        self._replies.add(caller.peer, number, self._broadcaster.publish(partition, channel, payloads))
+
+    def _on_not_served(self, caller: Caller, operation: Operation) -> None:
         """Delay an operation until this node is ready to lead its partition; refuse it if another node leads."""
         number, partition, epoch, _, _, command = operation
         replica = self.replica_manager.replicas.get(partition)
         if replica is None or (epoch and epoch != replica.epoch):
-            self._refuse_moved(peer, number, partition)
+            self._refuse_moved(caller, number, partition)
         elif replica.leader_state is None:
             is_stale_read = not epoch and command[0] in commands.STALE_READS
             if not (is_stale_read and replica.aligned_epoch and self.is_open):
-                self._refuse_moved(peer, number, partition)
+                self._refuse_moved(caller, number, partition)
             elif not self._keys_belong_to(partition, command):
-                self._refuse_wrong_partition(peer, number, partition)
+                self._refuse_wrong_partition(caller, number, partition)
             elif command[0] in commands.PAGED:
-                self._scan(replica, peer, operation)
+                self._scan(replica, caller, operation)
             elif command[0] >= commands.SCAN and not self._scanner.may_read(replica, command):
-                self._refuse_overloaded(peer, number, _TOO_MANY_SCANS)
+                self._refuse_overloaded(caller, number, _TOO_MANY_SCANS)
             else:
-                self._replies.add_read(peer, number, command[0], replica.read(command, self.now.unix_ms))
+                self._replies.add_read(caller.peer, number, command[0], replica.read(command, self.now.unix_ms))
         elif command[0] == commands.PUBLISH and replica.leader_state.transferee:
-            self._refuse_moved(peer, number, partition)  # a client does not resend it without a refusal
+            self._refuse_moved(caller, number, partition)  # a client does not resend it without a refusal
         elif not replica.leader_state.can_commit:
-            self._refuse_not_enough(replica, peer, number)
-        elif not self.delayed_operations.add(partition, peer, operation):
-            self._refuse_overloaded(peer, number, _TOO_MANY_DELAYED)
+            self._refuse_not_enough(replica, caller, number)
+        elif not self._purgatory.add(partition, caller, operation, self.now.seconds):
+            self._refuse_overloaded(caller, number, _TOO_MANY_DELAYED)
 
     def _keys_belong_to(self, partition: int, command: Command) -> bool:
         slots = self._slots_per_partition
         return all(key_slot(key) // slots == partition for key in commands.keys_of(command))
 
-    def _waits_for_expiry(self, replica: Replica, peer: bytes, operation: Operation) -> bool:
+    def _waits_for_expiry(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
         """Propose EXPIRE for expired keys of a read; return whether the read is answered later, or was refused."""
         keys = replica.engine.keys
         now_ms = max(self.now.unix_ms, replica.log.now_ms)  # a key that has expired by the log stays expired
@@ -498,36 +523,35 @@ class OperationHandler:
         if may_write and not self._is_congested:  # else the log would fill with commands that cannot commit
             for command in expiries[:-1]:
                 self._propose(replica, None, _TIMER, command)
-            self._propose(replica, WaitingRead(peer, operation), _TIMER, expiries[-1])
+            self._propose(replica, WaitingRead(caller, operation), _TIMER, expiries[-1])
         elif not operation[2]:
             return False  # the client accepts stale data
         elif may_write:
-            self._refuse_overloaded(peer, operation[0], _TOO_MANY_WRITES)
+            self._refuse_overloaded(caller, operation[0], _TOO_MANY_WRITES)
         else:
-            self._refuse_not_enough(replica, peer, operation[0])
+            self._refuse_not_enough(replica, caller, operation[0])
         return True
 
     # -- proposals ----------------------------------------------------------------------------------------------
 
-    def _write(self, replica: Replica, peer: bytes, operation: Operation) -> None:
+    def _write(self, replica: Replica, caller: Caller, operation: Operation, waited_s: float) -> None:
         number, _, _, session, floor, command = operation
-        expires_at_s = self.delayed_operations.expires_at_s
-        if self.memory.is_limited and not self._admission.admits(replica, peer, operation, self.now, expires_at_s):
+        if self.memory.is_limited and not self._admits(replica, caller, operation, waited_s):
             return
         disk = self.replica_manager.disk
         if not self._may_write(replica):
-            self._refuse_not_enough(replica, peer, number)
+            self._refuse_not_enough(replica, caller, number)
         elif self._is_congested:
-            self._refuse_overloaded(peer, number, _TOO_MANY_WRITES)
+            self._refuse_overloaded(caller, number, _TOO_MANY_WRITES)
         elif (
             disk is not None
             and disk.refusal
             and command[0] in ADDING
             and not replica.engine.sessions.is_over(session, number)  # a retry needs only its reply
         ):
-            self._replies.refuse(peer, number, Refusal.OUT_OF_DISK, f"{self.me.name}: {disk.refusal}")
-        elif command[0] == commands.OPEN_SESSION and not self._session_quota.may_open(replica.partition, peer):
-            self._refuse_overloaded(peer, number, _TOO_MANY_SESSIONS)
+            self._replies.refuse(caller.peer, number, Refusal.OUT_OF_DISK, f"{self.me.name}: {disk.refusal}")
+        elif command[0] == commands.OPEN_SESSION and not self._session_quota.may_open(replica.partition, caller.peer):
+            self._refuse_overloaded(caller, number, _TOO_MANY_SESSIONS)
         else:
             logged: Command | None = command
             if command[0] == commands.DELETE_PREFIX:
@@ -535,9 +559,39 @@ class OperationHandler:
             elif command[0] == commands.OPEN_SESSION:
                 logged = commands.OPEN_SESSION, self._rng.getrandbits(62) or 1
             if logged is None:
-                self._refuse_overloaded(peer, number, _TOO_MANY_SCANS)
+                self._refuse_overloaded(caller, number, _TOO_MANY_SCANS)
             else:
-                self._propose(replica, (peer, number), (session, number, floor), logged)
+                self._propose(replica, (caller, number), (session, number, floor), logged)
+
+    def _admits(self, replica: Replica, caller: Caller, operation: Operation, waited_s: float) -> bool:
+        """Return whether a write fits into the memory limits. If not, it is delayed or refused."""
+        number, _, _, session, _, command = operation
+        engine = replica.engine
+        objection = self.memory.objection_to(engine.keys, engine.queues, command, self.now.unix_ms, waited_s)
+        if objection is None or engine.sessions.is_over(session, number):  # a retry needs only its reply
+            return True
+        if not objection.may_wait:
+            self._replies.refuse(caller.peer, number, Refusal.OUT_OF_MEMORY, f"{self.me.name}: {objection.reason}")
+        elif not self._purgatory.add(FREE_MEMORY, caller, operation, self.now.seconds):
+            self._refuse_overloaded(caller, number, _TOO_MANY_FOR_MEMORY)
+        return False
+
+    def _retry_writes(self) -> None:
+        """Execute the writes that wait for free memory, up to the first that has to wait longer."""
+        now_s, now_ms = self.now
+        while FREE_MEMORY in self._purgatory.waiting:
+            caller, operation, since_s = self._purgatory.first(FREE_MEMORY)
+            _, partition, _, _, _, command = operation
+            replica = self.served.get(partition)
+            is_awaited = now_s < caller.deadline_s
+            if replica is not None and is_awaited:
+                engine = replica.engine
+                objection = self.memory.objection_to(engine.keys, engine.queues, command, now_ms, now_s - since_s)
+                if objection is not None and objection.may_wait:
+                    return
+            self._purgatory.pop(FREE_MEMORY)
+            if is_awaited:  # `_admits` gets the same objection, so the write is not delayed again
+                self.on_operation(caller, operation, now_s - since_s)
 
     def _may_write(self, replica: Replica) -> bool:
         """Return whether enough replicas are in sync and this node has a lease, or had contact with all followers."""
@@ -555,7 +609,7 @@ class OperationHandler:
     def _is_congested(self) -> bool:
         return self.replica_manager.uncommitted_bytes > limits.UNCOMMITTED_BYTES_MAX
 
-    def _propose(self, replica: Replica, ticket: Any, origin: Origin, command: Command) -> None:
+    def _propose(self, replica: Replica, ticket: Ticket, origin: Origin, command: Command) -> None:
         for committed in self.replica_manager.propose(replica, ticket, origin, command, self.now.unix_ms):
             self._on_committed(*committed)
 
@@ -575,15 +629,15 @@ class OperationHandler:
                 partition, ticket, command = proposal
                 self._propose(self.served[partition], ticket, _TIMER, command)
 
-    def _on_committed(self, replica: Replica, ticket: Any, command: Command | None, result: Any) -> None:
+    def _on_committed(self, replica: Replica, ticket: Ticket, command: Command | None, result: Any) -> None:
         partition = replica.partition
         if command is not None and command[0] >= commands.FIRST_OWN and result:
             self._counters[commands.NAMES[command[0]]] += 1
         if type(ticket) is WaitingRead:
-            self.on_operation(*ticket)
+            self.on_operation(ticket.caller, ticket.operation)
         elif type(ticket) is tuple:
-            peer, number = ticket
-            self._reply(peer, number, result)
+            caller, number = ticket
+            self._reply(caller, number, result)
         if partition not in self.served:
             if self.serve(replica):
                 self._run_delayed(partition)
@@ -591,7 +645,8 @@ class OperationHandler:
         if command is None:
             return  # a duplicate gets its stored reply and has no other effect
         if command[0] == commands.OPEN_SESSION and type(ticket) is tuple:
-            for _, close in tuple(self._session_quota.on_opened(partition, ticket[0], result)):
+            opener, _ = ticket
+            for _, close in tuple(self._session_quota.on_opened(partition, opener.peer, result)):
                 self._propose(replica, None, _TIMER, close)
         elif command[0] in queue_commands.CODES:
             may_write = self._may_write(replica)
@@ -610,19 +665,19 @@ class OperationHandler:
 
     # -- replies ------------------------------------------------------------------------------------------------
 
-    def _reply(self, peer: bytes, number: int, result: Any) -> None:
+    def _reply(self, caller: Caller, number: int, result: Any) -> None:
         if type(result) is Refused:
-            self._replies.refuse(peer, number, result.refusal, result.text)
+            self._replies.refuse(caller.peer, number, result.refusal, result.text)
         else:
-            self._replies.add(peer, number, result)
+            self._replies.add(caller.peer, number, result)
 
-    def _refuse_overloaded(self, peer: bytes, number: int, reason: str) -> None:
-        self._replies.refuse(peer, number, Refusal.OVERLOADED, f"{self.me.name}: {reason}")
+    def _refuse_overloaded(self, caller: Caller, number: int, reason: str) -> None:
+        self._replies.refuse(caller.peer, number, Refusal.OVERLOADED, f"{self.me.name}: {reason}")
 
-    def _refuse_wrong_partition(self, peer: bytes, number: int, partition: int) -> None:
-        self._replies.refuse(peer, number, Refusal.INVALID, f"the key does not belong to partition {partition}")
+    def _refuse_wrong_partition(self, caller: Caller, number: int, partition: int) -> None:
+        self._replies.refuse(caller.peer, number, Refusal.INVALID, f"the key does not belong to partition {partition}")
 
-    def _refuse_not_enough(self, replica: Replica, peer: bytes, number: int) -> None:
+    def _refuse_not_enough(self, replica: Replica, caller: Caller, number: int) -> None:
         state = replica.view
         assert state is not None, "a leader has a partition state"
         count, partition = len(state.in_sync), replica.partition
@@ -631,7 +686,7 @@ class OperationHandler:
             if count < state.min_in_sync
             else f"{self.me.name} cannot confirm that it leads partition {partition}: it does not reach the other nodes"
         )
-        self._replies.refuse(peer, number, Refusal.NOT_ENOUGH_REPLICAS, text)
+        self._replies.refuse(caller.peer, number, Refusal.NOT_ENOUGH_REPLICAS, text)
 
 
 def _has_queues(replica: Replica) -> bool:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
-from gimmal.node.clients import Clients, Replies
+from gimmal.node.clients import Caller, Clients, Replies
 from gimmal.node.cluster_clock import HybridClock
 from gimmal.node.data.handler import OperationHandler
 from gimmal.node.data.memory import MemoryLimits
@@ -372,13 +372,12 @@ class DataPlane:
             self._refuse_all(peer, request, Refusal.MOVED, f"{self.name} is now incarnation {self.incarnation}")
             return
         serving = self.serving
-        patience_s = min(request.milliseconds_left / 1000, limits.TIMEOUT_MAX_S)
-        serving.delayed_operations.expires_at_s = now.seconds + patience_s
+        caller = Caller(peer, now.seconds + min(request.milliseconds_left / 1000, limits.TIMEOUT_MAX_S))
         for operation in request.operations:
             if client.is_overloaded:
                 text = f"{self.name}: too many replies to this client are unread; read them, then retry"
                 self._replies.refuse(peer, operation[0], Refusal.OVERLOADED, text)
-            elif serving.on_operation(peer, operation):
+            elif serving.on_operation(caller, operation):
                 self.has_work = True
 
     # -- replies --------------------------------------------------------------------------------------------------

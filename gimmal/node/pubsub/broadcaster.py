@@ -151,7 +151,7 @@ class Broadcaster:
         self.now_s = 0.0
         self.slots_per_partition = SLOTS
         self.receivers = 0
-        self.fan_out_cost = 0  # of messages with many streams, in the unit of `matching_cost_of`; the caller resets it
+        self._turn_cost = 0  # of matching and of fan-out in this turn, in the unit of `Patterns.cost_of`
         self._led: dict[int, int] = {}  # epochs by partition
         self._newly_led: dict[int, None] = {}
         self._last_led: dict[int, int] = {}  # the last epoch in which this node has led, by partition
@@ -320,6 +320,18 @@ class Broadcaster:
 
     # -- publishing -----------------------------------------------------------------------------------------------
 
+    @property
+    def may_publish(self) -> bool:
+        """Whether this turn has time for another message.
+
+        The first message on a channel is compared with all patterns, which takes up to 5 ms. Each matching pattern
+        needs its own publication.
+        """
+        return self._turn_cost < limits.MATCHING_TURN_MAX
+
+    def reset_turn_limits(self) -> None:
+        self._turn_cost = 0
+
     def publish(self, partition: int, channel: bytes, payloads: tuple[bytes, ...]) -> int:
         """Queue payloads for the next `drain`. Return the number of receivers. The node must lead the partition."""
         if partition in self._newly_led:  # subscribers need the announcement first
@@ -344,7 +356,7 @@ class Broadcaster:
     def _limit_fan_out(self, streams: tuple[Stream, ...], payloads: tuple[bytes, ...]) -> tuple[Stream, ...]:
         """Return the streams that get payloads, and count the cost. The others skip the numbers, which is a gap."""
         size_bytes = max(1, sum(map(len, payloads)))
-        self.fan_out_cost += len(streams) * (_COST_PER_PAYLOAD * len(payloads) + size_bytes // _BYTES_PER_COST)
+        self._turn_cost += len(streams) * (_COST_PER_PAYLOAD * len(payloads) + size_bytes // _BYTES_PER_COST)
         most = limits.FAN_OUT_BYTES_MAX // size_bytes
         if len(streams) <= most:
             return streams
@@ -354,15 +366,12 @@ class Broadcaster:
             stream.number += len(payloads)
         return tuple(used_first[:most])
 
-    def matching_cost_of(self, channel: bytes) -> int:
-        """Return the relative cost of comparing a channel with all patterns; 0 if its streams are cached."""
-        return 0 if channel in self._streams_by_channel else self._patterns.cost_of(channel)
-
     def _look_up(self, channel: bytes) -> tuple[Stream, ...]:
         """Return the streams of a channel and of all matching patterns, and cache them."""
         if len(self._streams_by_channel) >= _KNOWN_CHANNELS_MAX:
             self._streams_by_channel = {}
         own = self._channels.get(key_slot(channel), {}).get(channel)
+        self._turn_cost += self._patterns.cost_of(channel)
         matching = self._patterns.matching(channel)
         streams = self._streams_by_channel[channel] = (*([own] if own is not None else ()), *matching)
         return streams

@@ -13,7 +13,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
-from gimmal.node.clients import Replies
+from gimmal.node.clients import Caller, Replies, WriteTicket
 from gimmal.node.queues.liveness import ConsumerLiveness
 from gimmal.node.queues.timers import IdleQueues, MessageLeases
 from gimmal.node.queues.wait_queue import GroupRef, WaitingRequest, WaitQueue
@@ -27,7 +27,7 @@ from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import BLANK, ConsumersLastSeen
 from gimmal.wire.queue_commands import Outcome
 
-QueueProposal: TypeAlias = tuple[int, Any, Command]
+QueueProposal: TypeAlias = tuple[int, WriteTicket | WaitingRequest | None, Command]
 """A command to be proposed to the log: (partition, ticket, command)."""
 
 _RETRY_AFTER_S: Final = 0.2
@@ -98,11 +98,10 @@ class QueueDispatcher:
         """Process that a client has disconnected."""
         self._consumer_liveness.on_disconnect(client, self.now.seconds)
 
-    def on_operation(
-        self, peer: bytes, operation: Operation, gives_up_at_s: float, *, may_write: bool
-    ) -> Iterator[QueueProposal]:
+    def on_operation(self, caller: Caller, operation: Operation, *, may_write: bool) -> Iterator[QueueProposal]:
         """Process a CONSUME or CANCEL."""
         number, partition, *_, command = operation
+        peer = caller.peer
         group_ref = GroupRef(partition, command[1], command[2])
         found = self._find(group_ref)
         if isinstance(found, Refused):
@@ -110,7 +109,7 @@ class QueueDispatcher:
             return
         self._idle_queues.on_used(partition, group_ref.shard, found[0], self.now.seconds)
         if command[0] == queue_commands.CANCEL:
-            yield from self._cancel(group_ref, found[1], (peer, number), command, may_write=may_write)
+            yield from self._cancel(group_ref, found[1], (caller, number), command, may_write=may_write)
             return
         if not self._replies.can_reach(peer):
             return  # a client that is alive sends the request again
@@ -133,10 +132,11 @@ class QueueDispatcher:
                     "cannot queue the consume request: too many requests of this client are waiting; retry",
                 )
                 return
-            waiter = WaitingRequest(group_ref, client, consumer, request)
-            self._waiting.add(waiter, peer)
-        waiter.peer, waiter.operation_number, waiter.max_messages, waiter.lease_ms = peer, number, most, lease_ms
-        waiter.until_s, waiter.gives_up_at_s = self.now.seconds + wait_ms / 1000, gives_up_at_s
+            waiter = WaitingRequest(group_ref, client, consumer, request, caller)
+            self._waiting.add(waiter)
+        waiter.caller, waiter.operation_number = caller, number
+        waiter.max_messages, waiter.lease_ms = most, lease_ms
+        waiter.until_s = self.now.seconds + wait_ms / 1000
         yield from self._propose_grants(group_ref, found[1], may_write=may_write)
         if waiter.share or self._waiting.find(group_ref, client, request) is not waiter:
             return
@@ -148,9 +148,10 @@ class QueueDispatcher:
             self._replies.add(peer, number, ())
 
     def _cancel(
-        self, group_ref: GroupRef, group: Group, ticket: tuple[bytes, int], command: Command, *, may_write: bool
+        self, group_ref: GroupRef, group: Group, ticket: WriteTicket, command: Command, *, may_write: bool
     ) -> Iterator[QueueProposal]:
         """Cancel a consume request, and requeue its messages, also those of a GRANT that has not committed yet."""
+        caller, number = ticket
         _, shard, name, client, request = command
         self._waiting.on_cancelled(group_ref, client, request)
         waiter = self._waiting.find(group_ref, client, request)
@@ -159,13 +160,14 @@ class QueueDispatcher:
         elif not group.got(client, request):
             if waiter is not None:
                 self._waiting.remove(waiter)
-            self._replies.add(*ticket, 0)
+            self._replies.add(caller.peer, number, 0)
             return
         if may_write:
             yield group_ref.partition, ticket, (queue_commands.CANCEL_GRANT, shard, name, client, request)
         else:
             self._replies.refuse(
-                *ticket,
+                caller.peer,
+                number,
                 Refusal.OVERLOADED,
                 "cannot cancel the consume request: the partition does not accept writes; retry",
             )
@@ -182,7 +184,7 @@ class QueueDispatcher:
                 return
             yield group_ref.partition, None, (queue_commands.CREATE_GROUP, group_ref.shard, group_ref.group)
         while waiter := self._waiting.first(group_ref):
-            if not self._replies.can_reach(waiter.peer):
+            if not self._replies.can_reach(waiter.caller.peer):
                 self._waiting.remove(waiter)
                 continue
             reserved, available = self._waiting.reserved[group_ref], self._available(group)
@@ -243,7 +245,7 @@ class QueueDispatcher:
     # -- commits ------------------------------------------------------------------------------------------------
 
     def on_committed(
-        self, partition: int, ticket: Any, command: Command, result: Any, *, may_write: bool
+        self, partition: int, ticket: object, command: Command, result: Any, *, may_write: bool
     ) -> Iterator[QueueProposal]:
         """Process a committed queue command: start message leases, and give ready messages to waiting consumers."""
         code = command[0]
@@ -290,10 +292,12 @@ class QueueDispatcher:
         self._waiting.remove(waiter)
         if not waiter.is_cancelled:
             refusal = Refusal.QUEUE_DELETED if missing.refusal == Refusal.NO_QUEUE else Refusal.GROUP_DELETED
-            self._replies.refuse(waiter.peer, waiter.operation_number, refusal, "deleted while the request waited")
+            self._replies.refuse(
+                waiter.caller.peer, waiter.operation_number, refusal, "deleted while the request waited"
+            )
 
     def _on_granted(
-        self, group_ref: GroupRef, ticket: Any, deliveries: tuple[tuple[int, int], ...], *, may_write: bool
+        self, group_ref: GroupRef, ticket: object, deliveries: tuple[tuple[int, int], ...], *, may_write: bool
     ) -> Iterator[QueueProposal]:
         """Reply with the messages of a committed GRANT, except those whose delivery has ended since."""
         if type(ticket) is not WaitingRequest:
@@ -306,7 +310,9 @@ class QueueDispatcher:
         if deliveries:
             self._waiting.remove(waiter)
             self._leases.start(group_ref, [number for number, _ in deliveries], self.now.seconds)
-            has_given_up = self.now.seconds >= waiter.gives_up_at_s or not self._replies.can_reach(waiter.peer)
+            has_given_up = self.now.seconds >= waiter.caller.deadline_s or not self._replies.can_reach(
+                waiter.caller.peer
+            )
             if waiter.is_cancelled or has_given_up:
                 if group.got(waiter.client, waiter.request_number):  # else they are requeued already
                     back = (
@@ -319,11 +325,11 @@ class QueueDispatcher:
                     yield group_ref.partition, None, back
                 return
             numbers = [number for number, token in deliveries if group.holds(number, token, waiter.client)]
-            self._reply(waiter.peer, waiter.operation_number, found, numbers)
+            self._reply(waiter.caller.peer, waiter.operation_number, found, numbers)
         elif waiter.is_cancelled or self.now.seconds >= waiter.until_s:
             self._waiting.remove(waiter)
             if not waiter.is_cancelled:
-                self._replies.add(waiter.peer, waiter.operation_number, ())
+                self._replies.add(waiter.caller.peer, waiter.operation_number, ())
         else:
             self._waiting.requeue(waiter)
             self._waiting.watch(waiter)
@@ -357,7 +363,7 @@ class QueueDispatcher:
     def tick(self, writable: Mapping[int, bool]) -> Iterator[QueueProposal]:
         """Run everything that is due. `writable` maps each partition with queues to whether it accepts writes."""
         for waiter in self._waiting.take_ended(self.now.seconds):
-            self._replies.add(waiter.peer, waiter.operation_number, ())
+            self._replies.add(waiter.caller.peer, waiter.operation_number, ())
             found = self._find(waiter.group_ref)
             if not isinstance(found, Refused):
                 self._idle_queues.on_used(*waiter.group_ref[:2], found[0], self.now.seconds)
@@ -387,7 +393,7 @@ class QueueDispatcher:
             waiter.until_s = self.now.seconds  # a client that was only slow gets an empty reply, and retries
             if not waiter.share:
                 self._waiting.remove(waiter)
-                self._replies.add(waiter.peer, waiter.operation_number, ())
+                self._replies.add(waiter.caller.peer, waiter.operation_number, ())
         for client, is_counted, places in lost:
             for partition, shard in places:
                 if writable[partition]:

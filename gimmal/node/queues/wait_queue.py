@@ -14,7 +14,7 @@ from collections.abc import Set
 from itertools import count, takewhile
 from typing import Final, NamedTuple
 
-from gimmal.node.clients import CONSUME_BYTES, Usage
+from gimmal.node.clients import CONSUME_BYTES, Caller, Usage
 
 CANCELLED_MAX: Final = 10_000
 
@@ -33,40 +33,42 @@ class WaitingRequest:
     """One consume request.
 
     - `group_ref`: its consumer group. `request_number`: the client's number of the consume.
-    - `peer`, `operation_number`: the connection and the number for the reply.
-    - `until_s`: after this time it receives no messages. `gives_up_at_s`: after this time the client ignores a reply.
+    - `caller`, `operation_number`: where the reply goes. A retry replaces them.
+    - `until_s`: after this time it receives no messages.
     - `place`: grows with the order of arrival.
-    - `counted_for`: the connection whose memory it counts towards.
+    - `counted_for`: the connection whose memory it counts towards, also after a retry by another one.
     - `share`: number of messages reserved for its GRANT under way; 0 while it waits.
     """
 
     __slots__ = (
+        "caller",
         "client",
         "consumer",
         "counted_for",
-        "gives_up_at_s",
         "group_ref",
         "is_cancelled",
         "lease_ms",
         "max_messages",
         "operation_number",
-        "peer",
         "place",
         "request_number",
         "share",
         "until_s",
     )
 
-    def __init__(self, group_ref: GroupRef, client: bytes, consumer: bytes, request_number: int) -> None:
+    def __init__(
+        self, group_ref: GroupRef, client: bytes, consumer: bytes, request_number: int, caller: Caller
+    ) -> None:
         self.group_ref = group_ref
         self.client = client
         self.consumer = consumer
         self.request_number = request_number
-        self.peer = self.counted_for = b""
+        self.caller = caller
+        self.counted_for: Final = caller.peer
         self.operation_number = 0
         self.max_messages = 1
         self.lease_ms = 0
-        self.until_s = self.gives_up_at_s = math.inf
+        self.until_s = math.inf
         self.share = self.place = 0
         self.is_cancelled = False
 
@@ -96,10 +98,9 @@ class WaitQueue:
         """Return whether too many requests of a connection wait."""
         return self._memory.is_exceeded_by(peer)
 
-    def add(self, waiter: WaitingRequest, peer: bytes) -> None:
-        """Add a new request of a connection behind all others of its group."""
-        waiter.counted_for = peer
-        self._memory.add(peer, CONSUME_BYTES)
+    def add(self, waiter: WaitingRequest) -> None:
+        """Add a new request behind all others of its group."""
+        self._memory.add(waiter.counted_for, CONSUME_BYTES)
         waiter.place = self._order()
         self._by_request[waiter.group_ref, waiter.client, waiter.request_number] = waiter
         self._by_shard.setdefault(waiter.group_ref[:2], {})[waiter] = None
