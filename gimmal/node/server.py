@@ -39,9 +39,8 @@ from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite
 from gimmal.types import Instant
 from gimmal.wire.codec import decode, encode, frames
-from gimmal.wire.kinds import FROM_CLIENTS, FROM_NODES
-from gimmal.wire.messages import ErrorCode, ErrorReply, KeepAlive, Message
-from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.messages import FROM_CLIENTS, ErrorCode, ErrorReply, KeepAlive, Message
+from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
 
 logger = logging.getLogger("gimmal.node")
 

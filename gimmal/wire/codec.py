@@ -1,8 +1,8 @@
 """Encodes messages as frames and decodes them. The only module that uses msgpack.
 
-A frame has one byte for the protocol version, one for the kind of message (`gimmal.wire.kinds`), and a msgpack array of
-the message's fields in the order of the dataclass. Messages have no maps and no extension types. Values of keys are
-msgpack inside a byte string: nodes do not decode them, except for INCR.
+A frame has one byte for the protocol version, one for the kind of message, and a msgpack array of the message's
+fields in the order of the dataclass. Messages have no maps and no extension types. Values of keys are msgpack inside a
+byte string: nodes do not decode them, except for INCR.
 
 `ErrorReply` has the same form in all versions, so that a node can refuse a client of the previous one.
 
@@ -18,10 +18,9 @@ import msgpack
 
 from gimmal.compilation import mypyc_attr
 from gimmal.errors import LocalProtocolError, RemoteProtocolError, TooLarge
-from gimmal.wire import limits
+from gimmal.wire import limits, peer_messages  # noqa: F401 - it adds its rows to KINDS
 from gimmal.wire.items import has_more_items
-from gimmal.wire.kinds import KINDS, WITH_TREES
-from gimmal.wire.messages import ErrorReply, Message, PreviousProblem, Wire, halves
+from gimmal.wire.messages import KINDS, ErrorReply, Message, PreviousProblem, Wire, halves
 
 VERSION: Final = 3
 _VERSION_BYTE: Final = bytes([VERSION])
@@ -31,10 +30,8 @@ SMALL_VALUE_BYTES: Final = 16 * 1024
 
 _LONG_STRING_MARKERS: Final = b"\xc5\xc6\xda\xdb"  # of bytes and texts, which have no items
 
-_DECODERS: Final = {kind: (message_class, tuple(fields.values())) for kind, (message_class, fields) in KINDS.items()}
 _ENCODERS: Final = {
-    message_class: (_VERSION_BYTE + bytes([kind]), attrgetter(*fields))
-    for kind, (message_class, fields) in KINDS.items()
+    kind.message_class: (_VERSION_BYTE + bytes([number]), attrgetter(*kind.shapes)) for number, kind in KINDS.items()
 }
 _ENCODERS[PreviousProblem] = bytes([VERSION - 1]) + _ENCODERS[ErrorReply][0][1:], _ENCODERS[ErrorReply][1]
 
@@ -82,8 +79,8 @@ def frames(message: Message) -> Iterator[tuple[Message, bytes]]:
         )
 
 
-def decode(frame: bytes, expected: Container[int] = _DECODERS) -> Message:
-    """Return the message of a frame. `expected` has the kinds that the receiver accepts (`gimmal.wire.kinds`).
+def decode(frame: bytes, expected: Container[int] = KINDS) -> Message:
+    """Return the message of a frame. `expected` has the kinds that the receiver accepts, such as `FROM_CLIENTS`.
 
     Raises:
         UnsupportedVersion: the frame has another protocol version.
@@ -93,14 +90,14 @@ def decode(frame: bytes, expected: Container[int] = _DECODERS) -> Message:
         raise RemoteProtocolError(f"the frame has {len(frame)} bytes: a message has at least 2")
     if frame[0] != VERSION:
         raise UnsupportedVersion(frame[0])
-    decoder = _DECODERS.get(frame[1])
-    if decoder is None or frame[1] not in expected:
-        name = decoder[0].__name__ if decoder else "unknown"
+    kind = KINDS.get(frame[1])
+    if kind is None or frame[1] not in expected:
+        name = "unknown" if kind is None else kind.message_class.__name__
         raise RemoteProtocolError(f"unexpected kind of message: {frame[1]} ({name})")
-    message_class, checks = decoder
+    message_class = kind.message_class
     try:
         if len(frame) > limits.PLAIN_FRAME_BYTES_MAX:
-            _check_size(frame, limits.TABLE_ITEMS_MAX if frame[1] in WITH_TREES else limits.LARGE_FRAME_ITEMS_MAX)
+            _check_size(frame, kind.items_max)
         elif has_more_items(frame, len(frame), _HEADER_BYTES):
             raise ValueError("its arrays declare more items than the frame has bytes")
         fields = msgpack.unpackb(
@@ -111,12 +108,8 @@ def decode(frame: bytes, expected: Container[int] = _DECODERS) -> Message:
             object_hook=_refuse,  # a limit of 0 still accepts empty ones
             ext_hook=_refuse,
         )
-        if type(fields) is tuple and len(fields) == len(checks):
-            for check, field in zip(checks, fields, strict=True):
-                if not check(field):
-                    break
-            else:
-                return message_class(*fields)
+        if kind.fields.accepts(fields):
+            return message_class(*fields)
     except (ValueError, TypeError, LookupError, msgpack.UnpackException) as reason:
         raise RemoteProtocolError(f"malformed {message_class.__name__}: {reason or type(reason).__name__}") from None
     raise RemoteProtocolError(f"malformed {message_class.__name__}: a field has the wrong type, size or range")
@@ -131,7 +124,7 @@ def decode_stored(frame: bytes) -> Message:
     """
     if frame[0] != VERSION:
         raise UnsupportedVersion(frame[0])
-    return _DECODERS[frame[1]][0](*unpack_tree(frame[_HEADER_BYTES:]))
+    return KINDS[frame[1]].message_class(*unpack_tree(frame[_HEADER_BYTES:]))
 
 
 def _refuse(*_: object) -> None:

@@ -1,14 +1,20 @@
 """The messages between clients and nodes. The order of the fields is that on the wire (`gimmal.wire.codec`).
 
+The row below each class declares the rest of a message: its kind, which is its number on the wire, the connections on
+which it is accepted, and the shapes of its fields. The row is not inside the class because mypyc makes a field of every
+attribute of a dataclass, and removes `Annotated`. Clients use the kinds below 32. Kinds are never reused.
+
 A `Request` has many operations and a `Reply` many results. They are matched by operation number: a reply may have
 results of several requests, and the results of one request may come in several replies, in any order.
 """
 
 from dataclasses import dataclass, replace
 from enum import IntEnum
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from gimmal.types import Operation
+from gimmal.wire import checks, limits, topics
+from gimmal.wire.schema import BOOL, NATURAL, TEXT, TREE, TUPLE, UUID, Bytes, Check, Int, Many, Maybe, Row, Shape, Where
 
 Wire: TypeAlias = Any
 """Nested tuples of strings, bytes, integers, booleans and None."""
@@ -19,6 +25,38 @@ Group: TypeAlias = tuple[int, int, bytes, tuple[bytes, ...]]
 
 LastSent: TypeAlias = tuple[int, int, int, int]
 """(partition, incarnation, series, number) of the last message of a partition's previous leader."""
+
+
+FROM_CLIENTS: Final[set[int]] = set()
+"""Kinds that a node accepts from clients. It refuses others before it decodes them. `define` fills these sets."""
+
+TO_CLIENTS: Final[set[int]] = set()
+"""Kinds that a client accepts from a node."""
+
+TO_SUBSCRIBERS: Final[set[int]] = set()
+"""Kinds that a client accepts on its sockets for subscriptions."""
+
+FROM_RELAYS: Final[set[int]] = set()
+"""Kinds that a client accepts on a connection on which it sends Subscribe."""
+
+NUMBERS: Final = Check(checks.are_numbers)
+DIGEST: Final = Bytes(8, 8)
+ANY_BYTES: Final = Bytes(0, limits.MESSAGE_BYTES_MAX)
+
+
+class _ClusterId(Shape):
+    """16 bytes, or none."""
+
+    def accepts(self, value: object) -> bool:
+        return type(value) is bytes and len(value) in (0, 16)
+
+
+CLUSTER_ID: Final = _ClusterId()
+
+
+def rows_of(*shapes: Shape, high: int = limits.INTEGER_MAX) -> Many:
+    """Return the shape of up to `high` rows. Without `high`, only the limits of a frame apply."""
+    return Many(Row(*shapes), low=0, high=high)
 
 
 class Refusal(IntEnum):
@@ -74,6 +112,48 @@ class Message:
     table_version: int
 
 
+class Kind:
+    """The row of a class of messages.
+
+    - `shapes`: those of all fields by name, with the header, in the order of the fields.
+    - `items_max`: the items that a frame above `limits.PLAIN_FRAME_BYTES_MAX` may have.
+    """
+
+    def __init__(self, message_class: type[Message], shapes: dict[str, Shape], items_max: int) -> None:
+        self.message_class = message_class
+        self.shapes = shapes
+        self.fields = Row(*shapes.values())
+        self.items_max = items_max
+
+
+KINDS: Final[dict[int, Kind]] = {}
+"""The rows by their number on the wire. `gimmal.wire.peer_messages` adds those between nodes."""
+
+_HEADERS: Final[dict[type, dict[str, Shape]]] = {}
+
+
+def define_header(header_class: type[Message], **shapes: Shape) -> None:
+    """Declare the shapes of the fields that a base class of messages adds."""
+    _HEADERS[header_class] = _HEADERS.get(header_class.__mro__[1], {}) | shapes
+
+
+def define(
+    message_class: type[Message],
+    kind: int,
+    *accepted_in: set[int],
+    items_max: int = limits.LARGE_FRAME_ITEMS_MAX,
+    **shapes: Shape,
+) -> None:
+    """Declare a class of messages. One with an item for each partition or member needs a higher `items_max`."""
+    assert kind not in KINDS, "each kind has one class"
+    KINDS[kind] = Kind(message_class, _HEADERS[message_class.__mro__[1]] | shapes, items_max)
+    for kinds in accepted_in:
+        kinds.add(kind)
+
+
+define_header(Message, cluster=CLUSTER_ID, source=NATURAL, destination=NATURAL, table_version=NATURAL)
+
+
 @dataclass(slots=True)
 class Request(Message):
     """Client to node: operations, in the order in which they were started.
@@ -88,6 +168,9 @@ class Request(Message):
     operations: tuple[Operation, ...]
 
 
+define(Request, 1, FROM_CLIENTS, receipt=NATURAL, milliseconds_left=NATURAL, operations=Check(checks.are_operations))
+
+
 @dataclass(slots=True)
 class Reply(Message):
     """Node to client: `results[i]` is the result of operation `numbers[i]`. `refusals` are (number, Refusal, text)."""
@@ -98,9 +181,15 @@ class Reply(Message):
     refusals: tuple[tuple[int, int, str], ...]
 
 
+define(Reply, 2, TO_CLIENTS, receipt=NATURAL, numbers=NUMBERS, results=TUPLE, refusals=rows_of(NATURAL, NATURAL, TEXT))
+
+
 @dataclass(slots=True)
 class FetchTable(Message):
     """Client to node: request the cluster table. The header has the version that the client knows (0: none)."""
+
+
+define(FetchTable, 3, FROM_CLIENTS)
 
 
 @dataclass(slots=True)
@@ -110,9 +199,15 @@ class TableRows(Message):
     table: Wire
 
 
+define(TableRows, 4, TO_CLIENTS, items_max=limits.TABLE_ITEMS_MAX, table=Maybe(TUPLE))
+
+
 @dataclass(slots=True)
 class FetchStatus(Message):
     """Client to node: request the status of the node."""
+
+
+define(FetchStatus, 5, FROM_CLIENTS)
 
 
 @dataclass(slots=True)
@@ -120,6 +215,13 @@ class Status(Message):
     """Node to client: the status as (name, value) pairs, such as name, state and counters."""
 
     facts: tuple[tuple[str, int | str], ...]
+
+
+def _are_named_values(pairs: Any) -> bool:
+    return all(TEXT.accepts(name) and (TEXT.accepts(value) or type(value) is int) for name, value in pairs)
+
+
+define(Status, 6, TO_CLIENTS, facts=Where(TUPLE, _are_named_values))
 
 
 @dataclass(slots=True)
@@ -133,11 +235,17 @@ class KeepAlive(Message):
     client: bytes
 
 
+define(KeepAlive, 12, FROM_CLIENTS, client=UUID)
+
+
 @dataclass(slots=True)
 class Disconnect(Message):
     """Client to node: the client closes. Its consume requests end, and its messages in flight are redelivered."""
 
     client: bytes
+
+
+define(Disconnect, 13, FROM_CLIENTS, client=UUID)
 
 
 @dataclass(slots=True)
@@ -160,6 +268,19 @@ class Publication(Message):
     last_sent: tuple[LastSent, ...]
 
 
+define(
+    Publication,
+    14,
+    TO_SUBSCRIBERS,
+    series=NATURAL,
+    first=NATURAL,
+    part=NATURAL,
+    parts=NATURAL,
+    groups=Check(checks.are_publications),
+    last_sent=rows_of(NATURAL, NATURAL, NATURAL, NATURAL, high=limits.SECTIONS_MAX),
+)
+
+
 @dataclass(slots=True)
 class Subscribe(Message):
     """Client to node with keys: each event is byte 1 (subscribe) or 0 (unsubscribe), then the topic of a receiver."""
@@ -167,11 +288,24 @@ class Subscribe(Message):
     events: tuple[bytes, ...]
 
 
+def _is_event(event: bytes) -> bool:
+    return (
+        event[:2] in (b"\1" + topics.RECEIVER, b"\0" + topics.RECEIVER)
+        and topics.name_in(topics.topic_received(event[1:])) is not None
+    )
+
+
+define(Subscribe, 15, FROM_CLIENTS, events=Many(Where(ANY_BYTES, _is_event), low=0, high=limits.SUBSCRIBE_MAX))
+
+
 @dataclass(slots=True)
 class SubscribeReply(Message):
     """Node to client: the reply to the first Subscribe of a connection. The pub/sub address may admit the client."""
 
     may_use_pubsub: bool
+
+
+define(SubscribeReply, 16, FROM_RELAYS, may_use_pubsub=BOOL)
 
 
 @dataclass(slots=True)
@@ -182,11 +316,17 @@ class Relayed(Message):
     frame: bytes
 
 
+define(Relayed, 17, FROM_RELAYS, topic=ANY_BYTES, frame=ANY_BYTES)
+
+
 @dataclass(slots=True)
 class FetchDigests(Message):
     """Client to node: request digests of the node's replicas, from partition `first` on. The reply may have a part."""
 
     first: int
+
+
+define(FetchDigests, 10, FROM_CLIENTS, first=NATURAL)
 
 
 @dataclass(slots=True)
@@ -200,11 +340,19 @@ class Digests(Message):
     digests: tuple[tuple[int, int, int, bytes], ...]
 
 
+define(
+    Digests, 11, TO_CLIENTS, upcoming=Int(-1, limits.INTEGER_MAX), digests=rows_of(NATURAL, NATURAL, NATURAL, DIGEST)
+)
+
+
 @dataclass(slots=True)
 class AdminRequest(Message):
     """Client to node: an operator's command for the meta group (`gimmal.cluster.meta.commands`)."""
 
     command: tuple[Any, ...]
+
+
+define(AdminRequest, 8, FROM_CLIENTS, command=TREE)
 
 
 @dataclass(slots=True)
@@ -216,6 +364,9 @@ class AdminReply(Message):
     text: str
 
 
+define(AdminReply, 9, TO_CLIENTS, outcome=NATURAL, value=NATURAL, text=TEXT)
+
+
 @dataclass(slots=True)
 class ErrorReply(Message):
     """The reply to a message that a node cannot process. `fault` is an `ErrorCode`."""
@@ -224,9 +375,12 @@ class ErrorReply(Message):
     text: str
 
 
+define(ErrorReply, 7, TO_CLIENTS, TO_SUBSCRIBERS, fault=NATURAL, text=TEXT)
+
+
 @dataclass(slots=True)
 class PreviousProblem(ErrorReply):
-    """A `ErrorReply` that a client of the previous protocol version can read."""
+    """An `ErrorReply` that a client of the previous protocol version can read."""
 
 
 def halves(message: Message) -> tuple[Message, Message] | None:

@@ -1,5 +1,7 @@
 """The messages between nodes. The order of the fields is that on the wire (`gimmal.wire.codec`).
 
+The row below each class is as in `gimmal.wire.messages`. Messages between nodes have the kinds from 32 up.
+
 Components create messages with the header `BLANK` (Raft: `RAFT_BLANK`). `gimmal.node.core` fills it in when it sends
 the message.
 """
@@ -8,8 +10,27 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from gimmal.types import Entry
-from gimmal.wire import limits
-from gimmal.wire.messages import Message, Wire
+from gimmal.wire import checks, limits
+from gimmal.wire.messages import ANY_BYTES, DIGEST, NUMBERS, Message, Wire, define, define_header, rows_of
+from gimmal.wire.schema import (
+    BOOL,
+    INDEX,
+    NAME,
+    NATURAL,
+    TABLE_NAME,
+    TERM,
+    TEXT,
+    TREE,
+    UUID,
+    Check,
+    Many,
+    Maybe,
+    Row,
+    Where,
+)
+
+FROM_NODES: Final[set[int]] = set()
+"""Kinds that a node accepts from other nodes."""
 
 BLANK: Final = (b"", 0, 0, 0, "")
 """The header of a message before it is sent."""
@@ -21,12 +42,33 @@ Rumor: TypeAlias = tuple[str, int, int, int, str, int, Any]
 
 `gimmal.cluster.membership` defines the fields."""
 
+RUMORS: Final = rows_of(
+    NAME, NATURAL, NATURAL, NATURAL, NAME, NATURAL, Maybe(TREE), high=limits.NODES_MAX + limits.HEARSAY_MAX
+)
+
+EPOCHS: Final = rows_of(NATURAL, NATURAL, high=limits.SECTIONS_MAX)
+
+TRANSFERS: Final = rows_of(NATURAL, NATURAL, NATURAL, TABLE_NAME, high=limits.PARTITIONS_MAX)
+"""(partition, epoch, version, name of the new leader) of leadership transfers."""
+
+
+def _has_few_voters(configuration: Any) -> bool:
+    voters, learners = configuration
+    return len(voters) + len(learners) <= limits.VOTERS_MAX
+
+
+VOTERS: Final = Many(NAME, low=0, high=limits.VOTERS_MAX)
+CONFIGURATION: Final = Where(Row(VOTERS, VOTERS), _has_few_voters)
+
 
 @dataclass(slots=True)
 class PeerMessage(Message):
     """The header of messages between nodes: that of `Message`, and the name of the sending node."""
 
     sender: str
+
+
+define_header(PeerMessage, sender=NAME)
 
 
 # -- failure detection (SWIM): gimmal.cluster.membership -------------------------------------------------------
@@ -41,6 +83,9 @@ class Ping(PeerMessage):
     rumors: tuple[Rumor, ...]
 
 
+define(Ping, 32, FROM_NODES, number=NATURAL, target=NAME, rumors=RUMORS)
+
+
 @dataclass(slots=True)
 class PingRequest(PeerMessage):
     """Request to probe `target`, which did not reply to the sender."""
@@ -48,6 +93,9 @@ class PingRequest(PeerMessage):
     number: int
     target: str
     rumors: tuple[Rumor, ...]
+
+
+define(PingRequest, 33, FROM_NODES, number=NATURAL, target=NAME, rumors=RUMORS)
 
 
 @dataclass(slots=True)
@@ -58,11 +106,17 @@ class Ack(PeerMessage):
     rumors: tuple[Rumor, ...]
 
 
+define(Ack, 34, FROM_NODES, number=NATURAL, rumors=RUMORS)
+
+
 @dataclass(slots=True)
 class Nack(PeerMessage):
     """Reply to a PingRequest: the target did not reply to the sender of this message either (Lifeguard)."""
 
     number: int
+
+
+define(Nack, 35, FROM_NODES, number=NATURAL)
 
 
 @dataclass(slots=True)
@@ -72,11 +126,17 @@ class Gossip(PeerMessage):
     rumors: tuple[Rumor, ...]
 
 
+define(Gossip, 36, FROM_NODES, rumors=RUMORS)
+
+
 @dataclass(slots=True)
 class ViewDigest(PeerMessage):
     """A digest, 8 bytes, of the sender's member states. A receiver with another digest replies with a View."""
 
     digest: bytes
+
+
+define(ViewDigest, 37, FROM_NODES, digest=DIGEST)
 
 
 @dataclass(slots=True)
@@ -85,6 +145,9 @@ class View(PeerMessage):
 
     is_answer: bool
     rumors: tuple[Rumor, ...]
+
+
+define(View, 38, FROM_NODES, items_max=limits.TABLE_ITEMS_MAX, is_answer=BOOL, rumors=RUMORS)
 
 
 # -- consensus of the meta group: gimmal.cluster.raft ---------------------------------------------------------
@@ -105,6 +168,9 @@ class RaftMessage(PeerMessage):
     term: int
 
 
+define_header(RaftMessage, peer=TEXT, voter=NAME, target=NAME, term=TERM)
+
+
 @dataclass(slots=True)
 class VoteRequest(RaftMessage):
     """Raft's RequestVote, or PreVote if `is_pre_vote`. The candidate's log ends at (`last_index`, `last_term`)."""
@@ -114,12 +180,18 @@ class VoteRequest(RaftMessage):
     last_term: int
 
 
+define(VoteRequest, 48, FROM_NODES, is_pre_vote=BOOL, last_index=INDEX, last_term=TERM)
+
+
 @dataclass(slots=True)
 class Vote(RaftMessage):
     """Reply to a VoteRequest. `term` is that of the request if the vote is granted, else that of the sender."""
 
     is_pre_vote: bool
     is_granted: bool
+
+
+define(Vote, 49, FROM_NODES, is_pre_vote=BOOL, is_granted=BOOL)
 
 
 @dataclass(slots=True)
@@ -136,6 +208,19 @@ class AppendEntries(RaftMessage):
     entries: tuple[tuple[int, int, Wire], ...]
 
 
+define(
+    AppendEntries,
+    50,
+    FROM_NODES,
+    items_max=limits.TABLE_ITEMS_MAX,
+    prev_index=INDEX,
+    prev_term=TERM,
+    commit=INDEX,
+    round=NATURAL,
+    entries=rows_of(TERM, NATURAL, TREE, high=limits.OPERATIONS_MAX),
+)
+
+
 @dataclass(slots=True)
 class AppendReply(RaftMessage):
     """Reply to AppendEntries or InstallSnapshot.
@@ -150,6 +235,9 @@ class AppendReply(RaftMessage):
     round: int
 
 
+define(AppendReply, 51, FROM_NODES, is_accepted=BOOL, index=INDEX, index_term=TERM, round=NATURAL)
+
+
 @dataclass(slots=True)
 class InstallSnapshot(RaftMessage):
     """Raft's InstallSnapshot: the state after entry (`index`, `index_term`), and the (voters, learners) then."""
@@ -161,6 +249,19 @@ class InstallSnapshot(RaftMessage):
     state: Wire
 
 
+define(
+    InstallSnapshot,
+    52,
+    FROM_NODES,
+    items_max=limits.TABLE_ITEMS_MAX,
+    index=INDEX,
+    index_term=TERM,
+    round=NATURAL,
+    configuration=CONFIGURATION,
+    state=TREE,
+)
+
+
 # -- requests to the meta group: gimmal.cluster.meta ----------------------------------------------------------
 
 
@@ -170,6 +271,9 @@ class MetaRequest(PeerMessage):
 
     number: int
     command: tuple[Any, ...]
+
+
+define(MetaRequest, 64, FROM_NODES, items_max=limits.TABLE_ITEMS_MAX, number=NATURAL, command=TREE)
 
 
 @dataclass(slots=True)
@@ -186,6 +290,9 @@ class MetaReply(PeerMessage):
     leader: str
 
 
+define(MetaReply, 65, FROM_NODES, number=NATURAL, outcome=NATURAL, value=NATURAL, text=TEXT, leader=TEXT)
+
+
 @dataclass(slots=True)
 class Heartbeat(PeerMessage):
     """A heartbeat from a member to the leader of the meta group.
@@ -198,6 +305,9 @@ class Heartbeat(PeerMessage):
     wall_ms: int = 0
     now_ms: int = 0
     replicas_max: int = limits.PARTITIONS_MAX
+
+
+define(Heartbeat, 66, FROM_NODES, number=NATURAL, wall_ms=NATURAL, now_ms=NATURAL, replicas_max=NATURAL)
 
 
 @dataclass(slots=True)
@@ -214,6 +324,9 @@ class HeartbeatReply(PeerMessage):
     now_ms: int = 0
 
 
+define(HeartbeatReply, 67, FROM_NODES, number=NATURAL, leader=TEXT, is_granted=BOOL, now_ms=NATURAL)
+
+
 @dataclass(slots=True)
 class SuggestTransfers(PeerMessage):
     """From the leader of the meta group to a node that leads too many partitions: transfer these leaderships.
@@ -223,6 +336,9 @@ class SuggestTransfers(PeerMessage):
     """
 
     changes: tuple[tuple[int, int, int, str], ...]
+
+
+define(SuggestTransfers, 68, FROM_NODES, items_max=limits.TABLE_ITEMS_MAX, changes=TRANSFERS)
 
 
 # -- bootstrap of a cluster: gimmal.cluster.bootstrap ----------------------------------------------------------
@@ -241,12 +357,18 @@ class Hello(PeerMessage):
     trouble: str
 
 
+define(Hello, 80, FROM_NODES, profile=TREE, expect=NATURAL, is_answer=BOOL, trouble=TEXT)
+
+
 @dataclass(slots=True)
 class ClusterInfo(PeerMessage):
     """Reply to a Hello from a member of a cluster: `leader` as in MetaReply, `peers` are addresses of members."""
 
     leader: str
     peers: tuple[str, ...]
+
+
+define(ClusterInfo, 81, FROM_NODES, leader=TEXT, peers=Many(TEXT, low=0, high=limits.NODES_MAX))
 
 
 @dataclass(slots=True)
@@ -260,12 +382,18 @@ class Lock(PeerMessage):
     uuid: bytes
 
 
+define(Lock, 82, FROM_NODES, founding=UUID, uuid=UUID)
+
+
 @dataclass(slots=True)
 class Locked(PeerMessage):
     """Reply to a Lock: the sender, process `uuid`, takes part in bootstrap `founding` only."""
 
     founding: bytes
     uuid: bytes
+
+
+define(Locked, 83, FROM_NODES, founding=UUID, uuid=UUID)
 
 
 @dataclass(slots=True)
@@ -275,6 +403,9 @@ class Release(PeerMessage):
     founding: bytes
 
 
+define(Release, 84, FROM_NODES, founding=UUID)
+
+
 @dataclass(slots=True)
 class Genesis(PeerMessage):
     """Bootstrap `founding` is complete: the (voters, learners) and the initial state of the meta group."""
@@ -282,6 +413,11 @@ class Genesis(PeerMessage):
     founding: bytes
     configuration: tuple[tuple[str, ...], tuple[str, ...]]
     state: Wire
+
+
+define(
+    Genesis, 85, FROM_NODES, items_max=limits.TABLE_ITEMS_MAX, founding=UUID, configuration=CONFIGURATION, state=TREE
+)
 
 
 # -- the table: gimmal.cluster.table_sync -----------------------------------------------------------------------
@@ -294,11 +430,17 @@ class FetchRows(PeerMessage):
     since: int
 
 
+define(FetchRows, 96, FROM_NODES, since=NATURAL)
+
+
 @dataclass(slots=True)
 class Rows(PeerMessage):
     """Reply to FetchRows: the changed rows in the format of `gimmal.cluster.table`; None if there are none."""
 
     table: Wire
+
+
+define(Rows, 97, FROM_NODES, items_max=limits.TABLE_ITEMS_MAX, table=Maybe(TREE))
 
 
 # -- leadership transfer: gimmal.node.data.handler ------------------------------------------------------------
@@ -317,6 +459,16 @@ class ConsumersLastSeen(PeerMessage):
     silences: tuple[tuple[bytes, int], ...]
 
 
+define(
+    ConsumersLastSeen,
+    119,
+    FROM_NODES,
+    partition=NATURAL,
+    epoch=NATURAL,
+    silences=rows_of(UUID, NATURAL, high=limits.SILENCES_MAX),
+)
+
+
 @dataclass(slots=True)
 class ChannelsLastSent(PeerMessage):
     """From the leader of `partition` in `epoch` to the node to which it transfers the leadership.
@@ -329,6 +481,17 @@ class ChannelsLastSent(PeerMessage):
     epoch: int
     version: int
     streams: tuple[tuple[bytes, int, int], ...]
+
+
+define(
+    ChannelsLastSent,
+    120,
+    FROM_NODES,
+    partition=NATURAL,
+    epoch=NATURAL,
+    version=NATURAL,
+    streams=rows_of(ANY_BYTES, NATURAL, NATURAL, high=limits.LAST_SENT_MAX),
+)
 
 
 # -- replication of partitions: gimmal.replication ------------------------------------------------------------
@@ -347,12 +510,26 @@ class Append(PeerMessage):
     sections: tuple[tuple[int, int, int, int, int, tuple[Entry, ...]], ...]
 
 
+define(
+    Append,
+    112,
+    FROM_NODES,
+    items_max=limits.TABLE_ITEMS_MAX,
+    number=NATURAL,
+    alignments=rows_of(NATURAL, NATURAL, NATURAL, NATURAL, high=limits.SECTIONS_MAX),
+    sections=Check(checks.are_sections),
+)
+
+
 @dataclass(slots=True)
 class AppendAck(PeerMessage):
     """Reply to an Append: its entries are in the logs of the sender, except for the `refused` partitions."""
 
     number: int
     refused: tuple[int, ...]
+
+
+define(AppendAck, 113, FROM_NODES, number=NATURAL, refused=NUMBERS)
 
 
 @dataclass(slots=True)
@@ -363,6 +540,15 @@ class Histories(PeerMessage):
     """
 
     histories: tuple[tuple[int, int, tuple[tuple[int, int], ...]], ...]
+
+
+define(
+    Histories,
+    114,
+    FROM_NODES,
+    items_max=limits.TABLE_ITEMS_MAX,
+    histories=rows_of(NATURAL, NATURAL, EPOCHS, high=limits.SECTIONS_MAX),
+)
 
 
 @dataclass(slots=True)
@@ -383,6 +569,23 @@ class SnapshotChunk(PeerMessage):
     chunk: Wire
 
 
+define(
+    SnapshotChunk,
+    115,
+    FROM_NODES,
+    items_max=limits.TABLE_ITEMS_MAX,
+    partition=NATURAL,
+    epoch=NATURAL,
+    base=NATURAL,
+    base_epoch=NATURAL,
+    now_ms=NATURAL,
+    index=NATURAL,
+    is_last=BOOL,
+    checksum=NATURAL,
+    chunk=TREE,
+)
+
+
 @dataclass(slots=True)
 class SnapshotAck(PeerMessage):
     """Reply to SnapshotChunk: all chunks before `index` have arrived. `is_complete`: the snapshot is installed."""
@@ -392,6 +595,9 @@ class SnapshotAck(PeerMessage):
     base: int
     index: int
     is_complete: bool
+
+
+define(SnapshotAck, 116, FROM_NODES, partition=NATURAL, epoch=NATURAL, base=NATURAL, index=NATURAL, is_complete=BOOL)
 
 
 @dataclass(slots=True)
@@ -405,9 +611,15 @@ class VerifyLeader(PeerMessage):
     epochs: tuple[tuple[int, int], ...]
 
 
+define(VerifyLeader, 117, FROM_NODES, number=NATURAL, epochs=EPOCHS)
+
+
 @dataclass(slots=True)
 class LeaderVerified(PeerMessage):
     """Reply to VerifyLeader: the sender knows no later epoch, except for the `refused` partitions."""
 
     number: int
     refused: tuple[int, ...]
+
+
+define(LeaderVerified, 118, FROM_NODES, number=NATURAL, refused=NUMBERS)

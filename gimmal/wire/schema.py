@@ -4,6 +4,7 @@ A command or a message declares the shapes of its parts once. Its check is deriv
 and invalid examples from them. Types are compared exactly: `True` is not an integer, and a list is not a tuple.
 """
 
+from collections.abc import Callable
 from typing import Any, Final
 
 from gimmal.wire import limits
@@ -114,6 +115,91 @@ class Many(Shape):
         return size_bytes
 
 
+class Text(Shape):
+    """A string of at most `high` characters."""
+
+    def __init__(self, high: int) -> None:
+        self.high = high
+
+    def accepts(self, value: object) -> bool:
+        return type(value) is str and len(value) <= self.high
+
+
+class OneOf(Shape):
+    """One of some strings."""
+
+    def __init__(self, *choices: str) -> None:
+        self.choices = list(choices)
+
+    def accepts(self, value: object) -> bool:
+        return type(value) is str and value in self.choices
+
+
+class AnyTuple(Shape):
+    """A tuple whose reader checks the items."""
+
+    def accepts(self, value: object) -> bool:
+        return type(value) is tuple
+
+
+class Tree(Shape):
+    """Nested tuples whose reader checks the items. The depth is limited, so that they can be encoded again."""
+
+    def accepts(self, value: object) -> bool:
+        if type(value) is not tuple:
+            return False
+        level: list[Any] = [value]
+        for _ in range(limits.TREE_DEPTH_MAX):
+            level = [item for branch in level for item in branch if type(item) is tuple]
+            if not level:
+                return True
+        return False
+
+
+class Check(Shape):
+    """The values for which a function is true. It may also refuse one with ValueError, TypeError or LookupError."""
+
+    def __init__(self, is_valid: Callable[[Any], bool]) -> None:
+        self.is_valid = is_valid
+
+    def accepts(self, value: object) -> bool:
+        try:
+            return self.is_valid(value)
+        except (ValueError, TypeError, LookupError):
+            return False
+
+
+class Where(Shape):
+    """The values of a shape that also obey a rule, such as a limit on their total size. `rule` is as for `Check`."""
+
+    def __init__(self, shape: Shape, rule: Callable[[Any], bool]) -> None:
+        self.shape = shape
+        self.rule = Check(rule)
+
+    def accepts(self, value: object) -> bool:
+        return self.shape.accepts(value) and self.rule.accepts(value)
+
+
+def _is_short(name: str) -> bool:
+    return len(name.encode()) <= limits.NAME_BYTES_MAX
+
+
 BOOL: Final = Bool()
 NATURAL: Final = Int(0, limits.INTEGER_MAX)
 POSITIVE: Final = Int(1, limits.INTEGER_MAX)
+TUPLE: Final = AnyTuple()
+TREE: Final = Tree()
+UUID: Final = Bytes(16, 16)
+
+TERM: Final = Int(0, limits.TERM_MAX)
+INDEX: Final = Int(0, limits.INDEX_MAX)
+"""A term and an index of the Raft log, or 0."""
+
+TEXT: Final = Text(limits.TEXT_BYTES_MAX)
+"""An error text or an address."""
+
+NAME: Final = Text(limits.NAME_BYTES_MAX)
+"""The name of a node or of a voter; it may be empty."""
+
+TABLE_NAME: Final = Where(NAME, _is_short)
+"""A name that may enter the cluster table. Its limit counts bytes, not characters."""

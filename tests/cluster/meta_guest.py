@@ -11,8 +11,7 @@ from gimmal.cluster.meta.commands import Outcome, Registration
 from gimmal.cluster.table import Addresses
 from gimmal.errors import RemoteProtocolError
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.kinds import FROM_NODES
-from gimmal.wire.peer_messages import MetaReply, MetaRequest
+from gimmal.wire.peer_messages import FROM_NODES, MetaReply, MetaRequest
 
 _ASK_EVERY_S = 0.05
 

@@ -9,8 +9,7 @@ from hypothesis import strategies as st
 
 from gimmal.errors import RemoteProtocolError
 from gimmal.wire.codec import VERSION, decode, encode, pack_value
-from gimmal.wire.kinds import KINDS
-from gimmal.wire.messages import Message
+from gimmal.wire.messages import KINDS, Message
 
 
 def check_cut_and_flipped(frame: bytes, decode_or_refuse: Callable[[bytes], None], data: st.DataObject) -> None:

@@ -22,8 +22,10 @@ from gimmal.wire.codec import (
     pack_value,
     unpack_value,
 )
-from gimmal.wire.kinds import FROM_CLIENTS, TO_CLIENTS, TO_SUBSCRIBERS
 from gimmal.wire.messages import (
+    FROM_CLIENTS,
+    TO_CLIENTS,
+    TO_SUBSCRIBERS,
     ErrorReply,
     FetchStatus,
     FetchTable,

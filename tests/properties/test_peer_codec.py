@@ -9,11 +9,10 @@ from hypothesis import strategies as st
 from hypothesis.strategies import SearchStrategy
 
 from gimmal.errors import RemoteProtocolError
-from gimmal.wire import checks, limits
+from gimmal.wire import limits, schema
 from gimmal.wire.codec import VERSION, decode, encode, frames, pack_tree, pack_value, unpack_tree
-from gimmal.wire.kinds import FROM_NODES, KINDS
-from gimmal.wire.messages import Message
-from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.messages import KINDS, Message
+from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
 from tests.properties.broken_frames import check_cut_and_flipped, check_malformed_is_refused
 
 NATURALS = st.one_of(st.sampled_from([0, 1, 127, 128, 2**32, limits.INTEGER_MAX]), st.integers(0, limits.INTEGER_MAX))
@@ -46,21 +45,21 @@ BY_FIELD: dict[str, SearchStrategy[Any]] = {
     "table": st.one_of(st.none(), BRANCHES),
 }
 """What a field may hold, where its type does not say it."""
-BY_CHECK: dict[Any, SearchStrategy[Any]] = {checks.is_term: TERMS, checks.is_index: INDEXES}
+BY_SHAPE: dict[Any, SearchStrategy[Any]] = {schema.TERM: TERMS, schema.INDEX: INDEXES}
 BY_TYPE: dict[Any, SearchStrategy[Any]] = defaultdict(st.nothing, {int: NATURALS, bool: st.booleans()})
 
 
 def messages_of(message_class: type[Message]) -> SearchStrategy[Message]:
     types = get_type_hints(message_class)
     names = [field.name for field in fields(message_class)]
-    known = next(known for made, known in KINDS.values() if made is message_class)
+    known = next(kind.shapes for kind in KINDS.values() if kind.message_class is message_class)
     return st.builds(
         message_class,
-        **{name: BY_CHECK.get(known[name], BY_FIELD.get(name, BY_TYPE[types[name]])) for name in names},
+        **{name: BY_SHAPE.get(known[name], BY_FIELD.get(name, BY_TYPE[types[name]])) for name in names},
     )
 
 
-MESSAGES = st.one_of(*(messages_of(KINDS[kind][0]) for kind in sorted(FROM_NODES)))
+MESSAGES = st.one_of(*(messages_of(KINDS[kind].message_class) for kind in sorted(FROM_NODES)))
 KIND = st.sampled_from(sorted(FROM_NODES))
 
 
@@ -119,7 +118,7 @@ def test_junk_behind_a_good_start_is_refused_or_well_formed(kind: int, junk: byt
 @given(KIND, st.data())
 def test_trees_of_the_wrong_shape_are_refused_or_well_formed(kind: int, data: st.DataObject) -> None:
     """Good msgpack of the right length, wrong message: the checks see it, not the parser."""
-    count = len(KINDS[kind][1])
+    count = len(KINDS[kind].shapes)
     tree = data.draw(st.lists(TREES, min_size=count, max_size=count))
     decode_or_refuse(bytes([VERSION, kind]) + pack_value(tree))
 

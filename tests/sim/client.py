@@ -15,8 +15,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.errors import RemoteProtocolError
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.kinds import FROM_CLIENTS, TO_CLIENTS
-from gimmal.wire.messages import Message
+from gimmal.wire.messages import FROM_CLIENTS, TO_CLIENTS, Message
 from tests.sim.host import NEVER, Host
 from tests.sim.network import Link
 

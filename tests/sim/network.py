@@ -16,8 +16,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.kinds import FROM_NODES
-from gimmal.wire.peer_messages import PeerMessage, SnapshotChunk
+from gimmal.wire.peer_messages import FROM_NODES, PeerMessage, SnapshotChunk
 
 if TYPE_CHECKING:
     from tests.sim.client import ClientMachine

@@ -19,8 +19,7 @@ from gimmal.client.pubsub.feed import MessageSink
 from gimmal.client.pubsub.subscriber import Action, Subscriber, SubscriptionState
 from gimmal.wire import topics
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.kinds import TO_SUBSCRIBERS
-from gimmal.wire.messages import Message
+from gimmal.wire.messages import TO_SUBSCRIBERS, Message
 from tests.sim.host import NEVER, Host
 
 if TYPE_CHECKING:

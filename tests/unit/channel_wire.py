@@ -14,8 +14,7 @@ from gimmal.hashing import SLOTS, key_slot
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.wire import topics
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.kinds import TO_SUBSCRIBERS
-from gimmal.wire.messages import Message
+from gimmal.wire.messages import TO_SUBSCRIBERS, Message
 from tests.unit.tables import static_nodes, static_table
 
 SLOTS_PER_PARTITION = SLOTS // 4

@@ -20,9 +20,8 @@ from gimmal.replication.replica import Replica
 from gimmal.types import Command, Incarnation, Instant
 from gimmal.wire import commands
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.kinds import FROM_NODES
 from gimmal.wire.messages import Refusal, Reply, Request
-from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
 from tests.unit.tables import static_nodes, static_table
 
 CLUSTER = bytes(range(16))

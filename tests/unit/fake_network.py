@@ -23,8 +23,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.types import Instant, Operation
 from gimmal.wire.codec import decode, frames
-from gimmal.wire.kinds import TO_CLIENTS
-from gimmal.wire.messages import Message, Refusal, Reply, Request
+from gimmal.wire.messages import TO_CLIENTS, Message, Refusal, Reply, Request
 from tests.unit.tables import StaticNode, static_table
 
 T = TypeVar("T")

@@ -7,8 +7,7 @@ from math import inf
 from gimmal.cluster.membership import Event, Membership, MembershipParameters, Profile, Rumor, State
 from gimmal.cluster.table import Addresses
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.kinds import FROM_NODES
-from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
 
 PARAMETERS = MembershipParameters()
 DELAY_S = 0.001

@@ -25,8 +25,7 @@ from gimmal.replication.replica_manager import LOG_BYTES, ReplicaManager
 from gimmal.types import Command, Incarnation, Instant
 from gimmal.wire import commands
 from gimmal.wire.codec import decode, encode, pack_value
-from gimmal.wire.kinds import FROM_NODES
-from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
 
 EPOCH_MS = 1_700_000_000_000
 ROUNDS_MAX = 1_000

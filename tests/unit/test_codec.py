@@ -12,8 +12,11 @@ from gimmal.errors import LocalProtocolError, RemoteProtocolError
 from gimmal.types import Command
 from gimmal.wire import checks, commands, limits
 from gimmal.wire.codec import VERSION, decode, encode, frames, integer_of, pack_integer, pack_value, unpack_value
-from gimmal.wire.kinds import FROM_CLIENTS, FROM_NODES, KINDS, TO_CLIENTS, TO_SUBSCRIBERS
 from gimmal.wire.messages import (
+    FROM_CLIENTS,
+    KINDS,
+    TO_CLIENTS,
+    TO_SUBSCRIBERS,
     AdminReply,
     AdminRequest,
     Digests,
@@ -33,6 +36,7 @@ from gimmal.wire.messages import (
     SubscribeReply,
     TableRows,
 )
+from gimmal.wire.peer_messages import FROM_NODES
 from tests.unit.malformed_frames import JUNK, check_flips, check_truncations, peak_bytes_of_refusing, refusal_of
 
 CLUSTER = bytes(range(16))

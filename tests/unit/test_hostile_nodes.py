@@ -17,13 +17,12 @@ from gimmal.cluster.meta.group import genesis
 from gimmal.cluster.raft import Configuration, read_journal
 from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import SLOTS, key_slot
-from gimmal.wire import checks, limits
+from gimmal.wire import limits, schema
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.codec import decode, encode, frames
 from gimmal.wire.commands import EXPIRE, GET, NOOP, SET
-from gimmal.wire.kinds import FROM_NODES, KINDS
-from gimmal.wire.messages import Message, Reply, Request
-from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.messages import CLUSTER_ID, DIGEST, KINDS, NUMBERS, Message, Reply, Request
+from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
 from tests.slow import slow_after
 from tests.unit.meta_states import CLUSTER, Meta, registration
 from tests.unit.test_control_plane import OTHER_CLUSTER, Node
@@ -227,41 +226,41 @@ class Enemy:
     def some(self, make: Callable[[], Any]) -> tuple[Any, ...]:
         return tuple(make() for _ in range(self.rng.choice((0, 1, 1, 2, 5, 30))))
 
-    def field(self, name: str, check: Any) -> Any:
+    def field(self, name: str, shape: schema.Shape) -> Any:
         if name == "target" and self.rng.random() < 0.7:
             return self.voter
         if name == "destination":
             return self.rng.choice((0, 0, 0, self.node.core.control.incarnation, HUGE))
         makers: dict[Any, Callable[[], Any]] = {
-            checks.is_natural: self.number,
-            checks.is_term: lambda: self.number(limits.TERM_MAX),
-            checks.is_index: lambda: self.number(limits.INDEX_MAX),
-            checks.is_flag: lambda: self.rng.random() < 0.5,
-            checks.is_cluster: lambda: self.rng.choice(self.clusters),
-            checks.is_uuid: lambda: self.rng.choice(self.uuids),
-            checks.is_digest: lambda: self.rng.randbytes(8),
-            checks.is_text: lambda: self.rng.choice(self.texts),
-            checks.is_name: self.name,
-            checks.is_tree: self.tree,
-            checks.is_tree_or_none: lambda: self.rng.choice((None, self.tree(), self.tree())),
-            checks.are_rumors: lambda: self.some(self.rumor),
-            checks.are_entries: lambda: self.some(self.entry),
-            checks.are_handovers: lambda: self.some(lambda: (*self.numbers(3), self.rng.choice(("a", "b", "z", "\0")))),
-            checks.is_configuration: self.configuration,
-            checks.are_addresses: lambda: self.some(lambda: self.rng.choice(self.texts)),
-            checks.are_numbers: lambda: self.some(self.number),
-            checks.are_epochs: lambda: self.some(lambda: self.numbers(2)),
-            checks.are_alignments: lambda: self.some(lambda: self.numbers(4)),
-            checks.are_silences: lambda: self.some(lambda: (self.rng.randbytes(16), self.number())),
-            checks.are_streams: lambda: self.some(lambda: (self.rng.randbytes(6), *self.numbers(2))),
-            checks.are_histories: lambda: self.some(lambda: (*self.numbers(2), self.some(lambda: self.numbers(2)))),
-            checks.are_sections: lambda: self.some(self.section),
+            schema.NATURAL: self.number,
+            schema.TERM: lambda: self.number(limits.TERM_MAX),
+            schema.INDEX: lambda: self.number(limits.INDEX_MAX),
+            schema.BOOL: lambda: self.rng.random() < 0.5,
+            CLUSTER_ID: lambda: self.rng.choice(self.clusters),
+            schema.UUID: lambda: self.rng.choice(self.uuids),
+            DIGEST: lambda: self.rng.randbytes(8),
+            schema.TEXT: lambda: self.rng.choice(self.texts),
+            schema.NAME: self.name,
+            schema.TREE: self.tree,
+            "table": lambda: self.rng.choice((None, self.tree(), self.tree())),
+            "rumors": lambda: self.some(self.rumor),
+            "entries": lambda: self.some(self.entry),
+            "changes": lambda: self.some(lambda: (*self.numbers(3), self.rng.choice(("a", "b", "z", "\0")))),
+            "configuration": self.configuration,
+            "peers": lambda: self.some(lambda: self.rng.choice(self.texts)),
+            NUMBERS: lambda: self.some(self.number),
+            "epochs": lambda: self.some(lambda: self.numbers(2)),
+            "alignments": lambda: self.some(lambda: self.numbers(4)),
+            "silences": lambda: self.some(lambda: (self.rng.randbytes(16), self.number())),
+            "streams": lambda: self.some(lambda: (self.rng.randbytes(6), *self.numbers(2))),
+            "histories": lambda: self.some(lambda: (*self.numbers(2), self.some(lambda: self.numbers(2)))),
+            "sections": lambda: self.some(self.section),
         }
-        return makers[check]()
+        return (makers[shape] if shape in makers else makers[name])()
 
     def message(self, kind: int) -> PeerMessage:
         """Return a message after the codec; a node receives no message that the codec refuses."""
-        message_class, known = KINDS[kind]
+        message_class, known = KINDS[kind].message_class, KINDS[kind].shapes
         while True:
             values = {field.name: self.field(field.name, known[field.name]) for field in fields(message_class)}
             made = message_class(**(values | (self.apt(message_class) if self.rng.random() < 0.7 else {})))
@@ -310,13 +309,13 @@ def check_turn(sent: list[tuple[str, PeerMessage]]) -> None:
 
 @pytest.mark.parametrize("seed", slow_after(1, range(2)))
 @pytest.mark.parametrize("who", slow_after(1, NODES))
-@pytest.mark.parametrize("kind", sorted(FROM_NODES), ids=lambda kind: KINDS[kind][0].__name__)
+@pytest.mark.parametrize("kind", sorted(FROM_NODES), ids=lambda kind: KINDS[kind].message_class.__name__)
 def test_a_node_survives_hostile_messages_of_one_kind(kind: int, who: str, seed: int) -> None:
     node = NODES[who]()
     before = node.facts()
     enemy = Enemy(node, f"{kind} {who} {seed}")
     attack(node, lambda: enemy.message(kind))
-    if KINDS[kind][0] not in BELIEVED:
+    if KINDS[kind].message_class not in BELIEVED:
         check_is_the_same(node, before)
 
 

@@ -14,8 +14,7 @@ import zmq
 from gimmal.client.deliveries import Deliveries, Receipt
 from gimmal.client.net.keepalive import EVERY_S, Keepalive
 from gimmal.wire.codec import decode
-from gimmal.wire.kinds import FROM_CLIENTS
-from gimmal.wire.messages import KeepAlive
+from gimmal.wire.messages import FROM_CLIENTS, KeepAlive
 
 CLIENT = b"c" * 16
 CLUSTER = b"k" * 16

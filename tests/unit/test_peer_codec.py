@@ -15,10 +15,10 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.types import Incarnation
 from gimmal.wire import limits, peer_messages
 from gimmal.wire.codec import VERSION, decode, encode, frames, pack_tree, pack_value, unpack_tree
-from gimmal.wire.kinds import FROM_CLIENTS, FROM_NODES, KINDS
-from gimmal.wire.messages import TableRows
+from gimmal.wire.messages import FROM_CLIENTS, KINDS, TableRows
 from gimmal.wire.peer_messages import (
     BLANK,
+    FROM_NODES,
     Ack,
     Append,
     AppendAck,
@@ -215,12 +215,12 @@ def test_every_kind_has_golden_bytes() -> None:
     assert {encode(message)[1] for message, _ in GOLDEN.values()} == FROM_NODES
     classes = {member for member in vars(peer_messages).values() if isinstance(member, type)}
     leaves = {member for member in classes if issubclass(member, PeerMessage) and not member.__subclasses__()}
-    assert {KINDS[kind][0] for kind in FROM_NODES} == leaves
+    assert {KINDS[kind].message_class for kind in FROM_NODES} == leaves
 
 
 def test_every_field_has_a_check() -> None:
-    for message_class, checks in KINDS.values():
-        assert [field.name for field in fields(message_class)] == list(checks)
+    for kind in KINDS.values():
+        assert [field.name for field in fields(kind.message_class)] == list(kind.shapes)
 
 
 def test_all_messages_begin_with_the_same_fields() -> None:
@@ -244,7 +244,7 @@ def test_a_message_with_a_changed_byte_is_refused_or_is_another_message(name: st
 
 
 def kind_of(message_class: type[PeerMessage]) -> int:
-    (kind,) = [kind for kind, (known, _) in KINDS.items() if known is message_class]
+    (kind,) = [kind for kind, row in KINDS.items() if row.message_class is message_class]
     return kind
 
 
@@ -358,7 +358,7 @@ def test_a_valid_frame_passes() -> None:
 
 @pytest.mark.parametrize("kind", sorted(FROM_NODES))
 def test_a_message_with_another_number_of_fields_is_refused(kind: int) -> None:
-    count = len(KINDS[kind][1])
+    count = len(KINDS[kind].shapes)
     for wrong in (0, count - 1, count + 1):
         refusal_of(bytes([VERSION, kind]) + pack_value((b"", *(0,) * wrong)[:wrong]))
 
@@ -402,7 +402,7 @@ def test_a_long_invalid_frame_is_refused_quickly(name: str, unit: bytes) -> None
 def test_decoding_the_largest_tree_takes_bounded_memory() -> None:
     """A tree within the limit of items is built before it is checked, so the limit bounds its memory."""
     kind = kind_of(View)
-    fields_before = len(KINDS[kind][1]) - 1
+    fields_before = len(KINDS[kind].shapes) - 1
     count = limits.TABLE_ITEMS_MAX - fields_before - 3
     head = bytes([VERSION, kind, 0x90 + fields_before + 1]) + b"\xc0" * fields_before
     frame = head + b"\xdd" + struct.pack(">I", count) + b"\x90" * count

@@ -7,8 +7,7 @@ import pytest
 from gimmal.types import Entry
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.kinds import FROM_NODES
-from gimmal.wire.peer_messages import Append, AppendAck, Histories, SnapshotChunk
+from gimmal.wire.peer_messages import FROM_NODES, Append, AppendAck, Histories, SnapshotChunk
 from tests.unit.malformed_frames import refusal_of
 from tests.unit.queue_examples import BY_CODE
 from tests.unit.replication_entries import ENTRIES, HEADER, SET

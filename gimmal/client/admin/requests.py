@@ -19,8 +19,8 @@ from gimmal.client.options import KeySource, find_key
 from gimmal.errors import NoRoute, PermissionDenied, RemoteProtocolError
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.kinds import TO_CLIENTS
 from gimmal.wire.messages import (
+    TO_CLIENTS,
     AdminReply,
     AdminRequest,
     Digests,

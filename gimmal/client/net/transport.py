@@ -30,7 +30,7 @@ from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits
 from gimmal.wire.codec import UnsupportedVersion, decode, frames
-from gimmal.wire.kinds import TO_CLIENTS
+from gimmal.wire.messages import TO_CLIENTS
 from gimmal.wire.queue_commands import CLIENT_BYTES
 
 logger = logging.getLogger("gimmal.client")

@@ -27,8 +27,7 @@ from gimmal.errors import ClientClosed, NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.kinds import FROM_RELAYS, TO_SUBSCRIBERS
-from gimmal.wire.messages import Relayed, Subscribe, SubscribeReply
+from gimmal.wire.messages import FROM_RELAYS, TO_SUBSCRIBERS, Relayed, Subscribe, SubscribeReply
 
 # The connections by which a client with a key subscribes at the client addresses of nodes.
 #

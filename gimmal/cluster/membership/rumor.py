@@ -14,8 +14,9 @@ from typing import Any, Final, NamedTuple
 
 from gimmal.cluster.table import Addresses
 from gimmal.hashing import WEIGHT_MAX
-from gimmal.wire import checks, limits
+from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
+from gimmal.wire.schema import NAME
 
 REFUTATION_MAX: Final = 2**53
 """The highest refutation. No real node reaches it, and accusations with it are malformed: they could not be refuted."""
@@ -65,7 +66,7 @@ class Rumor(NamedTuple):
 def read_rumor(tree: tuple[Any, ...]) -> Rumor | None:
     """Return the rumor in a tuple from the wire, or None if it is malformed.
 
-    The codec has checked the number of fields, and all types except the profile (`wire.checks.are_rumors`).
+    The codec has checked the number of fields, and all types except the profile (`wire.peer_messages.RUMORS`).
     """
     name, incarnation, refutation, state, accuser, health, profile = tree
     if not name or incarnation > limits.INDEX_MAX or state >= len(_STATES):
@@ -82,8 +83,8 @@ def read_rumor(tree: tuple[Any, ...]) -> Rumor | None:
 def _read_profile(tree: tuple[Any, ...]) -> Profile:
     peer, zone, weight, trees = tree
     if not (
-        checks.is_name(peer)
-        and checks.is_name(zone)
+        NAME.accepts(peer)
+        and NAME.accepts(zone)
         and type(weight) is int
         and 0 < weight <= WEIGHT_MAX
         and type(trees) is tuple
@@ -91,7 +92,7 @@ def _read_profile(tree: tuple[Any, ...]) -> Profile:
     ):
         raise ValueError("not a profile")
     networks = tuple((name, Addresses(*addresses)) for name, addresses in trees)
-    if not all(checks.is_name(name) and all(map(checks.is_name, addresses)) for name, addresses in networks):
+    if not all(NAME.accepts(name) and all(map(NAME.accepts, addresses)) for name, addresses in networks):
         raise ValueError("not networks")
     if len(pack_tree(networks)) > limits.REGISTRATION_BYTES_MAX:
         raise ValueError("more addresses than a node can have registered")

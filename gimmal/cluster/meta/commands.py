@@ -15,8 +15,10 @@ from gimmal.cluster.table import (
 )
 from gimmal.hashing import SLOTS, WEIGHT_MAX, check_partitions
 from gimmal.wire import checks, limits
-from gimmal.wire.checks import are_handovers
 from gimmal.wire.codec import pack_tree
+from gimmal.wire.messages import rows_of
+from gimmal.wire.peer_messages import TRANSFERS
+from gimmal.wire.schema import INDEX, NATURAL, UUID
 
 BOOTSTRAP: Final = 1
 """(cluster id, copies, on total loss, registrations, holders): creates the cluster, as the first entry.
@@ -197,7 +199,7 @@ def _is_founding(command: tuple[Any, ...]) -> bool:
     if not (
         type(code) is int
         and code == BOOTSTRAP
-        and checks.is_uuid(cluster)
+        and UUID.accepts(cluster)
         and _is_number_of_copies(copies)
         and on_total_loss in (START_EMPTY, REFUSE, START_SINGLE_EMPTY)
         and type(registrations) is type(holders) is tuple
@@ -228,7 +230,11 @@ def _is_register(command: tuple[Any, ...]) -> bool:
 
 def _is_restored(restored: Any) -> bool:
     starts, ends = restored
-    return type(restored) is tuple and are_starts(starts) and checks.are_ends(ends)
+    return (
+        type(restored) is tuple
+        and are_starts(starts)
+        and rows_of(NATURAL, NATURAL, NATURAL, high=limits.SECTIONS_MAX).accepts(ends)
+    )
 
 
 def are_starts(starts: Any) -> bool:
@@ -236,7 +242,7 @@ def are_starts(starts: Any) -> bool:
     return (
         type(starts) is tuple
         and len(starts) <= STARTS_MAX
-        and all(checks.is_uuid(uuid) and type(state) is int and COMPLETE <= state <= DAMAGED for uuid, state in starts)
+        and all(UUID.accepts(uuid) and type(state) is int and COMPLETE <= state <= DAMAGED for uuid, state in starts)
     )
 
 
@@ -245,28 +251,28 @@ def _is_fence(command: tuple[Any, ...]) -> bool:
     return (
         0 < len(names) == len(incarnations) <= limits.NODES_MAX
         and all(map(_is_short, names))
-        and all(map(checks.is_index, incarnations))
+        and all(map(INDEX.accepts, incarnations))
     )
 
 
 def _is_of_incarnation(command: tuple[Any, ...]) -> bool:
     _, name, incarnation = command
-    return _is_short(name) and checks.is_index(incarnation)
+    return _is_short(name) and INDEX.accepts(incarnation)
 
 
 def _is_alter_isr(command: tuple[Any, ...]) -> bool:
     _, name, incarnation, number, changes = command
     if not (
         _is_short(name)
-        and checks.is_index(incarnation)
-        and checks.is_natural(number)
+        and INDEX.accepts(incarnation)
+        and NATURAL.accepts(number)
         and type(changes) is tuple
         and len(changes) <= SLOTS
         and all(
             checks.are_numbers((partition, epoch, version))
             and type(in_sync) is tuple
             and len(in_sync) <= limits.COPIES_MAX
-            and all(_is_short(member) and checks.is_index(life) for member, life in in_sync)
+            and all(_is_short(member) and INDEX.accepts(life) for member, life in in_sync)
             for partition, epoch, version, in_sync in changes
         )
     ):
@@ -279,16 +285,16 @@ def _is_handover(command: tuple[Any, ...]) -> bool:
     _, name, incarnation, number, changes = command
     return (
         _is_short(name)
-        and checks.is_index(incarnation)
-        and checks.is_natural(number)
-        and are_handovers(changes)
+        and INDEX.accepts(incarnation)
+        and NATURAL.accepts(number)
+        and TRANSFERS.accepts(changes)
         and len(pack_tree(changes)) <= limits.CHANGES_BYTES_MAX
     )
 
 
 def _is_of_version(command: tuple[Any, ...]) -> bool:
     _, version = command
-    return checks.is_index(version)
+    return INDEX.accepts(version)
 
 
 def _is_unsafe_elect(command: tuple[Any, ...]) -> bool:

@@ -26,6 +26,7 @@ from gimmal.cluster.meta.commands import (
 from gimmal.cluster.table import ALIVE, FENCED, REBALANCE_ALL, NodeRow, PartitionRow, ReturnedReplica, Table
 from gimmal.types import Incarnation
 from gimmal.wire import checks, limits
+from gimmal.wire.schema import NAME, NATURAL
 
 # Finds out whether a node conflicts with the registered ones: each live node has its own name and addresses.
 
@@ -167,17 +168,17 @@ class MetaState:
         state._replication_factor = factor
         if not (type(state._voters) is tuple and len(state._voters) <= limits.VOTERS_MAX):
             raise ValueError(f"the number of voters exceeds {limits.VOTERS_MAX}")
-        if not all(map(checks.is_name, state._voters)):
+        if not all(map(NAME.accepts, state._voters)):
             raise ValueError("voter ids must be names")
         if not (type(numbers) is tuple and len(numbers) <= limits.NODES_MAX):
             raise ValueError(f"the number of nodes with requests exceeds {limits.NODES_MAX}")
         for name, *request in numbers:
             incarnation, number, result = request
-            if not (checks.is_name(name) and checks.are_numbers((incarnation, number, result))):
+            if not (NAME.accepts(name) and checks.are_numbers((incarnation, number, result))):
                 raise ValueError("a node's last request must be a name and three numbers")
             state._last_request_by_leader[name] = (incarnation, number, result)
         for partition, names in rest[0] if rest else ():  # journals of version 0.1 have none
-            if not (checks.is_natural(partition) and all(map(checks.is_name, names)) and len(names) <= _DEPARTED_MAX):
+            if not (NATURAL.accepts(partition) and all(map(NAME.accepts, names)) and len(names) <= _DEPARTED_MAX):
                 raise ValueError("the departed nodes of a partition must be names")
             state._departed[partition] = frozenset(names)
         if table_tree is not None:

@@ -9,7 +9,8 @@ Learners replicate the log and do not vote, so any number of them may change at 
 
 from typing import Any, Final, NamedTuple
 
-from gimmal.wire import checks, limits
+from gimmal.wire import limits
+from gimmal.wire.schema import NAME
 
 
 class Configuration(NamedTuple):
@@ -38,7 +39,7 @@ def read_configuration(tree: Any) -> Configuration:
     names = (*voters, *learners)
     if len(names) > limits.VOTERS_MAX:
         raise ValueError(f"a configuration must have at most {limits.VOTERS_MAX} members")
-    if not all(checks.is_name(name) and name for name in names) or len(dict.fromkeys(names)) != len(names):
+    if not all(NAME.accepts(name) and name for name in names) or len(dict.fromkeys(names)) != len(names):
         raise ValueError("the members of a configuration must be distinct names")
     return Configuration(tuple(voters), tuple(learners))
 

@@ -22,9 +22,10 @@ from gimmal.cluster.raft.configuration import read_configuration
 from gimmal.cluster.raft.events import HardState, Unsaved
 from gimmal.cluster.raft.log import Entry, Log, Snapshot, Stored, read_entries
 from gimmal.errors import ConfigError, RemoteProtocolError
-from gimmal.wire import checks, limits
+from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.messages import Wire
+from gimmal.wire.schema import NAME, NATURAL, TUPLE, UUID
 
 IDENTITY: Final = 1
 HARD_STATE: Final = 2
@@ -213,7 +214,7 @@ class _Reader:
         return Journal(self._identity, stored, length)
 
     def _take_format(self, number: Any, *fields: Any) -> None:
-        if self._start or not checks.is_natural(number):
+        if self._start or not NATURAL.accepts(number):
             raise ValueError("a format must be a number at the start of the file")
         if number > _NEWEST_FORMAT:
             raise ConfigError(
@@ -221,7 +222,7 @@ class _Reader:
                 f"{_NEWEST_FORMAT}. Start the version that has written it, or a later one"
             )
         (length,) = fields
-        if not checks.is_natural(length):
+        if not NATURAL.accepts(length):
             raise ValueError("a format must have a length")
         self.format, self.synced = number, self._end + length
 
@@ -230,21 +231,21 @@ class _Reader:
             raise ValueError(f"an append to a file of {length} bytes")
 
     def _take_identity(self, cluster: Any, voter: Any, starts: Any = ()) -> None:
-        if not (checks.is_uuid(cluster) and checks.is_name(voter) and checks.is_tuple(starts)):
+        if not (UUID.accepts(cluster) and NAME.accepts(voter) and TUPLE.accepts(starts)):
             raise ValueError("an identity must be a cluster id of 16 bytes, a voter id, and the starts of the process")
         if self._identity not in (None, (cluster, voter, starts)):
             raise ValueError("its identity differs from that of earlier records")
         self._identity = Identity(cluster, voter, starts)
 
     def _take_hard_state(self, term: Any, vote: Any) -> None:
-        if not (checks.is_natural(term) and (vote is None or checks.is_name(vote))):
+        if not (NATURAL.accepts(term) and (vote is None or NAME.accepts(vote))):
             raise ValueError("a hard state must be a term and a vote")
         if term < self._hard_state.term:
             raise ValueError(f"term {term} after term {self._hard_state.term}")
         self._hard_state = HardState(term, vote)
 
     def _take_entry(self, index: Any, term: Any, kind: Any, payload: Any) -> None:
-        if not (checks.is_natural(index) and checks.is_natural(term)):
+        if not (NATURAL.accepts(index) and NATURAL.accepts(term)):
             raise ValueError("an entry must have an index and a term")
         if not self._log.snapshot.index < index <= self._log.last_index + 1:
             raise ValueError(f"entry {index} after entry {self._log.last_index}")
@@ -256,7 +257,7 @@ class _Reader:
         self._log.append(entry)
 
     def _take_snapshot(self, index: Any, term: Any, configuration: Any, state: Any) -> None:
-        if not (checks.is_natural(index) and checks.is_natural(term)):
+        if not (NATURAL.accepts(index) and NATURAL.accepts(term)):
             raise ValueError("a snapshot must have an index and a term")
         if index < self._log.snapshot.index:
             raise ValueError(f"snapshot {index} after snapshot {self._log.snapshot.index}")

@@ -31,7 +31,7 @@ from gimmal.cluster.raft.parameters import DiskGrace
 from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, UNSYNCED, NodeRow, Table
 from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.types import Incarnation
-from gimmal.wire import checks, limits
+from gimmal.wire import limits
 from gimmal.wire.peer_messages import (
     BLANK,
     Heartbeat,
@@ -42,6 +42,7 @@ from gimmal.wire.peer_messages import (
     RaftMessage,
     SuggestTransfers,
 )
+from gimmal.wire.schema import BOOL, NAME
 
 if TYPE_CHECKING:
     from random import Random
@@ -79,7 +80,7 @@ class ProcessStarts(NamedTuple):
         """
         try:
             starts = cls(*tree)
-            is_valid = are_starts(starts.states) and checks.is_name(starts.boot_id) and checks.is_flag(starts.is_synced)
+            is_valid = are_starts(starts.states) and NAME.accepts(starts.boot_id) and BOOL.accepts(starts.is_synced)
         except (ValueError, TypeError):
             is_valid = False
         if not is_valid:
