@@ -17,13 +17,12 @@ RUN := $(if $(COMPILED),PYTHONSAFEPATH=1 PYTHONPATH='$(CURDIR)/$(INSTALLED):$(CU
 unexport PYTHONDONTWRITEBYTECODE
 
 # `make test` skips tests marked as slow; `make test-all` runs all.
-PURE_TESTS := tests/unit tests/properties tests/transcripts tests/small tests/leases tests/sim tests/test_compiled.py
+PURE_TESTS := tests/unit tests/transcripts tests/sim tests/test_compiled.py
 # These tests start processes and mostly wait for them, so three run in parallel. The longest are first.
-PROCESS_TESTS := tests/test_docs.py tests/cluster tests/contrib
+PROCESS_TESTS := tests/test_docs.py tests/integration tests/contrib
 CONTAINER_TESTS := tests/docker/test_containers.py
-SECURITY_TESTS := \
-    $(patsubst %,tests/unit/test_%.py,access attacks descriptor_view gate handshake_log items key_files) \
-    $(patsubst %,tests/cluster/test_%.py,access_changes connections floods key_rotation keys secrecy strangers)
+SECURITY_TESTS := tests/unit/security tests/unit/node/test_attacks.py tests/unit/wire/test_items.py \
+    $(patsubst %,tests/unit/node/net/test_%.py,descriptor_view gate handshake_log) tests/integration/security
 RULE_TESTS := tests/test_tidy.py tests/test_architecture.py tests/test_unasync.py
 
 # $(call group,name,tests and options) runs a group of tests and records its time. pytest exits with 5 if ARGS selects
@@ -118,25 +117,25 @@ sim: $(VENV)/.dev $(PACKAGE) ## simulate whole clusters with faults (SEEDS=1000 
 	@$(RUN) -m tests.sim $(call schedules,100) $(ARGS)
 
 small: $(VENV)/.dev $(PACKAGE) ## simulate only replication (SEEDS=10000 or MINUTES=8, FIRST=1; SEED=7 replays one)
-	@$(RUN) -m tests.small $(call schedules,10000) $(ARGS)
+	@$(RUN) -m tests.sim.replication $(call schedules,10000) $(ARGS)
 
 leases: $(VENV)/.dev $(PACKAGE) ## simulate only leases (SEEDS=1000 or MINUTES=8, FIRST=1; SEED=7 replays one)
-	@$(RUN) -m tests.leases $(call schedules,1000) $(ARGS)
+	@$(RUN) -m tests.sim.cluster.leases $(call schedules,1000) $(ARGS)
 
 ablations: $(VENV)/.dev ## disable each rule of replication, and count the schedules until that is detected (ARGS=--write updates the page)
-	@$(BIN)/python -m tests.small --ablations $(ARGS)
+	@$(BIN)/python -m tests.sim.replication --ablations $(ARGS)
 
 faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes, and check keys and queues (MINUTES=10 each; SEED=7 repeats a plan)
-	@$(RUN) -m pytest tests/cluster/faults --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
+	@$(RUN) -m pytest tests/integration/faults --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
 	@# ARGS may select only tests of the first command; pytest then exits with 5.
-	@$(if $(SEED),,$(RUN) -m pytest tests/cluster/test_meta_group.py --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS) \
+	@$(if $(SEED),,$(RUN) -m pytest tests/integration/cluster/test_meta_group.py --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS) \
 	    || [ $$? -eq 5 ])
 
 channels: $(VENV)/.dev $(PACKAGE) ## test channels on real nodes at full size, with time limits (TRIES=30)
-	@$(RUN) -m pytest $(wildcard tests/cluster/test_channels*.py) --full --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS)
+	@$(RUN) -m pytest $(wildcard tests/integration/channels/test_channels*.py) --full --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS)
 
 rebalancing: $(VENV)/.dev $(PACKAGE) ## test clusters that grow, heal and shrink at full size (ARGS="-k drained" selects tests)
-	@$(RUN) -m pytest tests/cluster/test_rebalancing.py --full --timeout 1800 -v $(ARGS)
+	@$(RUN) -m pytest tests/integration/cluster/test_rebalancing.py --full --timeout 1800 -v $(ARGS)
 
 security: $(VENV)/.dev $(PACKAGE) ## test keys, rights and attacks at full size, and print the measured times (ARGS="-k strangers" selects tests)
 	@$(RUN) -m pytest $(SECURITY_TESTS) --full -v $(ARGS)
@@ -156,7 +155,7 @@ failover: $(VENV)/.bench $(PACKAGE) ## measure the time without writes after nod
 	@$(RUN) -m benchmarks.failover $(if $(TRIES),--tries $(TRIES)) $(ARGS)
 
 screenshots: $(VENV)/.dev $(PACKAGE) ## test the live page in a browser, and write its images (needs chromium-driver, pngquant)
-	@SCREENSHOTS=docs/images $(RUN) -m pytest tests/cluster/monitoring/test_page.py $(ARGS)
+	@SCREENSHOTS=docs/images $(RUN) -m pytest tests/integration/monitoring/test_page.py $(ARGS)
 
 placement: $(VENV)/.bench $(PACKAGE) ## measure the placement of partitions, and write its page
 	@$(RUN) -m benchmarks.placement --write $(ARGS)

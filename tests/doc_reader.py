@@ -14,8 +14,8 @@ from pathlib import Path
 
 from gimmal.testing.processes import free_ports
 from tests import doc_pages
-from tests.cluster.waiting import wait_until
 from tests.doc_pages import Block, Command
+from tests.integration.waiting import wait_until
 
 _ADDRESS = re.compile(r"127\.0\.0\.1:(\d+)")
 _PRINTED = re.compile(r"^ *print\(.*\)  # (.+)$", re.MULTILINE)

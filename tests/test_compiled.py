@@ -10,7 +10,7 @@ import pytest
 
 from gimmal import errors
 from tests.compiled import ROOT, is_compiled, listed_modules
-from tests.sim.runner import SCHEDULES
+from tests.sim.cluster.runner import SCHEDULES
 from tests.slow import slow_after
 
 SOURCE = {"PYTHONPATH": str(ROOT)}

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests import doc_pages, doc_reader
-from tests.cluster.waiting import state_of, wait_until
 from tests.doc_pages import Block, Command, NotUnderstoodError
+from tests.integration.waiting import state_of, wait_until
 from tests.slow import slow_after
 
 ROOT = doc_pages.ROOT

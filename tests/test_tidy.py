@@ -17,7 +17,7 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 
 FILE_LINES_MAX = 800
-MODULES_MAX = 15
+MODULES_MAX = {"gimmal": 15, "tests": 30}
 FUNCTION_LINES_MAX = 70
 PARAMETERS_MAX = 6
 ARCHITECTURE_LINES_MAX = 149
@@ -34,7 +34,7 @@ USERS_API = (
     *("gimmal/client/aio/", "gimmal/client/sync/", "gimmal/client/deliveries.py", "gimmal/client/hooks.py"),
     *("gimmal/contrib/", "gimmal/testing/", "gimmal/errors.py"),
 )
-MAY_SLEEP = ("tests/cluster/", "tests/docker/")
+MAY_SLEEP = ("tests/integration/", "tests/docker/")
 NOT_OURS = frozenset((".git", ".venv", "build", "dist", "__pycache__"))
 
 Tree: TypeAlias = dict[str, str]
@@ -95,10 +95,10 @@ def file_size(tree: Tree) -> list[str]:
 
 
 def folder_size(tree: Tree) -> list[str]:
-    """A folder of the package has at most 15 modules."""
-    paths = [PurePosixPath(path) for path in tree if path.startswith("gimmal/") and path.endswith(".py")]
-    counts = Counter(str(path.parent) for path in paths if path.name != "__init__.py")
-    return [f"{folder}: {count} modules" for folder, count in counts.items() if count > MODULES_MAX]
+    """A folder of the package has at most 15 modules, and a folder of tests at most 30."""
+    paths = [PurePosixPath(path) for path in tree if path.endswith(".py")]
+    counts = Counter(path.parent for path in paths if path.parts[0] in MODULES_MAX and path.name != "__init__.py")
+    return [f"{folder}: {count} modules" for folder, count in counts.items() if count > MODULES_MAX[folder.parts[0]]]
 
 
 def function_size(tree: Tree) -> list[str]:

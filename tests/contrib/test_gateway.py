@@ -23,9 +23,9 @@ from gimmal.gateway.scans import SCANS_MAX
 from gimmal.gateway.settings import Settings
 from gimmal.testing import LocalCluster
 from gimmal.testing.processes import free_ports
-from tests.cluster.waiting import wait_until
 from tests.contrib.gateway_process import gateway
 from tests.doc_pages import ROOT
+from tests.integration.waiting import wait_until
 
 PASSWORD = "0123456789abcdef"
 MIB = b"x" * 2**20

@@ -10,8 +10,8 @@ from gimmal.client.admin.backup import BackupWriter
 from gimmal.hashing import key_slot, partition_of
 from gimmal.wire import commands, queue_commands
 from gimmal.wire.codec import pack_integer
-from tests.sim.disk import Disk, SegmentDisk
-from tests.unit.stored_node import PARTITIONS, StoredNode
+from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
+from tests.sim.cluster.disk import Disk, SegmentDisk
 
 DIRECTORY = Path(__file__).parent
 QUEUE, GROUP, CLIENT = b"{tasks/0}", b"default", bytes(range(16))

@@ -23,8 +23,8 @@ from gimmal.client.admin.requests import CopiesReport, ask_status, compare_copie
 from gimmal.errors import GimmalError
 from gimmal.hashing import key_slot, partition_of
 from gimmal.testing.processes import NodeAddresses, free_places
-from tests.cluster.faults.budget import unhealthy_reason
 from tests.docker.network_faults import Machine, NetworkFaults, SlowLink
+from tests.integration.faults.budget import unhealthy_reason
 
 HEALTHY_WITHIN_S: Final = 60.0
 STOPS_WITHIN_S: Final = 10

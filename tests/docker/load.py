@@ -8,7 +8,7 @@
 
 At the end, all nodes must run. Then the clients stop, and the results are checked: registers for linearizability,
 counters and a queue by their ledgers, and replicas for equality. The clients and checks of keys are those of
-`tests/cluster/faults`.
+`tests/integration/faults`.
 """
 
 import contextlib
@@ -18,14 +18,14 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from tests.cluster.faults.checker import check_data
-from tests.cluster.faults.clients import Clients
-from tests.cluster.faults.plan import Kind
-from tests.cluster.faults.record import Record
-from tests.cluster.faults.scripts import PROBE_TIMEOUTS
-from tests.cluster.faults.stalls import FaultInterval
 from tests.docker.containers import ContainerCluster
 from tests.docker.queue_load import QueueLoad
+from tests.integration.faults.checker import check_data
+from tests.integration.faults.clients import Clients
+from tests.integration.faults.plan import Kind
+from tests.integration.faults.record import Record
+from tests.integration.faults.scripts import PROBE_TIMEOUTS
+from tests.integration.faults.stalls import FaultInterval
 
 _WRITTEN_WITHIN_S: Final = 30.0
 _POLL_EVERY_S: Final = 0.05

@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.cluster.faults.plan import Kind
 from tests.docker.containers import ContainerCluster
 from tests.docker.load import under_load
+from tests.integration.faults.plan import Kind
 
 KEY = "whose owner it is"
 PAUSE_S = 3.0

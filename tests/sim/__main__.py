@@ -2,7 +2,7 @@
 
 import sys
 
-from tests.sim.runner import SCHEDULES
+from tests.sim.cluster.runner import SCHEDULES
 
 if __name__ == "__main__":
     sys.exit(SCHEDULES.run(SCHEDULES.parser("Simulate whole clusters in virtual time.").parse_args()))

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Final
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import Message
 from gimmal.wire.peer_messages import BLANK, PeerMessage
-from tests.sim.client import FromClient
+from tests.sim.cluster.client import FromClient
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.sim.network import Machine
+    from tests.sim.cluster.network import Machine
 
 _MESSAGES_KEPT: Final = 30
 _EVENTS_KEPT: Final = 50

@@ -18,8 +18,8 @@ from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.wire import commands, topics
 from gimmal.wire.messages import Message, Refusal
 from gimmal.wire.peer_messages import ChannelsLastSent
-from tests.unit.channel_wire import Node, Wire
-from tests.unit.data_planes import DataPlanes, home
+from tests.harness.cluster.channel_wire import Node, Wire
+from tests.harness.cluster.data_planes import DataPlanes, home
 
 NEWS = b"news"
 

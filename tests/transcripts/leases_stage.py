@@ -21,7 +21,7 @@
     show                   show who leads the meta group, and each node's leaderships and lease, in its own seconds
 
 Times are true ones. Whenever somebody new leads a partition, whoever may still believe to lead it is read from besides,
-as in every schedule of `tests.leases`; a read that should not have been answered ends the performance.
+as in every schedule of `tests.sim.cluster.leases`; a read that should not have been answered ends the performance.
 """
 
 from collections.abc import Callable, Iterator
@@ -32,11 +32,11 @@ from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.wire.commands import GET, SET
 from gimmal.wire.messages import Refusal, Reply, Request
 from gimmal.wire.peer_messages import PeerMessage
-from tests.leases.host import Host
-from tests.leases.plan import Plan
-from tests.leases.read_checks import KEYS
-from tests.leases.world import CONCERNS, Cut, World
-from tests.unit.meta_states import CLUSTER
+from tests.harness.cluster.meta_states import CLUSTER
+from tests.sim.cluster.leases.host import Host
+from tests.sim.cluster.leases.plan import Plan
+from tests.sim.cluster.leases.read_checks import KEYS
+from tests.sim.cluster.leases.world import CONCERNS, Cut, World
 
 FOREVER = float("inf")
 SOCKETS = ("nodes", "clients")

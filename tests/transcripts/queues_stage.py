@@ -27,8 +27,8 @@ from typing import Any
 from gimmal.store.queues import Settings
 from gimmal.wire import queue_commands as q
 from gimmal.wire.messages import KeepAlive, Refusal
-from tests.unit.data_planes import CLUSTER
-from tests.unit.replicated_queue import NOTHING, ReplicatedQueue
+from tests.harness.cluster.data_planes import CLUSTER
+from tests.harness.cluster.replicated_queue import NOTHING, ReplicatedQueue
 
 GROUP = b"default"
 _OPTIONS = ("key", "delay", "dedup", "expires", "priority")

@@ -36,7 +36,7 @@ from gimmal.cluster.raft import (
     read_configuration,
 )
 from gimmal.wire.peer_messages import AppendEntries, AppendReply, InstallSnapshot, RaftMessage, Vote, VoteRequest
-from tests.unit.raft_group import Group, Packet
+from tests.harness.raft.raft_group import Group, Packet
 
 
 class Stage:

@@ -7,7 +7,7 @@ import celery
 
 import gimmal
 import gimmal.contrib.celery
-from tests.cluster.waiting import wait_until
+from tests.integration.waiting import wait_until
 
 SHORT_LEASE_QUEUE = "tasks"
 LEASE_S = 5.0

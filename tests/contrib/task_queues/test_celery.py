@@ -13,7 +13,7 @@ from celery.app.task import Context
 
 import gimmal
 from gimmal.contrib.celery import backend
-from tests.cluster.waiting import PATIENCE_S, wait_until
+from tests.integration.waiting import PATIENCE_S, wait_until
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from celery.exceptions import ChordError, TaskRevokedError
 import gimmal
 from benchmarks.processes import start_child
 from gimmal.testing import LocalCluster
-from tests.cluster.waiting import PATIENCE_S, wait_until
 from tests.contrib.task_queues import celery_app
+from tests.integration.waiting import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.slow
 

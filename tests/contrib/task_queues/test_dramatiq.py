@@ -9,7 +9,7 @@ from dramatiq.results import Results
 
 import gimmal
 from gimmal.contrib.dramatiq import GimmalBroker, GimmalResultBackend
-from tests.cluster.waiting import wait_until
+from tests.integration.waiting import wait_until
 
 
 def test_results_retries_and_dead_letters(url: str, db: gimmal.Client, name: str) -> None:

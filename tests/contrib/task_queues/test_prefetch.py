@@ -8,7 +8,7 @@ import pytest
 
 import gimmal
 from gimmal.contrib.prefetch import Delivery, Leases, Prefetcher
-from tests.cluster.waiting import PATIENCE_S, wait_until
+from tests.integration.waiting import PATIENCE_S, wait_until
 
 
 def take(prefetcher: Prefetcher) -> Delivery:

@@ -21,8 +21,8 @@ from gimmal.client.options import NO_KEY, find_key
 from gimmal.security.access import Access
 from gimmal.security.key_pairs import KeyPair, encode, shown
 from gimmal.testing.processes import free_ports
-from tests.cluster.writes import Writes
 from tests.docker.images import ROOT, Images
+from tests.integration.writes import Writes
 
 UP_WITHIN_S = 120.0
 ADDED_BYTES_MAX = 60_000_000

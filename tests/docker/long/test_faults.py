@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.cluster.faults.plan import Kind
 from tests.docker.containers import ContainerCluster
 from tests.docker.images import Images
 from tests.docker.load import Load, under_load
+from tests.integration.faults.plan import Kind
 
 WRITES_WITHIN_S = 3.0
 FAULT_S = 10.0

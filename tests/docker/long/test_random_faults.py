@@ -1,4 +1,4 @@
-"""The random faults of `tests/cluster/faults`, injected into containers and their network."""
+"""The random faults of `tests/integration/faults`, injected into containers and their network."""
 
 import random
 from collections.abc import Callable
@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.faults import test_key_faults, test_queue_faults
 from tests.docker.containers import ContainerCluster
 from tests.docker.images import Images
+from tests.integration.faults import test_key_faults, test_queue_faults
 
 pytestmark = pytest.mark.timeout(0)  # `--minutes` sets the duration, and each wait has its own limit
 

@@ -1,0 +1,72 @@
+"""The channels of one node with a real socket. The thread of the test runs the node."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any
+
+import zmq
+
+from gimmal.hashing import SLOTS, key_slot
+from gimmal.node.net.sockets import SubscriberSocket
+from gimmal.node.pubsub.broadcaster import Broadcaster
+from gimmal.wire.codec import encode
+from tests.harness.cluster.tables import DEFAULT_NETWORK, StaticNode, static_table
+
+TIMEOUT_S = 30.0
+UNUSED_ADDRESS = "127.0.0.1:1"
+
+
+class StaticNetworkClient:
+    """The network client of a subscriber, with a table of nodes at some addresses."""
+
+    def __init__(self, *addresses: str) -> None:
+        nodes = [
+            StaticNode(f"n{number}", UNUSED_ADDRESS, UNUSED_ADDRESS, address)
+            for number, address in enumerate(addresses)
+        ]
+        table = static_table(b"c" * 16, nodes, partitions=4)
+        self.table, self.network = table, DEFAULT_NETWORK
+        self.receiver: Any = None
+        self.key = None
+
+
+class PublishingNode:
+    """A node that leads all partitions. `wait_until` and `until` run it."""
+
+    def __init__(self) -> None:
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._socket = SubscriberSocket(self._context, "127.0.0.1:*", 1_000)
+        endpoint = self._socket._socket.getsockopt(zmq.LAST_ENDPOINT)
+        assert isinstance(endpoint, bytes)
+        self.address = endpoint.decode().rstrip("\0").removeprefix("tcp://")
+        self.broadcaster = Broadcaster()
+        self.broadcaster.slots_per_partition = SLOTS // 4
+        for partition in range(4):
+            self.broadcaster.lead(partition, epoch=1)
+
+    def close(self) -> None:
+        self._socket.close()
+        self._context.term()
+
+    def publish(self, channel: bytes, *payloads: bytes) -> int:
+        return self.broadcaster.publish(key_slot(channel) // self.broadcaster.slots_per_partition, channel, payloads)
+
+    def turn(self) -> None:
+        for event, _ in self._socket.receive()[0]:
+            self.broadcaster.on_event(event)
+        self.broadcaster.tick(time.monotonic(), is_leased=True)
+        for topic, message in self.broadcaster.drain(lambda: (b"c" * 16, 1, 0, 1)):
+            self._socket.send(topic, encode(message))
+
+    def wait_until(self, condition: Callable[[], bool], what: str) -> None:
+        """Run the node until a condition holds."""
+        asyncio.run(self.until(condition, what))
+
+    async def until(self, condition: Callable[[], bool], what: str) -> None:
+        """Run the node until a condition holds, together with other tasks of the event loop."""
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while not condition():
+            assert time.monotonic() < deadline_s, f"timed out after {TIMEOUT_S:g} s: {what}"
+            self.turn()
+            await asyncio.sleep(0.001)

@@ -1,0 +1,262 @@
+"""Clients of queues with a simulated network: they run plans in simulated time against real nodes.
+
+world = QueueWorld()                     three nodes, each with a replica of every partition
+client = world.client()                  a client that has the cluster table and sends a keepalive every second
+queue = client.queue("q", shards=4)      a handle; its methods start plans
+consume = queue.consume(timeout=5.0)     a `RunningPlan`; `result()` is available after `world.run`
+"""
+
+import random
+from binascii import crc_hqx
+from typing import Any
+
+from gimmal.client.arguments import QueueName, parse_queue_name, settings_of
+from gimmal.client.core.calls import Call
+from gimmal.client.deliveries import Deliveries
+from gimmal.client.flows import BackgroundStep, Flow
+from gimmal.client.queues import admin, produce, settle
+from gimmal.client.queues.consume import Consume, ConsumeRequest
+from gimmal.client.queues.shards import QueueCache, QueueShards
+from gimmal.client.values import Values
+from gimmal.types import Operation
+from gimmal.wire import queue_commands as wire
+from gimmal.wire.messages import FetchTable, KeepAlive, Message, Request
+from tests.harness.cluster.fake_network import FakeClient
+from tests.harness.cluster.replicated_network import Trio
+
+VALUES = Values()
+
+
+class RunningPlan:
+    """A plan that is being executed, its result, and the time at which it ended."""
+
+    def __init__(self, client: "QueueClient", plan: Flow[Any], timeout: float) -> None:
+        self.client = client
+        self.ended_at: float | None = None
+        self.call: Call[Any] | None = None
+        self._plan = plan
+        self._timeout = timeout
+        self._result: Any = None
+        self._error: BaseException | None = None
+        self._go(lambda: next(plan))
+
+    @property
+    def is_done(self) -> bool:
+        return self.ended_at is not None
+
+    def result(self) -> Any:
+        assert self.is_done, "the plan has not ended"
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+    @property
+    def failed(self) -> BaseException | None:
+        return self._error
+
+    def error(self) -> BaseException:
+        assert self._error is not None, f"expected an error, got {self._result!r}"
+        return self._error
+
+    def proceed(self) -> None:
+        call, self.call = self.call, None
+        assert call is not None
+        try:
+            outcome = call.outcome()
+        except Exception as error:  # noqa: BLE001
+            self.interrupt(error)
+        else:
+            self._go(lambda: self._plan.send(outcome))
+
+    def interrupt(self, error: BaseException) -> None:
+        """Throw an error into the plan, as a signal or a cancelled task would."""
+        self.client.running_plans.pop(self.call, None)
+        self._go(lambda: self._plan.throw(error))
+
+    def _go(self, step: Any) -> None:
+        try:
+            found = step()
+            while isinstance(found, BackgroundStep):
+                if found.ended is not None:
+                    self.client.core.forget(found.ended)
+                self.client.core.start(found.call, 30.0, self.client.world.now)
+                found = self._plan.send(None)
+        except StopIteration as stop:
+            self._result, self.ended_at = stop.value, self.client.world.now
+        except BaseException as error:  # noqa: BLE001
+            self._error, self.ended_at = error, self.client.world.now
+        else:
+            self.call = found
+            self.client.running_plans[found] = self
+            self.client.core.start(found, min(found.patience_s, self._timeout + found.waits_s), self.client.world.now)
+
+
+class Handle:
+    """One queue of a client."""
+
+    def __init__(self, client: "QueueClient", place: QueueName, settings: Any) -> None:
+        self.client = client
+        self.shards = QueueShards(place, settings, client.book)
+
+    def begin(self, plan: Flow[Any], timeout: float = 5.0) -> RunningPlan:
+        return RunningPlan(self.client, plan, timeout)
+
+    def produce(
+        self, payload: Any, delay: float = 0.0, group_key: Any = None, dedup_id: Any = None, timeout: float = 5.0
+    ) -> RunningPlan:
+        terms, message = produce.terms_of(delay, None, 0), produce.encode_message(VALUES, payload, group_key, dedup_id)
+        return self.begin(produce.produce(self.shards, self.client.at, terms, message), timeout)
+
+    def produce_many(self, payloads: Any, delay: float = 0.0, group_key: Any = None) -> RunningPlan:
+        terms, messages = produce.terms_of(delay, None, 0), produce.encode_messages(VALUES, payloads, group_key)
+        return self.begin(produce.produce_many(self.shards, self.client.at, terms, messages))
+
+    def cancel(self, message: Any) -> RunningPlan:
+        return self.begin(produce.cancel(self.shards, self.client.at, message))
+
+    def consume(self, timeout: float = 0.0, most: int = 1, group: str = "default", lease: float = 0.0) -> RunningPlan:
+        request = ConsumeRequest(b"me", group.encode(), most, timeout, int(lease * 1000))
+        return self.begin(Consume(self.shards, self.client.at, request, self.client.values).steps())
+
+    def settle(self, code: int, message: Any, *details: Any) -> RunningPlan:
+        receipt = settle.receipt_of(self.shards, self.client.at, message)
+        return self.begin(settle.settle_one(self.shards, self.client.at, code, receipt, *details))
+
+    def ack(self, message: Any) -> RunningPlan:
+        return self.settle(wire.ACK, message)
+
+    def nack(self, message: Any, requeue: bool = True, delay_ms: int | None = None, reason: bytes = b"") -> RunningPlan:
+        return self.settle(wire.NACK, message, (requeue, delay_ms), reason)
+
+    def ack_many(self, messages: Any) -> RunningPlan:
+        receipts = settle.receipts_of(self.shards, self.client.at, messages)
+        return self.begin(settle.ack_many(self.shards, self.client.at, receipts))
+
+    def declare(self) -> None:
+        self.now(self.begin(self.shards.ensure_group(self.client.at, b"default")))
+
+    def stats(self, group: str = "default") -> RunningPlan:
+        return self.begin(admin.stats(self.shards, self.client.at, group.encode()))
+
+    # -- run a plan to its end, in 0.1 s of simulated time
+
+    def now(self, running: RunningPlan) -> Any:
+        self.client.world.run(0.1)
+        return running.result()
+
+    def counts(self, group: str = "default") -> tuple[int, int, int, int]:
+        found = self.now(self.stats(group))
+        return found["pending"], found["in_progress"], found["completed"], found["dead_letter"]
+
+
+class QueueClient(FakeClient):
+    """A client that uses queues."""
+
+    def __init__(self, world: "QueueWorld", number: int, client: bytes) -> None:
+        super().__init__(world, number, ["h1:1"], None)
+        self.values: Any = VALUES
+        self.at = Deliveries(len(world.table.partitions), client, clock=lambda: world.now)
+        self.book = QueueCache(random.Random(number))
+        self.running_plans: dict[Call[Any] | None, RunningPlan] = {}
+        self.keepalive_addresses: list[str] = []
+        self.is_alive = True
+
+    def queue(
+        self,
+        name: Any,
+        *,
+        shards: int | None = None,
+        max_length: int | None = None,
+        max_retries: int | None = None,
+        lease: float | None = None,
+        backoff: float | None = None,
+    ) -> Handle:
+        place = parse_queue_name(name)
+        return Handle(self, place, settings_of(place, (max_retries, shards, max_length), (lease, backoff, None)))
+
+    def finished(self, calls: list[Call[Any]]) -> None:
+        for call in calls:
+            running = self.running_plans.pop(call, None)
+            if running is not None:
+                running.proceed()
+            elif call in self.outcomes:
+                super().finished([call])
+
+    def send_keepalives(self) -> None:
+        """Send a keepalive every second, as the keepalive thread does."""
+        table = self.core.table
+        if table is not None and self.is_alive:
+            self.keepalive_addresses = self.core.addresses_of_replicas(self.at.partitions())
+            for address in self.keepalive_addresses:
+                core = self.world.cores.get(address)
+                if core is not None and address not in self.world.disconnected:
+                    core.receive(
+                        b"keepalives",
+                        KeepAlive(table.cluster, 0, 0, table.version, self.at.client),
+                        self.world.instant(),
+                    )
+            self.world.post(1.0, self.send_keepalives)
+
+    # -- requests sent
+
+    def sent_operations(self, *codes: int) -> list[tuple[str, Operation]]:
+        """Return the operations sent, in order: those of some codes, by default all of queues."""
+        found = []
+        for address, message in self.requests:
+            if isinstance(message, Request):
+                found += [(address, op) for op in message.operations if op[5][0] in (codes or wire.CODES)]
+        return found
+
+    def names(self) -> list[str]:
+        """Return the names of the queue commands sent, in order."""
+        return [wire.NAMES[operation[5][0]] for _, operation in self.sent_operations()]
+
+    def requests_sent(self) -> int:
+        """Return the number of requests sent."""
+        return len([message for _, message in self.requests if isinstance(message, Request)])
+
+    def table_requests(self) -> list[Message]:
+        return self.sent(FetchTable)
+
+
+class QueueWorld(Trio):
+    """Three nodes, and clients that use queues."""
+
+    def client(self) -> QueueClient:
+        client = QueueClient(self, len(self.clients), bytes([len(self.clients)]) * 16)
+        self.clients.append(client)
+        self.run(1.0)
+        assert client.core.table is not None
+        client.send_keepalives()
+        client.requests.clear()
+        return client
+
+    def home(self, shard: bytes) -> int:
+        return self.ends_at().partition_of(shard)
+
+    def ends_at(self) -> Deliveries:
+        return next(client.at for client in self.clients if isinstance(client, QueueClient))
+
+    def lose(self, *shards: bytes) -> None:
+        """Delete shards from all replicas."""
+        for core in self.cores.values():
+            for shard in shards:
+                queues = core.serving.replica_manager.replicas[self.home(shard)].engine.queues
+                queues.shards.pop(shard, None)
+
+
+def payloads(messages: Any) -> list[Any]:
+    return [message.payload for message in messages]
+
+
+def fill(queue: Handle, shard: int, count: int) -> None:
+    """Produce `count` messages in one shard."""
+    known = queue.now(queue.begin(queue.shards.ensure_declared(queue.client.at)))
+    ids = (b"%d" % index for index in range(100_000))
+    chosen = [one for one in ids if crc_hqx(one, 0) % known.count == shard][:count]
+    for index, dedup_id in enumerate(chosen):
+        queue.now(queue.produce(index, dedup_id=dedup_id))
+
+
+class Interrupt(BaseException):
+    """The exception that a signal handler or a cancelled task raises in a plan."""

@@ -1,0 +1,296 @@
+"""Clusters that grow, heal and shrink while clients write. `--full`, of `make rebalancing`, tests them at full size.
+
+`make scale` measures latencies. Times that these tests print depend on the machine.
+"""
+
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
+
+import pytest
+
+from gimmal.client.admin.balance import imbalance
+from gimmal.client.admin.requests import ask_status, send_admin_command
+from gimmal.client.sync.client import Client
+from gimmal.cluster.meta import commands
+from gimmal.errors import GimmalError, InvalidArgument
+from gimmal.testing import LocalCluster
+from tests.integration.writes import COUNTERS, Writes
+
+WITHIN_S = 120.0
+BATCH, VALUE_BYTES = 1_000, 100
+
+Report: TypeAlias = Callable[[str], None]
+
+
+class Size(NamedTuple):
+    """The size of a cluster, and of what happens to it."""
+
+    partitions: int = 64
+    values: int = 2_000
+    restarts: int = 5
+    restart_every_s: float = 0.0
+    moves: int = 10
+    absent_s: float = 0.0
+    stable_s: float = 3.0
+
+
+FULL = Size(partitions=1_024, values=200_000, restarts=15, restart_every_s=20.0, moves=30, absent_s=30.0, stable_s=60.0)
+
+
+@pytest.fixture
+def size(full: bool) -> Size:
+    """Return the size of the test."""
+    return FULL if full else Size()
+
+
+@contextmanager
+def filled_cluster(
+    size: Size, nodes: int, value_bytes: int = VALUE_BYTES, **options: Any
+) -> Iterator[tuple[LocalCluster, Client]]:
+    """Run a cluster with `size.values` values, and check at the end that all are there."""
+    with (
+        LocalCluster(nodes, partitions=size.partitions, **options) as cluster,
+        cluster.connect(timeout=60) as client,
+    ):
+        for first in range(0, size.values, BATCH):
+            client.set_many({f"value:{number}": bytes(value_bytes) for number in range(first, first + BATCH)})
+        yield cluster, client
+        assert client.count("value:") == size.values
+
+
+def wait_until(condition: Callable[[], object], within_s: float = WITHIN_S) -> float:
+    """Wait for a condition, and return the seconds that it took; fail with its last value."""
+    started_s = time.monotonic()
+    while not (found := condition()):
+        assert time.monotonic() < started_s + within_s, f"not within {within_s:g} s: {found!r}"
+        time.sleep(0.1)
+    return time.monotonic() - started_s
+
+
+def ask(cluster: LocalCluster, *command: object) -> None:
+    """Send a command of an operator to the cluster."""
+    (name, *_) = cluster.pids
+    reply = send_admin_command(cluster.addresses[name], command, 30)
+    assert reply.outcome == commands.Outcome.DONE, reply.text
+
+
+def facts(cluster: LocalCluster, fact: str) -> dict[str, int | str]:
+    """Return a fact of the status of each running node."""
+    return {name: ask_status(cluster.addresses[name], 10.0)[fact] for name in cluster.pids}
+
+
+def replicas(client: Client) -> Counter[str]:
+    """Return the number of in-sync replicas of each node."""
+    return Counter(name for partition in client.cluster().partitions for name in partition.in_sync)
+
+
+def places(client: Client) -> list[set[str]]:
+    """Return the nodes of each partition."""
+    return [set(row.replicas) for row in client.cluster().partitions]
+
+
+def is_whole(client: Client, count: int = 3) -> bool:
+    """Return whether each partition has exactly `count` replicas, all in sync."""
+    return {(len(row.replicas), len(row.in_sync)) for row in client.cluster().partitions} == {(count, count)}
+
+
+def is_even(numbers: Sequence[int]) -> bool:
+    """Return whether numbers differ by 1 at most."""
+    return max(numbers) - min(numbers) <= 1
+
+
+def test_nodes_join_and_are_drained_under_load(size: Size, report: Report) -> None:
+    with filled_cluster(size, 3) as (cluster, client), Writes(cluster.connect).running() as writes:
+        before = places(client)
+        added = {cluster.add_node(), cluster.add_node()}
+        took_s = wait_until(lambda: is_whole(client) and replicas(client).keys() >= added)
+        cluster.wait_balanced()
+        nodes = client.cluster().nodes
+        assert is_even([node.partitions_held for node in nodes])
+        assert is_even([node.partitions_led for node in nodes])
+        moved = Counter(name for now, old in zip(places(client), before, strict=True) for name in now - old)
+        assert moved.keys() == added, "no replica moves between the other nodes"
+        report(f"\n  {moved.total()} replicas moved to two nodes in {took_s:.1f} s")
+
+        roles = facts(cluster, "meta_role")
+        drained = sorted(roles, key=lambda name: roles[name] != "leader")[:2]
+        started_s = time.monotonic()
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(cluster.drain, drained))
+        report(f"  two nodes were drained in {time.monotonic() - started_s:.1f} s, with the leader of the meta group")
+        has_failed = any("was fenced" in cluster.logs(name) for name in cluster.names)
+        cluster.kill(*drained)
+        for name in drained:
+            cluster.forget(name)
+        assert is_whole(client)
+    if not has_failed:  # as a node that gets no time on a busy machine
+        assert writes.unpublished == []
+        assert writes.missed() == 0
+    report(f"  {writes.acknowledged.total()} increments, the longest took {1000 * writes.longest_s:.0f} ms")
+
+
+@pytest.mark.slow
+def test_a_node_that_returns_in_time_gets_its_replicas_back(size: Size) -> None:
+    with filled_cluster(size, 4, lost_after_s=size.absent_s + 30) as (cluster, client):
+        wait_until(lambda: is_whole(client))
+        before = places(client)
+        with Writes(cluster.connect).running():
+            cluster.kill("n4")
+            time.sleep(size.absent_s)
+            wait_until(lambda: "n4" not in replicas(client))
+            assert places(client) == before
+            cluster.start("n4")
+            wait_until(lambda: is_whole(client))
+            assert places(client) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value_bytes", [VALUE_BYTES, 10 * VALUE_BYTES])
+def test_a_lost_node_is_replaced(size: Size, value_bytes: int, report: Report) -> None:
+    with filled_cluster(size, 4, value_bytes, lost_after_s=2) as (cluster, client):
+        wait_until(lambda: is_whole(client))
+        report(f"\n  without load: {replace_lost(cluster, client, 'n4')}")
+        added = cluster.add_node()
+        wait_until(lambda: added in replicas(client))
+        cluster.wait_balanced()
+        with Writes(cluster.connect).running() as writes:
+            report(f"  under load: {replace_lost(cluster, client, added)}")
+        report(f"  the longest write took {1000 * writes.longest_s:.0f} ms")
+
+
+def replace_lost(cluster: LocalCluster, client: Client, name: str) -> str:
+    """Kill a node for good, wait until all partitions have three replicas, and describe the time that this took."""
+    size_bytes = int(facts(cluster, "memory_bytes")[name])
+    cluster.kill(name)
+    wait_until(lambda: any(name in row.removing for row in client.cluster().partitions))
+    took_s = wait_until(lambda: is_whole(client))
+    return f"{size_bytes / 1e6:.1f} MB were replaced in {took_s:.1f} s, {took_s * 1e9 / size_bytes:.0f} s per GB"
+
+
+@pytest.mark.slow
+def test_writes_continue_after_the_loss_of_one_of_two_replicas(size: Size, report: Report) -> None:
+    with filled_cluster(size, 3, replicas=2) as (cluster, client), cluster.connect(timeout=2) as writer:
+        cluster.kill("n3")
+
+        def accepts_all() -> bool:
+            try:
+                writer.set_many(dict.fromkeys(COUNTERS, 1))
+            except GimmalError:
+                return False
+            return True
+
+        report(f"\n  writes to all partitions are accepted after {wait_until(accepts_all, 30):.1f} s")
+        wait_until(lambda: is_whole(client, 2))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_restarting_node_moves_no_replicas_of_others(size: Size) -> None:
+    with filled_cluster(size, 4) as (cluster, client):
+        before = places(client)
+        for _ in range(size.restarts):
+            restarted_s = time.monotonic()
+            cluster.restart("n2")
+            wait_until(lambda: is_whole(client))
+            assert places(client) == before
+            time.sleep(max(0.0, restarted_s + size.restart_every_s - time.monotonic()))
+        assert not any("rebalancing: started" in cluster.logs(name) for name in cluster.names)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_nodes_fail_at_each_step_of_a_move(size: Size) -> None:
+    seed = random.randrange(2**32)
+    print(f"seed {seed}")
+    rng = random.Random(seed)
+    with (
+        # Two of three voters may fail: they need their votes again, but not their replicas.
+        filled_cluster(size, 5, lost_after_s=5, data_dir=True, storage="memory") as (cluster, client),
+        Writes(cluster.connect).running(),
+    ):
+        for _ in range(size.moves):
+            moved = rng.choice(cluster.names)
+            ask(cluster, commands.SET_WEIGHT, moved, 0, False)
+            time.sleep(rng.uniform(0, 1.5))  # somewhere in the move
+            victims = rng.sample(cluster.names, rng.choice((1, 1, 2)))
+            cluster.kill(*victims)
+            time.sleep(rng.uniform(0, 3))
+            for victim in victims:
+                cluster.start(victim)
+            cluster.wait_healthy()  # a drained node that failed is removed, and registers again
+            ask(cluster, commands.SET_WEIGHT, moved, -1, False)
+            wait_until(lambda: is_whole(client), 90)
+
+
+def test_a_node_that_is_needed_is_not_drained(size: Size, report: Report) -> None:
+    with filled_cluster(size, 3) as (cluster, client):
+        started_s = time.monotonic()
+        with pytest.raises(InvalidArgument, match="3 replicas need as many nodes, and 2 would be left"):
+            cluster.drain("n3")
+        report(f"\n  refused after {1000 * (time.monotonic() - started_s):.0f} ms")
+        ask(cluster, commands.SET_WEIGHT, "n3", 0, True)
+        wait_until(lambda: is_whole(client, 2))
+
+
+@pytest.mark.slow
+def test_a_full_node_gets_no_more_replicas(size: Size, report: Report) -> None:
+    entries = size.values * 3 // 4  # of each node
+    limit = entries * 100 // 85
+    with filled_cluster(size, 4, max_entries=limit, lost_after_s=2) as (cluster, client):
+        cluster.kill("n4")
+        wait_until(lambda: "is full" in " ".join(map(str, facts(cluster, "moves_wait_for").values())))
+        wait_until(lambda: not any(facts(cluster, "moves_under_way").values()))
+        used = {name: 100 * int(count) // limit for name, count in facts(cluster, "entries").items()}
+        report(f"\n  percent of the limit that the nodes use: {used}")
+        assert max(used.values()) <= 91
+        assert not is_whole(client)
+        cluster.add_node()
+        wait_until(lambda: is_whole(client))
+
+
+@pytest.mark.slow
+def test_replicas_follow_weights_and_the_replication_factor(size: Size, report: Report) -> None:
+    with filled_cluster(size, 3, replicas=1) as (cluster, client), Writes(cluster.connect).running() as writes:
+        for name, weight in (("n2", 2), ("n3", 4)):
+            ask(cluster, commands.SET_WEIGHT, name, weight, False)
+        shares = {name: size.partitions * weight / 7 for name, weight in (("n1", 1), ("n2", 2), ("n3", 4))}
+
+        def led() -> dict[str, int]:
+            return {node.name: node.partitions_led for node in client.cluster().nodes}
+
+        def is_fair() -> bool:
+            return all(abs(count - shares[name]) < 1 for name, count in led().items())
+
+        wait_until(lambda: is_fair() and replicas(client) == led())
+        for count in (3, 2, 3):
+            ask(cluster, commands.SET_REPLICATION_FACTOR, count)
+            wait_until(partial(is_whole, client, count))
+        cluster.wait_balanced()
+        assert is_fair()
+        report(f"\n  the longest write took {1000 * writes.longest_s:.0f} ms")
+        version = client.cluster().table_version
+        time.sleep(size.stable_s)
+        assert client.cluster().table_version == version
+
+
+@pytest.mark.slow
+def test_replicas_are_in_different_zones_also_while_they_move(size: Size) -> None:
+    with filled_cluster(size, 3, zones=3) as (cluster, client):
+
+        def is_balanced() -> bool:
+            found = client.cluster()
+            zones = {node.name: node.zone for node in found.nodes}
+            assert all(len({zones[name] for name in row.replicas}) == 3 for row in found.partitions)
+            return not imbalance(found)
+
+        for _ in range(3):
+            cluster.add_node()
+        wait_until(lambda: is_balanced() and len(replicas(client)) == 6)
+        ask(cluster, commands.SET_WEIGHT, "n1", 0, False)
+        wait_until(lambda: is_balanced() and "n1" not in replicas(client))

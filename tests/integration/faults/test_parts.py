@@ -1,0 +1,197 @@
+"""Unit tests of the fault plan, the crash budget, the client scripts and the measurement of gaps."""
+
+import random
+import time
+from dataclasses import replace
+from itertools import islice
+from typing import Any
+
+import pytest
+
+from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
+from gimmal.errors import NotEnoughReplicas, OperationTimeout
+from gimmal.testing import ConsistencyViolation
+from tests.integration.faults import scripts, test_key_faults
+from tests.integration.faults.budget import leader_imbalance, pair_to_kill, survives, unhealthy_reason
+from tests.integration.faults.gaps import Gaps
+from tests.integration.faults.plan import CRASHES, Kind, episodes
+from tests.integration.faults.record import Record
+from tests.integration.faults.stalls import FaultInterval, unexplained_s
+
+NAMES = ("n1", "n2", "n3", "n4", "n5")
+INCARNATIONS = dict.fromkeys(NAMES, 1)
+NOT_DONE = NotEnoughReplicas("refused")
+UNKNOWN = OperationTimeout("timeout", maybe_applied=True)
+
+
+# --- the plan
+
+
+def test_a_seed_determines_the_plan() -> None:
+    first, again, other = (list(islice(episodes(seed, NAMES), 50)) for seed in (7, 7, 8))
+    assert first == again
+    assert first != other
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_every_kind_occurs_in_one_round_and_no_episode_has_two_crashes(seed: int) -> None:
+    planned = list(islice(episodes(seed, NAMES), len(Kind)))
+    assert {fault.kind for episode in planned for fault in episode.faults} == set(Kind)
+    for episode in planned:
+        assert sum(fault.kind in CRASHES for fault in episode.faults) <= 1
+        assert all(fault.at_s == 0 for fault in episode.faults if fault.kind is Kind.KILL_TWO)
+        for fault in episode.faults:
+            assert set(fault.nodes) <= set(NAMES)
+            assert fault.kind not in (Kind.CUT, Kind.CUT_ONE_WAY) or set(fault.nodes) < set(NAMES)
+
+
+# --- the budget
+
+
+def node(name: str, *, role: str = "", led: int = 0) -> NodeInfo:
+    return NodeInfo(name, {}, "alive", 1, role, "", 1, led, 0)
+
+
+def cluster_of_five(*in_sync: tuple[str, ...]) -> Cluster:
+    nodes = tuple(node(name, role="voter" if name in NAMES[:3] else "") for name in NAMES)
+    partitions = tuple(PartitionInfo(names[0], names, names) for names in in_sync)
+    return Cluster("", 1, NAMES[:3], nodes, partitions)
+
+
+def test_a_cluster_is_healthy_when_all_replicas_are_in_sync() -> None:
+    seen = cluster_of_five(("n1", "n2", "n3"))
+    assert unhealthy_reason(seen, INCARNATIONS) == ""
+    assert "n2 runs as incarnation 9" in unhealthy_reason(seen, INCARNATIONS | {"n2": 9})
+    assert "n5 runs as incarnation None" in unhealthy_reason(seen, dict.fromkeys(NAMES[:4], 1))
+    assert "1 partitions" in unhealthy_reason(cluster_of_five(("n1", "n2", "n3"), ("n1", "n2")), INCARNATIONS)
+    fenced = replace(seen, nodes=(replace(seen.nodes[0], state="fenced"), *seen.nodes[1:]))
+    assert unhealthy_reason(fenced, INCARNATIONS) == "n1 is fenced"
+    without = replace(seen, nodes=(node("n1"), *seen.nodes[1:]))
+    assert unhealthy_reason(without, INCARNATIONS) == "the meta group has 2 voters"
+
+
+def test_two_nodes_killed_at_once_include_one_voter_at_most_and_no_leader() -> None:
+    seen = cluster_of_five(("n1", "n2", "n3"))
+    assert pair_to_kill(seen, ("n1", "n2", "n3", "n4", "n5"), "n1") == ("n2", "n4")
+    assert pair_to_kill(seen, ("n4", "n5", "n1", "n2", "n3"), "n1") == ("n4", "n5")
+    assert pair_to_kill(seen, ("n3", "n2"), "n1") is None
+
+
+def test_a_partition_survives_in_a_third_replica() -> None:
+    seen = cluster_of_five(("n1", "n2", "n3"), ("n3", "n4"))
+    assert survives(seen, ("n1", "n4"))
+    assert not survives(seen, ("n3", "n4"))
+
+
+def test_leader_imbalance_is_measured_per_node() -> None:
+    nodes = tuple(node(name, led=led) for name, led in zip(NAMES, (6, 6, 7, 6, 7), strict=True))
+    assert leader_imbalance(replace(cluster_of_five(), nodes=nodes)) == 1
+
+
+# --- client scripts
+
+
+def run_script(script: scripts.Script, *outcomes: Any) -> list[scripts.Step]:
+    """Return the steps of a script that receives these outcomes."""
+    steps = [next(script)]
+    steps += [script.send(outcome) for outcome in outcomes]
+    return steps
+
+
+def test_a_lost_increment_is_detected() -> None:
+    record = Record(4)
+    steps = run_script(scripts.counter("c", 1, record, 0.0), NOT_DONE, UNKNOWN)
+    unknown = steps[1].arguments[1]
+    run_script(scripts.counter("c", 1, record, 0.0), 1)
+    record.counters["c"].check(1).raise_if_wrong()
+    record.counters["c"].check(1 + unknown).raise_if_wrong()
+    with pytest.raises(ConsistencyViolation, match="lost"):
+        record.counters["c"].check(0).raise_if_wrong()
+    assert record.errors == {"NotEnoughReplicas": 1, "OperationTimeout(maybe_applied=True)": 1}
+
+
+def test_a_set_is_retried_until_its_outcome_is_known() -> None:
+    record = Record(4)
+    steps = run_script(scripts.elements("e", record, 0.0), UNKNOWN, NOT_DONE, False, NOT_DONE, True)
+    assert [step.arguments[0] for step in steps] == ["e1", "e1", "e1", "e2", "e3", "e4"]
+    assert record.violations == []
+    record.elements.check(["e1", "e3"]).raise_if_wrong()
+    with pytest.raises(ConsistencyViolation, match="refused"):
+        record.elements.check(["e1", "e2", "e3"]).raise_if_wrong()
+    with pytest.raises(ConsistencyViolation, match="missing"):
+        record.elements.check(["e1"]).raise_if_wrong()
+
+
+def test_a_key_that_exists_before_its_set_is_detected() -> None:
+    record = Record(4)
+    run_script(scripts.elements("e", record, 0.0), False)
+    assert record.violations == ["set e1 nx returned False, and no other client sets the key"]
+
+
+def test_results_of_registers_are_recorded() -> None:
+    record = Record(4)
+    script = scripts.registers("r", 1, record, 0.0)
+    step = next(script)
+    rng = random.Random(1)
+    for _ in range(300):
+        outcome = {"get": None, "get_versioned": ("v", 4), "delete": False, "set": True}[step.method]
+        step = script.send(UNKNOWN if rng.random() < 0.1 else outcome)
+    assert len(record.history) == 301
+    assert any(
+        row.operation.argument == (row.operation.argument[0], 4) for row in record.history if row.operation.kind == 6
+    )
+    assert record.errors["OperationTimeout(maybe_applied=True)"] + record.acknowledged == 300
+
+
+# --- the gaps
+
+
+def test_a_gap_is_reported_with_the_faults_nearby() -> None:
+    gaps = Gaps()
+    for at_s in (10.0, 10.2, 12.7, 12.9):
+        gaps.acknowledge(3, at_s)
+    gaps.acknowledge(4, 12.0)
+    text = gaps.text(
+        [FaultInterval(Kind.PAUSE, ("n2",), 10.5, 11.0), FaultInterval(Kind.KILL, ("n1",), 30.0, 31.0)], 0.0
+    )
+    assert "SIGSTOP                       2.50 s alone,  2.50 s with others" in text
+    assert "kill -9                         none alone,    none with others" in text
+    assert "2.50 s from 10.2 s on, partition 3: SIGSTOP n2 (+0.3 to +0.8 s)" in text
+
+
+@pytest.mark.parametrize(
+    ("intervals", "waited_s"),
+    [
+        ([], 10.0),
+        ([FaultInterval(Kind.PAUSE, ("n1",), 2.0, 8.0)], 6.0),
+        ([FaultInterval(Kind.CUT, ("n4", "n5"), -1.0, 11.0)], 10.0),
+        ([FaultInterval(Kind.CUT, ("n1", "n2"), -1.0, 11.0)], 0.0),
+        ([FaultInterval(Kind.CUT_ONE_WAY, ("n3", "n4", "n5"), -1.0, 7.0)], 3.0),
+        ([FaultInterval(Kind.PAUSE, ("n1",), 0.0, 9.0), FaultInterval(Kind.ISOLATE, ("n2",), 1.0, 10.0)], 1.0),
+        ([FaultInterval(Kind.KILL_TWO, ("n4", "n5"), 0.0, 10.0)], 10.0),
+        ([FaultInterval(Kind.KILL_TWO, ("n4", "n5"), 0.0, 10.0), FaultInterval(Kind.PAUSE, ("n3",), 0.0, 6.0)], 4.0),
+    ],
+)
+def test_the_unexplained_part_of_a_gap_is_measured(intervals: list[FaultInterval], waited_s: float) -> None:
+    assert unexplained_s(0.0, 10.0, intervals, NAMES, ("n1", "n2", "n3")) == waited_s
+
+
+def test_partitions_without_writes_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    record = Record(3)
+    record.gaps.acknowledge(0, 9.0)
+    record.gaps.acknowledge(1, 11.0)
+    assert record.gaps.silent_since(10.0, 3) == [0, 2]
+    assert record.gaps.silent_since(8.0, 2) == []
+    monkeypatch.setattr(test_key_faults, "SETTLE_S", 0.0)
+    monkeypatch.setattr(test_key_faults, "AVAILABLE_WITHIN_S", 0.2)
+    assert "partitions [0, 1, 2]" in test_key_faults.unavailable_partitions(record, time.monotonic())[0]
+    assert test_key_faults.unavailable_partitions(Record(0), time.monotonic()) == []
+
+
+def test_unexplained_gaps_are_reported() -> None:
+    gaps = Gaps()
+    for at_s in (10.0, 15.0, 19.0):
+        gaps.acknowledge(0, at_s)
+    text = gaps.stalls([FaultInterval(Kind.KILL, ("n2",), 16.5, 18.0)], [("n1", "n2", "n3")], 0.0)
+    assert text.startswith("1 gaps of more than 3.5 s")
+    assert "5.00 s of 5.00 s from 10.0 s on, partition 0" in text

@@ -1,0 +1,268 @@
+"""No queue message is lost, and none is delivered after its ack, while faults are injected into nodes and consumers.
+
+Five real nodes are killed and paused. 9 producers and 16 consumers run as processes, and the consumers are killed,
+paused and restarted all the time. Some messages are cancelled, expire or have a priority. Other workers change the
+settings of the queue, and delete and recreate small queues. `make test-all` runs for 15 s, `make faults` for MINUTES
+(10). A seed determines the plan of faults. At the end, and every 8 episodes, the nodes have no faults for 18 s, to
+measure how soon messages of failed consumers are redelivered. At the end the queue is drained, and the journals of all
+workers are checked.
+"""
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import gimmal
+from gimmal.errors import GimmalError
+from gimmal.testing import ConsistencyViolation, LocalCluster
+from gimmal.wire import queue_commands as wire
+from tests.integration.faults.cluster_control import ClusterControl
+from tests.integration.faults.nemesis import ClusterFailure, Nemesis
+from tests.integration.faults.plan import Kind
+from tests.integration.faults.queue_admin import ADMINS
+from tests.integration.faults.queue_analysis import KILLED, NODE_KINDS, PAUSED, QueueAnalysis, message_history
+from tests.integration.faults.queue_journal import Event
+from tests.integration.faults.queue_worker import CONSUMERS, LEASE_S, PRODUCERS, QUEUE, SETTINGS
+from tests.integration.faults.test_key_faults import NODES, PARTITIONS, tail
+from tests.integration.faults.worker_processes import WorkerProcesses
+
+REDELIVERED_WITHIN_S = 6.0
+DELIVERS_WITHIN_S = 3.0
+DRAINED_WITHIN_S = 90.0
+SHORT_MINUTES = 0.25
+QUIET_S = 18.0
+QUIET_EVERY_EPISODES = 8
+SHORT_RATE = 0.4
+_BEGINS_WITHIN_S = 30.0
+_REPORT_EVERY_S = 10.0
+_VIOLATIONS_SHOWN_MAX = 10
+_HISTORIES_SHOWN_MAX = 3
+_PLAN_LINES = 60
+
+
+@pytest.fixture
+def queue_minutes(request: pytest.FixtureRequest) -> float:
+    """Duration of node faults: a quarter of `--minutes`, if that is at most 1."""
+    asked = float(request.config.getoption("--minutes"))
+    return asked if asked > 1 else asked * SHORT_MINUTES
+
+
+@pytest.mark.slow
+def test_no_message_is_lost_or_delivered_after_its_ack(
+    queue_minutes: float, seed: int, report: Callable[[str], None]
+) -> None:
+    again = f'make faults SEED={seed} MINUTES={max(1.0, queue_minutes):g} ARGS="-k no_message_is_lost"'
+    report(f"\nqueue faults of seed {seed}; to repeat this plan: {again}")
+    with LocalCluster(NODES, partitions=PARTITIONS, data_dir=seed % 2 == 0) as cluster:
+        found, nemesis = run_faults(cluster, seed, queue_minutes, report)
+        if found:
+            shown = "\n\n".join(found)
+            log = "\n".join(nemesis.log[-_PLAN_LINES:])
+            logs = "\n\n".join(f"end of the log of {name}:\n{tail(cluster, name)}" for name in cluster.names)
+            pytest.fail(f"{shown}\n\nplan:\n{log}\n\n{logs}\n\nto repeat this plan: {again}", pytrace=False)
+
+
+def run_faults(
+    cluster: ClusterControl, seed: int, minutes: float, report: Callable[[str], None]
+) -> tuple[list[str], Nemesis]:
+    """Run workers and faults, drain the queue, and return the violations."""
+    nemesis = Nemesis(cluster, seed, report if minutes > 1 else lambda line: None, NODE_KINDS)
+    workers = WorkerProcesses(cluster.seeds, seed, 1.0 if minutes > 1 else SHORT_RATE)
+    found: list[str] = []
+    try:
+        with cluster.connect(timeout=30.0) as db:
+            queue = db.queue(QUEUE, **SETTINGS)
+            queue.create_group("default")
+            workers.start()
+            if not wait_for(lambda: queue.stats()["completed"] > 0, _BEGINS_WITHIN_S):
+                return [f"no message was completed within {_BEGINS_WITHIN_S:g} s", *workers.violations], nemesis
+            started_at = time.monotonic()
+            try:
+                inject_faults(nemesis, queue, started_at + minutes * 60, report)
+                run_without_node_faults(nemesis)
+                workers.end_faults()
+                workers.stop_producers()
+                faults_s = time.monotonic() - started_at
+                drained_s = drain(queue)
+            except ClusterFailure as failure:
+                return [str(failure), *workers.violations], nemesis
+            finally:
+                workers.end_faults()
+            workers.stop_consumers()
+            found += workers.violations[:_VIOLATIONS_SHOWN_MAX]
+            found += check_queues(db, queue)
+            found += check_data(queue, workers, nemesis, (started_at, faults_s, minutes), report)
+            report(f"drained {drained_s:.1f} s after the last message; {workers.text()}\n{nemesis.text()}")
+            comparison = cluster.compare_copies(30.0)
+            if not comparison.is_good:
+                found.append(
+                    f"replicas differ: {comparison.differing}; never compared at the same entry: {comparison.unsettled}"
+                )
+    finally:
+        workers.close()
+    return found, nemesis
+
+
+def inject_faults(nemesis: Nemesis, queue: gimmal.Queue, until: float, report: Callable[[str], None]) -> None:
+    started_at = reported_at = time.monotonic()
+    episodes = 0
+
+    def after_episode() -> None:
+        nonlocal reported_at, episodes
+        episodes += 1
+        if not episodes % QUIET_EVERY_EPISODES:
+            run_without_node_faults(nemesis)
+        if time.monotonic() > reported_at + _REPORT_EVERY_S:
+            reported_at = time.monotonic()
+            report(f"{reported_at - started_at:7.1f} s  {describe_stats(queue)}")
+
+    nemesis.inject_faults(until, after_episode)
+
+
+def run_without_node_faults(nemesis: Nemesis) -> None:
+    """Wait for recovery, and inject no node faults for 18 s."""
+    nemesis.wait_until_healthy()
+    time.sleep(QUIET_S)
+
+
+def describe_stats(queue: gimmal.Queue) -> str:
+    try:
+        return ", ".join(f"{what} {count:,.0f}" for what, count in queue.stats().items())
+    except GimmalError as error:
+        return str(error)
+
+
+def wait_for(condition: Callable[[], bool], within_s: float) -> bool:
+    give_up_at = time.monotonic() + within_s
+    while not condition():
+        if time.monotonic() > give_up_at:
+            return False
+        time.sleep(0.1)
+    return True
+
+
+def drain(queue: gimmal.Queue) -> float:
+    """Wait until the queue is empty, and return how long that took, in seconds.
+
+    Raises:
+        ClusterFailure: this took longer than 90 s.
+    """
+    began_at = time.monotonic()
+
+    def is_empty() -> bool:
+        stats = queue.stats()
+        return not (stats["pending"] or stats["delayed"] or stats["in_progress"])
+
+    if not wait_for(is_empty, DRAINED_WITHIN_S):
+        raise ClusterFailure(f"not drained {DRAINED_WITHIN_S:g} s after the last message: {describe_stats(queue)}")
+    return time.monotonic() - began_at
+
+
+def check_queues(db: gimmal.Client, queue: gimmal.Queue) -> list[str]:
+    """Check that all shards have the initial settings again, and that no deleted queue is left."""
+    found = []
+    stored = settings_of_shards(queue)
+    if len(set(stored)) > 1:
+        found.append(f"shards have different settings: {stored}")
+    queues = {summary.name: summary.settings for summary in db.queues()}
+    changed = {name: value for name, value in queues.get(QUEUE, {}).items() if SETTINGS.get(name, value) != value}
+    if changed:
+        found.append(f"the queue has other settings than those of the last update: {changed}")
+    if list(queues) != [QUEUE]:
+        found.append(f"these queues exist, and all but {QUEUE!r} were deleted: {', '.join(queues)}")
+    return found
+
+
+def settings_of_shards(queue: gimmal.Queue) -> list[tuple[int, ...]]:
+    """Return the stored settings of each shard."""
+    shards, command = queue._shards, (wire.DESCRIBE,)
+    replies: list[Any] = queue._client.run(
+        lambda deliveries: shards.call(deliveries, [(shard, command) for shard in range(SETTINGS["shards"])]), None
+    )
+    return [tuple(settings) for settings, _ in replies]
+
+
+def check_data(
+    queue: gimmal.Queue,
+    workers: WorkerProcesses,
+    nemesis: Nemesis,
+    times: tuple[float, float, float],
+    report: Callable[[str], None],
+) -> list[str]:
+    """Check the journals of all workers against the state of the queue, and return the violations."""
+    started_at, faults_s, minutes = times
+    analysis = QueueAnalysis(workers.started, nemesis.intervals, LEASE_S)
+    stats = queue.stats()
+    dead = [letter.payload[0] for letter in queue.dead_letters(400 * SETTINGS["shards"])]
+    found = analysis.violations[:_VIOLATIONS_SHOWN_MAX]
+    result = analysis.ledger.check(dead=dead)
+    try:
+        result.raise_if_wrong()
+    except ConsistencyViolation as error:
+        found.append(str(error))
+        elements = (
+            *(*result.lost, *result.after_ack, *result.after_cancel),
+            *(*result.shared, *result.twice, *result.acked_twice),
+        )
+        found += [message_history(element, workers.started) for element in elements[:_HISTORIES_SHOWN_MAX]]
+    if result.unexplained:
+        found.append(f"{len(result.unexplained)} messages were redelivered without a reason")
+    settled = stats["completed"] + stats["dead_letter"] + stats["expired"]
+    least, most = analysis.settled_range()
+    if not least <= settled <= most:
+        found.append(f"the queue settled {settled:,} messages, and the journals allow {least:,} to {most:,}: {stats}")
+    if len(dead) != stats["dead_letter"]:
+        found.append(f"the queue reports {stats['dead_letter']} dead letters, and returns {len(dead)}")
+    number, processes = len(analysis.elements), len(workers.started) - len(PRODUCERS) - len(ADMINS)
+    report(
+        f"{number:,} messages in {faults_s:.0f} s, {number / faults_s:,.0f} a second, by {len(PRODUCERS)} producers "
+        f"and {len(CONSUMERS)} consumers ({processes} processes)"
+    )
+    report(
+        f"lost {len(result.lost)}, delivered after an ack {len(result.after_ack)}, shared {len(result.shared)}, "
+        f"out of order {len(result.out_of_order)}; acks accepted {analysis.acked:,}, too late {analysis.stale:,}; "
+        f"dead letters {len(dead)}"
+    )
+    reasons = ", ".join(f"{reason} {number:,}" for reason, number in analysis.reasons.most_common()) or "none"
+    report(f"redelivered {result.redelivered:,} times: {reasons}; unexplained {len(result.unexplained)}")
+    cancels = analysis.cancels
+    report(
+        f"cancelled {cancels[Event.CANCELLED]:,}, not {cancels[Event.NOT_CANCELLED]:,}, unknown "
+        f"{cancels[Event.CANCEL_OPEN]:,}; expired {stats['expired']:,}; grants with several priorities "
+        f"{analysis.terms.mixed:,}"
+    )
+    ends = ", ".join(f"{end} {number}" for end, number in analysis.recreated.most_common()) or "none"
+    report(f"queues deleted {analysis.recreated.total()} times while a consume waited, which ended with: {ends}")
+    errors = ", ".join(f"{kind} {number}" for kind, number in analysis.errors.most_common()) or "none"
+    report(f"errors: {errors}")
+    found += measure(analysis, nemesis, started_at, is_strict=minutes > 1, report=report)
+    return found
+
+
+def measure(
+    analysis: QueueAnalysis, nemesis: Nemesis, started_at: float, *, is_strict: bool, report: Callable[[str], None]
+) -> list[str]:
+    """Report redelivery times and gaps. Return those that exceed their limits, if `is_strict`."""
+    found = []
+    lines = [f"time until a message of a failed consumer was redelivered (at most {REDELIVERED_WITHIN_S:g} s)"]
+    for what in (KILLED, PAUSED):
+        shown = []
+        for is_alone in (True, False):
+            longest = analysis.longest_redelivery(what, is_alone=is_alone)
+            shown.append(f"{longest.seconds:5.2f} s" if longest is not None else "   none")
+            if is_alone and longest is not None and longest.seconds > REDELIVERED_WITHIN_S:
+                at_s = longest.from_at - started_at
+                found.append(
+                    f"a message of {longest.worker} was redelivered only {longest.seconds:.2f} s after {at_s:.1f} s"
+                )
+        count = sum(found.what == what for found in analysis.redeliveries)
+        lines.append(f"  {what:<28} {shown[0]} without node faults nearby, {shown[1]} of all {count:,}")
+    report("\n".join(lines))
+    report(analysis.gaps.text(nemesis.intervals, started_at) + f"\n  kill -9 alone: at most {DELIVERS_WITHIN_S:g} s")
+    longest_s = analysis.gaps.longest_s(Kind.KILL, nemesis.intervals, is_alone=True)
+    if longest_s > DELIVERS_WITHIN_S:
+        gap = analysis.gaps.longest_alone(Kind.KILL, nemesis.intervals, started_at)
+        found.append(f"after a node was killed, a shard delivered no message for {gap}")
+    return found if is_strict else []

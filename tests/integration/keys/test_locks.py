@@ -1,0 +1,124 @@
+"""Locks between threads, tasks and clients, and what is left of them when a lease has ended."""
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import gimmal
+from gimmal.errors import LockNotAvailable, StaleLease
+from gimmal.testing import LocalCluster
+from tests.integration.waiting import wait_until
+
+
+@pytest.fixture
+def db(gimmal_cluster: LocalCluster) -> Iterator[gimmal.Client]:
+    with gimmal_cluster.connect(timeout=60.0) as client:
+        yield client
+
+
+def test_threads_share_a_lock_and_count_without_a_loss(db: gimmal.Client, gimmal_prefix: str) -> None:
+    lock, tokens = db.lock(gimmal_prefix), []
+
+    def work(_: int) -> None:
+        with lock:
+            tokens.append(lock.token)
+            db.set(gimmal_prefix, db.get(gimmal_prefix, 0) + 1)
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(work, range(40)))
+    assert db.get(gimmal_prefix) == 40
+    assert tokens == sorted(set(tokens)), "each holder has a higher token than all before"
+    assert not db.exists(f"lock:{gimmal_prefix}")
+
+
+def test_tasks_share_a_lock(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
+    async def use() -> int:
+        async with gimmal_cluster.connect_async(timeout=60.0) as db:
+            lock = db.lock(gimmal_prefix)
+
+            async def work() -> None:
+                async with lock:
+                    await db.set(gimmal_prefix, await db.get(gimmal_prefix, 0) + 1)
+
+            await asyncio.gather(*(work() for _ in range(20)))
+            assert not await db.exists(f"lock:{gimmal_prefix}")
+            count: int = await db.get(gimmal_prefix)
+            return count
+
+    assert asyncio.run(use()) == 20
+
+
+def test_a_lock_that_others_hold_is_not_available(db: gimmal.Client, gimmal_prefix: str) -> None:
+    with db.lock(gimmal_prefix) as held:
+        assert db.ttl(f"lock:{gimmal_prefix}") > 25
+        held.extend(100)
+        assert db.ttl(f"lock:{gimmal_prefix}") > 95
+        other = db.lock(gimmal_prefix, timeout=0)
+        assert not other.acquire()
+        with pytest.raises(LockNotAvailable, match="others hold it"), other:
+            pass
+        for call in (other.release, other.extend, lambda: other.token):
+            with pytest.raises(StaleLease, match="not held here"):
+                call()
+    assert other.acquire()
+    other.release()
+
+
+def test_a_lock_is_released_where_another_task_has_acquired_it(
+    gimmal_cluster: LocalCluster, gimmal_prefix: str
+) -> None:
+    async def use() -> None:
+        async with gimmal_cluster.connect_async(timeout=60.0) as db:
+            lock = db.lock(gimmal_prefix)
+            for _ in range(2):
+                assert await asyncio.create_task(lock.acquire())  # as `asyncio.wait_for` does in Python 3.11
+                await lock.extend()
+                await lock.release()
+                assert not await db.exists(f"lock:{gimmal_prefix}")
+
+    asyncio.run(use())
+
+
+def test_nobody_releases_the_lock_of_the_next_holder_of_an_object(db: gimmal.Client, gimmal_prefix: str) -> None:
+    lock = db.lock(gimmal_prefix)
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(2):
+            pool.submit(lock.acquire).result()
+            db.delete(f"lock:{gimmal_prefix}")  # as the end of the lease
+        pool.submit(lock.acquire).result()
+        with pytest.raises(StaleLease, match="not held here"):  # the one who has lost it continues in another thread
+            lock.release()
+        pool.submit(lock.release).result()
+
+
+def test_the_end_of_a_lease_is_an_error_and_the_next_holder_keeps_the_lock(
+    db: gimmal.Client, gimmal_prefix: str
+) -> None:
+    first, second = db.lock(gimmal_prefix, lease=0.05), db.lock(gimmal_prefix)
+    is_over = threading.Event()
+
+    def succeed() -> None:
+        with second:
+            is_over.wait(60)
+
+    with ThreadPoolExecutor(1) as pool:
+        first.acquire()
+        successor = pool.submit(succeed)
+        wait_until(lambda: db.ttl(f"lock:{gimmal_prefix}") > 1, "the second holder")
+        with pytest.raises(StaleLease, match="expired"):
+            first.extend()
+        with pytest.raises(StaleLease, match="expired"):
+            first.release()
+        assert db.exists(f"lock:{gimmal_prefix}")
+        is_over.set()
+        successor.result()
+
+
+def test_the_error_of_the_block_comes_first(db: gimmal.Client, gimmal_prefix: str) -> None:
+    with pytest.raises(ZeroDivisionError), db.lock(gimmal_prefix):
+        assert 1 / db.delete(f"lock:{gimmal_prefix}") / 0
+    with pytest.raises(StaleLease), db.lock(gimmal_prefix):
+        db.delete(f"lock:{gimmal_prefix}")

@@ -1,0 +1,102 @@
+"""The live page in a headless Chromium. `make screenshots` also writes the images of the documentation."""
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from selenium.webdriver import Chrome, ChromeOptions, ChromeService
+
+from gimmal import Queue
+from gimmal.testing import LocalCluster
+from gimmal.testing.local_cluster import HTTP_PASSWORD
+from tests.integration.monitoring.http_client import add_dead_letter
+from tests.integration.waiting import wait_until
+
+DRIVER = shutil.which("chromedriver")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(DRIVER is None, reason="needs Chromium: apt-get install chromium-driver"),
+]
+CSS = "css selector"
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Chrome]:
+    """A browser that reaches only this machine."""
+    options = ChromeOptions()
+    for flag in ("headless", "no-sandbox", "no-proxy-server", "disable-dev-shm-usage", "window-size=1180,1000"):
+        options.add_argument(f"--{flag}")
+    options.add_argument("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+    with Chrome(options, ChromeService(DRIVER)) as chrome:
+        yield chrome
+
+
+def wait_for_text(browser: Chrome, selector: str, text: str) -> None:
+    wait_until(lambda: text in browser.find_element(CSS, selector).text, f"{selector} shows {text!r}")
+
+
+def screenshot(browser: Chrome, selector: str, name: str) -> None:
+    if directory := os.environ.get("SCREENSHOTS"):
+        image = browser.find_element(CSS, selector).screenshot_as_png
+        small = subprocess.run(["pngquant", "--nofs", "128", "-"], input=image, capture_output=True, check=True)
+        Path(directory, f"{name}.png").write_bytes(small.stdout)
+
+
+def fill(browser: Chrome, queue: Queue, *counts: int) -> None:
+    for count in counts:
+        queue.produce_many(range(count))
+        wait_for_text(browser, "#queues", f"{queue.stats()['pending']:,}")
+
+
+def test_the_page_follows_a_killed_node_and_a_filling_queue(browser: Chrome) -> None:
+    with LocalCluster(3, partitions=64, max_memory="256mb", http=True) as cluster, cluster.connect(timeout=30) as db:
+        db.set_many({f"page:{number}": "x" * 1_000 for number in range(3_000)})
+        emails, thumbnails = db.queue("emails"), db.queue("thumbnails")
+        for name, error in {"ada": "550 mailbox unavailable", "alan": "552 mailbox full", "grace": "timeout"}.items():
+            add_dead_letter(emails, {"to": f"{name}@example.com", "template": "welcome"}, f"SMTPError: {error}")
+        db.queue("reports").produce_many(range(12), delay=600)
+        browser.get(cluster.urls["n1"])
+        fill(browser, thumbnails, 140, 30)
+        wait_for_text(browser, "#health", "Healthy: 3 nodes, 64 partitions")
+        screenshot(browser, "body", "page-healthy")
+
+        cluster.kill("n3")
+        fill(browser, thumbnails, 300, 650, 900, 1_200, 1_600)
+        wait_for_text(browser, "#health", "Degraded: n3 is fenced, 64 of 64 partitions under-replicated")
+        wait_until(lambda: len(browser.find_elements(CSS, "#partitions .behind")) == 64, "n3 is out of sync")
+        screenshot(browser, "body", "page-node-killed")
+
+        browser.find_element(CSS, "#queues button").click()
+        wait_for_text(browser, "#letters", "ada@example.com")
+        screenshot(browser, "#dialog", "page-dead-letters")
+        browser.find_element(CSS, "#redrive").click()
+        wait_for_text(browser, "#letters-note", "Requeued 3 messages.")
+        assert emails.stats()["pending"] == 3
+        browser.find_element(CSS, "#close").click()
+
+        cluster.start("n3")
+        wait_for_text(browser, "#health", "Healthy")
+        cluster.kill("n2", "n3")
+        wait_for_text(browser, "#health", "No majority")
+        wait_for_text(browser, "#queues-note", "Out of date")
+        cluster.kill("n1")
+        wait_for_text(browser, "#health", "Out of date: no reply")
+
+
+def test_dead_letters_need_a_key_file_and_markup_stays_text(browser: Chrome) -> None:
+    markup = '"><img class=injected src=x onerror=alert(1)>'
+    with LocalCluster(1, partitions=16, http=True, keys=True) as cluster, cluster.connect(timeout=30) as db:
+        add_dead_letter(db.queue(markup), markup, markup)
+        browser.get(cluster.urls["n1"].replace("//", f"//any:{HTTP_PASSWORD}@"))
+        wait_for_text(browser, "#queues", markup)
+        browser.find_element(CSS, "#queues button").click()
+        wait_for_text(browser, "#letters-note", "need the key file")
+        browser.find_element(CSS, "#key").send_keys(str(cluster.new_key("worker", consume=["*"])))
+        wait_for_text(browser, "#letters", markup)
+        assert browser.find_elements(CSS, ".injected") == []
+        browser.find_element(CSS, "#redrive").click()
+        wait_for_text(browser, "#letters-note", "access denied")

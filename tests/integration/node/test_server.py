@@ -1,0 +1,146 @@
+"""The loop of a node, run inside the test: what it does with what its core asks for."""
+
+import asyncio
+import logging
+import random
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import zmq
+
+from gimmal.client.admin.requests import ask_status
+from gimmal.errors import RemoteProtocolError
+from gimmal.node.clocks import read_clocks
+from gimmal.node.config import NodeConfig
+from gimmal.node.core import NodeCore
+from gimmal.node.server import Server
+from gimmal.node.storage.files import LogFiles
+from gimmal.node.storage.wal import WriteAheadLog
+from gimmal.testing.processes import free_places
+from gimmal.types import Instant
+from gimmal.wire import limits
+from gimmal.wire.messages import Message, Status
+from gimmal.wire.peer_messages import BLANK, PeerMessage, View
+from tests.unit.node.control.test_control_plane import settings
+
+TOO_LONG = "x" * (limits.MESSAGE_BYTES_MAX + 1)
+
+
+class Garrulous(NodeCore):
+    """A core that has something to say, at every turn, that is too long to be sent."""
+
+    def drain(self) -> list[tuple[bytes, Message]]:
+        return [(b"client", Status(b"", 0, 0, 0, (("text", TOO_LONG),)))]
+
+    def drain_for_nodes(self) -> list[tuple[str, PeerMessage]]:
+        return [("127.0.0.1:1", View(*BLANK, False, (("n1", 1, 0, 0, TOO_LONG, 0, None),)))]
+
+
+@pytest.mark.source_only
+def test_what_is_too_long_is_dropped_and_told_of_once_and_the_node_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+    (place,) = free_places(1)
+    config = NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub)
+    core = Garrulous(settings("a"), b"", random.Random(1), read_clocks())
+    server = Server(core, config, None)
+
+    async def run() -> None:
+        running = asyncio.ensure_future(server.run())
+        while int(core.transport_facts()["dropped_messages"]) < 6 and not running.done():
+            await asyncio.sleep(0.01)
+        server.stop()
+        await running
+
+    with caplog.at_level(logging.ERROR):
+        asyncio.run(run())
+    (line,) = [text for text in caplog.messages if "dropped" in text]
+    assert "Status" in line
+    assert "cannot send a" in line
+
+
+def test_the_free_space_of_the_disk_is_checked_periodically(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    spaces = iter([(10, 1_000)])
+    monkeypatch.setattr("gimmal.node.server._DISK_SPACE_EVERY_S", 0.01)
+    monkeypatch.setattr(WriteAheadLog, "space", lambda _: next(spaces, (900, 1_000)))
+    (place,) = free_places(1)
+    config = NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub, data_dir=tmp_path, storage="disk")
+    core = NodeCore(replace(settings("a"), stores_replicas=True), b"", random.Random(1), read_clocks())
+    server = Server(core, config, None, log=WriteAheadLog(LogFiles(tmp_path), b""))
+
+    async def run() -> None:
+        running = asyncio.ensure_future(server.run())
+        async with asyncio.timeout(5.0):
+            while "disk space: new data is accepted again" not in caplog.messages:
+                await asyncio.sleep(0.01)
+        server.stop()
+        await running
+
+    with caplog.at_level(logging.INFO):
+        asyncio.run(run())
+    assert any(text.startswith("disk space: new data is refused: the disk is full") for text in caplog.messages)
+
+
+class Listening(NodeCore):
+    """A core that records its clients, and the ends of their connections."""
+
+    def __init__(self) -> None:
+        super().__init__(settings("a"), b"", random.Random(1), read_clocks())
+        self.peers: list[bytes] = []
+        self.ended: list[bytes] = []
+
+    def reject(self, peer: bytes, error: RemoteProtocolError, now: Instant) -> None:
+        self.peers.append(peer)
+
+    def on_connection_ended(self, peer: bytes, now: Instant) -> None:
+        self.ended.append(peer)
+
+
+@pytest.mark.source_only
+def test_the_core_is_told_of_an_end_that_was_found_between_the_events_of_the_loop() -> None:
+    (place,) = free_places(1)
+    core = Listening()
+    server = Server(core, NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub), None)
+
+    async def run() -> None:
+        running = asyncio.ensure_future(server.run())
+        with zmq.Context() as context, context.socket(zmq.DEALER) as client:
+            client.connect(f"tcp://{place.client}")
+            client.send(b"not a message")
+            while not core.peers:
+                await asyncio.sleep(0.01)
+        while server._clients.connections.is_open(core.peers[0]):
+            pass  # without the loop, which would find the event itself
+        async with asyncio.timeout(5.0):
+            while not core.ended:
+                await asyncio.sleep(0.01)
+        server.stop()
+        await running
+
+    asyncio.run(run())
+    assert core.ended == core.peers
+
+
+def test_a_node_answers_and_stops_while_it_reads_its_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def restore(log: WriteAheadLog, cluster: bytes) -> Iterator[int]:
+        while True:
+            yield 45
+
+    monkeypatch.setattr(WriteAheadLog, "restore", restore)
+    (place,) = free_places(1)
+    config = NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub, data_dir=tmp_path)
+    core = NodeCore(replace(settings("a"), stores_replicas=True), b"", random.Random(1), read_clocks())
+    server = Server(core, config, None, log=WriteAheadLog(LogFiles(tmp_path), b""))
+
+    async def run() -> str:
+        running = asyncio.ensure_future(server.run())
+        why = ""
+        while "45 %" not in why:
+            why = str((await asyncio.to_thread(ask_status, place.client, 30.0))["why"])
+        server.stop()
+        await running
+        return why
+
+    assert asyncio.run(run()) == "a is loading its stored replicas, 45 %"

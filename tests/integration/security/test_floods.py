@@ -1,0 +1,112 @@
+"""Clients that make a node keep as much as they can: its memory stays within `max_memory` and 150 MB."""
+
+import os
+from collections.abc import Callable, Iterator
+from itertools import count
+
+import pytest
+import zmq
+
+from gimmal.hashing import key_slot, partition_of
+from gimmal.store.queues import Settings
+from gimmal.testing import LocalCluster
+from gimmal.wire import commands, limits, queue_commands, topics
+from gimmal.wire.codec import decode, encode
+from gimmal.wire.messages import Reply, Request
+from tests.integration.security.test_hostile import LONG_MS, LONG_S, MB, Enemy, memory_bytes, normal_use
+from tests.integration.waiting import wait_until
+
+MEMORY = 64 * MB
+PARTITIONS = 16
+QUEUE = b"{t}q/"
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def cluster(report: Callable[[str], None]) -> Iterator[LocalCluster]:
+    """One node. After the test it still serves, and has never taken more memory than it may."""
+    with LocalCluster(nodes=1, partitions=PARTITIONS, max_memory=MEMORY) as one:
+        before = memory_bytes(one)
+        with normal_use(one):
+            yield one
+        added = memory_bytes(one, "VmHWM") - before
+        report(f" the node grew by {added // MB} MB (target: max_memory of {MEMORY // MB} MB and 100 MB)")
+        assert memory_bytes(one, "VmHWM") < MEMORY + 150 * MB
+
+
+def pubsub_address(cluster: LocalCluster) -> str:
+    with cluster.connect(timeout=LONG_S) as db:
+        return db.cluster().nodes[0].addresses["default"].pubsub
+
+
+def test_replies_of_write_sessions(cluster: LocalCluster) -> None:
+    """600 sessions, each with eight replies that have not been confirmed, of 1,000 numbers each."""
+    partition = partition_of(key_slot(QUEUE), PARTITIONS)
+    numbers, receipt = count(1), 0
+    with zmq.Context() as context, context.socket(zmq.DEALER) as client:
+        client.setsockopt(zmq.LINGER, 0)
+        client.connect(f"tcp://{cluster.addresses['n1']}")
+
+        def ask(session: int, *wanted: tuple[object, ...]) -> Reply:
+            operations = tuple((next(numbers), partition, 0, session, 0, command) for command in wanted)
+            client.send(encode(Request(b"", 0, 0, 0, receipt, LONG_MS, operations)))
+            assert client.poll(LONG_MS)
+            reply = decode(client.recv())
+            assert isinstance(reply, Reply)
+            return reply
+
+        ask(0, (queue_commands.DECLARE, QUEUE, (None,) * len(Settings._fields)))
+        ask(0, (queue_commands.DELETE_GROUP, QUEUE, b"default"))  # so the messages take no memory
+        produce = queue_commands.PRODUCE, QUEUE, (0, 0, 0), ((b"\1", b"", b""),) * limits.PRODUCE_MAX
+        for _ in range(600):
+            reply = ask(0, (commands.OPEN_SESSION,))
+            receipt = reply.receipt
+            receipt = ask(reply.results[0], *[produce] * 8).receipt
+
+
+def test_subscriptions_to_unknown_topics(cluster: LocalCluster) -> None:
+    with zmq.Context() as context, context.socket(zmq.SUB) as flood:
+        flood.setsockopt(zmq.SNDHWM, 0)
+        flood.setsockopt(zmq.LINGER, 0)
+        flood.connect(f"tcp://{pubsub_address(cluster)}")
+        for _ in range(100_000):
+            flood.setsockopt(zmq.SUBSCRIBE, b"x" + os.urandom(499))
+        wait_until(lambda: "subscriptions take too much memory" in cluster.logs("n1"), "the flood is disconnected")
+
+
+def test_requests_that_arrive_faster_than_a_node_processes_them(cluster: LocalCluster) -> None:
+    """1 GB of writes that are refused: their partition does not exist."""
+    enemy = Enemy(cluster)
+    value = os.urandom(1 * MB)
+    request = encode(
+        Request(b"", 0, 0, 0, 0, LONG_MS, ((1, PARTITIONS - 1, 0, 0, 0, (commands.SET, b"key", value, 0, 0, None)),))
+    )
+    for _ in range(1_000):
+        enemy.send(request)
+    enemy.finish()
+    enemy.close()
+
+
+def test_many_subscribers_that_do_not_read(cluster: LocalCluster) -> None:
+    """Each listens to a channel of its own, to which 16 MB are published."""
+    host, _, port = pubsub_address(cluster).rpartition(":")
+    names = [f"channel{number}" for number in range(40)]
+    with zmq.Context() as context, cluster.connect(timeout=LONG_S) as db:
+        sleepers = []
+        for name in names:
+            sleeper = context.socket(zmq.SUB)
+            sleeper.setsockopt(zmq.RCVHWM, 1)
+            sleeper.setsockopt(zmq.RCVBUF, 4_096)
+            sleeper.setsockopt(zmq.LINGER, 0)
+            topic = topics.topic_of(topics.CHANNEL, name.encode())
+            sleeper.setsockopt(zmq.SUBSCRIBE, topic)
+            sleeper.setsockopt(zmq.SUBSCRIBE, topics.receiver_of(os.urandom(topics.TOKEN_BYTES), topic))
+            sleeper.connect(f"tcp://{host}:{port}")
+            sleepers.append(sleeper)
+        wait_until(lambda: all(db.publish(name, b"") == 1 for name in names), "all have subscribed")
+        for _ in range(16):
+            for name in names:
+                db.publish(name, os.urandom(1 * MB))
+        for sleeper in sleepers:
+            sleeper.close()

@@ -1,0 +1,149 @@
+"""Real clusters are backed up, and restored into clusters of other sizes."""
+
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gimmal.client.admin import backup as files
+from gimmal.client.admin.backup import BackupError, BackupWriter, back_up, restore
+from gimmal.client.sync.client import Client
+from gimmal.store.snapshot import Assembly
+from gimmal.testing import LocalCluster
+from tests.integration.shell import Shell
+
+KEYS = {f"user:{number}": {"number": number, "data": b"\xff" * number} for number in range(500)}
+
+
+def fill(client: Client) -> None:
+    """Write keys, and messages of all kinds."""
+    assert client.set_many(KEYS) == len(KEYS)
+    client.set("brief", "Ada", ttl=1_000.0)
+    queue = client.queue("emails", shards=3, max_retries=1)
+    queue.create_group("default")
+    queue.create_group("archive")
+    queue.produce_many(list(range(100)))
+    queue.produce("later", delay=1_000.0)
+    dead, failed, _ = (queue.consume() for _ in range(3))
+    assert dead is not None
+    assert failed is not None
+    queue.nack(dead, requeue=False, reason="no address")
+    queue.ack(failed)
+
+
+def check(client: Client, before: Client) -> None:
+    """Check that the data is that of a cluster which was filled."""
+    assert client.get_many(KEYS) == KEYS
+    assert client.get_versioned("user:7") == before.get_versioned("user:7")
+    assert 900 < client.ttl("brief") < 1_000
+    (found,), (expected,) = client.queues(), before.queues()
+    assert found.settings == expected.settings
+    queue = client.queue("emails")
+    states = "pending", "in_progress", "delayed", "dead_letter", "completed"
+    assert [queue.stats()[state] for state in states] == [98, 0, 1, 1, 1], "messages in flight wait again"
+    assert [letter.error for letter in queue.dead_letters()] == ["no address"]
+    assert queue.stats("archive")["pending"] == 100
+    messages = queue.consume_many(1_000, group="archive")
+    queue.ack_many(messages)
+    assert {message.payload for message in messages} <= set(range(100))
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(5, marks=pytest.mark.slow)])
+def test_a_cluster_is_restored_into_one_of_another_size(
+    directories: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], nodes: int
+) -> None:
+    shell, file = Shell(capsys), str(directories / "cluster.gimmal")
+    with LocalCluster(nodes=3, partitions=64) as cluster, cluster.connect() as before:
+        fill(before)
+        monkeypatch.setenv("GIMMAL_SEEDS", cluster.seeds)
+        status, output, errors = shell("backup", file)
+        assert (status, errors) == (0, "")
+        assert f"{file}: 501 keys, 1 queue with 101 messages, read at" in output
+        with LocalCluster(nodes=nodes, partitions=16) as other, other.connect() as after:
+            monkeypatch.setenv("GIMMAL_SEEDS", other.seeds)
+            assert shell("restore", file) == (0, "restored 501 keys and 101 messages\n", "")
+            check(after, before)
+            status, _, errors = shell("restore", file)
+            assert status == 1
+            assert "the cluster is not empty" in errors
+            assert shell.json("restore", file, "--replace") == (0, {"keys": 501, "messages": 101})
+            check(after, before)
+            assert other.compare_copies().is_good
+
+
+@pytest.mark.slow
+def test_a_backup_continues_when_a_leader_fails(directories: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file, added = directories / "cluster.gimmal", 0
+    with LocalCluster(nodes=3, partitions=64) as cluster, cluster.connect() as client:
+        fill(client)
+        add = BackupWriter.add
+
+        def add_and_kill(writer: BackupWriter, *chunk: Any) -> None:
+            nonlocal added
+            added += 1
+            if added == 20:
+                cluster.kill("n2")
+            add(writer, *chunk)
+
+        monkeypatch.setattr(BackupWriter, "add", add_and_kill)
+        files.back_up(client, file, 30.0)
+        assert files.check(file).keys == 501
+
+
+def interrupt(*_: Any) -> None:
+    raise KeyboardInterrupt
+
+
+def test_a_failed_backup_leaves_the_earlier_file(directories: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = directories / "cluster.gimmal"
+    file.write_text("earlier")
+    with LocalCluster(nodes=1, partitions=16) as cluster, cluster.connect() as client:
+        with monkeypatch.context() as patch:
+            patch.setattr(BackupWriter, "finish", interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                files.back_up(client, file, 5.0)
+        assert [path.name for path in directories.iterdir() if path.is_file()] == [file.name]
+        assert file.read_text() == "earlier"
+        files.back_up(client, file, 5.0)
+    assert files.check(file).keys == 0
+
+
+def test_a_malformed_state_is_found_before_anything_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with LocalCluster(1, partitions=4) as cluster, cluster.connect() as db:
+        db.set("key", 1)
+        back_up(db, tmp_path / "backup", 30.0)
+        monkeypatch.setattr(Assembly, "finish", lambda *_: int("malformed"))
+        with pytest.raises(BackupError, match="malformed"):
+            restore(db, tmp_path / "backup", 30.0, replace=True)
+        assert db.get("key") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_many_keys_are_backed_up_under_load(tmp_path: Path, full: bool, report: Callable[[str], None]) -> None:
+    file, count = tmp_path / "backup", 1_000_000 if full else 20_000
+    batches = [{f"key:{at}": b"%100d" % at for at in range(first, first + 5_000)} for first in range(0, count, 5_000)]
+
+    def writes_per_s(client: Client, is_over: Callable[[float], bool]) -> float:
+        began_s, writes = time.monotonic(), 0
+        while not is_over(took_s := time.monotonic() - began_s):
+            writes += client.set_many({f"load:{at}": writes for at in range(100)})
+        return writes / took_s
+
+    with LocalCluster(3) as cluster, cluster.connect(timeout=60.0) as db:
+        for batch in batches:
+            db.set_many(batch)
+        before = writes_per_s(db, lambda took_s: took_s > 5)
+        with subprocess.Popen([sys.executable, "-m", "gimmal", "backup", file, "--seeds", cluster.seeds]) as backup:
+            during = writes_per_s(db, lambda _: backup.poll() is not None)
+        after = writes_per_s(db, lambda took_s: took_s > 5)
+    with LocalCluster(5) as other, other.connect(timeout=60.0) as db:
+        restore(db, file, 60.0)
+        assert all(db.get_many(batch) == batch for batch in batches)
+    report(
+        f"\n{count:,} keys: {before:,.0f} writes a second before the backup, {during:,.0f} during, {after:,.0f} after"
+    )

@@ -1,0 +1,184 @@
+"""Crash budget: the crashes that a schedule may inject without losing data that the protocol does not protect.
+
+- A process with a journal on disk may crash at any time. One without loses its vote, so it may crash only if the others
+  can elect a leader with all committed entries: one candidate with such a log, and a majority of its configuration
+  whose logs are not ahead of it. Learners count as voters, because they may be promoted at any time. The majority must
+  also hold without any single fenced voter, because the leader may remove it at any time.
+- A process may crash only if each partition keeps a replica with all data, unless the schedule `may_lose` partitions.
+- If all machines store their replicas, any processes may crash, but not while a machine that was lost for good has a
+  complete replica: the others would wait for it.
+- Before the bootstrap has finished, one member may lose its memory, if the meta group will have three voters or more.
+- Before the bootstrap, no machine may be lost for good if fewer than `--expect` would remain.
+- A node that may coordinate a bootstrap is not lost for good before it has joined: its locks would last a minute.
+- The last seed of a node may not be drained or lost for good: a node without a journal could not find the cluster.
+- Nodes outside the cluster must stay fewer than any `--expect`, or they would bootstrap a second cluster.
+"""
+
+from typing import TYPE_CHECKING
+
+from gimmal.cluster.table import ALIVE, PartitionRow
+from tests.sim.cluster.host import HOME, Host
+
+if TYPE_CHECKING:
+    from tests.sim.cluster.checks.raft_checks import GroupHistory
+    from tests.sim.cluster.world import World
+
+
+class Budget:
+    """Decides, before each crash, whether it is allowed."""
+
+    def __init__(self, world: "World", *, may_lose: bool = False) -> None:
+        self._world = world
+        self._may_lose = may_lose
+        self._cleared_members = 0
+
+    def may_crash(self, host: Host) -> bool:
+        """Return whether the process of a machine may crash now."""
+        if host.core is None:
+            return False
+        if host.group != HOME:
+            return True
+        if not self._has_cluster():
+            return (host.has_journal and self._may_lose) or self._may_clear_member(host)
+        if not self._may_lose and not self._stores_replicas() and not self._keeps_replicas_without(host):
+            return False
+        if host.has_journal:  # its vote in a bootstrap is not on the disk
+            return bool(host.identity.incarnation) or self._keeps_few_outside(host)
+        return self._keeps_few_outside(host) and self._can_elect_without(host)
+
+    def may_retire(self, host: Host) -> bool:
+        """Return whether a machine may be removed permanently, with its disk."""
+        return self._can_elect_without(host) if self._has_cluster() else self._can_bootstrap_without(host)
+
+    def may_lose(self, host: Host) -> bool:
+        """Return whether the process of a machine may end now, and the machine be removed permanently."""
+        if host.settings.expect and not host.identity.incarnation:
+            return False
+        keeps_data = self._may_lose or self._keeps_replicas_without(host)
+        return self.may_crash(host) and self.may_retire(host) and keeps_data and self.may_leave(host.name)
+
+    def may_leave(self, name: str) -> bool:
+        """Return whether each node keeps a seed if this one and all drained ones are removed from the cluster."""
+        table = self._world.checks.tables.newest(HOME)
+        leaving = {name, *(row.name for row in (table.nodes if table is not None else ()) if not row.effective_weight)}
+        hosts = [host for host in self._world.hosts if host.group == HOME and not host.retired]
+        staying = {host.address for host in hosts if host.name not in leaving}
+        return all(staying.intersection(host.settings.seeds) for host in hosts)
+
+    def may_join(self) -> bool:
+        """Return whether one more process may join from outside without enabling a second bootstrap."""
+        return not self._has_cluster() or self._keeps_few_outside(None)
+
+    def may_replace(self, host: Host) -> bool:
+        """Return whether a second node with the name of a host may take its place, without its data."""
+        return self._may_lose or self._keeps_replicas_without(host)
+
+    def record_crash(self, host: Host) -> None:
+        """Record the crash of a process that has lost its memory."""
+        clears_data = not (host.has_journal and self._may_lose)  # the new cluster may count on its empty replicas
+        if clears_data and host.group == HOME and not self._has_cluster() and not host.is_impostor:
+            self._cleared_members += 1
+
+    def _has_cluster(self) -> bool:
+        return HOME in self._world.checks.tables.cluster_by_group
+
+    def _can_bootstrap_without(self, victim: Host) -> bool:
+        """Return whether enough nodes remain to bootstrap a cluster: `--expect` of them."""
+        hosts = [host for host in self._world.hosts if host.group == HOME and not (host.retired or host.is_impostor)]
+        return victim not in hosts or len(hosts) > max(host.settings.expect for host in hosts)
+
+    def _may_clear_member(self, host: Host) -> bool:
+        expected = max(other.settings.expect for other in self._world.hosts if other.group == HOME)
+        return host.is_impostor or (expected >= 3 and not self._cleared_members)
+
+    def _keeps_few_outside(self, victim: Host | None) -> bool:
+        """Return whether the nodes outside the cluster are too few to bootstrap another one.
+
+        With a `victim`, it counts as outside, because it loses its memory; otherwise one more node joins.
+        """
+        hosts = [host for host in self._world.hosts if host.group == HOME and not host.retired]
+        outside = sum(1 for host in hosts if host is victim or not host.identity.incarnation) + (victim is None)
+        return all(outside < host.settings.expect for host in hosts if host.settings.expect)
+
+    def _stores_replicas(self) -> bool:
+        """Return whether all replicas return with their processes."""
+        hosts = [host for host in self._world.hosts if host.group == HOME]
+        table = self._world.checks.tables.newest(HOME)
+        complete = {name for row in table.partitions for name in complete_names(row)} if table is not None else set()
+        is_waiting = any(host.retired and host.name in complete for host in hosts)
+        return not is_waiting and all(host.stored_log is not None for host in hosts)
+
+    def _keeps_replicas_without(self, victim: Host) -> bool:
+        """Return whether each partition keeps a replica with all data if this process loses its memory.
+
+        The newest table may be outdated: in-sync replicas may be about to leave the set, but at least two remain. So
+        one of them may be down and not yet replaced, but never two. A node counts as down if another machine has its
+        name, even one that has not started yet: it may replace the node at any time.
+        """
+        checks = self._world.checks
+        table = checks.tables.newest(HOME)
+        if table is None:
+            return True
+        names = [host.name for host in self._world.hosts if not host.retired]
+        host_by_incarnation = {}
+        for host in self._world.hosts:
+            row = table.node(host.name)  # a node may be in the table before it knows that
+            is_member = host.group == HOME and host.is_up and row is not None and row.uuid == host.uuid
+            if row is not None and is_member and names.count(host.name) == 1:
+                host_by_incarnation[host.name, row.incarnation] = host
+        running = {host.name: host for host in host_by_incarnation.values()}
+        for partition in table.partitions:
+            members = (*partition.in_sync, *partition.eligible)
+            holders = [host_by_incarnation.get((member.name, member.number)) for member in members]
+            holders += [
+                running.get(name) for name in partition.adding
+            ]  # they may replace in-sync replicas at any moment
+            is_holder = victim in holders or (
+                names.count(victim.name) > 1 and any(member.name == victim.name for member in members)
+            )
+            if is_holder and (len(members) < 2 or holders.count(None)):
+                return False
+        return True
+
+    def _can_elect_without(self, victim: Host) -> bool:
+        checks = self._world.checks
+        history = checks.raft.history(checks.tables.cluster_by_group[HOME])
+        left = [host for host in self._world.hosts if host.group == HOME and host is not victim and host.can_return]
+        return any(_can_lead(host, left, victim, history) for host in left)
+
+
+def complete_names(row: PartitionRow) -> list[str]:
+    """Return the nodes whose replicas may have all acknowledged writes."""
+    return [member.name for member in (*row.in_sync, *row.eligible)] + [replica.name for replica in row.returned]
+
+
+def _can_lead(candidate: Host, left: list[Host], victim: Host, history: "GroupHistory") -> bool:
+    if candidate.raft is None or candidate.voter not in candidate.voters:
+        return False
+    known = history.committed.get(history.committed_max)
+    if known is not None and not _holds(candidate, history.committed_max, known.term):
+        return False
+    end = _log_end(candidate)
+    electorates = [candidate.voters]
+    if victim.voter in candidate.learners:
+        electorates.append((*candidate.voters, victim.voter))
+    electorates += [tuple(voter for voter in candidate.voters if voter != lost) for lost in _fenced_voters(candidate)]
+    return all(
+        2 * sum(1 for host in left if host.voter in voters and _log_end(host) <= end) > len(voters)
+        for voters in electorates
+    )
+
+
+def _fenced_voters(candidate: Host) -> list[str]:
+    """Return the voters that a leader may remove at any time: their nodes are fenced or were replaced."""
+    table = candidate.table
+    alive = [row.voter for row in table.nodes if row.status == ALIVE] if table is not None else []
+    return [voter for voter in candidate.voters if voter not in alive and voter != candidate.voter]
+
+
+def _holds(host: Host, index: int, term: int) -> bool:
+    return index < host.log.first - 1 or host.log.term_at(index) == term
+
+
+def _log_end(host: Host) -> tuple[int, int]:
+    return (host.raft.last_term, host.raft.last_index) if host.raft is not None else (0, 0)

@@ -1,0 +1,63 @@
+"""Liveness conditions after all faults are healed: one leader, and equal tables on all nodes, with all nodes in them.
+
+Safety alone would hold for a cluster that does nothing. So each schedule ends with a healthy network, in which these
+conditions must be met within a limit of virtual time.
+"""
+
+from typing import TYPE_CHECKING
+
+from gimmal.cluster.table import ALIVE, Table
+from tests.sim.cluster.host import HOME, Host
+
+if TYPE_CHECKING:
+    from tests.sim.cluster.world import World
+
+
+def voters_wanted(nodes: int) -> int:
+    """Return the target number of voters: 1 below three nodes, 3 from three, 5 from ten."""
+    return 1 if nodes < 3 else 3 if nodes < 10 else 5
+
+
+def members(world: "World") -> list[Host]:
+    """Return the machines that must be nodes of the cluster by now."""
+    return [host for host in world.hosts if host.group == HOME and host.generation and not host.retired]
+
+
+def unmet_conditions(world: "World") -> list[str]:
+    """Return the conditions that are not met yet."""
+    hosts = members(world)
+    table = world.checks.tables.newest(HOME)
+    if table is None:
+        return ["no cluster was bootstrapped"]
+    found = [f"{host.name} is down" for host in hosts if not host.is_up]
+    leaders = [host.name for host in hosts if host.is_up and host.raft is not None and host.raft.is_leader]
+    if len(leaders) != 1:
+        found.append(f"leaders of the meta group: {leaders or 'none'}")
+    for host in hosts:
+        found += _unmet_conditions_of(host, table)
+    names = sorted(host.name for host in hosts)
+    known = [row.name for row in table.nodes if row.status == ALIVE or row.name in names]
+    if known != names:  # the rows of lost nodes are removed later
+        found.append(f"the table has nodes {known}, expected {names}")
+    found += world.checks.replicas.unmet_conditions(table)
+    voters = {row.voter for row in table.nodes if row.status == ALIVE and row.effective_weight}
+    candidates = [row.name for row in table.nodes if row.status == ALIVE and row.effective_weight]
+    if len(table.voters) != voters_wanted(len(candidates)) or not voters.issuperset(table.voters):
+        found.append(f"the voters are {table.voters}")
+    return found
+
+
+def _unmet_conditions_of(host: Host, table: Table) -> list[str]:
+    if not host.is_up:
+        return []
+    row = table.node(host.name)
+    if row is None or row.uuid != host.uuid:
+        return [f"{host.name} at {host.address} is not registered"]
+    if row.status != ALIVE:
+        return [f"{host.name} is fenced"]
+    if host.identity.incarnation != row.incarnation:
+        return [f"{host.name} uses incarnation {host.identity.incarnation}, registered is {row.incarnation}"]
+    if host.table is None or host.table.version != table.version:
+        version = host.table.version if host.table is not None else 0
+        return [f"{host.name} has table version {version}, the newest is {table.version}"]
+    return []

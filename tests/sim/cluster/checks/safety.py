@@ -1,0 +1,114 @@
+"""All safety checks, as the world calls them: incremental after each turn, and complete at the end.
+
+After a turn, only the host of that turn is checked, and only its changes.
+"""
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final
+
+from gimmal.cluster.meta.commands import REGISTER, Outcome
+from gimmal.cluster.table import Table
+from gimmal.wire import peer_messages as wire
+from gimmal.wire.peer_messages import Genesis, MetaReply, MetaRequest
+from tests.sim.cluster.checks.lease_checks import LeaseChecks
+from tests.sim.cluster.checks.raft_checks import RaftChecks
+from tests.sim.cluster.checks.replica_checks import ReplicaChecks
+from tests.sim.cluster.checks.table_checks import TableChecks
+from tests.sim.cluster.host import HOME
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from gimmal.wire.peer_messages import PeerMessage
+    from tests.sim.cluster.host import Host
+
+_NOT_ABOUT_REPLICAS: Final[frozenset[type]] = frozenset(
+    [
+        *(wire.Ping, wire.PingRequest, wire.Ack, wire.Nack, wire.Gossip, wire.ViewDigest, wire.View),
+        *(wire.VoteRequest, wire.Vote, wire.AppendEntries, wire.AppendReply, wire.Heartbeat, wire.HeartbeatReply),
+        *(wire.FetchRows, wire.Hello, wire.ClusterInfo),
+    ]
+)
+"""Messages that never change a replica. A turn with only these, and no new table, needs no check of replicas."""
+
+
+def _may_change_replicas(got: "Sequence[object]", sent: "Sequence[tuple[str, object]]") -> bool:
+    for item in got:
+        if type(item) not in _NOT_ABOUT_REPLICAS:
+            return True
+    return any(type(message) not in _NOT_ABOUT_REPLICAS for _, message in sent) if sent else False
+
+
+class Checks:
+    """The checks that the world calls. `counts` are counters of observed events."""
+
+    def __init__(self, counts: Counter[str]) -> None:
+        self.counts = counts
+        self.raft = RaftChecks(counts)
+        self.leases = LeaseChecks(counts)
+        self.tables = TableChecks(counts)
+        self.replicas = ReplicaChecks(counts)
+        self.tables.on_newest = self._on_newest
+        self._registering: dict[int, None] = {}  # request numbers; they start at random and increase
+        self._bootstraps: dict[bytes, None] = {}
+        self.observers: dict[type[PeerMessage], Any] = {  # by type of outgoing message; other types are not checked
+            **self.raft.observers,
+            MetaRequest: self._on_request,
+            MetaReply: self._on_reply,
+            Genesis: self._on_genesis,
+        }
+
+    def on_start(self, host: "Host") -> None:
+        """Check a process that has read its journal."""
+        self.on_turn(host)
+
+    def collect_counters(self, host: "Host") -> None:
+        """Collect the counters of a process."""
+        if host.inspector is not None:
+            for name, number in host.inspector.counters().items():
+                self.counts[name] += number
+
+    def on_turn(self, host: "Host", got: "Sequence[object]" = (), sent: "Sequence[tuple[str, object]]" = ()) -> None:
+        """Check a host after its turn, in which it received and sent messages."""
+        inspector = host.inspector
+        assert inspector is not None
+        if inspector.voter != host.voter:
+            raise Violation("voter identity is stable", f"{host.voter} is now {inspector.voter}")
+        identity = inspector.identity()
+        if identity is not host.identity and identity != host.identity:
+            self.tables.on_identity(host, identity)
+        table = inspector.table()
+        is_new_table = table is not host.table
+        if is_new_table:
+            self.tables.on_table(host, table)
+        newest = self.tables.newest_of(identity.cluster)
+        if table is not newest:
+            self.leases.on_turn(host, newest)
+        state = inspector.raft()
+        if state is not host.raft and state != host.raft:
+            self.raft.on_state(host, state)
+        if host.group == HOME and (is_new_table or _may_change_replicas(got, sent)):
+            self.replicas.on_turn(host)
+
+    def _on_newest(self, earlier: Table, later: Table) -> None:
+        self.leases.on_newest(later)
+        if later.cluster == self.tables.cluster_by_group.get(HOME):
+            self.replicas.on_table(earlier, later)
+
+    def on_leaving(self, host: "Host", message: "PeerMessage") -> None:
+        """Check an outgoing message of an observed type."""
+        self.observers[type(message)](host, message)
+
+    def _on_request(self, host: "Host", message: MetaRequest) -> None:
+        if message.command[0] == REGISTER:
+            self._registering[message.number] = None
+
+    def _on_reply(self, host: "Host", message: MetaReply) -> None:
+        if message.outcome == Outcome.REFUSED and message.number in self._registering:
+            self.counts["registrations_refused"] += 1
+
+    def _on_genesis(self, host: "Host", message: Genesis) -> None:
+        if message.founding not in self._bootstraps:
+            self._bootstraps[message.founding] = None
+            self.counts["bootstraps"] += 1

@@ -1,0 +1,252 @@
+"""Simulated client machines: each runs a real `ClientCore`, with simulated connections in place of its sockets.
+
+A connection joins a client and one process of a node. Like TCP, it delivers messages in order and once, or it breaks
+and delivers nothing more. It breaks when a message meets a cut link, when the node crashes, and at random if the
+network drops messages. Both ends detect that later. Clogged and slow links delay messages. The client reconnects until
+it succeeds; the node sees a new connection as another peer.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from random import Random
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
+from gimmal.errors import RemoteProtocolError
+from gimmal.wire.codec import decode, encode
+from gimmal.wire.messages import FROM_CLIENTS, TO_CLIENTS, Message
+from tests.sim.cluster.host import NEVER, Host
+from tests.sim.cluster.network import Link
+
+if TYPE_CHECKING:
+    from collections import Counter
+
+    from tests.sim.cluster.network import Network
+    from tests.sim.cluster.world import World
+
+_DETECTED_WITHIN_S: Final = (0.02, 0.5, 2.0)
+_RECONNECT_AFTER_S: Final = (0.1, 0.4)
+_BREAKS_PER_LOSS: Final = 0.2
+_BLOCKED_RATE: Final = 0.5
+
+
+@dataclass(slots=True, eq=False)
+class Connection:
+    """A connection between a client and one process of a node, which knows it as `peer`."""
+
+    machine: "ClientMachine"
+    address: str
+    host: Host
+    generation: int
+    peer: bytes
+    is_broken: bool = False
+    to_node_at: float = 0.0  # arrival of the last message: no later one may overtake it
+    to_client_at: float = 0.0
+
+
+class FromClient(NamedTuple):
+    """A message in flight to a node."""
+
+    connection: Connection
+    message: Message
+
+
+@dataclass(slots=True, eq=False)
+class ClientMachine:
+    """One client. `on_done` receives its finished calls and the time."""
+
+    name: str
+    core: ClientCore
+    on_done: Callable[[Call[Any], float], None]
+    links: dict[str, Link] = field(default_factory=dict)
+    connections: dict[str, Connection | None] = field(default_factory=dict)
+    known_links: object = None
+    armed_at: float = NEVER
+
+    @property
+    def address(self) -> str:
+        return f"{self.name}.sim"
+
+
+class Clients:
+    """All client machines and their connections."""
+
+    def __init__(self, world: "World", seed: int) -> None:
+        self.machines: list[ClientMachine] = []
+        self._world = world
+        self._network: Network = world.network
+        self._counts: Counter[str] = world.counts
+        self._seed = seed
+        self._rng = Random(f"connections {seed}")
+        self._connection_by_peer: dict[bytes, Connection] = {}
+        world.on_replies = self.on_replies
+
+    def add(self, seeds: tuple[str, ...], on_done: Callable[[Call[Any], float], None]) -> ClientMachine:
+        """Start a client with seed addresses."""
+        name = f"k{len(self.machines) + 1}"
+        core = ClientCore(seeds, None, Random(f"client {self._seed} {name}"), self._world.now)
+        machine = ClientMachine(name, core, on_done)
+        self.machines.append(machine)
+        self._network.attach(machine)
+        self._flush(machine)
+        return machine
+
+    def start(self, machine: ClientMachine, calls: list[Call[Any]], timeout_s: float) -> None:
+        """Start calls of a client in one turn."""
+        for call in calls:
+            machine.core.start(call, timeout_s, self._world.now)
+        self._flush(machine)
+
+    def send(self, machine: ClientMachine, address: str, message: Message) -> None:
+        """Send a message that is not part of a call."""
+        self._send(machine, address, message)
+
+    # -- a client's turn --------------------------------------------------------------------------------------
+
+    def _flush(self, machine: ClientMachine) -> None:
+        core = machine.core
+        if machine.known_links is not core.links:
+            machine.known_links = core.links
+            self._follow_links(machine)
+        for address, message in core.drain():
+            self._send(machine, address, message)
+        deadline = core.next_deadline()
+        if deadline < machine.armed_at:
+            machine.armed_at = deadline
+            self._world.plan(deadline, lambda: self._tick(machine, deadline))
+
+    def _tick(self, machine: ClientMachine, armed_at: float) -> None:
+        if machine.armed_at != armed_at:
+            return
+        machine.armed_at = NEVER
+        now = self._world.now
+        if machine.core.next_deadline() <= now:
+            self._done(machine, machine.core.tick(now))
+        self._flush(machine)
+
+    def _done(self, machine: ClientMachine, calls: list[Call[Any]]) -> None:
+        for call in calls:
+            machine.on_done(call, self._world.now)
+
+    def _follow_links(self, machine: ClientMachine) -> None:
+        for address in [address for address in machine.connections if address not in machine.core.links]:
+            connection = machine.connections.pop(address)
+            if connection is not None:
+                self._forget(connection)
+        for address in machine.core.links:
+            if address not in machine.connections:
+                machine.connections[address] = None
+                self._world.plan_in(0.0, lambda address=address: self._connect(machine, address))  # type: ignore[misc]
+
+    # -- connections ------------------------------------------------------------------------------------------
+
+    def _connect(self, machine: ClientMachine, address: str) -> None:
+        if machine.connections.get(address, self) is not None:
+            return  # the connection is no longer needed, or exists
+        host = self._world.host_by_client_address(address)
+        if host is None or not host.is_up or self.is_cut(machine, host):
+            pause_s = self._rng.uniform(*_RECONNECT_AFTER_S)
+            self._world.plan_in(pause_s, lambda: self._connect(machine, address))
+            return
+        peer = self._rng.getrandbits(40).to_bytes(5, "big")
+        connection = Connection(machine, address, host, host.generation, peer)
+        machine.connections[address] = self._connection_by_peer[peer] = connection
+        self._counts["connections"] += 1
+        self._world.plan_in(2 * self._network.delay_s(), lambda: self._ready(connection))
+
+    def is_cut(self, machine: ClientMachine, host: Host) -> bool:
+        """Return whether a client cannot connect to a machine."""
+        network = self._network
+        return bool(network.link(machine, host.address).cuts or network.link(host, machine.address).cuts)
+
+    def _ready(self, connection: Connection) -> None:
+        machine = connection.machine
+        if machine.connections.get(connection.address) is connection:
+            machine.core.on_ready(connection.address)
+            self._flush(machine)
+
+    def _break(self, connection: Connection, detected_within_s: float) -> None:
+        if connection.is_broken:
+            return
+        self._forget(connection)
+        self._counts["connections_broken"] += 1
+        self._world.plan_in(self._rng.uniform(0.0, detected_within_s), lambda: self._on_connection_lost(connection))
+
+    def _forget(self, connection: Connection) -> None:
+        connection.is_broken = True
+        self._connection_by_peer.pop(connection.peer, None)
+
+    def _on_connection_lost(self, connection: Connection) -> None:
+        machine, address = connection.machine, connection.address
+        if machine.connections.get(address) is connection:
+            machine.connections[address] = None
+            machine.core.on_unready(address)
+            self._connect(machine, address)
+            self._flush(machine)
+
+    def on_crash(self, host: Host) -> None:
+        """Break all connections to a process that has crashed. Its machine reports that if it is reachable."""
+        for machine in self.machines:
+            for connection in list(machine.connections.values()):
+                if connection is not None and connection.host is host:
+                    is_reachable = not self._network.link(host, machine.address).cuts
+                    self._break(connection, _DETECTED_WITHIN_S[0 if is_reachable else -1])
+
+    # -- messages ---------------------------------------------------------------------------------------------
+
+    def _send(self, machine: ClientMachine, address: str, message: Message) -> None:
+        connection = machine.connections.get(address)
+        if connection is None or (connection.is_broken and self._rng.random() < _BLOCKED_RATE):
+            self._counts["sends_blocked"] += 1
+            machine.core.on_blocked(address, message)
+            return
+        host = connection.host
+        arrival = None if connection.is_broken else self.arrival(machine, host.address)
+        if arrival is None:
+            self._break(connection, self._rng.choice(_DETECTED_WITHIN_S))
+            return
+        arrival = connection.to_node_at = max(arrival, connection.to_node_at)
+        if self._network.conditions.uses_codec:
+            message = decode(encode(message), FROM_CLIENTS)
+        self._world.post(arrival, host, FromClient(connection, message), machine)
+
+    def on_replies(self, host: Host, replies: list[tuple[bytes, Message]], at: float) -> None:
+        """Send a node's replies to clients."""
+        for peer, message in replies:
+            connection = self._connection_by_peer.get(peer)
+            if connection is None:
+                continue
+            arrival = self.arrival(host, connection.machine.address, at)
+            if arrival is None:
+                self._break(connection, self._rng.choice(_DETECTED_WITHIN_S))
+                continue
+            arrival = connection.to_client_at = max(arrival, connection.to_client_at)
+            sent = decode(encode(message), TO_CLIENTS) if self._network.conditions.uses_codec else message
+            self._world.plan(arrival, lambda c=connection, m=sent: self._deliver(c, m))  # type: ignore[misc]
+
+    def arrival(self, source: "Host | ClientMachine", address: str, at: float | None = None) -> float | None:
+        """Return the arrival time of a message, or None if the connection breaks."""
+        link, conditions = self._network.link(source, address), self._network.conditions
+        if link.cuts or (conditions.loss and self._rng.random() < conditions.loss * _BREAKS_PER_LOSS):
+            return None
+        arrival = (self._world.now if at is None else at) + self._network.delay_s() * link.slowness
+        return max(arrival, link.clogged_until)
+
+    def _deliver(self, connection: Connection, message: Message) -> None:
+        if connection.is_broken:
+            return
+        machine, world = connection.machine, self._world
+        if world.trace is not None:
+            world.trace.delivered(world.now, connection.host, machine, message)
+        try:
+            self._done(machine, machine.core.receive(connection.address, message, world.now))
+        except RemoteProtocolError:
+            self._counts["invalid_messages_to_clients"] += 1
+        self._flush(machine)
+
+    def collect_counters(self) -> None:
+        """Add the counters of the client cores to those of the world."""
+        for machine in self.machines:
+            for name in ("redirects", "overloaded", "resent_reads", "resent_writes", "problems"):
+                self._counts[f"client_{name}"] += machine.core.counters[name]

@@ -1,0 +1,105 @@
+"""Processes that do not belong to the planned cluster: impostors and foreign nodes.
+
+An impostor uses the name of an existing node on another machine. It is refused while that node is alive. Once the node
+is fenced, the impostor may get the name, and the original is refused. Then the process that is not registered under the
+name is removed, as an operator would do. Both get the addresses of all nodes as seeds, because others may no longer
+reach a node under its name.
+
+A foreign node bootstraps its own cluster and is restarted with the seeds of the planned one. The two clusters must not
+exchange any state.
+"""
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.clocks import HostClock
+from tests.sim.cluster.host import FOREIGN, HOME, Host, Settings
+
+if TYPE_CHECKING:
+    from tests.sim.cluster.budget import Budget
+    from tests.sim.cluster.plan import Plan
+    from tests.sim.cluster.world import World
+
+
+_RETRY_AFTER_S = 1.0
+
+
+class Intruders:
+    """The impostors and foreign nodes of one schedule."""
+
+    def __init__(self, world: "World", plan: "Plan", budget: "Budget") -> None:
+        self._world = world
+        self._plan = plan
+        self._budget = budget
+
+    def begin(self) -> None:
+        """Schedule the intruders of the plan."""
+        rng = self._world.rng
+        if kinds.IMPOSTOR in self._plan.kinds:
+            self._world.plan(rng.uniform(1.0, 20.0), self._start_impostor)
+        if kinds.FOREIGNER in self._plan.kinds:
+            self._world.plan(0.0, self._start_foreigner)
+
+    def _start_impostor(self) -> None:
+        rng = self._world.rng
+        if not self._budget.may_join():
+            self._world.plan_in(_RETRY_AFTER_S, self._start_impostor)
+            return
+        victim = rng.choice([host for host in self._world.hosts if host.group == HOME])
+        if not self._budget.may_replace(victim):
+            self._world.plan_in(_RETRY_AFTER_S, self._start_impostor)
+            return
+        settings = Settings(
+            name=victim.name,
+            address=kinds.address_of(f"{victim.name}-twin"),
+            seeds=self._plan.seeds,
+            expect=0,
+            is_durable=rng.random() < 0.5,
+            lost_after_s=self._plan.lost_after_s,
+        )
+        all_addresses = tuple(machine.address for machine in self._world.hosts if machine.group == HOME)
+        victim.settings = replace(victim.settings, seeds=tuple(dict.fromkeys((*self._plan.seeds, *all_addresses))))
+        self._add("impostors", Host(settings, any_clock(self._world), is_impostor=True))
+
+    def _start_foreigner(self) -> None:
+        settings = Settings("x1", kinds.address_of("x1"), seeds=(), expect=1, is_durable=True)
+        foreigner = Host(settings, any_clock(self._world), group=FOREIGN)
+        self._add("foreigners", foreigner)
+        self._world.plan(self._world.rng.uniform(5.0, 15.0), lambda: self._restart_foreigner(foreigner))
+
+    def _restart_foreigner(self, foreigner: Host) -> None:
+        if foreigner.is_up:
+            self._world.kill(foreigner)
+        seeds, lost_after_s = self._plan.seeds, self._plan.lost_after_s
+        foreigner.settings = replace(foreigner.settings, seeds=seeds, expect=0, lost_after_s=lost_after_s)
+        self._world.start(foreigner)
+
+    def _add(self, count: str, host: Host) -> None:
+        self._world.counts[count] += 1
+        self._world.attach(host)
+        self._world.start(host)
+
+    def remove_duplicates(self) -> None:
+        """Stop the unregistered one of two processes with one name, if the cluster keeps its quorum without it."""
+        table = self._world.checks.tables.newest(HOME)
+        for impostor in self._world.hosts:
+            if not impostor.is_impostor or impostor.retired:
+                continue
+            for original in self._world.hosts:
+                if original.name == impostor.name and not original.is_impostor and not original.retired:
+                    row = table.node(impostor.name) if table is not None else None
+                    is_taken = row is not None and row.uuid == impostor.uuid and impostor.is_up
+                    self._retire(original if is_taken else impostor)
+
+    def _retire(self, host: Host) -> None:
+        if self._budget.may_retire(host):
+            self._world.note(f"{host.name} at {host.address} is removed")
+            if host.is_up:
+                self._world.kill(host)
+            host.retired = True
+
+
+def any_clock(world: "World") -> HostClock:
+    """Return the clock of a machine that is added during the schedule, with random errors."""
+    return HostClock(world.rng.uniform(0.0, 1e6), world.rng.randint(-60_000, 60_000), 1.0)

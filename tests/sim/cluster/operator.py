@@ -1,0 +1,134 @@
+"""The operator of the simulated cluster: drains nodes, gives up failed ones, and changes the replication factor.
+
+A command goes to a random node each second, until the newest table shows its effect or the cluster refuses it for good.
+"""
+
+from collections.abc import Callable
+from random import Random
+from typing import TYPE_CHECKING, Any, Final
+
+from gimmal.cluster.meta import commands
+from gimmal.cluster.table import Table
+from gimmal.wire.messages import AdminRequest
+from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.host import HOME, Host
+from tests.sim.cluster.node_subject import COPIES
+
+if TYPE_CHECKING:
+    from tests.sim.cluster.budget import Budget
+    from tests.sim.cluster.plan import Plan
+    from tests.sim.cluster.world import World
+
+_RETRY_AFTER_S: Final = 1.0
+_DEFAULT_WEIGHT: Final = -1
+_LOST_SOON_S: Final = 10.0
+
+
+class Operator:
+    """The operator of one schedule."""
+
+    def __init__(self, world: "World", plan: "Plan", budget: "Budget") -> None:
+        self._world = world
+        self._plan = plan
+        self._budget = budget
+        self._rng = Random(f"operator {plan.seed}")
+        self._weights: dict[str, int] = {}  # the last weight that was requested for each node
+
+    def begin(self) -> None:
+        """Schedule the operations of the plan."""
+        steps = {kinds.DRAIN: self._drain, kinds.LOSE: self._lose, kinds.FACTOR: self._set_replication_factor}
+        for kind, step in steps.items():
+            if kind in self._plan.kinds:
+                self._world.plan(self._rng.uniform(6.0, 0.8 * self._plan.heal_at), step)
+
+    # -- operations -------------------------------------------------------------------------------------------
+
+    def _drain(self) -> None:
+        """Drain a node. In most schedules it gets replicas again later."""
+        table = self._world.checks.tables.newest(HOME)
+        lost = {host.name for host in self._world.hosts if host.retired}
+        rows = table.nodes if table is not None else ()
+        names = [row.name for row in rows if row.effective_weight and row.name not in lost]
+        if len(names) <= COPIES:
+            return  # the others could not take its replicas
+        name = self._rng.choice(names)
+        if not self._budget.may_leave(name):
+            return
+        self._world.counts["drains"] += 1
+        self._set_weight(name, 0)
+        if self._rng.random() < 0.7:
+            delay_s = self._rng.choice((1.5, 4.0, 10.0))
+            self._world.plan_in(delay_s, lambda: self._set_weight(name, _DEFAULT_WEIGHT))
+
+    def _set_weight(self, name: str, weight: int) -> None:
+        self._weights[name] = weight
+        is_done = lambda table: _weight_of(table, name) in (weight, None) or self._weights[name] != weight  # noqa: E731
+        self._order((commands.SET_WEIGHT, name, weight, False), is_done)
+
+    def _lose(self) -> None:
+        """Remove a machine with its disk. The operator may give up its node, so that it is replaced at once."""
+        hosts = [host for host in self._world.hosts if host.group == HOME and host.is_up and not host.is_impostor]
+        names = [host.name for host in hosts]
+        hosts = [host for host in hosts if names.count(host.name) == 1]
+        if len(hosts) <= COPIES:
+            return
+        host = self._rng.choice(hosts)
+        if not self._budget.may_lose(host):
+            self._world.plan_in(_RETRY_AFTER_S, self._lose)
+            return
+        self._world.counts["machines_lost"] += 1
+        self._world.note(f"{host.name} is lost for good")
+        self._world.kill(host)
+        host.retired = True
+        is_needed = 0 in self._weights.values()  # without the drained node, no other one may replace this one
+        is_slow = self._plan.lost_after_s > _LOST_SOON_S
+        if is_needed or is_slow or kinds.FACTOR in self._plan.kinds or self._rng.random() < 0.5:
+            self._set_weight(host.name, 0)
+        self._elect_replicas()
+
+    def _elect_replicas(self) -> None:
+        """Elect a replica where the complete ones cannot return. Repeat this, because other machines may crash."""
+        self._world.plan_in(_RETRY_AFTER_S, self._elect_replicas)
+        table = self._world.checks.tables.newest(HOME)
+        remaining = [host.name for host in self._world.hosts if not host.retired]
+        for number, row in enumerate(table.partitions if table is not None else ()):
+            names = [host.name for host in self._world.hosts if host.name in row.assigned and self._is_running(host)]
+            returned = {replica.name: replica.end for replica in row.returned if replica.name in names}
+            is_waiting = any(member.name in remaining for member in row.eligible) or (returned and not row.eligible)
+            if row.leader is None and names and not is_waiting:
+                self._send((commands.UNSAFE_ELECT, number, max(returned, key=returned.__getitem__, default=names[0])))
+
+    def _set_replication_factor(self) -> None:
+        number = self._rng.choice((2, 4))
+        self._world.counts["replication_factors"] += 1
+        self._order((commands.SET_REPLICATION_FACTOR, number), lambda table: table.replication_factor == number)
+
+    # -- commands ---------------------------------------------------------------------------------------------
+
+    def _order(self, command: tuple[Any, ...], is_done: Callable[[Table], bool]) -> None:
+        """Send a command until it has taken effect."""
+        table = self._world.checks.tables.newest(HOME)
+        if table is not None and is_done(table):
+            return
+        self._world.plan_in(_RETRY_AFTER_S, lambda: self._order(command, is_done))
+        self._send(command)
+
+    def _send(self, command: tuple[Any, ...]) -> None:
+        """Send a command to a random node."""
+        hosts = [host for host in self._world.hosts if host.group == HOME and self._is_running(host)]
+        if hosts:
+            host = self._rng.choice(hosts)
+            self._world.note(f"the operator sends {commands.NAMES[command[0]]} {command[1:]} to {host.name}")
+            assert host.core is not None
+            now = host.clock.instant(self._world.now, 0.0)
+            host.core.receive(b"operator", AdminRequest(b"", 0, 0, 0, command), now)
+            self._world.poke(host)
+
+    def _is_running(self, host: Host) -> bool:
+        return host.is_up and host.stopped_until <= self._world.now
+
+
+def _weight_of(table: Table, name: str) -> int | None:
+    """Return the weight that an operator has assigned to a node; None if the node was removed."""
+    row = table.node(name)
+    return row.assigned_weight if row is not None else None

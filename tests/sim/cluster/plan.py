@@ -1,0 +1,186 @@
+"""The plan of a schedule, drawn from its seed: machines, network conditions and faults.
+
+Swarm testing: each schedule has its own few kinds of faults at its own rates, because a frequent fault can hide defects
+that appear only without it. The phases of a schedule:
+
+    0 .................... heal_at .............. settle_by .................... ends_at
+    bootstrap, joins, faults | all faults healed: within a time limit,   | a new node has joined; each partition
+    clients read and write   | one leader, equal tables, all in sync     | is available and has all acknowledged writes
+
+Some schedules have a half-healed phase before: one machine can only send or only receive, and the others must keep
+their leader.
+"""
+
+from dataclasses import dataclass, field, replace
+from random import Random
+from typing import Final
+
+from gimmal.cluster.meta.parameters import LOST_AFTER_S
+from gimmal.replication.replica_manager import LOG_BYTES
+from tests.sim.cluster.network import NetworkConditions
+
+NODES_MIN, NODES_MAX = 3, 7
+FAULTS_MIN: Final = 3
+
+LOSS, DELAY, DUPLICATION, REORDER = "loss", "delay", "duplication", "reorder"
+CLOG, PARTITION, ONE_WAY, PAUSE = "clog", "partition", "one_way", "pause"
+CRASH, CRASH_IN_WRITE, CLOCKS = "crash", "crash_in_write", "clocks"
+DRAIN, LOSE, FACTOR = "drain", "lose", "factor"
+ISOLATE_LEADER, IMPOSTOR, FOREIGNER, LATE_JOINER = "isolate_leader", "impostor", "foreigner", "late_joiner"
+
+NETWORK: Final = (LOSS, DELAY, DUPLICATION, REORDER)
+"""Conditions of the network for the whole schedule."""
+
+RECURRING: Final = (CLOG, PARTITION, ONE_WAY, PAUSE, CRASH, CRASH_IN_WRITE, CLOCKS)
+"""Faults that occur repeatedly, in random order."""
+
+TRIGGERED: Final = (ISOLATE_LEADER,)
+"""Faults that are triggered by an event in the cluster."""
+
+ONCE: Final = (IMPOSTOR, FOREIGNER, LATE_JOINER)
+"""Faults that occur once."""
+
+OPERATIONS: Final = (DRAIN, LOSE, FACTOR)
+"""Changes by an operator, once each: a drained node, a machine lost with its disk, another replication factor."""
+
+KINDS: Final = (*NETWORK, *RECURRING, *TRIGGERED, *ONCE)
+"""The kinds of faults. They are drawn without the operations, which have their own random numbers."""
+
+
+@dataclass(frozen=True)
+class Machine:
+    """One machine of the planned cluster."""
+
+    name: str
+    starts_at: float
+    expect: int
+    is_durable: bool
+    zone: str
+    stores_replicas: bool = False
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A whole schedule. `weights` maps each recurring fault to its relative frequency.
+
+    `clients` start `batches` batches of calls together. They use queues if `has_queues` and channels if `has_channels`.
+    With `may_lose`, crashes may destroy all replicas of a partition. `power_losses` is the share of crashes in which
+    the machine loses power.
+    """
+
+    seed: int
+    kinds: tuple[str, ...]
+    machines: tuple[Machine, ...]
+    seeds: tuple[str, ...]
+    conditions: NetworkConditions
+    weights: dict[str, float] = field(default_factory=dict)
+    faults_after_s: float = 0.0
+    fault_every_s: float = 2.0
+    fault_lasts_s: float = 4.0
+    restart_after_s: float = 4.0
+    clients: int = 3
+    batches: int = 300
+    has_queues: bool = False
+    has_channels: bool = False
+    log_bytes: int = LOG_BYTES
+    lost_after_s: float = LOST_AFTER_S
+    may_lose: bool = False
+    sync_s: float = 0.0005
+    power_losses: float = 0.0
+    drift: float = 0.0
+    heal_at: float = 40.0
+    half_heal_s: float = 0.0
+    half_heal_flaps: bool = False
+    settles_in_s: float = 25.0
+    ends_at: float = 60.0
+
+
+def address_of(name: str) -> str:
+    """Return the peer address of the machine of a node."""
+    return f"{name}.sim:7701"
+
+
+def draw_plan(seed: int) -> Plan:
+    """Draw the plan of a seed."""
+    rng, data_rng = Random(f"plan {seed}"), Random(f"data {seed}")
+    kinds = [kind for kind in KINDS if rng.random() < 0.45]
+    while len(kinds) < FAULTS_MIN:
+        kinds = sorted({*kinds, rng.choice(KINDS)}, key=KINDS.index)
+    machines = _draw_machines(rng, is_late=LATE_JOINER in kinds)
+    bootstrapping = [machine.name for machine in machines if machine.expect]
+    early = [machine.name for machine in machines if machine.starts_at <= 5.0]
+    named = early if rng.random() < 0.7 else bootstrapping
+    operations_rng = Random(f"operations {seed}")
+    operations = [kind for kind in OPERATIONS if operations_rng.random() < 0.2]
+    heal_at = rng.uniform(26.0, 32.0)
+    half_heal_s = 16.0 if rng.random() < 0.25 else 0.0
+    if Random(f"storage {seed}").random() < 0.4:
+        machines = tuple(replace(machine, stores_replicas=machine.is_durable) for machine in machines)
+    return Plan(
+        seed=seed,
+        kinds=(*kinds, *operations),
+        machines=machines,
+        seeds=tuple(address_of(name) for name in named),
+        conditions=_draw_conditions(rng, kinds),
+        weights={kind: rng.choice((0.3, 1.0, 3.0)) for kind in kinds if kind in RECURRING},
+        faults_after_s=rng.choice((0.0, 0.0, 6.0, 10.0)),
+        fault_every_s=rng.choice((0.7, 1.5, 3.0)),
+        fault_lasts_s=rng.choice((0.8, 3.0, 8.0)),
+        restart_after_s=rng.choice((0.3, 2.0, 6.0, 20.0)),
+        clients=data_rng.randint(2, 4),
+        log_bytes=data_rng.choice((LOG_BYTES, 20_000, 4_000)),
+        lost_after_s=operations_rng.choice((2.0, 8.0, LOST_AFTER_S)),
+        may_lose=data_rng.random() < 0.15,
+        has_queues=data_rng.random() < 0.5,
+        has_channels=Random(f"channels {seed}").random() < 1 / 3,
+        sync_s=rng.choice((0.0002, 0.001, 0.005, 0.03)),
+        power_losses=Random(f"power {seed}").choice((0.0, 0.5, 1.0)),
+        drift=0.02 if CLOCKS in kinds else rng.choice((0.0, 0.002)),
+        heal_at=heal_at,
+        half_heal_s=half_heal_s,
+        half_heal_flaps=rng.random() < 0.5,
+        ends_at=max(60.0, heal_at + half_heal_s + 8.0),
+    )
+
+
+def _draw_machines(rng: Random, *, is_late: bool) -> tuple[Machine, ...]:
+    """Draw the machines.
+
+    `expect` is more than half of them, so that only one cluster can form, unless a single node bootstraps alone.
+    """
+    count = rng.choices(range(NODES_MIN, NODES_MAX + 1), (5, 4, 5, 2, 1))[0]
+    late = rng.randint(1, (count - 1) // 2) if is_late else 0
+    expect = count - late
+    is_single = rng.random() < 0.08
+    durable_share = rng.choice((0.0, 0.5, 1.0))
+    has_zones = rng.random() < 0.3
+    numbers = list(range(1, count + 1))
+    rng.shuffle(numbers)
+    bootstrapping = set(rng.sample(range(expect), 1 if is_single else rng.randint(1, expect)))
+    slow_start = rng.choice((0.1, 1.0, 5.0))
+    machines = []
+    for place, number in enumerate(numbers):
+        is_initial = place < expect
+        bootstraps = is_initial and place in bootstrapping
+        machines.append(
+            Machine(
+                name=f"n{number}",
+                starts_at=rng.uniform(0.0, slow_start) if is_initial else rng.uniform(6.0, 20.0),
+                expect=(1 if is_single else expect) if bootstraps else 0,
+                is_durable=rng.random() < durable_share,
+                zone=f"z{number % 3}" if has_zones else "",
+            )
+        )
+    return tuple(sorted(machines, key=lambda machine: machine.name))
+
+
+def _draw_conditions(rng: Random, kinds: list[str]) -> NetworkConditions:
+    return NetworkConditions(
+        delay_least_s=0.0002,
+        delay_mean_s=rng.choice((0.005, 0.02, 0.05)) if DELAY in kinds else rng.choice((0.0003, 0.001)),
+        loss=rng.choice((0.01, 0.05, 0.15)) if LOSS in kinds else 0.0,
+        duplication=rng.choice((0.01, 0.1)) if DUPLICATION in kinds else 0.0,
+        is_reordering=REORDER in kinds,
+        refusal=rng.choice((0.0, 0.5, 1.0)),
+        uses_codec=rng.random() < 0.125,
+    )

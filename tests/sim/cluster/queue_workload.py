@@ -1,0 +1,330 @@
+"""Queue operations of clients while faults occur, checked by a ledger.
+
+There are two queues of one shard each: `jobs`, with dead letters that are redriven, and `lanes`, with ordered group
+keys. Clients produce, consume and settle messages in all ways, some after the lease has expired. Sometimes a client is
+lost with all messages it holds. After healing, all messages are consumed and acknowledged: each message that was
+produced must have been acknowledged once or be a dead letter.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Any, Final
+
+from gimmal.client.core.calls import Call
+from gimmal.errors import GimmalError, OperationTimeout
+from gimmal.hashing import SLOTS, key_slot
+from gimmal.testing import ConsistencyViolation
+from gimmal.testing.checkers.queue_ledger import QueueLedger
+from gimmal.types import Command
+from gimmal.wire import limits
+from gimmal.wire import queue_commands as q
+from gimmal.wire.limits import CLIENT_SILENCE_S
+from gimmal.wire.messages import KeepAlive
+from tests.sim.cluster.checks.delivery_checks import Delivery, DeliveryChecks
+from tests.sim.cluster.node_subject import PARTITIONS
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.sim.cluster.client import ClientMachine, Clients
+    from tests.sim.cluster.plan import Plan
+    from tests.sim.cluster.world import World
+
+GROUP: Final = b"default"
+JOBS: Final = b"{jobs/0}"
+LANES: Final = b"{lanes/0}"
+_LEASE_S: Final = 6.0  # longer than the keepalive timeout, so that some clients are lost before their leases expire
+_SETTINGS: Final = (3, int(_LEASE_S * 1000), 100, 1_000, 1, 0, 0, 10, None)
+_EXTENDED_MS: Final = 9_000
+_EXTENDED_ACK_S: Final = 7.5
+_LANES: Final = (b"red", b"blue")
+_STEP_S: Final = 0.35
+_DRAINING_STEP_S: Final = 0.05
+_KEEPALIVE_S: Final = 1.0
+_WAITS_MS: Final = (0, 200, 700)
+_TIMEOUT_S: Final = 2.0
+_CLIENT_LOSS_RATE: Final = 0.01
+_REDRIVE_RATE: Final = 0.03
+
+ACK, NACK, RELEASE, EXTEND, LATE, FORGET = "ack", "nack", "release", "extend", "late", "forget"
+_SETTLEMENTS: Final = (ACK, NACK, RELEASE, EXTEND, LATE, FORGET)
+_WEIGHTS: Final = (10, 4, 1, 1, 2, 2)
+
+
+class QueueWorkload:
+    """The queue operations of one schedule."""
+
+    def __init__(self, world: "World", plan: "Plan", clients: "Clients") -> None:
+        self._world = world
+        self._plan = plan
+        self._clients = clients
+        self._counts = world.counts
+        self._rng = Random(f"queues {plan.seed}")
+        self._ledgers = {JOBS: QueueLedger(), LANES: QueueLedger()}
+        self._deliveries = {shard: DeliveryChecks(min(_LEASE_S, CLIENT_SILENCE_S)) for shard in self._ledgers}
+        self._may_lose: dict[bytes, None] = {}
+        self._ids: dict[str, bytes] = {}
+        self._declared: dict[tuple[str, bytes], None] = {}
+        self._busy_lanes: dict[bytes, None] = {}
+        self._pending = 0
+        self._producing = 0
+        self._consuming: dict[str, int] = {}
+        self._numbers = 0
+        self._requests = 0
+        self._is_draining = False
+        self._remaining: dict[bytes, int] = {}
+
+    def begin(self) -> None:
+        """Schedule the first step; each one schedules the next."""
+        if self._plan.has_queues and self._plan.batches:
+            self._world.plan_in(2.0, self._step)
+            self._world.plan_in(_KEEPALIVE_S, self._keep_alive)
+
+    def allow_loss(self, partition: int) -> None:
+        """Allow the loss of the queues of a partition."""
+        for shard in (JOBS, LANES):
+            if _partition_of(shard) == partition:
+                self._may_lose[shard] = None
+
+    # -- clients ----------------------------------------------------------------------------------------------------
+
+    def _id(self, machine: "ClientMachine") -> bytes:
+        return self._ids.setdefault(machine.name, f"{machine.name}/1".encode().ljust(16, b"."))
+
+    def _keep_alive(self) -> None:
+        for machine in self._clients.machines:
+            table = machine.core.table
+            if table is None:
+                continue
+            leaders = {table.partitions[_partition_of(shard)].leader: None for shard in (JOBS, LANES)}
+            for row in map(table.node, filter(None, leaders)):
+                address = row.networks[0][1].client if row is not None else ""
+                if machine.connections.get(address) is not None:
+                    message = KeepAlive(table.cluster, 0, 0, table.version, self._id(machine))
+                    self._clients.send(machine, address, message)
+        self._world.plan_in(_KEEPALIVE_S, self._keep_alive)
+
+    def _lose_client(self, machine: "ClientMachine") -> None:
+        """Replace a client by one with another id, which knows nothing of its predecessor's messages."""
+        self._counts["clients_lost"] += 1
+        for checks in self._deliveries.values():
+            checks.on_client_lost(self._id(machine))
+        generation = int(self._id(machine).strip(b".").split(b"/")[1]) + 1
+        self._ids[machine.name] = f"{machine.name}/{generation}".encode().ljust(16, b".")
+
+    def _step(self) -> None:
+        rng = self._rng
+        machine = rng.choice(self._clients.machines)
+        if machine.core.table is not None:
+            shard = rng.choice((JOBS, JOBS, LANES))
+            if (machine.name, shard) not in self._declared:
+                self._declare(machine, shard)
+            elif self._is_draining:
+                if self._consuming.get(machine.name, 0) < 2 and not self._is_empty:
+                    self._consume(machine, shard, 16, 200)
+            elif rng.random() < _CLIENT_LOSS_RATE:
+                self._lose_client(machine)
+            elif rng.random() < _REDRIVE_RATE:
+                self._start(machine, (q.REDRIVE, JOBS, GROUP, rng.randint(1, 9)), self._on_redriven)
+            elif rng.random() < 0.4:
+                self._produce(machine, shard)
+            elif self._consuming.get(machine.name, 0) < 2:
+                self._consume(machine, shard, rng.choice((1, 1, 3)), rng.choice(_WAITS_MS))
+        if not self.is_drained:
+            self._world.plan_in(
+                rng.uniform(0.5, 1.5) * (_DRAINING_STEP_S if self._is_draining else _STEP_S), self._step
+            )
+
+    def _start(
+        self,
+        machine: "ClientMachine",
+        command: Command,
+        then: Callable[[Any, GimmalError | None], None],
+        timeout_s: float = _TIMEOUT_S,
+    ) -> None:
+        """Start a call; `then` receives its result or its error."""
+        call: Call[Any] = Call([(_partition_of(command[1]), command)], lambda results: results[0])
+        self._pending += 1
+
+        def on_done(call: Call[Any], now: float) -> None:
+            self._pending -= 1
+            try:
+                result = call.outcome()
+            except GimmalError as error:
+                then(None, error)
+            else:
+                then(result, None)
+
+        call.waiter = on_done
+        self._clients.start(machine, [call], timeout_s)
+
+    # -- produce ----------------------------------------------------------------------------------------------------
+
+    def _declare(self, machine: "ClientMachine", shard: bytes) -> None:
+        def on_declared(result: Any, error: GimmalError | None) -> None:
+            if error is None:
+                self._declared[machine.name, shard] = None
+
+        self._start(machine, (q.DECLARE, shard, _SETTINGS), on_declared)
+
+    def _produce(self, machine: "ClientMachine", shard: bytes) -> None:
+        rng = self._rng
+        lane = b""
+        if shard == LANES:
+            free = [lane for lane in _LANES if lane not in self._busy_lanes]
+            if not free:
+                return
+            lane = rng.choice(free)
+            self._busy_lanes[lane] = None
+        elements = []
+        for _ in range(rng.randint(1, 3)):
+            self._numbers += 1
+            elements.append(b"%s-%d" % (machine.name.encode(), self._numbers))
+        delay_ms = rng.choice((0, 0, 0, 300)) if not lane else 0
+        messages = tuple((element, lane, element if rng.random() < 0.3 else b"") for element in elements)
+        ledger = self._ledgers[shard]
+
+        self._producing += 1
+
+        def on_produced(numbers: Any, error: GimmalError | None) -> None:
+            self._producing -= 1
+            self._busy_lanes.pop(lane, None)
+            for index, element in enumerate(elements):
+                if error is None:
+                    self._counts["queue_produced"] += 1
+                    ledger.produced(element, str(numbers[index]), lane or None)
+                elif isinstance(error, OperationTimeout) and error.maybe_applied:
+                    ledger.leave_open(element)
+                else:
+                    ledger.refuse(element)
+
+        self._start(machine, (q.PRODUCE, shard, (delay_ms, 0, 0), messages), on_produced)
+
+    # -- consume ----------------------------------------------------------------------------------------------------
+
+    def _consume(self, machine: "ClientMachine", shard: bytes, max_messages: int, wait_ms: int) -> None:
+        self._requests += 1
+        self._consuming[machine.name] = self._consuming.get(machine.name, 0) + 1
+        client, request = self._id(machine), self._requests
+        consumer, began_at = (client, machine.name.encode()), self._world.now
+
+        def on_consumed(rows: Any, error: GimmalError | None) -> None:
+            self._consuming[machine.name] -= 1
+            if error is not None:
+                self._start(machine, (q.CANCEL, shard, GROUP, client, request), lambda result, error: None)
+                return
+            for number, token, attempts, retries, _, payload in rows:
+                self._counts["queue_delivered"] += 1
+                self._ledgers[shard].delivered(payload, str(number), token, client.decode())
+                delivery = Delivery(number, token, attempts, retries, client, began_at, self._epoch(machine, shard))
+                if shard not in self._may_lose:
+                    self._deliveries[shard].on_delivery(delivery, self._world.now)
+                if client == self._id(machine):
+                    self._handle(machine, shard, (number, token), payload)
+
+        self._start(machine, (q.CONSUME, shard, GROUP, consumer, request, (max_messages, wait_ms, 0)), on_consumed)
+
+    def _epoch(self, machine: "ClientMachine", shard: bytes) -> int:
+        table = machine.core.table
+        assert table is not None
+        return table.partitions[_partition_of(shard)].epoch
+
+    def _handle(self, machine: "ClientMachine", shard: bytes, delivery: tuple[int, int], element: bytes) -> None:
+        """Choose how a message is settled, and schedule that."""
+        rng = self._rng
+        settlement = ACK if self._is_draining else rng.choices(_SETTLEMENTS, _WEIGHTS)[0]
+        after_s = rng.uniform(3.0, 9.0) if settlement == LATE else 0.0 if self._is_draining else rng.uniform(0.0, 0.3)
+        if settlement != FORGET:
+            client = self._id(machine)
+
+            def settle() -> None:
+                if client == self._id(machine):
+                    self._settle(machine, shard, delivery, element, settlement)
+
+            self._world.plan_in(after_s, settle)
+
+    def _settle(
+        self, machine: "ClientMachine", shard: bytes, delivery: tuple[int, int], element: bytes, settlement: str
+    ) -> None:
+        ledger, held = self._ledgers[shard], (self._id(machine), (delivery,))
+
+        def on_settled(outcomes: Any, error: GimmalError | None) -> None:
+            if error is None:
+                is_done = outcomes[0] == q.Outcome.DONE
+                self._counts["queue_settled" if is_done else "queue_stale"] += 1
+                if is_done and settlement in (ACK, LATE, EXTEND):
+                    ledger.acknowledged(element, delivery[1])
+            elif settlement in (ACK, LATE, EXTEND) and isinstance(error, OperationTimeout) and error.maybe_applied:
+                ledger.leave_ack_open(element)
+
+        if settlement in (NACK, RELEASE):
+            self._deliveries[shard].on_release(delivery[1], is_failure=settlement == NACK)
+        if settlement == NACK:
+            command: Command = (q.NACK, shard, GROUP, *held, (self._rng.random() < 0.8, None), b"test error")
+        elif settlement == RELEASE:
+            command = (q.RELEASE, shard, GROUP, *held)
+        elif settlement == EXTEND:
+            self._start(machine, (q.EXTEND, shard, GROUP, *held, _EXTENDED_MS), lambda result, error: None)
+            self._world.plan_in(_EXTENDED_ACK_S, lambda: self._settle(machine, shard, delivery, element, ACK))
+            return
+        else:
+            command = (q.ACK, shard, GROUP, *held)
+        self._start(machine, command, on_settled)
+
+    def _on_redriven(self, result: Any, error: GimmalError | None) -> None:
+        if error is None:
+            self._counts["queue_redriven"] += result
+
+    # -- after healing ----------------------------------------------------------------------------------------------
+
+    def drain(self) -> None:
+        """From now on only consume messages, and acknowledge them at once."""
+        self._is_draining = True
+
+    @property
+    def is_drained(self) -> bool:
+        """Return whether no call is pending and the queues were empty."""
+        return self._is_draining and not self._pending and self._is_empty
+
+    @property
+    def _is_empty(self) -> bool:
+        """Return whether all queues that may not lose messages were empty after the last produce."""
+        return all(self._remaining.get(shard, 1) == 0 for shard in self._ledgers if shard not in self._may_lose)
+
+    def remaining(self) -> list[str]:
+        """Request the number of remaining messages, and return that of the last reply."""
+        machine = self._clients.machines[0]
+        if self.is_drained:
+            return []
+        for shard in self._ledgers:
+            if shard not in self._may_lose and (machine.name, shard) in self._declared:
+                self._start(machine, (q.QUEUE_STATS, shard, GROUP), partial(self._on_counts, shard))
+        return [
+            f"{shard.decode()} has {self._remaining.get(shard)} messages left, {self._pending} calls pending"
+            for shard in self._ledgers
+        ]
+
+    def _on_counts(self, shard: bytes, counts: Any, error: GimmalError | None) -> None:
+        if counts is not None and not self._producing:
+            self._remaining[shard] = counts[0] + counts[1] + counts[4]
+
+    def read_dead_letters(self) -> None:
+        """Request the dead letters, and check the ledger when they arrive."""
+        for shard in self._ledgers:
+            if shard not in self._may_lose:
+                command = q.DEAD_LETTERS, shard, GROUP, 0, limits.DELIVERIES_MAX
+                self._start(self._clients.machines[0], command, partial(self._check_ledger, shard))
+
+    def _check_ledger(self, shard: bytes, letters: Any, error: GimmalError | None) -> None:
+        if error is not None:
+            raise Violation("queues are available", f"{shard.decode()}: {error}")
+        self._counts["queue_dead"] += len(letters)
+        self._counts["queue_redelivered_by_new_leader"] += self._deliveries[shard].redelivered_by_new_leader
+        try:
+            self._ledgers[shard].check(dead=[letter[1] for letter in letters]).raise_if_wrong()
+        except ConsistencyViolation as found:
+            raise Violation("queue messages are neither lost nor duplicated", f"{shard.decode()}: {found}") from None
+
+
+def _partition_of(shard: bytes) -> int:
+    return key_slot(shard) // (SLOTS // PARTITIONS)

@@ -1,0 +1,284 @@
+"""Runs one schedule: `run(seed)` returns its counters, or raises a `Violation`."""
+
+from collections import Counter
+from collections.abc import Callable
+from random import Random
+from typing import TYPE_CHECKING, Final
+
+from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.budget import Budget
+from tests.sim.cluster.channel_workload import ChannelWorkload
+from tests.sim.cluster.checks.history import DONE
+from tests.sim.cluster.checks.liveness import members, unmet_conditions
+from tests.sim.cluster.client import Clients
+from tests.sim.cluster.clocks import HostClock
+from tests.sim.cluster.faults import Cut, Faults
+from tests.sim.cluster.host import HOME, Host, Settings
+from tests.sim.cluster.intruders import Intruders
+from tests.sim.cluster.operator import Operator
+from tests.sim.cluster.plan import Plan, draw_plan
+from tests.sim.cluster.queue_workload import QueueWorkload
+from tests.sim.cluster.workload import Workload, partition_of
+from tests.sim.cluster.world import World
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.sim.cluster.subject import Start
+    from tests.sim.trace import Trace
+
+_POLL_EVERY_S: Final = 0.5
+_JOINS_IN_S: Final = 20.0
+_ENDS_IN_S: Final = 12.0
+_AUDIT_EVERY_S: Final = 1.0
+_DRAINED_IN_S: Final = 20.0
+_REPORTED_IN_S: Final = 15.0
+_DELIVERED_IN_S: Final = 8.0
+_HALF_HEALED_SETTLES_IN_S: Final = 8.0
+_FLAP_EVERY_S: Final = 3.0
+_FLAP_LASTS_S: Final = 2.0
+_UNCHANGED_FOR_S: Final = 5.0
+_NEW_NODE: Final = "n0"
+
+
+class Simulation:
+    """Runs the schedule of a plan."""
+
+    def __init__(self, plan: Plan, start: "Start", trace: "Trace | None" = None) -> None:
+        self.plan = plan
+        self.world = World(plan.seed, plan.conditions, start, trace)
+        self.world.sync_s = plan.sync_s
+        self.world.power_losses = plan.power_losses
+        self.clients = Clients(self.world, plan.seed)
+        self.budget = Budget(self.world, may_lose=plan.may_lose)
+        self.world.may_crash, self.world.on_crash = self.budget.may_crash, self._on_crash
+        self.faults = Faults(self.world, plan, self.budget, self.clients.machines)
+        self.intruders = Intruders(self.world, plan, self.budget)
+        self.operator = Operator(self.world, plan, self.budget)
+        self.workload = Workload(self.world, plan, self.clients)
+        self.queues = QueueWorkload(self.world, plan, self.clients)
+        self.channels = ChannelWorkload(self.world, plan, self.clients)
+        self.world.checks.replicas.on_lost = self._allow_loss
+        self._clock_rng = Random(f"clocks {plan.seed}")
+        for machine in plan.machines:
+            host = self._host(machine)
+            self.world.attach(host)
+            self.world.plan(machine.starts_at, lambda host=host: self.faults.restart(host))  # type: ignore[misc]
+
+    def _host(self, machine: kinds.Machine) -> Host:
+        settings = Settings(
+            name=machine.name,
+            address=kinds.address_of(machine.name),
+            seeds=self.plan.seeds,
+            expect=machine.expect,
+            is_durable=machine.is_durable,
+            stores_replicas=machine.stores_replicas,
+            zone=machine.zone,
+            log_bytes=self.plan.log_bytes,
+            lost_after_s=self.plan.lost_after_s,
+        )
+        rng = self._clock_rng
+        rate = 1 + rng.uniform(-self.plan.drift, self.plan.drift)
+        return Host(settings, HostClock(rng.uniform(0.0, 1e6), rng.randint(-60_000, 60_000), rate))
+
+    def _allow_loss(self, partition: int) -> None:
+        if not self.plan.may_lose:
+            raise Violation("nothing is lost", f"partition {partition} has lost all in-sync replicas")
+        self.workload.allow_loss(partition)
+        self.queues.allow_loss(partition)
+        self.channels.allow_loss(partition)
+
+    def _on_crash(self, host: Host) -> None:
+        self.budget.record_crash(host)
+        self.clients.on_crash(host)
+        self.channels.on_crash(host)
+
+    def run(self) -> Counter[str]:
+        """Run the whole schedule.
+
+        Raises:
+            Violation: a check failed.
+        """
+        world, plan = self.world, self.plan
+        self.run_faults()
+        if plan.half_heal_s:
+            self._half_heal()
+        self.faults.heal()
+        self._eventually("recovery", plan.settles_in_s, lambda: unmet_conditions(world))
+        self._check_join()
+        world.run(max(plan.ends_at, world.now))
+        if plan.batches:
+            self._check_partitions()
+        self._eventually("the cluster stays healthy", _JOINS_IN_S, lambda: unmet_conditions(world))
+        if plan.batches:
+            self._check_replicas()
+        self._check_placement()
+        return self._finish()
+
+    def run_faults(self) -> None:
+        """Run the phase with faults, in which only safety is checked.
+
+        Raises:
+            Violation: a check failed.
+        """
+        self.faults.begin()
+        self.intruders.begin()
+        self.operator.begin()
+        self.workload.begin()
+        self.queues.begin()
+        self.channels.begin()
+        self._audit()
+        self.world.run(self.plan.heal_at)
+        self.world.checks.raft.check_all_logs(self.world.hosts)
+
+    # -- liveness ---------------------------------------------------------------------------------------------
+
+    def _eventually(self, check: str, within_s: float, find_unmet: Callable[[], list[str]]) -> None:
+        """Run until `find_unmet` returns no unmet condition, for at most `within_s` seconds."""
+        world = self.world
+        deadline = world.now + within_s
+        while True:
+            self.intruders.remove_duplicates()
+            found = find_unmet()
+            if not found:
+                return
+            if world.now >= deadline:
+                raise Violation(check, f"not reached within {within_s:.0f} s: {'; '.join(found)}")
+            world.run(world.now + _POLL_EVERY_S)
+
+    def _check_join(self) -> None:
+        """Check that a new node can join, and gets replicas."""
+        world = self.world
+        addresses = [host.address for host in members(world)]  # the machines of the plan may have been removed
+        seeds = tuple(dict.fromkeys((*self.plan.seeds, *addresses)))
+        settings = Settings(_NEW_NODE, kinds.address_of(_NEW_NODE), seeds, expect=0, is_durable=False)
+        new_host = Host(settings, HostClock(0.0, 0, 1.0))
+        world.attach(new_host)
+        world.start(new_host)
+        self._eventually("a new node can join", _JOINS_IN_S, lambda: unmet_conditions(world))
+
+    def _check_placement(self) -> None:
+        """Check that no replica moves any more."""
+        before = self._placement()
+        self.world.run(self.world.now + _UNCHANGED_FOR_S)
+        after = self._placement()
+        if after != before:
+            raise Violation("rebalancing ends", f"the replicas moved from {before} to {after}")
+
+    def _placement(self) -> list[tuple[str, ...]]:
+        table = self.world.checks.tables.newest(HOME)
+        return [(*row.replicas, *row.adding) for row in table.partitions] if table is not None else []
+
+    # -- replicas and clients ---------------------------------------------------------------------------------
+
+    def _audit(self) -> None:
+        """Check every second that in-sync and eligible replicas have all committed entries."""
+        checks = self.world.checks
+        checks.replicas.audit(self.world.hosts, checks.tables.newest(HOME))
+        self.world.plan_in(_AUDIT_EVERY_S, self._audit)
+
+    def _check_partitions(self) -> None:
+        """Check that calls end, that partitions accept writes and reads, and that all keys have valid values."""
+        workload = self.workload
+        self.queues.drain()
+        self._eventually("calls end", _ENDS_IN_S, lambda: [] if workload.is_done else ["calls are pending"])
+        for _ in range(2):  # the first write may be undecided: the new leader's clock may have expired its session
+            served = workload.probe()
+            self._eventually("calls end", _ENDS_IN_S, lambda: [] if workload.is_done else ["calls are pending"])
+        found = workload.read_everything()
+        self._eventually("calls end", _ENDS_IN_S, lambda: [] if workload.is_done else ["calls are pending"])
+        table = self.world.checks.tables.newest(HOME)
+        for operation in (*served, *found):
+            is_lost = table is None or table.partitions[partition_of(operation.key)].is_lost
+            if is_lost == (operation.outcome == DONE):
+                lost = "is lost" if is_lost else "is not lost"
+                raise Violation(
+                    "partitions are available", f"{operation}: its partition {partition_of(operation.key)} {lost}"
+                )
+        for operation in found:
+            if operation.outcome == DONE:
+                workload.history.key(operation.key).at_end(operation.result)
+        if self.plan.has_queues:
+            self._check_queues()
+        if self.plan.has_channels:
+            self._eventually("loss of the last message is reported", _REPORTED_IN_S, self.channels.unreported)
+            self.channels.subscribe_again()
+            self._eventually("messages reach all subscribers", _DELIVERED_IN_S, self.channels.undelivered)
+
+    def _check_queues(self) -> None:
+        """Check that all queues can be consumed until they are empty, and that no message was lost or duplicated."""
+        self._eventually("queues are drained", _DRAINED_IN_S, self.queues.remaining)
+        self.queues.read_dead_letters()
+        is_drained = lambda: [] if self.queues.is_drained else ["calls are pending"]  # noqa: E731
+        self._eventually("calls end", _ENDS_IN_S, is_drained)
+
+    def _check_replicas(self) -> None:
+        """Check that all replicas reach the same state, with all committed entries."""
+        checks = self.world.checks
+        table = checks.tables.newest(HOME)
+        assert table is not None
+        find_unmet = lambda: checks.replicas.differences(self.world.hosts, table)  # noqa: E731
+        self._eventually("replicas are equal", _ENDS_IN_S, find_unmet)
+        checks.replicas.audit(self.world.hosts, table)
+
+    def _half_heal(self) -> None:
+        """Heal all faults but one: one machine can only send or only receive. The others must keep their leader."""
+        world, plan = self.world, self.plan
+        self.intruders.remove_duplicates()
+        hosts = members(world)
+        if len({host.name for host in hosts}) < len(hosts):
+            return  # an impostor and its original: the resolution may change the voters
+        candidates = [host for host in hosts if self.budget.may_retire(host)]
+        if not candidates or HOME not in world.checks.tables.cluster_by_group:
+            return  # no machine can be isolated without losing the majority, or there is no cluster yet
+        isolated = world.rng.choice(candidates)
+        others = [host for host in hosts if host is not isolated]
+        self.faults.heal()
+        can_only_send = world.rng.random() < 0.5
+        world.note(f"{isolated.name} {'can only send' if can_only_send else 'can only receive'}")
+        one_way: Cut = ([*others], [isolated]) if can_only_send else ([isolated], [*others])
+        ends_at = world.now + plan.half_heal_s
+        if plan.half_heal_flaps:
+            for number in range(int(plan.half_heal_s / _FLAP_EVERY_S)):
+                world.plan_in(number * _FLAP_EVERY_S, lambda: self.faults.cut([one_way], _FLAP_LASTS_S))
+        else:
+            self.faults.cut([one_way], plan.half_heal_s)
+        world.run(world.now + _HALF_HEALED_SETTLES_IN_S)
+        names = [host.name for host in members(world)]
+        if not self.budget.may_retire(isolated) or len(dict.fromkeys(names)) < len(names):
+            return  # a pending voter change has made the machine one of two voters, or an impostor has joined
+        world.counts["half_heals"] += 1
+        history = world.checks.raft.history(world.checks.tables.cluster_by_group[HOME])
+        term_before = history.term_max
+        world.run(ends_at)
+        leaders = [host for host in others if host.raft is not None and host.raft.is_leader]
+        if len(leaders) != 1 or history.term_max != term_before:
+            raise Violation(
+                "leader stability",
+                f"{isolated.name} is cut off in one direction; leaders: {[host.name for host in leaders]}, "
+                f"terms {term_before} to {history.term_max}",
+            )
+
+    # -- counters ---------------------------------------------------------------------------------------------
+
+    def _finish(self) -> Counter[str]:
+        world = self.world
+        world.checks.raft.check_all_logs(world.hosts)
+        for host in world.hosts:
+            if host.is_up:
+                world.checks.collect_counters(host)
+        self.clients.collect_counters()
+        counts = world.counts
+        counts["schedules"] += 1
+        counts["messages"] = world.network.sent
+        counts["turns"] = world.turns
+        counts["virtual_seconds"] = int(world.now)
+        return counts
+
+
+def run(seed: int, start: "Start", trace: "Trace | None" = None) -> Counter[str]:
+    """Run the schedule of a seed.
+
+    Raises:
+        Violation: a check failed.
+    """
+    return Simulation(draw_plan(seed), start, trace).run()

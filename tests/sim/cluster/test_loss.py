@@ -1,0 +1,77 @@
+"""A cluster that has lost all replicas reports its partitions as lost, and returns no wrong data."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.host import HOME
+from tests.sim.cluster.network import NetworkConditions
+from tests.sim.cluster.node_subject import PARTITIONS, start_node
+from tests.sim.cluster.plan import Machine, Plan
+from tests.sim.cluster.simulation import Simulation
+from tests.slow import slow_after
+
+_NAMES = ("n1", "n2", "n3")
+
+
+def lose_everything(seed: int) -> Counter[str]:
+    """Kill three nodes with disks at once after 10 s, and restart them."""
+    plan = Plan(
+        seed=seed,
+        kinds=(),
+        machines=tuple(Machine(name, 0.1, expect=3, is_durable=True, zone="") for name in _NAMES),
+        seeds=tuple(map(kinds.address_of, _NAMES)),
+        conditions=NetworkConditions(),
+        batches=150,
+        may_lose=True,
+        heal_at=15.0,
+        ends_at=25.0,
+    )
+    simulation = Simulation(plan, start_node)
+    world = simulation.world
+
+    def kill_all() -> None:
+        assert world.counts["operations_done"]
+        for host in [host for host in world.hosts if host.is_up]:
+            world.kill(host)
+            simulation.faults.restart_later(host)
+
+    world.plan(10.0, kill_all)
+    counts = simulation.run()
+    table = world.checks.tables.newest(HOME)
+    assert table is not None
+    assert all(row.is_lost and row.leader is None for row in table.partitions)
+    return counts
+
+
+@pytest.mark.parametrize("seed", slow_after(1, range(1, 4)))
+def test_partitions_without_replicas_are_reported_as_lost(seed: int) -> None:
+    counts = lose_everything(seed)
+    assert counts["partitions_lost"] == PARTITIONS
+    assert counts["refused_NoRoute"]
+
+
+@pytest.mark.slow
+def test_one_remaining_replica_keeps_all_data() -> None:
+    for seed in range(1, 4):
+        plan = replace(
+            _calm(seed), weights={kinds.CRASH: 1.0}, fault_every_s=0.5, restart_after_s=0.5, faults_after_s=6.0
+        )
+        counts = Simulation(plan, start_node).run()
+        assert counts["crashes"] > 5
+        assert not counts["partitions_lost"]
+
+
+def _calm(seed: int) -> Plan:
+    return Plan(
+        seed=seed,
+        kinds=(),
+        machines=tuple(Machine(name, 0.1, expect=3, is_durable=False, zone="") for name in _NAMES),
+        seeds=tuple(map(kinds.address_of, _NAMES)),
+        conditions=NetworkConditions(),
+        batches=150,
+        heal_at=25.0,
+        ends_at=30.0,
+    )

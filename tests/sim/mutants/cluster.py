@@ -1,0 +1,324 @@
+"""Mutants of the cluster and of replication: necessary checks disabled, and detected by the simulator.
+
+`tests/sim/mutants/mutant.py` explains mutants. Those of queues and channels are in `tests/sim/mutants/queues.py` and
+`tests/sim/mutants/channels.py`. `python -m tests.sim.mutants` prints the first seed that detects each mutant.
+
+Some rules are tested without the simulator, which needs too many schedules to detect their absence: voters change only
+after an entry of the leader's term is committed (`tests/unit/cluster/raft/test_raft_safety.py`), a new leader of the
+meta group waits for the leases of the previous one (`tests/sim/mutants/leases.py`), and voters write their journals
+again at their start (`tests/sim/cluster/test_journal_history.py`).
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from random import Random
+from typing import Any, Final
+
+from gimmal.cluster.bootstrap import Bootstrapper
+from gimmal.cluster.meta import rows
+from gimmal.cluster.meta.fencing import Fencing
+from gimmal.cluster.meta.state import MetaState
+from gimmal.cluster.raft import Raft, journal
+from gimmal.cluster.raft.leadership import Leadership
+from gimmal.node.control import meta_member
+from gimmal.replication.leader_state import LeaderState
+from gimmal.replication.replica import Replica
+from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.plan import Plan
+from tests.sim.mutants.channels import CHANNEL_MUTANTS
+from tests.sim.mutants.mutant import Mutant, first_detection
+from tests.sim.mutants.queues import QUEUE_MUTANTS
+
+PASSING_SEEDS: Final = 3
+SEEDS_MAX: Final = 1_000
+"""Number of seeds that `python -m tests.sim.mutants` tries."""
+
+SEEDS_IN_TEST: Final = 400
+"""Number of seeds that a test tries to suggest another one, if the known seed no longer detects the mutant."""
+
+
+def _always(reply: object) -> Callable[[Any], Any]:
+    return lambda original: lambda *_: reply
+
+
+def _without_vote(original: Any) -> Any:
+    return lambda hard_state: original(hard_state._replace(vote=None))
+
+
+def _with_old_incarnation(original: Any) -> Any:
+    def register(state: MetaState, index: int, command: tuple[Any, ...]) -> Any:
+        known = state._nodes.get(command[1][0])
+        result = original(state, index, command)
+        row = state._nodes.get(command[1][0])
+        if known is None or row is None or row.incarnation == known.incarnation:
+            return result
+        state._nodes[row.name] = row._replace(incarnation=known.incarnation)
+        return result._replace(value=known.incarnation)
+
+    return register
+
+
+def _with_half_the_nodes(original: Any) -> Any:
+    return lambda machine, nodes: original(machine, 2 * nodes)
+
+
+def _one_entry_per_append(original: Any) -> Any:
+    return lambda **others: original(entries_per_append_max=1, **others)
+
+
+# -- workloads ------------------------------------------------------------------------------------------------------
+
+
+def _machines(plan: Plan, count: int, *, is_durable: bool) -> tuple[kinds.Machine, ...]:
+    """Return `count` machines that start together and all bootstrap."""
+    return tuple(
+        kinds.Machine(f"n{number}", starts_at=0.1 * number, expect=count, is_durable=is_durable, zone="")
+        for number in range(1, count + 1)
+    )
+
+
+def _short_faults(plan: Plan, count: int, weights: dict[str, float], *, is_durable: bool = True) -> Plan:
+    """Return a plan with few machines and many short faults of a few kinds."""
+    machines = _machines(plan, count, is_durable=is_durable)
+    return replace(
+        plan,
+        kinds=tuple(weights),
+        machines=machines,
+        seeds=tuple(kinds.address_of(machine.name) for machine in machines),
+        conditions=replace(plan.conditions, loss=0.02, delay_mean_s=0.02, is_reordering=True),
+        weights=weights,
+        faults_after_s=3.0,
+        fault_every_s=0.4,
+        fault_lasts_s=1.0,
+        restart_after_s=0.3,
+        batches=0,
+        may_lose=True,
+        half_heal_s=0.0,
+    )
+
+
+def _crashing_voters(plan: Plan) -> Plan:
+    """Crash voters right after they vote, and restart them while the election is still open."""
+    plan = _slow_network(_short_faults(plan, 3, {kinds.CRASH: 3.0, kinds.PARTITION: 1.0, kinds.CRASH_IN_WRITE: 3.0}))
+    return replace(plan, restart_after_s=0.05, fault_every_s=0.2, fault_lasts_s=0.5)
+
+
+def _diverging_logs(plan: Plan) -> Plan:
+    return _short_faults(plan, 3, {kinds.PARTITION: 3.0, kinds.ONE_WAY: 2.0, kinds.CRASH: 1.0})
+
+
+def _slow_network(plan: Plan) -> Plan:
+    """Slow the network down, so that about half of the leaders fail before their first entry has arrived."""
+    return replace(plan, conditions=replace(plan.conditions, delay_least_s=0.04, delay_mean_s=0.04, loss=0.05))
+
+
+def _isolated_leaders(plan: Plan) -> Plan:
+    """Also isolate candidates and new leaders, and make the other faults less frequent."""
+    return replace(plan, kinds=(*plan.kinds, kinds.ISOLATE_LEADER), fault_every_s=2.0, fault_lasts_s=1.5)
+
+
+def _meta_leader_changes(plan: Plan) -> Plan:
+    return _isolated_leaders(_slow_network(_short_faults(plan, 3, {kinds.PARTITION: 2.0, kinds.CRASH: 1.0})))
+
+
+def _one_way_partition(plan: Plan) -> Plan:
+    return replace(
+        _short_faults(plan, 3, {kinds.CLOG: 1.0, kinds.PAUSE: 1.0, kinds.ONE_WAY: 1.0}),
+        conditions=replace(plan.conditions, loss=0.0, delay_mean_s=0.001, is_reordering=False),
+        half_heal_s=20.0,
+        half_heal_flaps=True,
+    )
+
+
+def _restarts_without_disk(plan: Plan) -> Plan:
+    return _short_faults(plan, 4, {kinds.CRASH: 2.0, kinds.PARTITION: 1.0, kinds.PAUSE: 1.0}, is_durable=False)
+
+
+def _partitioned_bootstrap(plan: Plan) -> Plan:
+    plan = _short_faults(plan, 4, {kinds.PARTITION: 3.0, kinds.CLOG: 1.0, kinds.ONE_WAY: 1.0})
+    return replace(plan, faults_after_s=0.0, fault_lasts_s=4.0, fault_every_s=0.5)
+
+
+def _expiring_leases(plan: Plan) -> Plan:
+    """Cut off or pause partition leaders and meta leaders for longer than a lease lasts."""
+    weights = {kinds.PARTITION: 2.0, kinds.PAUSE: 2.0, kinds.ONE_WAY: 2.0, kinds.CRASH: 1.0}
+    return replace(_short_faults(plan, 5, weights), fault_every_s=0.8, fault_lasts_s=2.5)
+
+
+_LEASES: Final = ("leases are exclusive",)
+_EARLY_FENCING: Final = (
+    (meta_member, "AutopilotParameters", lambda original: lambda **given: original(**given, fence_after_s=0.4)),
+)
+"""Fence failed nodes long before their leases expire, so that only the wait for the lease prevents it."""
+
+
+def _without_pending_isr(original: Any) -> Any:
+    """Count only the in-sync set of the row, not the replicas that a pending request would add."""
+
+    def count_on(leader_state: LeaderState) -> None:
+        proposal, leader_state.pending_isr = leader_state.pending_isr, None
+        original(leader_state)
+        leader_state.pending_isr = proposal
+
+    return count_on
+
+
+def _without_min_in_sync(original: Any) -> Any:
+    def count_on(leader_state: LeaderState) -> None:
+        original(leader_state)
+        leader_state.can_commit = True
+
+    return count_on
+
+
+def _joins_isr_early(original: Any) -> Any:
+    return lambda leader_state, progress, commit: original(leader_state, progress, -1)
+
+
+def _unchanged(original: Any) -> Any:
+    return lambda row, *_: row
+
+
+def _of_any_epoch(original: Any) -> Any:
+    return lambda replica, leader, epoch: replica.view is not None and replica.me in replica.view.assigned
+
+
+def _replica_faults(plan: Plan) -> Plan:
+    """Change partition leaders, delay followers and restart nodes while clients write."""
+    rng = Random(f"copies {plan.seed}")
+    return replace(
+        plan,
+        kinds=(*plan.kinds, kinds.ISOLATE_LEADER),
+        conditions=replace(plan.conditions, loss=min(plan.conditions.loss, 0.02)),
+        weights={kinds.PARTITION: 1.0, kinds.ONE_WAY: 1.0, kinds.CRASH: 2.0, kinds.PAUSE: 1.0, kinds.CLOG: 0.5},
+        faults_after_s=4.0,
+        fault_every_s=rng.choice((0.4, 1.0)),
+        fault_lasts_s=rng.choice((0.8, 2.0)),
+        restart_after_s=0.5,
+        may_lose=False,
+        has_channels=False,
+        heal_at=24.0,
+        half_heal_s=0.0,
+        ends_at=32.0,
+    )
+
+
+_LOST_WRITES: Final = ("no committed entry is missing", "committed logs are equal", "no error in a node")
+"""Properties that are violated when acknowledged writes are lost."""
+
+_LOST_COMMITS: Final = (
+    "leader completeness",
+    "state machine safety",
+    "commit is final",
+    "log matching",
+    "no error in a node",
+)
+"""Properties that are violated when committed entries are lost. The product asserts some of them itself."""
+
+MUTANTS: Final = (
+    Mutant(
+        "vote not durable",
+        (journal, "encode_hard_state", _without_vote),
+        _crashing_voters,
+        ("one vote per term", "election safety"),
+        detected_at=53,
+    ),
+    Mutant(
+        "no log up-to-date check in votes",
+        (Raft, "_is_up_to_date", _always(True)),
+        _diverging_logs,
+        _LOST_COMMITS,
+        detected_at=1,
+    ),
+    Mutant(
+        "entry of an older term committed by counting replicas",
+        (Leadership, "_may_commit", _always(True)),
+        _meta_leader_changes,
+        _LOST_COMMITS,
+        setup=((meta_member, "RaftParameters", _one_entry_per_append),),
+        has_recovery=False,
+        detected_at=143,
+    ),
+    Mutant(
+        "PreVote off under a one-way partition",
+        (Raft, "_needs_pre_vote", _always(False)),
+        _one_way_partition,
+        ("leader stability",),
+    ),
+    Mutant(
+        "incarnation not raised on re-registration",
+        (MetaState, "_register", _with_old_incarnation),
+        _restarts_without_disk,
+        ("one incarnation per name",),
+    ),
+    Mutant(
+        "bootstrap with fewer nodes than expected",
+        (Bootstrapper, "_has_enough", _with_half_the_nodes),
+        _partitioned_bootstrap,
+        ("one cluster per bootstrap",),
+        detected_at=69,
+    ),
+    Mutant(
+        "commit without the acks of a replica that is joining the in-sync set",
+        (LeaderState, "_update_required_acks", _without_pending_isr),
+        _replica_faults,
+        _LOST_WRITES,
+        detected_at=8,
+    ),
+    Mutant(
+        "commit with fewer in-sync replicas than required",
+        (LeaderState, "_update_required_acks", _without_min_in_sync),
+        _replica_faults,
+        _LOST_WRITES,
+        detected_at=3,
+    ),
+    Mutant(
+        "replica joins the in-sync set without all committed entries",
+        (LeaderState, "may_join", _joins_isr_early),
+        _replica_faults,
+        _LOST_WRITES,
+    ),
+    Mutant(
+        "replicas stay eligible after they fall behind",
+        (rows, "settled", lambda original: lambda row: row),
+        _replica_faults,
+        _LOST_WRITES,
+        detected_at=2,
+    ),
+    Mutant(
+        "restarted replica stays eligible",
+        (rows, "with_restarted", _unchanged),
+        _replica_faults,
+        (*_LOST_WRITES, "recovery"),
+        detected_at=11,
+    ),
+    Mutant(
+        "follower accepts entries of another epoch",
+        (Replica, "follows", _of_any_epoch),
+        _replica_faults,
+        (*_LOST_WRITES, "partitions are available", "acknowledged writes last", "commit is final"),
+        detected_at=4,
+    ),
+    Mutant(
+        "node fenced before its lease expires",
+        (Fencing, "_may_be_fenced", _always(True)),
+        _expiring_leases,
+        _LEASES,
+        setup=_EARLY_FENCING,
+    ),
+    *QUEUE_MUTANTS,
+    *CHANNEL_MUTANTS,
+)
+
+
+def check_mutant(name: str) -> list[str]:
+    """Return the problems of a mutant: its seed does not detect it, or a schedule fails without the mutation."""
+    (mutant,) = [mutant for mutant in MUTANTS if mutant.name == name]
+    if first_detection(mutant, [mutant.detected_at]) is None:
+        another = first_detection(mutant, range(1, SEEDS_IN_TEST + 1))
+        advice = (
+            f"set detected_at={another[0]}" if another else f"no seed up to {SEEDS_IN_TEST} does: change its workload"
+        )
+        return [f"seed {mutant.detected_at} no longer detects the mutant; {advice}"]
+    seeds = sorted({mutant.detected_at, *range(1, PASSING_SEEDS + 1)})
+    return [f"seed {seed}: {found}" for seed in seeds if (found := mutant.run(seed, is_mutated=False))]

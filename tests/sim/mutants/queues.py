@@ -1,0 +1,99 @@
+"""Mutants of queues: necessary rules disabled, and detected by the ledger of the simulator."""
+
+from dataclasses import replace
+from random import Random
+from typing import Any, Final
+
+from gimmal.store.engine import Engine
+from gimmal.store.queues.group import Group
+from gimmal.store.sessions import Sessions
+from gimmal.types import Entry
+from gimmal.wire import commands, queue_commands
+from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.plan import Plan
+from tests.sim.mutants.mutant import Mutant
+
+_LEDGER: Final = ("queue messages are neither lost nor duplicated",)
+
+
+def _without_fencing(original: Any) -> Any:
+    """Accept an ACK with any token of any client, as long as its message exists."""
+
+    def ack(group: Group, number: int, token: int, client: bytes, now_ms: int) -> Any:
+        delivery = group.deliveries.get(number)
+        if delivery is not None:
+            token, client = delivery.token, delivery.client
+        return original(group, number, token, client, now_ms)
+
+    return ack
+
+
+def _without_memory(original: Any) -> Any:
+    """Release all deliveries when a new leader starts, as if only the previous leader had known them."""
+
+    def apply(engine: Engine, seq: int, entry: Entry) -> Any:
+        if entry[5][0] == commands.NOOP:
+            for shard in engine.queues.shards.values():
+                for group in shard.groups.values():
+                    for number in list(group.held):
+                        group.release(number)
+        return original(engine, seq, entry)
+
+    return apply
+
+
+def _without_dedup(original: Any) -> Any:
+    """Execute a retried PRODUCE again."""
+
+    def apply(sessions: Sessions, write: Any, state: Any, seq: int, entry: Entry) -> Any:
+        window = sessions.write_sessions.get(entry[2])
+        if window is not None and entry[5][0] == queue_commands.PRODUCE:
+            window.replies.pop(entry[3], None)
+        return original(sessions, write, state, seq, entry)
+
+    return apply
+
+
+def _consumer_faults(plan: Plan) -> Plan:
+    """Change partition leaders and break connections while messages are produced and consumed."""
+    rng = Random(f"consumers {plan.seed}")
+    return replace(
+        plan,
+        has_queues=True,
+        kinds=(*plan.kinds, kinds.ISOLATE_LEADER),
+        conditions=replace(plan.conditions, loss=rng.choice((0.02, 0.1))),
+        weights={kinds.PARTITION: 1.0, kinds.ONE_WAY: 1.0, kinds.CRASH: 1.0, kinds.PAUSE: 2.0, kinds.CLOG: 1.0},
+        faults_after_s=4.0,
+        fault_every_s=rng.choice((0.7, 1.5)),
+        fault_lasts_s=rng.choice((0.8, 2.0)),
+        restart_after_s=0.5,
+        may_lose=False,
+        has_channels=False,
+        heal_at=24.0,
+        half_heal_s=0.0,
+        ends_at=32.0,
+    )
+
+
+QUEUE_MUTANTS: Final = (
+    Mutant(
+        "ack with a stale token accepted",
+        (Group, "ack", _without_fencing),
+        _consumer_faults,
+        _LEDGER,
+        detected_at=10,
+    ),
+    Mutant(
+        "deliveries forgotten when the leader changes",
+        (Engine, "apply", _without_memory),
+        _consumer_faults,
+        ("deliveries are exclusive",),
+    ),
+    Mutant(
+        "retried produce executed twice",
+        (Sessions, "apply", _without_dedup),
+        _consumer_faults,
+        _LEDGER,
+        detected_at=3,
+    ),
+)

@@ -1,0 +1,89 @@
+"""Ablations of stored replicas: what the disk gets, and which replica leads after a failure of all nodes."""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from gimmal.cluster.meta import rows
+from gimmal.cluster.table import ReturnedReplica
+from gimmal.replication.disk_stream import DiskStream
+from gimmal.replication.leader_state import LeaderState
+from gimmal.replication.replica import Replica
+from tests.sim.mutants.ablation import Ablation
+
+
+def _replies_at_once(original: Any) -> Any:
+    return lambda disk, replies: list(replies)
+
+
+def _commits_without_disk(original: Any) -> Any:
+    def committed(leader_state: LeaderState, last: int) -> int:
+        disk, leader_state.disk = leader_state.disk, None
+        commit: int = original(leader_state, last)
+        leader_state.disk = disk
+        return commit
+
+    return committed
+
+
+def _continues_unknown_replica(original: Any) -> Any:
+    def open_replica(disk: DiskStream, partition: int, *arguments: Any) -> Replica:
+        replica: Replica = original(disk, partition, *arguments)
+        if replica.disk is not None and replica.disk.next == 0:
+            replica.disk.next = 1
+        return replica
+
+    return open_replica
+
+
+def _keeps_truncated(original: Any) -> Any:
+    return lambda replica, seq: original(replica, seq) if seq < 0 else None
+
+
+def _elects(choice: Callable[[ReturnedReplica], Any]) -> Callable[[Any], Any]:
+    """Return a change that elects the returned replica for which `choice` is greatest."""
+
+    def changed(original: Any) -> Any:
+        def most_complete(row: Any, may_lead: Any, choose: Any) -> ReturnedReplica | None:
+            return max((replica for replica in row.returned if replica.name in may_lead), key=choice, default=None)
+
+        return most_complete
+
+    return changed
+
+
+def _one_is_enough(original: Any) -> Any:
+    def with_returned_leader(row: Any, may_lead: Any, choose: Any) -> Any:
+        eligible, returned = row.eligible, [replica for replica in row.returned if replica.name in may_lead]
+        if not returned:
+            return row
+        found = original(row._replace(eligible=(), returned=tuple(returned[:1])), may_lead, choose)
+        return found._replace(eligible=eligible)
+
+    return with_returned_leader
+
+
+def _keeps_its_place(original: Any) -> Any:
+    def with_restarted(row: Any, older: Any, replica: ReturnedReplica | None) -> Any:
+        found = original(row, older, replica)
+        if replica is None or older not in row.eligible:
+            return found
+        return found._replace(eligible=(*found.eligible, replica.incarnation), returned=row.returned)
+
+    return with_restarted
+
+
+def _stays_returned(original: Any) -> Any:
+    return lambda row: original(row)._replace(returned=row.returned)
+
+
+STORAGE: Final = (
+    Ablation("reply before the disk has the entries", ((DiskStream, "delay", _replies_at_once),)),
+    Ablation("commit without the leader's disk", ((LeaderState, "committed", _commits_without_disk),)),
+    Ablation("new replica continues an earlier one on the disk", ((DiskStream, "open", _continues_unknown_replica),)),
+    Ablation("truncated entries stay on the disk", ((Replica, "_store_after", _keeps_truncated),)),
+    Ablation("longest restored log leads", ((rows, "most_complete", _elects(lambda replica: replica.last)),)),
+    Ablation("first restored replica leads", ((rows, "most_complete", _elects(lambda replica: -replica.number)),)),
+    Ablation("one restored replica is enough", ((rows, "_with_returned_leader", _one_is_enough),)),
+    Ablation("restored replica stays eligible", ((rows, "with_restarted", _keeps_its_place),)),
+    Ablation("restored replica counts after later commits", ((rows, "settled", _stays_returned),)),
+)

@@ -1,0 +1,57 @@
+"""Schedules of the replication simulator, and the seeds that have found defects."""
+
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from gimmal.replication import append_pipeline, replica_manager, snapshot_transfer
+from gimmal.replication import disk_stream as disk_frames
+from gimmal.replication import disk_stream as log_rewrite
+from gimmal.replication.log import Log
+from tests.changes import Change, changed
+from tests.sim.mutants.ablation import RECOVERY
+from tests.sim.replication.ledger import CompactedEntries
+from tests.sim.replication.plan import Plan, draw_plan
+from tests.sim.replication.recovery import recover
+from tests.sim.replication.trace import Trace
+from tests.sim.replication.world import World
+from tests.sim.schedules import Outcome, Schedules
+
+FOUND_SEEDS: Final = Path(__file__).with_name("found_seeds.txt")
+
+
+def _sizes(plan: Plan) -> tuple[Change, ...]:
+    """Return changes that set the message sizes of a plan."""
+    sizes = (
+        (snapshot_transfer, "CHUNK_BYTES", plan.chunk_bytes),
+        (append_pipeline, "BATCH_BYTES", plan.portion_bytes),
+        (append_pipeline, "CREDIT_BYTES", plan.credit_bytes),
+        (disk_frames, "_CHUNK_BYTES", plan.chunk_bytes),
+        (log_rewrite, "REWRITE_BYTES", plan.rewrite_bytes),
+        (replica_manager, "DELETE_AFTER_S", plan.delete_after_s),
+    )
+    return tuple((module, name, lambda _, size=size: size) for module, name, size in sizes)
+
+
+def run_schedule(seed: int, trace: Trace | None = None, without: tuple[Change, ...] = ()) -> Counter[str]:
+    """Run the schedule of a seed, without some rules.
+
+    Raises:
+        Violation: a check failed.
+    """
+    plan, compacted = draw_plan(seed), CompactedEntries()
+    with changed(((Log, "compact", compacted.recording), *_sizes(plan), *without)):
+        world = World(plan, compacted, trace)
+        world.run()
+        recover(world)
+    return world.counts
+
+
+SCHEDULES: Final = Schedules("tests.sim.replication", run_schedule, Trace)
+
+
+def first_detection(changes: tuple[Change, ...], seeds: Iterable[int]) -> Outcome | None:
+    """Return the first schedule in which a missing rule violates safety, not only liveness."""
+    outcomes = (SCHEDULES.run_one(seed, changes) for seed in seeds)
+    return next((outcome for outcome in outcomes if outcome.check not in ("", RECOVERY)), None)

@@ -1,0 +1,56 @@
+"""`gimmal health`, with and without `--in-sync`."""
+
+import json
+from typing import Any
+
+import pytest
+
+from gimmal.cli import main
+from gimmal.client.admin import requests as admin
+from tests.harness.cluster.data_planes import DataPlanes
+
+FACTS = {
+    "name": "n1",
+    "state": "serving",
+    "why": "",
+    "has_lease": 1,
+    "partitions_held": 8,
+    "partitions_under_replicated": 0,
+}
+
+
+def health(monkeypatch: pytest.MonkeyPatch, *flags: str, **facts: Any) -> int:
+    monkeypatch.setattr(admin, "ask_status", lambda address, timeout: {**FACTS, **facts})
+    return main(["health", *flags])
+
+
+def test_a_serving_node_is_healthy(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    assert health(monkeypatch) == 0
+    assert health(monkeypatch, partitions_under_replicated=3) == 0, "a node that catches up is serving"
+    assert health(monkeypatch, state="joining", why="it waits") == 1
+    assert capsys.readouterr().out.endswith("joining (it waits)\n")
+
+
+def test_with_in_sync_the_node_may_be_stopped(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert health(monkeypatch, "--in-sync") == 0
+    assert health(monkeypatch, "--in-sync", partitions_under_replicated=3) == 1
+    assert capsys.readouterr().out.endswith("serving, 3 of its 8 partitions lack an in-sync replica\n")
+    assert health(monkeypatch, has_lease=0) == 0, "it serves while the other replicas confirm that it leads"
+    assert health(monkeypatch, "--in-sync", has_lease=0) == 1
+    assert capsys.readouterr().out.endswith("serving, but it has no lease: the meta group has no majority\n")
+    assert health(monkeypatch, "--in-sync", "--json", partitions_under_replicated=3) == 1
+    assert json.loads(capsys.readouterr().out)["healthy"] is False
+
+
+def test_a_missing_replica_affects_a_partition_on_any_node() -> None:
+    planes = DataPlanes()
+
+    def lacking() -> list[int | str]:
+        return [planes[name].facts()["partitions_under_replicated"] for name in ("n1", "n2", "n3")]
+
+    assert lacking() == [0, 0, 0]
+    planes.change(in_sync=planes.in_sync("n1", "n2"))
+    planes.adopt()
+    assert lacking() == [4, 4, 4], "n1 and n2 have all data, but none of the three may be stopped"

@@ -1,0 +1,269 @@
+"""Backups without real sockets: the file, the reading of states, and their loading into other clusters."""
+
+from io import BytesIO
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+from gimmal.cli import main
+from gimmal.client.admin.backup import Backup, BackupError, BackupWriter, Loaded, load_states, read_states
+from gimmal.client.arguments import QueueName
+from gimmal.client.commands import Commands
+from gimmal.client.core.calls import Call
+from gimmal.client.deliveries import Deliveries
+from gimmal.client.flows import Flow
+from gimmal.errors import CommandError, DataLost
+from gimmal.node.data import scans as state_readers
+from gimmal.wire import commands, queue_commands
+from gimmal.wire.codec import pack_tree
+from gimmal.wire.messages import Refusal
+from tests.harness.cluster.fake_network import CLUSTER, FakeClient, World, three_nodes
+
+T = TypeVar("T")
+MARK = b"mark"
+READER = 7
+SHARD = QueueName(b"emails", is_tagged=False).key(0)
+SETTINGS = (3, 30_000, 500, 300_000, 1, 0, 0, 10, None)
+
+
+def run_flow(client: FakeClient, plan: Flow[T], calls_max: int = 100_000) -> T:
+    """Run a plan to its end, or interrupt it after some calls."""
+    result = None
+    try:
+        for _ in range(calls_max):
+            call = plan.send(result)
+            assert isinstance(call, Call)
+            result = call.outcome() if call.is_done else run(client, call)
+    except StopIteration as over:
+        value: T = over.value
+        return value
+    plan.close()
+    raise InterruptedError
+
+
+def run(client: FakeClient, call: Call[T]) -> T:
+    outcome = client.call(lambda _: call)
+    while not outcome.is_done:
+        client.world.run(0.01)
+    result: T = outcome.result()
+    return result
+
+
+def one(client: FakeClient, key: bytes, *command: Any) -> Any:
+    """Run one command of a key or queue shard."""
+    code, *arguments = command
+    deliveries = deliveries_of(client)
+    (result,) = run(client, Call([(deliveries.partition_of(key), (code, key, *arguments))], list))
+    return result
+
+
+def deliveries_of(client: FakeClient) -> Deliveries:
+    return Deliveries(len(client.world.table.partitions), b"c" * 16)
+
+
+def backup_of(client: FakeClient) -> bytes:
+    file = BytesIO()
+    writer = BackupWriter(file.write, CLUSTER, MARK, 1_000)
+    run_flow(client, read_states(client.core, READER, writer))
+    writer.finish(2_000)
+    return file.getvalue()
+
+
+def load(client: FakeClient, data: bytes, *, replace: bool = False, calls_max: int = 100_000) -> Loaded:
+    return run_flow(client, load_states(Backup(data), client.core, deliveries_of(client), replace=replace), calls_max)
+
+
+def client_of(partitions: int) -> FakeClient:
+    return World(table=three_nodes(partitions)).connect()
+
+
+@pytest.fixture
+def source() -> FakeClient:
+    """Return a client of a cluster with 300 keys, and a queue with 50 messages."""
+    client = client_of(64)
+    run(client, client.world.commands.set_many({f"key{number}": number for number in range(300)}, None))
+    run(client, client.world.commands.set("brief", 1, 60.0, (False, False, False), None))
+    assert one(client, SHARD, queue_commands.DECLARE, SETTINGS)
+    one(client, SHARD, queue_commands.PRODUCE, (0, 0, 0), tuple((b"%d" % number, b"", b"") for number in range(50)))
+    return client
+
+
+# -- reading ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("partitions", [1, 4, 256])
+def test_a_backup_is_loaded_into_clusters_with_other_partitions(source: FakeClient, partitions: int) -> None:
+    other = client_of(partitions)
+    assert load(other, backup_of(source)) == Loaded(301, 50)
+    for build, key in ((Commands.get_versioned, "key7"), (Commands.get_versioned, "brief")):
+        assert run(other, build(other.world.commands, key)) == run(source, build(source.world.commands, key))
+    left_s = run(other, other.world.commands.ttl("brief", "linearizable"))
+    assert 50 < left_s < 60
+    assert one(other, SHARD, queue_commands.QUEUE_STATS, b"default")[0] == 50
+
+
+def test_later_versions_are_higher_than_all_before_also_of_deleted_keys(source: FakeClient) -> None:
+    """Locks use them as fencing tokens, which other systems have seen."""
+    for number in range(64):
+        token = run(source, source.world.commands.claim(f"lock{number}", "Ada", 10.0))
+        assert run(source, source.world.commands.delete(f"lock{number}"))
+        if not number:
+            other = client_of(4)
+            load(other, backup_of(source))
+        assert run(other, other.world.commands.claim(f"lock{number}", "Ada", 10.0)) > token
+
+
+def test_later_versions_are_higher_than_those_of_writes_after_the_backup(source: FakeClient) -> None:
+    other = client_of(4)
+    load(other, backup_of(source))
+    for _ in range(200):
+        run(source, source.world.commands.set("key7", 1, None, (False, False, False), None))
+    run(other, other.world.commands.set("key7", 1, None, (False, False, False), None))
+    then, now = (run(client, client.world.commands.get_versioned("key7")) for client in (source, other))
+    assert then is not None
+    assert now is not None
+    assert now[1] > then[1]
+
+
+@pytest.mark.parametrize("items", [1, 7])
+def test_a_state_that_is_not_kept_any_more_is_read_again(
+    source: FakeClient, monkeypatch: pytest.MonkeyPatch, items: int
+) -> None:
+    monkeypatch.setattr(state_readers, "CHUNK_ITEMS", items)
+    file = BytesIO()
+    writer = BackupWriter(file.write, CLUSTER, MARK, 1_000)
+    plan = read_states(source.core, READER, writer)
+    call = next(plan)
+    began_again = 0
+    try:
+        for turn in range(10_000):
+            if turn in (4, 5, 9, 20, 35):  # as after a change of leaders
+                for node in source.world.cores.values():
+                    node.serving._state_readers = state_readers.StateReaders()
+            assert isinstance(call, Call)
+            results = run(source, call)
+            began_again += results.count(None)
+            call = plan.send(results)
+    except StopIteration:
+        writer.finish(2_000)
+    assert began_again > 2
+    assert load(client_of(4), file.getvalue()) == Loaded(301, 50)
+
+
+def test_an_error_names_the_partition(source: FakeClient) -> None:
+    source.world.refuse = lambda number: Refusal.DATA_LOST
+    with pytest.raises(DataLost, match=r"^read state \(partition \d+, .*: full; all replicas are lost"):
+        backup_of(source)
+
+
+# -- loading ------------------------------------------------------------------------------------------------------
+
+
+def test_a_backup_is_not_loaded_into_a_cluster_with_data(source: FakeClient) -> None:
+    data = backup_of(source)
+    with pytest.raises(CommandError, match="not empty, it has 301 keys"):
+        load(source, data)
+    other = client_of(4)
+    one(other, SHARD, queue_commands.DECLARE, SETTINGS)
+    with pytest.raises(CommandError, match="not empty, it has queue 'emails'"):
+        load(other, data)
+    assert run(other, other.world.commands.get("key7", None, "linearizable")) is None
+
+
+@pytest.mark.parametrize("calls", range(4, 12))
+def test_an_interrupted_restore_is_begun_again(source: FakeClient, calls: int) -> None:
+    data = backup_of(source)
+    other = client_of(4)
+    run(other, other.world.commands.set("old", 1, None, (False, False, False), None))
+    try:
+        load(other, data, replace=True, calls_max=calls)
+    except InterruptedError:
+        assert load(other, data, replace=True) == Loaded(301, 50)
+    assert run(other, other.world.commands.get("old", None, "linearizable")) is None
+    assert one(other, SHARD, queue_commands.QUEUE_STATS, b"default")[0] == 50
+
+
+def test_keys_that_were_written_during_a_restore_are_kept(source: FakeClient) -> None:
+    other = client_of(4)
+    plan = load_states(Backup(backup_of(source)), other.core, deliveries_of(other), replace=False)
+    call = next(plan)
+    while isinstance(call, Call) and call.parts[0][1][0] != commands.LOAD:
+        call = plan.send(run(other, call))
+    run(other, other.world.commands.set("key7", "new", None, (False, False, False), None))
+    assert isinstance(call, Call)
+    assert run(other, call) == 300
+    assert run(other, other.world.commands.get("key7", None, "linearizable")) == "new"
+
+
+def test_a_queue_that_was_created_during_a_restore_is_an_error(source: FakeClient) -> None:
+    other = client_of(4)
+    plan = load_states(Backup(backup_of(source)), other.core, deliveries_of(other), replace=False)
+    call = next(plan)
+    while isinstance(call, Call) and call.parts[0][1][0] != queue_commands.LOAD_QUEUE:
+        call = plan.send(run(other, call))
+    one(other, SHARD, queue_commands.DECLARE, SETTINGS)
+    assert isinstance(call, Call)
+    with pytest.raises(CommandError, match="a client has created queue 'emails'"):
+        plan.send(run(other, call))
+
+
+# -- the file -----------------------------------------------------------------------------------------------------
+
+
+def small_backup() -> bytes:
+    client = client_of(2)
+    run(client, client.world.commands.set("key", "value", None, (False, False, False), None))
+    return backup_of(client)
+
+
+def test_every_missing_end_and_every_changed_bit_is_found() -> None:
+    data = small_backup()
+    assert [len(frozen.records) for frozen, _ in Backup(data).states()] in ([0, 1], [1, 0])
+    for end in range(len(data)):
+        with pytest.raises(BackupError):
+            Backup(data[:end])
+    for place in range(len(data)):
+        for bit in range(8):
+            changed = bytearray(data)
+            changed[place] ^= 1 << bit
+            with pytest.raises(BackupError):
+                Backup(bytes(changed))
+    with pytest.raises(BackupError, match="no valid frame at byte"):
+        Backup(data + b"more")
+    first, second, *_ = (place for place in range(len(data)) if data.startswith(MARK, place + 26))
+    assert first == 0
+    start, end = second + 26, data.index(MARK, second + 30)
+    with pytest.raises(BackupError, match="no valid frame at byte"):
+        Backup(data[:start] + data[end:])
+
+
+def test_a_file_without_its_contents_is_incomplete() -> None:
+    file = BytesIO()
+    writer = BackupWriter(file.write, CLUSTER, MARK, 1_000)
+    with pytest.raises(BackupError, match="its end is missing"):
+        Backup(file.getvalue())
+    writer.add(0, 0, 5, pack_tree((0, ())))
+    with pytest.raises(BackupError, match="its end is missing"):
+        Backup(file.getvalue())
+
+
+def test_the_command_line_checks_a_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path, data = tmp_path / "cluster.gimmal", small_backup()
+    path.write_bytes(data)
+    assert main(["backup", "--check", str(path)]) == 0
+    assert f"{path}: 1 key, 0 queues with 0 messages, read at " in capsys.readouterr().out
+    for content, problem in ((data[:-1], "it is incomplete or damaged"), (b"", "it is empty")):
+        path.write_bytes(content)
+        assert main(["backup", "--check", str(path)]) == 1
+        assert f"BackupError: cannot read backup {path}: {problem}" in capsys.readouterr().err
+
+
+def test_a_backup_of_a_later_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("gimmal.client.admin.backup._FORMAT", 2)
+        data = small_backup()
+    with pytest.raises(BackupError, match=r"it has format 2, and this version of gimmal reads format 1\. Use"):
+        Backup(data)
+    with pytest.raises(BackupError, match="not a backup of gimmal"):
+        Backup(b"PK\3\4 some other file")

@@ -1,0 +1,67 @@
+"""Keys and queues that are loaded from a backup are as they were, and later numbers are higher than all in it."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gimmal.client.admin.backup import key_commands
+from gimmal.store.engine import Engine, backup_chunks, highest_number
+from gimmal.store.footprint import Footprint
+from gimmal.store.queues import Queues
+from gimmal.store.queues.loading import content_commands, queue_command
+from gimmal.store.snapshot import Assembly, Frozen
+from gimmal.types import Command, Entry
+from gimmal.wire import commands
+from gimmal.wire.codec import pack_tree, unpack_tree
+from tests.snapshots import engine_of
+from tests.unit.store.test_snapshot_properties import LOGS, QUEUE_LOGS, WHO, stamped, trees_of
+
+
+def read_back(engine: Engine, bytes_max: int) -> tuple[Frozen, Queues]:
+    assembly = Assembly()
+    for chunk in backup_chunks(engine, bytes_max, 5):
+        packed = pack_tree(chunk)
+        assert WHO[0] not in packed, "a backup has no ids of clients"
+        assembly.take(unpack_tree(packed))
+    return assembly.finish(Footprint())
+
+
+def contents(queues: Queues) -> list[Command]:
+    return [
+        command
+        for key, shard in queues.shards.items()
+        for command in (queue_command(key, shard), *content_commands(key, shard))
+    ]
+
+
+@given(LOGS, QUEUE_LOGS, st.sampled_from([1, 300, 10_000]), st.integers(0, 30))
+def test_a_loaded_state_is_as_it_was(log: list[Entry], queue_log: list[Entry], bytes_max: int, later_ms: int) -> None:
+    engine = Engine(Footprint())
+    entries = stamped([*log, *queue_log])
+    for seq, entry in enumerate(entries, 1):
+        engine.apply(seq, entry)
+    frozen, queues = read_back(engine, bytes_max)
+    now_ms = entries[-1][1] + later_ms
+    highest = highest_number(engine, len(entries))
+
+    footprint = Footprint()
+    loaded = Engine(footprint)
+    to_load = [command for _, command in key_commands(frozen, lambda key: 0)] + contents(queues)
+    for seq, command in enumerate([(commands.SKIP_NUMBERS, highest), *to_load], 1):
+        assert commands.MAY_BE_LOGGED[command[0]](command)
+        loaded.apply(seq, (1, now_ms, 0, 0, 0, command))
+
+    expires_at_ms = {key: at_ms for key, at_ms in engine.keys.expires_at_ms.items() if at_ms > now_ms}
+    expired = engine.keys.expires_at_ms.keys() - expires_at_ms.keys()
+    assert loaded.keys.records == {key: one for key, one in engine.keys.records.items() if key not in expired}
+    assert loaded.keys.expires_at_ms == expires_at_ms
+    assert contents(loaded.queues) == contents(queues)
+
+    other_footprint = Footprint()
+    follower = engine_of(other_footprint, trees_of(loaded.freeze(), bytes_max))
+    assert follower.digest() == loaded.digest()
+    assert other_footprint == footprint
+
+    write = commands.SET, b"new", b"\x01", 0, commands.VERSION, None
+    number = loaded.apply(len(to_load) + 2, (1, now_ms, 0, 0, 0, write))
+    assert number > highest
+    assert follower.apply(len(to_load) + 2, (1, now_ms, 0, 0, 0, write)) == number

@@ -1,0 +1,120 @@
+"""Clients continue in a new cluster if all nodes of theirs have restarted without data."""
+
+from dataclasses import replace
+
+import pytest
+
+from gimmal.client.commands import Commands
+from gimmal.client.core.calls import GatherCall
+from gimmal.errors import OperationTimeout, RemoteProtocolError, Unavailable
+from gimmal.wire import queue_commands as wire
+from gimmal.wire.messages import Request
+from tests.harness.cluster.fake_network import CLUSTER, DROP, PARTITIONS, World, only_towards, three_nodes
+
+OTHER = CLUSTER[::-1]
+
+
+def begun_anew(partitions: int = PARTITIONS) -> World:
+    """Return a world whose cluster has a high table version, so that a new cluster has a lower one."""
+    return World(table=replace(three_nodes(partitions), version=1_000))
+
+
+@pytest.mark.parametrize("seeds", [["h1:1"], ["h1:1", "h2:1", "h3:1"]])
+def test_a_client_continues_in_the_cluster_that_replaces_its_own(seeds: list[str]) -> None:
+    world = begun_anew()
+    client = world.writer(seeds)
+    before = client.incr("a")
+    world.run(0.1)
+    world.become(three_nodes(cluster=OTHER))
+    calls = [
+        client.incr("a"),
+        client.get("b"),
+        client.call(Commands.get_many, list("bcdefgh"), "linearizable"),
+        client.look(),
+    ]
+    world.run(1.0)
+    assert [call.result() for call in (before, *calls[:3])] == [1, 1, None, {}]
+    assert calls[3].is_done
+    assert client.core.table is not None
+    assert client.core.table.cluster == OTHER
+
+
+def test_a_write_without_a_reply_is_not_retried_in_the_new_cluster() -> None:
+    world = begun_anew()
+    client = world.writer()
+    renewed: list[bytes] = []
+    client.core.on_new_cluster = lambda: renewed.append(OTHER)
+    world.fate = only_towards(Request, DROP)
+    lost, read = client.incr("a"), client.get("a")
+    world.run(0.1)
+    world.fate = lambda address, message: 0.001
+    world.become(three_nodes(cluster=OTHER))
+    assert client.get("b").is_done is False
+    world.run(0.3)
+    error = lost.error()
+    assert isinstance(error, OperationTimeout)
+    assert error.maybe_applied
+    assert "its cluster has ended" in str(error)
+    assert read.result() is None
+    assert renewed == [OTHER]
+
+
+def test_a_waiting_consume_ends_and_its_queue_is_declared_in_the_new_cluster() -> None:
+    world = begun_anew()
+    client = world.writer()
+    command = wire.CONSUME, b"{q/0}", b"default", (CLUSTER, b"me"), 1, (1, 30_000, 0)
+    waiting = client.call(lambda commands: GatherCall([(3, command)], 30.0, is_race=True))
+    world.fate = only_towards(Request, DROP)
+    world.run(0.1)
+    world.fate = lambda address, message: 0.001
+    world.become(three_nodes(cluster=OTHER))
+    client.get("a")
+    world.run(0.5)
+    (reply,) = waiting.result()
+    assert type(reply) is Unavailable
+
+
+def test_a_client_stays_in_its_cluster_while_one_of_its_nodes_is_connected() -> None:
+    """A container of another cluster may have got the address of one node."""
+    world = begun_anew()
+    client = world.writer(["h1:1", "h2:1", "h3:1"])
+    world.become(three_nodes(cluster=OTHER), ("n2",))
+    world.table = three_nodes()
+    elsewhere, here = client.incr(world.keys_of("h2:1", 1)[0]), client.incr(world.keys_of("h1:1", 1)[0])
+    world.run(6.0)
+    assert here.result() == 1
+    assert isinstance(elsewhere.error(), RemoteProtocolError)
+    assert client.core.table is not None
+    assert client.core.table.cluster == CLUSTER
+
+
+def test_only_the_seeds_of_a_client_lead_to_a_new_cluster() -> None:
+    world = begun_anew()
+    client = world.writer(["h1:1"])
+    world.disconnected |= {"h1:1", "h3:1"}
+    for address in ("h1:1", "h3:1"):
+        client.core.on_unready(address)
+    world.become(three_nodes(cluster=OTHER))
+    lost = client.incr(world.keys_of("h2:1", 1)[0])
+    world.run(6.0)
+    assert isinstance(lost.error(), RemoteProtocolError)
+    assert client.core.table is not None
+    assert client.core.table.cluster == CLUSTER
+    world.disconnected.clear()
+    client.get("a")  # a write in flight would end with the old cluster
+    world.run(2.0)
+    found = client.incr("a")
+    world.run(2.0)
+    assert found.result() == 1
+    assert client.core.table.cluster == OTHER
+
+
+def test_a_client_cannot_continue_in_a_cluster_with_another_number_of_partitions() -> None:
+    world = begun_anew()
+    client = world.writer()
+    world.become(three_nodes(2 * PARTITIONS, cluster=OTHER))
+    lost = client.incr("a")
+    world.run(2.0)
+    error = lost.error()
+    assert isinstance(error, RemoteProtocolError)
+    assert "connect a new client" in str(error)

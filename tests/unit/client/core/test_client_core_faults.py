@@ -1,0 +1,313 @@
+"""The client core with several networks, refusals and malformed messages."""
+
+import random
+from collections import Counter
+from dataclasses import replace
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from gimmal.client.commands import Commands
+from gimmal.client.core.retry import ATTEMPTS_MAX
+from gimmal.cluster.table import Addresses, Table
+from gimmal.errors import (
+    ConfigError,
+    InvalidArgument,
+    NoRoute,
+    NotAnInteger,
+    OperationTimeout,
+    OutOfMemory,
+    Overloaded,
+)
+from gimmal.wire.codec import encode
+from gimmal.wire.messages import (
+    ErrorReply,
+    FetchStatus,
+    FetchTable,
+    Message,
+    Refusal,
+    Reply,
+    Request,
+    Status,
+    TableRows,
+)
+from tests.harness.cluster.fake_network import CLUSTER, DROP, Outcome, World, only_towards, three_nodes
+from tests.slow import slow_after
+
+SEEDS = ["h1:1", "h2:1", "h3:1"]
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+# -- networks -----------------------------------------------------------------------------------------------
+
+
+def two_networks() -> Table:
+    table = three_nodes()
+    inside = [("inside", row.networks[0][1]) for row in table.nodes]
+    outside = [("outside", Addresses(f"o{i}:1", f"o{i}:2")) for i in (1, 2, 3)]
+    rows = zip(table.nodes, inside, outside, strict=True)
+    return replace(table, nodes=tuple(row._replace(networks=(one, two)) for row, one, two in rows))
+
+
+@pytest.mark.parametrize(
+    ("seeds", "network", "used"),
+    [
+        (["h2:1"], None, "h"),
+        (["o2:1"], None, "o"),
+        (["elsewhere:5", "o3:1"], None, "o"),
+        (["elsewhere:5"], None, "h"),
+        (["h2:1"], "outside", "o"),
+        (["o2:1"], "inside", "h"),
+        (["elsewhere:5"], "outside", "o"),
+    ],
+)
+def test_the_network_is_the_one_named_or_the_one_of_the_seed(seeds: list[str], network: str | None, used: str) -> None:
+    world = World(table=two_networks())
+    client = world.join(seeds, network)
+    client.core.receive(seeds[0], TableRows(CLUSTER, 1, 0, 1, world.table.to_wire()), world.now)
+    assert [address for address in client.core.links if address not in seeds] == [
+        address for address in (f"{used}1:1", f"{used}2:1", f"{used}3:1") if address not in seeds
+    ]
+    for i in range(100):
+        client.incr(f"key{i}")
+    client.flush()
+    assert {address for address, message in client.requests if isinstance(message, Request)} == {
+        f"{used}1:1",
+        f"{used}2:1",
+        f"{used}3:1",
+    }
+
+
+def test_a_network_that_does_not_exist_is_a_configuration_error() -> None:
+    world = World(table=two_networks())
+    client = world.join(["h1:1"], "moon")
+    with pytest.raises(ConfigError, match=r"'moon'.*inside, outside"):
+        world.run(1.0)
+    assert client.core.table is None
+
+
+def test_a_node_without_an_address_in_the_network_has_no_route(world: World) -> None:
+    table = two_networks()
+    first, *others = table.nodes
+    world.become(replace(table, nodes=(first._replace(networks=first.networks[:1]), *others)), ("n2", "n3"))
+    client = world.join(["o2:1"], None)
+    world.cores["o2:1"] = world.cores.pop("h2:1")
+    world.run(1.0)
+    outcome = client.incr(next(key for key in map(str, range(999)) if world.leader_address(key) == "h1:1"), timeout=1.0)
+    world.run(2.0)
+    assert type(outcome.error()) is NoRoute
+    assert "its leader n1 has no address in network 'outside'" in str(outcome.error())
+
+
+# -- refusals -----------------------------------------------------------------------------------------------
+
+
+def test_requests_to_an_overloaded_node_are_retried_with_growing_pauses(world: World) -> None:
+    pauses = []
+    for seed in range(15):
+        world = World(seed)
+        client = world.writer()
+        world.refuse = lambda number: Refusal.OVERLOADED
+        sent_at: list[float] = []
+
+        def fate(address: str, message: Message, sent_at: list[float] = sent_at, world: World = world) -> float:
+            if isinstance(message, Request):
+                sent_at.append(world.now)
+            return 0.0
+
+        world.fate = fate
+        outcome = client.incr("key", timeout=60.0)
+        world.run(59.0)
+        error = outcome.error()
+        assert isinstance(error, Overloaded)
+        assert "incr 'key'" in str(error)
+        assert f"node {world.table.partitions[world.partition('key')].leader} at " in str(error)
+        assert len(sent_at) == ATTEMPTS_MAX == 10
+        pauses.append([later - earlier for earlier, later in pairwise(sent_at)])
+    means = [sum(column) / len(pauses) for column in zip(*pauses, strict=True)]
+    assert means[0] < 0.03
+    assert means[4] > 3 * means[0]
+    assert 0.2 < means[-1] < 0.8
+    assert max(map(max, pauses)) <= 1.0
+
+
+def test_each_operation_of_a_call_has_ten_attempts(world: World) -> None:
+    client = world.connect()
+    refused: Counter[int] = Counter()
+
+    def refuse(number: int) -> Refusal | None:
+        refused[number] += 1
+        return Refusal.OVERLOADED if refused[number] < ATTEMPTS_MAX else None
+
+    world.refuse = refuse
+    outcome = client.call(Commands.set_many, {f"key{i}": i for i in range(1_000)}, None, timeout=60.0)
+    world.run(60.0)
+    assert outcome.result() == 1_000
+    assert set(refused.values()) == {ATTEMPTS_MAX}
+
+
+def test_a_write_is_known_as_not_applied_if_each_attempt_was_refused(world: World) -> None:
+    end = world.writer()
+    world.refuse = lambda number: Refusal.OUT_OF_MEMORY
+    world.fate = only_towards(Reply, 1.5)  # later than the second attempt
+    outcome = end.incr("key", timeout=60.0)
+    world.run(10.0)
+    assert len(end.sent(Request)) == 2
+    assert type(outcome.error()) is OutOfMemory
+
+
+def test_a_write_is_uncertain_if_one_attempt_was_not_refused(world: World) -> None:
+    end = world.writer()
+    world.refuse = lambda number: Refusal.OUT_OF_MEMORY
+    world.fate = only_towards(Reply, DROP)
+    outcome = end.incr("key", timeout=10.0)
+    world.run(0.5)
+    world.fate = lambda address, message: 0.001
+    world.run(10.0)
+    error = outcome.error()
+    assert isinstance(error, OperationTimeout)
+    assert error.maybe_applied
+
+
+def test_a_duplicate_refusal_causes_no_second_retry(world: World) -> None:
+    client = world.writer()
+    world.fate = only_towards(Reply, DROP)
+    outcome = client.incr("key", timeout=60.0)
+    world.run(0.01)
+    (operation,) = client.sent(Request)[0].operations
+    for code in (Refusal.OVERLOADED, Refusal.MOVED, Refusal.OVERLOADED):
+        refusals = ((operation[0], int(code), "no"),)
+        client.core.receive(world.leader_address("key"), Reply(CLUSTER, 1, 0, 1, 0, (), (), refusals), world.now)
+    world.disconnected = {world.leader_address("key")}
+    client.core.on_blocked(world.leader_address("key"), FetchTable(CLUSTER, 0, 0, 1))
+    world.run(5.0)  # it waits for the connection
+    client.core.receive(world.leader_address("key"), Reply(CLUSTER, 1, 0, 1, 0, (), (), refusals), world.now)
+    world.run(5.0)
+    world.disconnected = set()
+    world.fate = lambda address, message: 0.001
+    world.run(5.0)
+    assert [len(request.operations) for request in client.sent(Request)] == [1, 1]
+    assert outcome.result() == 1  # the first attempt was applied; the test has forged its refusals
+
+
+def test_refusals_are_raised_as_their_exceptions(world: World) -> None:
+    client = world.writer()
+    first = client.call(Commands.set, "text", "abc", None, (False, False, False), None)
+    second = client.incr("text")
+    third = client.call(Commands.incr, "other", 1)
+    world.run(1.0)
+    assert first.result() is True
+    assert isinstance(second.error(), NotAnInteger)
+    assert "incr 'text'" in str(second.error())
+    assert third.result() == 1
+    for refusal, kind in (
+        (Refusal.INVALID, InvalidArgument),
+        (99, Overloaded),  # an unknown refusal code: not applied, so it is retried
+    ):
+        world.refuse = lambda number, refusal=refusal: refusal  # type: ignore[misc]
+        outcome = client.incr("a", timeout=60.0)
+        world.run(60.0)
+        assert type(outcome.error()) is kind
+
+
+# -- hostile nodes ------------------------------------------------------------------------------------------
+
+
+def hostile_messages(rng: random.Random, world: World) -> Message:
+    """Return a message that a node should not send, possibly with a forged header."""
+    number = rng.choice((0, 1, rng.randint(1, 40), 2**40, 2**63 - 1))
+    cluster = rng.choice((CLUSTER, CLUSTER, b"", bytes(16)))
+    header = (cluster, rng.choice((0, 1, 2**62)), rng.choice((0, 7)), rng.choice((0, 1, 2, 2**63 - 1)))
+    numbers = tuple(rng.choice((number, number + 1, rng.randint(1, 40))) for _ in range(rng.randint(0, 4)))
+    results = tuple(rng.choice((None, 0, b"", "x", (), True, 2.5)) for _ in range(rng.randint(0, 4)))
+    refusals = tuple((other, rng.randint(1, 14), "because") for other in numbers[: rng.randint(0, 3)])
+    other_cluster = three_nodes(cluster=bytes(16))
+    tables: list[Any] = [
+        None,
+        (),
+        (1, 2, 3, 4),
+        replace(other_cluster, version=9).to_wire(),
+        replace(world.table, version=1).to_wire(),
+        (CLUSTER, 5, 0, (), world.table.nodes, ()),
+        (CLUSTER, 5, 0, (), (), tuple((number, *row) for number, row in enumerate(world.table.partitions))),
+        (CLUSTER, 5, 0, (), world.table.nodes, tuple((i, None, 1, 1, (), (), (), (), (), 1) for i in range(3))),
+        (CLUSTER, 5, 4, (), (), ()),
+        (CLUSTER, 5, 1, (), (), ((0, "n9", 2, 2, (), (), (), (), (), 5),)),
+        (CLUSTER, 5, 1, (), (), ((64, None, 2, 2, (), (), (), (), (), 5),)),
+        (CLUSTER, 5, 1, (), (), ((0, None, 1, 1, (), (), (), (), (), 5),)),
+    ]
+    return rng.choice(
+        [
+            Reply(*header, number, numbers, results, refusals),
+            TableRows(*header, rng.choice(tables)),
+            ErrorReply(*header, rng.randint(0, 9), "you are wrong"),
+            Status(*header, (("name", "n1"),)),
+            FetchTable(*header),
+            FetchStatus(*header),
+            Request(*header, 0, 0, ()),
+        ]
+    )
+
+
+@pytest.mark.parametrize("seed", slow_after(5, range(100)))
+def test_malformed_messages_do_not_affect_calls(seed: int) -> None:
+    rng = random.Random(seed)
+    world = World(seed)
+    client = world.connect()
+    for _ in range(30):
+        client.call(Commands.set, f"key{rng.random()}", 1, None, (False, False, False), None, timeout=1.0)
+        message = hostile_messages(rng, world)
+        client.receive(rng.choice([*SEEDS, "unknown:1"]), encode(message))
+        world.run(rng.uniform(0, 0.02))
+    assert client.core.table == world.table, f"seed {seed}"
+    world.run(5.0)
+    assert all(len(outcome.ended_at) == 1 for outcome in client.outcomes.values()), f"seed {seed}"
+    after = [client.incr(f"after{i}", timeout=2.0) for i in range(20)]
+    world.run(2.0)
+    assert [outcome.result() for outcome in after] == [1] * 20, f"seed {seed}"
+
+
+def test_a_table_of_another_cluster_is_ignored(world: World) -> None:
+    client = world.connect()
+    other = replace(three_nodes(cluster=bytes(16)), version=5)
+    client.core.receive("h1:1", TableRows(bytes(16), 1, 0, 5, other.to_wire()), world.now)
+    assert client.core.table == world.table
+    world.run(10.0)
+    assert len(client.sent(FetchTable)) == 3, "one request to each node for its cluster"
+    assert client.core.table == world.table
+
+
+def test_an_interrupted_start_does_not_mix_up_replies(world: World) -> None:
+    class Interrupt(Exception):
+        pass
+
+    class Struck(tuple[Any, ...]):
+        """Operations whose iteration raises an exception after the first, as a signal handler does."""
+
+        def __iter__(self) -> Any:
+            yield self[0]
+            raise Interrupt
+
+    client = world.connect()
+    call = world.commands.get_many(["key1", "key2"], "any")
+    call.parts = Struck(call.parts)
+    with pytest.raises(Interrupt):
+        client.core.start(call, 5.0, world.now)
+    client.outcomes[call] = Outcome(call, world.now)
+    outcomes = [client.incr(f"key{i}") for i in range(10)]
+    world.run(4.0)
+    assert [outcome.result() for outcome in outcomes] == [1] * 10
+
+
+def test_problem_messages_are_counted_and_end_no_call(world: World) -> None:
+    client = world.connect()
+    outcome = client.incr("key")
+    client.core.receive("h1:1", ErrorReply(CLUSTER, 1, 0, 1, 1, "malformed"), world.now)
+    world.run(1.0)
+    assert client.core.counters["problems"] == 1
+    assert outcome.result() == 1

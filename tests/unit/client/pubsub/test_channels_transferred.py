@@ -1,0 +1,134 @@
+"""Leadership transfers cause a gap only if messages are missing."""
+
+from dataclasses import replace
+
+import pytest
+
+from gimmal.client.pubsub.inbox import Gap
+from gimmal.client.pubsub.subscriber import LATE_S
+from gimmal.wire import topics
+from gimmal.wire.messages import Message
+from tests.harness.cluster.channel_wire import Wire, partition_of, table_of
+from tests.unit.client.pubsub.test_channels import events_of
+
+NEWS = b"news"
+PARTITION = partition_of(NEWS)
+KINDS = pytest.mark.parametrize(("kind", "name"), [(topics.CHANNEL, NEWS), (topics.PATTERN, b"n*")])
+
+
+@pytest.fixture
+def wire() -> Wire:
+    """Two nodes; the first leads all partitions."""
+    wire = Wire(table_of("a", "b"))
+    for partition in range(4):
+        wire.node("a").broadcaster.lead(partition, 1)
+    return wire
+
+
+def transfer(wire: Wire, source: str = "a", target: str = "b", epoch: int = 2) -> None:
+    """Transfer the leadership of the channel's partition."""
+    last_sent = wire.node(source).broadcaster.last_sent(PARTITION, version=epoch)
+    last_sent.source = wire.node(source).incarnation
+    wire.node(source).broadcaster.stop_leading(PARTITION)
+    wire.node(target).broadcaster.on_last_sent(last_sent)
+    wire.node(target).broadcaster.lead(PARTITION, epoch, version=epoch + 1)
+
+
+def delay(wire: Wire, name: str) -> list[tuple[bytes, Message]]:
+    """Return what a node sends now. The caller delivers it later."""
+    return wire.node(name).turn(wire.now)
+
+
+def deliver(wire: Wire, name: str, delayed: list[tuple[bytes, Message]]) -> None:
+    address = next(address for address in wire.nodes if address.startswith(f"{name}:"))
+    for topic, message in delayed:
+        wire.subscriber.receive(address, topic, message, wire.now)
+
+
+@KINDS
+def test_messages_of_the_new_leader_wait_for_those_of_the_previous_one(wire: Wire, kind: bytes, name: bytes) -> None:
+    _, inbox = wire.listen(name, kind=kind)
+    wire.node("a").publish(NEWS, b"1")
+    in_flight = delay(wire, "a")
+    transfer(wire)
+    wire.settle()
+    wire.node("b").publish(NEWS, b"2")
+    wire.settle()
+    assert events_of(inbox) == []
+    deliver(wire, "a", in_flight)
+    assert events_of(inbox) == [b"1", b"2"]
+    wire.node("b").publish(NEWS, b"3")
+    wire.settle()
+    assert events_of(inbox) == [b"3"]
+
+
+@KINDS
+def test_messages_of_the_new_leader_do_not_wait_for_lost_ones(wire: Wire, kind: bytes, name: bytes) -> None:
+    _, inbox = wire.listen(name, kind=kind)
+    wire.node("a").publish(NEWS, b"1")
+    delay(wire, "a")
+    transfer(wire)
+    wire.node("b").publish(NEWS, b"2")
+    wire.settle()
+    assert events_of(inbox) == []
+    wire.wait(LATE_S + 1.0)
+    assert events_of(inbox) == [Gap(name.decode(), 1), b"2"]
+
+
+def test_the_number_of_waiting_messages_is_limited(wire: Wire) -> None:
+    _, inbox = wire.listen(NEWS)
+    wire.node("a").publish(NEWS, b"1")
+    delay(wire, "a")
+    transfer(wire)
+    for _ in range(1_000):
+        wire.node("b").publish(NEWS, b"2")
+        wire.settle()
+    assert events_of(inbox)[:2] == [Gap("news", 1), b"2"]
+
+
+@KINDS
+def test_a_leader_that_publishes_in_its_first_turn_announces_itself_before(
+    wire: Wire, kind: bytes, name: bytes
+) -> None:
+    _, inbox = wire.listen(name, kind=kind)
+    wire.node("a").publish(NEWS, b"1")
+    wire.settle()
+    transfer(wire)
+    wire.node("b").publish(NEWS, b"2")
+    deliver(wire, "b", wire.node("b").broadcaster.drain(wire.node("b").header))
+    assert events_of(inbox) == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("missed", [0, 2])
+def test_a_client_that_subscribes_at_the_new_leader_late_gets_an_exact_gap(missed: int) -> None:
+    both = table_of("a", "b")
+    rows = tuple(row._replace(replicas=("a",)) for row in both.partitions)
+    wire = Wire(replace(both, partitions=rows))
+    wire.node("a").broadcaster.lead(PARTITION, 1)
+    _, inbox = wire.listen(NEWS)
+    wire.node("a").publish(NEWS, b"1")
+    wire.settle()
+    transfer(wire)
+    wire.settle()
+    for _ in range(missed):
+        wire.node("b").publish(NEWS, b"missed")
+        wire.settle()
+    wire.subscriber.adopt(replace(both, version=2))
+    wire.settle()
+    wire.node("b").publish(NEWS, b"2")
+    wire.settle()
+    assert events_of(inbox) == [b"1", *[Gap("news", missed)][: missed // 2], b"2"]
+
+
+def test_messages_of_a_removed_replica_are_received_late(wire: Wire) -> None:
+    _, inbox = wire.listen(NEWS)
+    wire.node("a").publish(NEWS, b"1")
+    in_flight = delay(wire, "a")
+    transfer(wire)
+    table = table_of("a", "b", version=2)
+    wire.subscriber.adopt(replace(table, partitions=tuple(row._replace(replicas=("b",)) for row in table.partitions)))
+    wire.settle()
+    deliver(wire, "a", in_flight)
+    assert events_of(inbox) == [b"1"]
+    wire.wait(LATE_S + 1.0)
+    assert set(wire.wanted) == {"b:3"}

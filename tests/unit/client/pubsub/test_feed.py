@@ -1,0 +1,55 @@
+"""How a client uses the sequence numbers and epochs of one topic."""
+
+from gimmal.client.pubsub.feed import Feed
+from gimmal.client.pubsub.inbox import Gap, Inbox
+from gimmal.wire import topics
+from gimmal.wire.messages import Group, Publication
+from tests.harness.cluster.channel_wire import Wire, partition_of, table_of
+
+
+def publication(first: int, *groups: Group, source: int = 1) -> Publication:
+    return Publication(b"c" * 16, source, 0, 1, 1, first, 0, 1, groups, ())
+
+
+def test_a_gap_of_a_pattern_is_reported_even_if_a_replaced_leader_sends_next() -> None:
+    """The old leader of one partition may still lead the other, which may have sent the lost message."""
+    feed, inbox = Feed(), Inbox("*", 10, "drop_oldest")
+    feed.inboxes[inbox] = None
+    feed.receive("a:3", publication(1, (0, 1, b"", ()), (1, 1, b"", ())))
+    feed.receive("b:3", publication(1, (0, 2, b"", ()), source=2))  # it leads partition 0 now
+    assert inbox.take() == Gap("*", None)
+    feed.receive("a:3", publication(1, (0, 1, b"x", (b"late",))))
+    assert inbox.take() is None
+    feed.receive("a:3", publication(3, (0, 1, b"x", (b"late",))))
+    assert inbox.take() == Gap("*", 1)
+
+
+def test_a_node_that_returns_causes_no_gap_if_it_had_transferred_its_leaderships() -> None:
+    feed, inbox = Feed(), Inbox("*", 10, "drop_oldest")
+    feed.inboxes[inbox] = None
+    feed.receive("a:3", publication(1, (0, 1, b"", ())))
+    transferred = publication(1, (0, 2, b"", ()), source=2)
+    transferred.last_sent = ((0, 1, 1, 0),)
+    feed.receive("b:3", transferred)
+    feed.receive("a:3", publication(1, source=3))  # it was restarted
+    assert inbox.take() is None
+    feed.receive("b:3", publication(1, (0, 2, b"", ()), source=4))  # the leader has lost its state
+    assert inbox.take() == Gap("*", None)
+
+
+def test_a_message_for_an_earlier_subscription_is_ignored() -> None:
+    wire = Wire(table_of("a"))
+    node = wire.node("a")
+    node.broadcaster.lead(partition_of(b"news"), 1)
+    listener, _ = wire.listen(b"news")
+    node.publish(b"news", b"1")
+    under_way = node.turn(wire.now)
+    wire.subscriber.end(listener)
+    inbox = Inbox("news", 10, "drop_oldest")
+    wire.subscriber.listen(topics.topic_of(topics.CHANNEL, b"news"), inbox, wire.now)
+    for topic, message in under_way:
+        wire.subscriber.receive("a:3", topic, message, wire.now)
+    node.publish(b"news", b"2")
+    node.turn(wire.now)
+    wire.settle()
+    assert inbox.take() is None

@@ -1,0 +1,261 @@
+"""Creating, changing and deleting queues, and the effect on other clients."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from gimmal.client.flows import Flow
+from gimmal.client.queues import admin, settle
+from gimmal.errors import GroupNotFound, InvalidArgument, QueueNotFound, QueueSettingsMismatch, StaleLease
+from gimmal.wire import queue_commands as wire
+from tests.harness.cluster.queue_world import VALUES, Handle, QueueClient, QueueWorld
+
+
+@pytest.fixture
+def world() -> QueueWorld:
+    return QueueWorld()
+
+
+@pytest.fixture
+def client(world: QueueWorld) -> QueueClient:
+    return world.client()
+
+
+# -- reading -------------------------------------------------------------------------------------------------------
+
+
+def test_reading_never_creates_a_queue(world: QueueWorld, client: QueueClient) -> None:
+    queue = client.queue("q")
+    looks: list[Callable[[], Flow[Any]]] = [
+        lambda: admin.stats(queue.shards, client.at, b"default"),
+        lambda: admin.dead_letters(queue.shards, client.at, b"default", 10, VALUES.decode),
+        lambda: admin.groups(queue.shards, client.at),
+        lambda: admin.redrive(queue.shards, client.at, b"default", None),
+        lambda: admin.purge(queue.shards, client.at, b"default"),
+        lambda: admin.purge_dead_letters(queue.shards, client.at, b"default"),
+        lambda: queue.shards.update(client.at, (5, *(None,) * 8)),
+        lambda: queue.shards.delete(client.at),
+        lambda: admin.delete_group(queue.shards, client.at, b"default"),
+    ]
+    for look in looks:
+        trip = queue.begin(look())
+        world.run(0.1)
+        error = trip.error()
+        assert type(error) is QueueNotFound
+        assert "queue 'q' does not exist" in str(error)
+    assert client.sent_operations(wire.DECLARE) == []
+    first = world.client().queue("q", max_retries=10)
+    assert first.now(first.produce("a"))
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_a_waiting_consume_ends_when_its_group_is_deleted(world: QueueWorld, client: QueueClient, shards: int) -> None:
+    queue, other = client.queue("q", shards=shards), world.client().queue("q")
+    queue.declare()
+    trip = queue.consume(timeout=60.0, group="g")
+    world.run(1.0)
+    assert other.now(other.begin(admin.delete_group(other.shards, other.client.at, b"g"))) is True
+    assert type(trip.error()) is GroupNotFound
+    assert queue.now(queue.consume(group="g")) == [], "the next one creates it again"
+
+
+# -- lost shards ---------------------------------------------------------------------------------------------------
+
+
+def test_lost_shards_are_declared_again_with_the_same_settings(world: QueueWorld, client: QueueClient) -> None:
+    maker, queue = client.queue("q", shards=4, max_retries=9), client.queue("q")
+    maker.now(maker.produce("a"))
+    for lost in ([b"{q/0}"], [b"{q/1}", b"{q/2}", b"{q/3}"]):
+        world.lose(*lost)
+        client.requests.clear()
+        assert len(queue.now(queue.produce_many(["b"] * 4))) == 4
+        again = {(op[5][1], op[5][2][:-1]) for _, op in client.sent_operations(wire.DECLARE)}
+        assert again >= {(shard, (9, 30_000, 500, 300_000, 4, 0, 0, 10)) for shard in lost}
+    world.lose(b"{q/0}")
+    assert queue.now(queue.consume(most=10))
+
+
+def test_a_lost_queue_is_created_again_like_a_new_one(world: QueueWorld, client: QueueClient) -> None:
+    maker, queue = client.queue("q", shards=4, max_retries=9), client.queue("q")
+    maker.now(maker.produce("a"))
+    world.lose(*(b"{q/%d}" % shard for shard in range(4)))
+    ids = queue.now(queue.produce_many(["b"] * 4))
+    assert {message_id.split("-")[0] for message_id in ids} == {"0"}
+    assert len(queue.now(queue.consume(most=10))) == 4
+
+
+# -- deleting ----------------------------------------------------------------------------------------------------
+
+
+def do(world: QueueWorld, queue: Handle, plan: Flow[Any]) -> Any:
+    """Run a plan; return its result or its error."""
+    trip = queue.begin(plan)
+    world.run(0.3)
+    return trip.failed or trip.result()
+
+
+@pytest.mark.parametrize("shards", [1, 4])
+def test_the_next_produce_to_a_deleted_queue_creates_a_new_one(
+    world: QueueWorld, client: QueueClient, shards: int
+) -> None:
+    queue, plain = client.queue("q", shards=shards, max_retries=9), world.client().queue("q")
+    queue.now(queue.produce_many(range(8)))
+    old = plain.now(plain.consume())[0]
+    waiting = plain.consume(timeout=60.0, group="other")
+    world.run(0.5)
+    assert do(world, queue, queue.shards.delete(client.at)) is None
+    assert type(waiting.error()) is QueueNotFound
+    assert type(do(world, queue, queue.shards.delete(client.at))) is QueueNotFound
+    stale = do(world, plain, settle.settle_one(plain.shards, plain.client.at, wire.ACK, old._receipt))
+    assert isinstance(stale, StaleLease)
+    assert "was deleted" in str(stale)
+    assert do(world, queue, admin.queues(client.at)) == []
+    message_id = plain.now(plain.produce("new"))
+    (found,) = do(world, queue, admin.queues(client.at))
+    assert (found.settings["max_retries"], found.settings["shards"]) == (3, 1), "like a new queue"
+    assert int(message_id.split("-")[1]) > int(old.id.split("-")[1])
+    trip = plain.settle(wire.ACK, old)
+    world.run(0.1)
+    assert isinstance(trip.error(), StaleLease), "a message id of the old queue is unknown in the new one"
+    assert [message.payload for message in plain.now(plain.consume(most=9))] == ["new"]
+
+
+def test_a_client_finds_a_new_queue_with_another_number_of_shards(world: QueueWorld, client: QueueClient) -> None:
+    queue, other = client.queue("q"), world.client()
+    queue.now(queue.produce("a"))
+    maker = other.queue("q", shards=8)
+    assert do(world, maker, maker.shards.delete(other.at)) is None
+    maker.now(maker.produce_many(range(80)))
+    world.run(61.0)
+    assert len(queue.now(queue.consume(most=100))) == 80
+
+
+def test_a_handle_in_use_follows_a_queue_that_was_created_again_with_other_settings(
+    world: QueueWorld, client: QueueClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue, other = client.queue("q", shards=4, max_retries=10), world.client().queue("q")
+    queue.now(queue.produce("old"))
+    world.lose(*(b"{q/%d}" % shard for shard in range(4)))
+    other.now(other.produce("new"))
+    (message,) = queue.now(queue.consume(timeout=1.0))
+    assert message.payload == "new"
+    queue.now(queue.produce("newer"))
+    assert other.counts()[0] == 1
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+def test_a_client_with_an_outdated_number_of_shards_does_not_declare_more(
+    world: QueueWorld, client: QueueClient
+) -> None:
+    queue, other = client.queue("q"), world.client()
+    old, new = other.queue("q", shards=3), other.queue("q", shards=1)
+    old.declare()
+    queue.now(queue.produce_many(range(9)))
+    assert do(world, old, old.shards.delete(other.at)) is None
+    new.declare()
+    queue.now(queue.produce_many(range(9)))
+    assert do(world, new, new.shards.delete(other.at)) is None
+    assert do(world, new, admin.queues(other.at)) == []
+
+
+# -- changing ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_an_update_changes_all_shards_and_other_clients_use_it(
+    world: QueueWorld, client: QueueClient, shards: int
+) -> None:
+    queue, other = client.queue("q", shards=shards, max_retries=5), world.client()
+    queue.now(queue.produce("a"))
+    plain = other.queue("q")
+    assert do(world, plain, plain.shards.update(other.at, (7, 9_000, *(None,) * 7))) is None
+    (found,) = do(world, plain, admin.queues(other.at))
+    assert (found.settings["max_retries"], found.settings["lease"]) == (7, 9.0)
+    world.run(61.0)
+    assert queue.now(queue.produce("b")), "an existing handle uses it"
+    assert queue.shards.lease_s == 9.0
+    fresh = world.client().queue("q", max_retries=5)
+    trip = fresh.produce("c")
+    world.run(0.2)
+    assert type(trip.error()) is QueueSettingsMismatch
+    assert "max_retries is 7, not 5" in str(trip.error())
+    assert "`update`" in str(trip.error())
+    refused = do(world, plain, plain.shards.update(other.at, (None, None, None, None, 9, None, None, None, None)))
+    assert type(refused) is InvalidArgument
+    assert "cannot be changed" in str(refused)
+
+
+def test_an_update_that_reached_only_the_first_shard_is_completed_by_the_next_one(
+    world: QueueWorld, client: QueueClient
+) -> None:
+    queue = client.queue("q", shards=3)
+    queue.declare()
+    given = (7, *(None,) * 8)
+    (settings,) = do(world, queue, queue.shards.call(client.at, [(0, (wire.UPDATE, given))]))
+    assert do(world, queue, queue.shards.update(client.at, given)) is None
+    stored = do(world, queue, queue.shards.call(client.at, [(shard, (wire.DESCRIBE,)) for shard in range(3)]))
+    assert [description[0] for description in stored] == [settings] * 3
+
+
+# -- listing -----------------------------------------------------------------------------------------------------
+
+
+def test_listing_all_queues_takes_one_message_per_node(world: QueueWorld, client: QueueClient) -> None:
+    jobs, tagged = client.queue("jobs", shards=4, max_length=100), client.queue("jobs{user7}")
+    jobs.now(jobs.produce_many(range(10)))
+    jobs.now(jobs.consume(most=3))
+    tagged.now(tagged.produce("a", delay=60.0))
+    client.requests.clear()
+    first, second = do(world, jobs, admin.queues(client.at))
+    assert (first.name, first.settings["shards"], first.settings["max_length"]) == ("jobs", 4, 100)
+    assert (first.groups["default"]["pending"], first.groups["default"]["in_progress"]) == (7, 3)
+    assert (second.name, second.groups["default"]["delayed"]) == ("jobs{user7}", 1)
+    assert client.requests_sent() == 3
+
+
+# -- the default group -------------------------------------------------------------------------------------------
+
+
+def test_an_unused_default_group_keeps_no_messages(world: QueueWorld, client: QueueClient) -> None:
+    queue = client.queue("q", max_length=5)
+    first = queue.now(queue.produce("first"))
+    for group in ("billing", "shipping"):
+        assert do(world, queue, admin.create_group(queue.shards, client.at, group.encode())) is True
+    for turn in range(20):
+        queue.now(queue.produce(turn))
+        for group in ("billing", "shipping"):
+            queue.now(queue.ack(queue.now(queue.consume(group=group))[0]))
+    assert [message.id for message in queue.now(queue.consume(most=9))] == [first], "it was the only group at that time"
+    queue.now(queue.produce("next"))
+    assert queue.counts()[0] == 1, "after its first use it gets all messages"
+
+
+def test_the_error_of_a_full_queue_names_the_group_with_the_most_messages(
+    world: QueueWorld, client: QueueClient
+) -> None:
+    queue = client.queue("q", max_length=3)
+    for group in (b"fast", b"slow"):
+        do(world, queue, admin.create_group(queue.shards, client.at, group))
+    queue.now(queue.produce_many(range(3)))
+    queue.now(queue.ack_many(queue.now(queue.consume(most=3, group="fast"))))
+    trip = queue.produce("x")
+    world.run(0.1)
+    assert "group 'slow' has 3 unsettled messages" in str(trip.error())
+
+
+# -- purging -----------------------------------------------------------------------------------------------------
+
+
+def test_a_purge_drops_waiting_messages_and_keeps_those_in_flight(world: QueueWorld, client: QueueClient) -> None:
+    queue = client.queue("q", shards=2)
+    queue.declare()
+    queue.now(queue.produce_many(range(10)))
+    queue.now(queue.produce("later", delay=60.0))
+    held = queue.now(queue.consume(most=4))
+    queue.now(queue.nack(held[0], requeue=False))
+    assert do(world, queue, admin.purge(queue.shards, client.at, b"default")) == 7
+    assert queue.counts() == (0, 3, 0, 1)
+    queue.now(queue.nack(held[1], delay_ms=0))
+    assert [message.id for message in queue.now(queue.consume(most=9))] == [held[1].id]
+    assert do(world, queue, admin.purge_dead_letters(queue.shards, client.at, b"default")) == 1

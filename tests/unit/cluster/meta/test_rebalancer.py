@@ -1,0 +1,355 @@
+"""The rebalancer: when it moves replicas and leaderships, how many at a time, and which events it waits for."""
+
+from collections import Counter
+
+from gimmal.cluster.meta import commands
+from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS
+from tests.unit.cluster.meta.rebalanced_cluster import PARAMETERS, RebalancedCluster
+
+LOST, URGENT = PARAMETERS.lost_after_s, PARAMETERS.urgent_after_s
+
+
+# -- joins -------------------------------------------------------------------------------
+
+
+def test_a_joined_node_gets_its_share_with_the_fewest_moves() -> None:
+    cluster = RebalancedCluster("abc", 16)
+    assert cluster.wait(5) == 0
+    cluster.join("d")
+    cluster.wait(10)
+    assert cluster.held() == {"a": 12, "b": 12, "c": 12, "d": 12}
+    assert cluster.led() == {"a": 4, "b": 4, "c": 4, "d": 4}
+    assert cluster.moved == 12
+    assert cluster.moving() == 0
+    assert cluster.wait(100) == 0
+
+
+def test_nodes_that_join_together_get_their_replicas_by_one_plan() -> None:
+    cluster = RebalancedCluster("abc", 64)
+    cluster.wait(2)
+    cluster.join("d")
+    assert cluster.wait(2.5) == 0
+    cluster.join("e")
+    assert cluster.wait(2.5) == 0
+    cluster.wait(10)
+    assert cluster.moved == 76
+    assert len(cluster.lines) == 2
+    assert cluster.lines[0] == "rebalancing: started, 54 partitions, 76 replicas move (38 to d, 38 to e)"
+    assert cluster.lines[1].startswith("rebalancing: finished after ")
+
+
+def test_a_plan_waits_for_joining_nodes_at_most_15_s() -> None:
+    cluster = RebalancedCluster("abc", 16)
+    cluster.wait(2)
+    for name in "defghij":
+        assert cluster.moved == 0
+        cluster.join(name)
+        cluster.wait(2.4)
+    assert cluster.moved > 0
+
+
+def test_a_cluster_of_one_node_gets_more_replicas_as_it_grows() -> None:
+    cluster = RebalancedCluster("a", 8, factor=3)
+    cluster.wait(2)
+    for name in "bc":
+        cluster.join(name)
+        cluster.wait(10)
+    assert cluster.held() == {"a": 8, "b": 8, "c": 8}
+
+
+# -- losses ------------------------------------------------------------------------------
+
+
+def test_replicas_of_a_lost_node_are_replaced() -> None:
+    cluster = RebalancedCluster("abcd", 16)
+    cluster.wait(2)
+    cluster.fence("b")
+    assert cluster.wait(LOST - 1) == 0
+    assert cluster.rebalancer.facts()["moves_wait_for"] == ""
+    cluster.wait(10)
+    assert cluster.held() == {"a": 16, "c": 16, "d": 16}
+    assert cluster.moved == 12
+    cluster.unfence("b")
+    cluster.wait(10)
+    assert cluster.held() == {"a": 12, "b": 12, "c": 12, "d": 12}
+
+
+def test_a_node_that_returns_in_time_keeps_its_replicas() -> None:
+    cluster = RebalancedCluster("abcd", 16)
+    cluster.fence("b")
+    cluster.wait(LOST - 1)
+    cluster.register("b", 2)
+    assert cluster.wait(LOST + 10) == 0
+
+
+def test_replicas_that_commits_need_are_replaced_soon() -> None:
+    cluster = RebalancedCluster("abc", 16, factor=2)
+    cluster.fence("b")
+    assert cluster.wait(URGENT - 1) == 0
+    cluster.wait(2)
+    assert cluster.held() == {"a": 16, "c": 16}
+    assert cluster.moving() == 0
+
+
+def test_a_lost_node_keeps_its_replicas_where_no_other_node_can_replace_it() -> None:
+    cluster = RebalancedCluster("abc", 16)
+    cluster.fence("b")
+    assert cluster.wait(LOST + 10) == 0
+    assert cluster.held() == {"a": 16, "b": 16, "c": 16}
+    cluster.join("d")
+    cluster.wait(10)
+    assert cluster.held() == {"a": 16, "c": 16, "d": 16}
+
+
+def test_a_lost_node_that_kept_replicas_is_removed_when_an_operator_gives_it_up() -> None:
+    cluster = RebalancedCluster("abc", 16)
+    cluster.fence("b")
+    cluster.wait(LOST + 10)
+    cluster.do(commands.SET_WEIGHT, "b", 0, True)
+    cluster.wait(10)
+    assert (cluster.held(), cluster.moving()) == ({"a": 16, "c": 16}, 0)
+
+
+def test_a_drain_that_needs_a_lost_node_names_it_until_an_operator_gives_it_up() -> None:
+    cluster = RebalancedCluster("abc", 16)
+    cluster.fence("b")
+    cluster.wait(LOST + 10)
+    cluster.do(commands.SET_WEIGHT, "c", 0, True)
+    cluster.wait(10)
+    assert cluster.moving() == 16, "one replica is no majority of two"
+    assert cluster.rebalancer.facts()["moves_wait_for"] == "b is fenced"
+    cluster.do(commands.SET_WEIGHT, "b", 0, True)
+    cluster.wait(10)
+    assert (cluster.held(), cluster.moving()) == ({"a": 16}, 0)
+    assert cluster.rebalancer.facts()["moves_wait_for"] == ""
+
+
+def test_no_plan_begins_while_a_node_may_return() -> None:
+    cluster = RebalancedCluster("abc", 16)
+    cluster.wait(2)
+    cluster.fence("b")
+    cluster.join("d")
+    assert cluster.wait(LOST - 1) == 0
+    assert cluster.rebalancer.facts()["moves_wait_for"] == "b is fenced, and may return"
+    cluster.wait(10)
+    assert cluster.held() == {"a": 16, "c": 16, "d": 16}
+    assert cluster.moved == 16
+
+
+def test_a_lost_new_node_is_replaced() -> None:
+    cluster = RebalancedCluster("abcd", 16)
+    cluster.wait(2)
+    cluster.slow = "e"
+    cluster.join("e")
+    cluster.wait(5)
+    assert cluster.moving() > 0
+    cluster.fence("e")
+    cluster.wait(LOST + 5)
+    assert cluster.moving() == 0
+    assert cluster.held() == {"a": 12, "b": 12, "c": 12, "d": 12}
+
+
+def test_a_new_replica_that_commits_need_stays_until_others_are_in_sync() -> None:
+    cluster = RebalancedCluster("abc", 1)
+    cluster.wait(2)
+    cluster.slow = "ef"
+    cluster.join("d")
+    cluster.join("e")
+    cluster.do(commands.SET_REPLICATION_FACTOR, 5)
+    cluster.wait(5)
+    assert {*cluster.row(0).adding} == {"d", "e"}
+    for name in "bce":
+        cluster.fence(name)
+    cluster.do(commands.SET_WEIGHT, "d", 0, True)
+    cluster.join("f")
+    cluster.skip(LOST)
+    cluster.wait(5)
+    assert cluster.shown(0).endswith("isr ad elr -")
+    assert {*cluster.row(0).adding} == {"d", "f"}, "e is lost and had no replica"
+    cluster.slow = ""
+    for name in "bc":
+        cluster.unfence(name)
+    cluster.wait(10)
+    assert (cluster.held(), cluster.moving()) == ({"a": 1, "b": 1, "c": 1, "f": 1}, 0)
+
+
+# -- drains, weights, numbers ------------------------------------------------------------
+
+
+def test_a_drained_node_loses_its_replicas_at_once_and_its_leaderships_last() -> None:
+    cluster = RebalancedCluster("abcd", 16)
+    cluster.wait(2)
+    cluster.slow = "abcd"
+    led = cluster.led()["b"]
+    cluster.do(commands.SET_WEIGHT, "b", 0, False)
+    assert cluster.wait(0.3) == 1
+    assert cluster.led()["b"] == led, "its successors have no replica yet"
+    cluster.slow = ""
+    cluster.wait(2)
+    assert cluster.held() == {"a": 16, "c": 16, "d": 16}
+    assert "b" not in cluster.led()
+    cluster.do(commands.SET_WEIGHT, "b", -1, False)
+    cluster.wait(10)
+    assert cluster.held() == {"a": 12, "b": 12, "c": 12, "d": 12}
+
+
+def test_another_replication_factor_applies_to_all_partitions() -> None:
+    cluster = RebalancedCluster("abcd", 16)
+    cluster.wait(2)
+    for factor in (2, 4, 3):
+        cluster.do(commands.SET_REPLICATION_FACTOR, factor)
+        cluster.wait(5)
+        assert set(cluster.held().values()) == {4 * factor}
+
+
+def test_leaderships_follow_the_weights() -> None:
+    cluster = RebalancedCluster("abc", 64)
+    cluster.do(commands.SET_WEIGHT, "b", 2, False)
+    cluster.do(commands.SET_WEIGHT, "c", 5, False)
+    cluster.wait(100)
+    assert cluster.led() == {"a": 8, "b": 16, "c": 40}
+
+
+def test_a_replica_that_repeatedly_leaves_the_isr_does_not_delay_the_balance() -> None:
+    cluster = RebalancedCluster("abc", 16)
+    cluster.fence("b")
+    cluster.unfence("b")
+    assert "b" not in cluster.led()
+    for _ in range(20):
+        row = cluster.row(0)
+        cluster.alter(0, "".join(member.name for member in row.in_sync if member.name != "b"), cluster.index)
+        cluster.wait(0.5)
+    assert sorted(cluster.led().values()) == [5, 5, 6]
+
+
+# -- limits ------------------------------------------------------------------------------
+
+
+def receiving(cluster: RebalancedCluster) -> Counter[str]:
+    return Counter(name for row in cluster.table.partitions for name in row.adding)
+
+
+def test_64_partitions_move_to_one_node_at_a_time() -> None:
+    cluster = RebalancedCluster("abc", 256)
+    cluster.wait(2)
+    cluster.slow = "d"
+    cluster.join("d")
+    cluster.wait(10)
+    assert receiving(cluster) == {"d": 64}
+    assert cluster.rebalancer.facts() == {"moves_planned": 128, "moves_under_way": 64, "moves_wait_for": ""}
+
+
+def test_256_partitions_move_at_a_time() -> None:
+    cluster = RebalancedCluster("abc", 512, factor=1)
+    cluster.wait(2)
+    cluster.slow = "defghi"
+    for name in cluster.slow:
+        cluster.join(name)
+    cluster.wait(10)
+    assert cluster.moving() == 256
+    assert max(receiving(cluster).values()) <= 64
+    for name in cluster.slow:
+        cluster.fence(name)
+    cluster.skip(LOST)
+    cluster.wait(5)
+    assert cluster.moving() == 0, "the limit does not apply to partitions that already move"
+
+
+def test_partitions_with_the_fewest_in_sync_replicas_move_first() -> None:
+    cluster = RebalancedCluster("abcd", 512)
+    cluster.wait(2)
+    cluster.fence("b")
+    repaired = [number for number, row in enumerate(cluster.table.partitions) if "b" in row.assigned]
+    weakest = repaired[-5:]
+    cluster.skip(LOST - 1)
+    cluster.slow = "acd"
+    for number in weakest:
+        row = cluster.row(number)
+        cluster.alter(number, row.leader or "", cluster.index)
+    cluster.wait(URGENT)
+    moving = [number for number, row in enumerate(cluster.table.partitions) if row.is_moving]
+    assert {*weakest} < {*moving} < {*repaired}
+
+
+def test_a_node_gets_no_more_replicas_than_it_has_room_for() -> None:
+    cluster = RebalancedCluster("abc", 16)
+    cluster.wait(2)
+    cluster.replicas_max = {"d": 0}
+    cluster.join("d")
+    assert cluster.wait(10) == 0
+    assert cluster.rebalancer.facts()["moves_wait_for"] == "d is full"
+    cluster.replicas_max = {"d": 5}
+    cluster.wait(10)
+    assert cluster.held()["d"] == 5
+    assert cluster.rebalancer.facts()["moves_wait_for"] == "d is full"
+    cluster.replicas_max = {}
+    cluster.wait(2)
+    assert cluster.held()["d"] == 12
+
+
+def test_rebalancing_can_be_limited_and_disabled() -> None:
+    cluster = RebalancedCluster("abcd", 16)
+    cluster.do(commands.SET_REBALANCING, REBALANCE_NONE)
+    cluster.fence("b")
+    assert cluster.wait(LOST + 5) == 0
+    assert cluster.rebalancer.facts()["moves_wait_for"] == "rebalancing is disabled"
+    cluster.do(commands.SET_REBALANCING, REBALANCE_REPAIRS)
+    cluster.wait(5)
+    assert cluster.held() == {"a": 16, "c": 16, "d": 16}
+    cluster.unfence("b")
+    assert cluster.wait(10) == 0
+    assert cluster.rebalancer.facts()["moves_wait_for"] == "rebalancing is limited to repairs"
+    cluster.do(commands.SET_REBALANCING, REBALANCE_ALL)
+    cluster.wait(5)
+    assert cluster.held() == {"a": 12, "b": 12, "c": 12, "d": 12}
+
+
+# -- progress ----------------------------------------------------------------------------
+
+
+def test_another_leader_of_the_meta_group_continues() -> None:
+    cluster = RebalancedCluster("abc", 256)
+    cluster.wait(2)
+    cluster.join("d")
+    while cluster.moved < 100:
+        cluster.wait(0.1)
+    cluster.elect()
+    assert cluster.wait(0.8) == 0, "it may not know all decisions yet"
+    cluster.wait(10)
+    assert cluster.moved == 192
+
+
+def test_reassignments_that_take_long_are_logged_once_a_minute() -> None:
+    cluster = RebalancedCluster("abc", 16)
+    cluster.wait(2)
+    cluster.slow = "d"
+    cluster.join("d")
+    cluster.wait(130)
+    slow = "rebalancing: 12 partitions in progress for over 60 s; partition 0: d not in sync"
+    assert [line.partition("partition ")[0] for line in cluster.lines[1:]] == [slow.partition("partition ")[0]] * 2
+
+
+def test_a_rebalancer_that_does_not_lead_is_idle() -> None:
+    cluster = RebalancedCluster("abc", 16)
+    cluster.join("d")
+    cluster.wait(2)
+    cluster.rebalancer.stop()
+    assert cluster.wait(10) == 0
+    assert cluster.rebalancer.facts() == {"moves_planned": 0, "moves_under_way": 0, "moves_wait_for": ""}
+
+
+def test_an_old_replica_of_a_lost_partition_is_kept() -> None:
+    cluster = RebalancedCluster("abcd", 16)
+    number = 5
+    *failing, old = cluster.row(number).replicas
+    cluster.slow = old
+    cluster.alter(number, "".join(failing))
+    for name in failing:
+        cluster.fence(name)
+    for name in failing:
+        cluster.join(name, process=2)
+    assert cluster.row(number).is_lost
+    cluster.do(commands.SET_WEIGHT, old, 0, False)
+    cluster.wait(20)
+    assert cluster.held()[old] == 1, "an operator may elect it"
+    assert cluster.rebalancer.facts()["moves_wait_for"] == f"partition {number} has no leader"

@@ -1,0 +1,28 @@
+"""A node finds its cluster again, although the nodes that it knows have left it."""
+
+from gimmal.wire import peer_messages as messages
+from gimmal.wire.peer_messages import BLANK
+from tests.unit.node.control.test_control_plane import OTHER_CLUSTER, Node, joined, kinds, lone
+
+
+def test_an_unregistered_node_follows_an_invitation() -> None:
+    node = Node("d", seeds=("b:7701",), expect=0)
+    node.take(messages.ClusterInfo(*BLANK, "", ("b:7701",)), cluster=OTHER_CLUSTER)
+    assert {address for address, _ in node.wait(2)} == {"b:7701"}
+    node.take(messages.ClusterInfo(*BLANK, "c:7701", ("c:7701",)), sender="c")
+    assert {address for address, message in node.wait(1) if isinstance(message, messages.MetaRequest)} == {"c:7701"}
+
+
+def test_a_registered_node_ignores_a_late_invitation() -> None:
+    node = joined()
+    node.take(messages.ClusterInfo(*BLANK, "old:7701", ("old:7701",)), sender="c")
+    assert "old:7701" not in {address for address, _ in node.wait(1)}
+
+
+def test_the_leader_invites_a_removed_voter_that_requests_votes() -> None:
+    node = lone()
+    request = messages.VoteRequest(*BLANK, "b:7701", "b/1", node.core.control.meta.voter, 1, True, 0, 0)
+    sent = node.take(request, source=0)
+    assert ("b:7701", messages.ClusterInfo) in zip((address for address, _ in sent), kinds(sent), strict=True)
+    (invitation,) = (message for _, message in sent if isinstance(message, messages.ClusterInfo))
+    assert invitation.leader == node.core.control.lifecycle.me.peer

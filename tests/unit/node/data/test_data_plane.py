@@ -1,0 +1,489 @@
+"""The data plane of a single node: requests and replies."""
+
+import random
+from math import inf
+from typing import Any
+
+import pytest
+
+from gimmal.cluster.table import Table
+from gimmal.errors import RemoteProtocolError
+from gimmal.hashing import key_slot, partition_of
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.plane import DataPlane
+from gimmal.store.keys import record_bytes
+from gimmal.types import Command, Instant
+from gimmal.wire import commands, limits
+from gimmal.wire.codec import decode, frames, pack_value
+from gimmal.wire.messages import (
+    ErrorCode,
+    ErrorReply,
+    FetchTable,
+    Message,
+    Refusal,
+    Reply,
+    Request,
+    Status,
+    TableRows,
+)
+from tests.harness.cluster.tables import StaticNode, static_table
+
+CLUSTER = bytes(range(16))
+PARTITIONS = 4
+TABLE = static_table(CLUSTER, [StaticNode("n1", "h:1", "h:2", "h:3")], PARTITIONS)
+TWO_NODES = static_table(CLUSTER, [StaticNode(name, "h:1", "h:2", "h:3") for name in ("n1", "n2")], PARTITIONS)
+START = Instant(5_000.0, 1_700_000_000_000)
+ONE = pack_value(1)
+NEW = b"\0" * 7 + b"\2"  # version 2: the first entry is the no-op of the epoch
+
+
+def later(seconds: float) -> Instant:
+    return Instant(START.seconds + seconds, START.unix_ms + int(seconds * 1000))
+
+
+def new_core(memory_limits: MemoryLimits | None = None, table: Table = TABLE, name: str = "n1") -> DataPlane:
+    core = DataPlane(name, memory_limits or MemoryLimits(), random.Random(1), START)
+    core.on_lease(inf)
+    row = table.node(name)
+    core.adopt(table, row.incarnation if row else 0, START)
+    return core
+
+
+@pytest.fixture
+def core() -> DataPlane:
+    return new_core()
+
+
+def home(command: Command) -> int:
+    keys = commands.keys_of(command)
+    return partition_of(key_slot(keys[0]), PARTITIONS) if keys else 0
+
+
+def request(*wanted: Command, first: int = 1, **fields: Any) -> Request:
+    """Return a request of a client. `fields` replaces header fields."""
+    message = Request(CLUSTER, 0, 0, 1, 0, 5_000, tuple((first + i, home(c), 0, 0, 0, c) for i, c in enumerate(wanted)))
+    for name, value in fields.items():
+        setattr(message, name, value)
+    return message
+
+
+def execute(core: DataPlane, *wanted: Command, now: Instant = START, peer: bytes = b"peer", **fields: Any) -> list[Any]:
+    """Send commands in one request; return the result or the Refusal of each."""
+    core.receive(peer, request(*wanted, **fields), now)
+    replies: dict[int, Any] = {}
+    for to, reply in core.drain():  # large results have several replies
+        assert to == peer
+        assert isinstance(reply, Reply)
+        replies |= dict(zip(reply.numbers, reply.results, strict=True))
+        replies |= {number: Refusal(refusal) for number, refusal, _ in reply.refusals}
+    assert sorted(replies) == list(range(1, len(wanted) + 1))
+    return [replies[number] for number in range(1, len(wanted) + 1)]
+
+
+def reply_to(core: DataPlane, message: Message, now: Instant = START, peer: bytes = b"peer") -> Message:
+    """Send one message and return the reply."""
+    core.receive(peer, message, now)
+    ((to, back),) = core.drain()
+    assert to == peer
+    assert (back.cluster, back.source, back.destination, back.table_version) == (CLUSTER, core.incarnation, 0, 1)
+    return back
+
+
+def facts(core: DataPlane, now: Instant = START) -> dict[str, Any]:
+    """Return the status at a time, after due work is done."""
+    core.receive(b"monitor", FetchTable(CLUSTER, 0, 0, 1), now)
+    core.drain()
+    return core.facts()
+
+
+def set_(key: bytes, value: bytes = ONE, ttl_ms: int = 0) -> Command:
+    return (commands.SET, key, value, ttl_ms, 0, None)
+
+
+def get(key: bytes) -> Command:
+    return (commands.GET, key)
+
+
+def incr(key: bytes) -> Command:
+    return (commands.INCR, key, 1, 0, 0)
+
+
+# -- requests ----------------------------------------------------------------------------
+
+
+def test_operations_are_executed_in_order(core: DataPlane) -> None:
+    assert execute(core, incr(b"k"), get(b"k"), incr(b"k"), (commands.DELETE, b"k", None), get(b"k")) == [
+        *(1, NEW + ONE, 2, True, None)
+    ]
+
+
+def test_each_command_has_a_result(core: DataPlane) -> None:
+    many = (b"{t}a", b"{t}b")
+    scanned = (commands.SCAN, b"", 0, 0)
+    assert execute(
+        core,
+        (commands.SET_MANY, (many[0], ONE, many[1], ONE), 0),
+        (commands.GET_MANY, (*many, b"{t}c")),
+        (commands.EXISTS, many[0]),
+        (commands.TTL, many[0]),
+        (commands.SET_TTL, many[0], 5_000, None),
+        (commands.TTL, many[0]),
+        (commands.PERSIST, many[0]),
+        (commands.DELETE_MANY, many),
+        scanned,
+    ) == [2, (NEW + ONE, NEW + ONE, None), True, -1, True, 5_000, True, 2, (tuple(range(PARTITIONS)), ())]
+
+
+def test_a_failed_command_is_refused_with_a_text(core: DataPlane) -> None:
+    text, big = pack_value("text"), pack_value(2**63 - 1)
+    assert execute(core, set_(b"k", text), incr(b"k"), set_(b"k", big), incr(b"k"), get(b"k"))[1::2] == [
+        Refusal.NOT_AN_INTEGER,
+        Refusal.INTEGER_OVERFLOW,
+    ]
+    core.receive(b"peer", request(incr(b"k")), START)
+    ((_, reply),) = core.drain()
+    assert isinstance(reply, Reply)
+    assert "64 bits" in reply.refusals[0][2]
+
+
+def test_a_request_without_a_cluster_id_is_served(core: DataPlane) -> None:
+    assert execute(core, incr(b"k"), cluster=b"") == [1]
+
+
+def test_a_request_to_another_incarnation_is_moved(core: DataPlane) -> None:
+    assert execute(core, incr(b"k"), incr(b"k"), destination=core.incarnation + 1) == [Refusal.MOVED] * 2
+    assert execute(core, get(b"k")) == [None]
+    assert execute(core, incr(b"k"), destination=core.incarnation) == [1]
+    assert facts(core)["moved"] == 2
+
+
+def operation_with(command: Command, partition: int | None = None, epoch: int = 0) -> dict[str, Any]:
+    where = home(command) if partition is None else partition
+    return {"operations": ((1, where, epoch, 0, 0, command),)}
+
+
+def test_a_request_with_another_epoch_is_moved(core: DataPlane) -> None:
+    assert execute(core, incr(b"k"), **operation_with(incr(b"k"), epoch=2)) == [Refusal.MOVED]
+    assert execute(core, incr(b"k"), **operation_with(incr(b"k"), epoch=1)) == [1]
+    assert execute(core, incr(b"k"), **operation_with(incr(b"k"), epoch=0)) == [2]
+
+
+@pytest.mark.parametrize("partition", [PARTITIONS, 2**62])
+def test_a_partition_that_does_not_exist_is_moved(core: DataPlane, partition: int) -> None:
+    assert execute(core, get(b"k"), **operation_with(get(b"k"), partition)) == [Refusal.MOVED]
+
+
+def test_a_partition_of_another_node_is_moved() -> None:
+    cores = {name: new_core(table=TWO_NODES, name=name) for name in ("n1", "n2")}
+    for number in range(20):
+        command = incr(b"k%d" % number)
+        leader = TWO_NODES.partitions[home(command)].leader
+        for name, core in cores.items():
+            assert execute(core, command) == [1 if name == leader else Refusal.MOVED]
+    assert {facts(core)["partitions_led"] for core in cores.values()} == {PARTITIONS // 2}
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *(get(b"k"), set_(b"k"), incr(b"k"), (commands.GET_MANY, (b"k",)), (commands.DELETE_MANY, (b"k",))),
+        *((commands.SET_MANY, (b"k", ONE), 0), (commands.TTL, b"k"), (commands.SET_TTL, b"k", 5, None)),
+        *((commands.EXISTS, b"k"), (commands.DELETE, b"k", None), (commands.PERSIST, b"k")),
+    ],
+    ids=lambda command: commands.NAMES[command[0]],
+)
+def test_a_key_of_another_partition_is_invalid(core: DataPlane, command: Command) -> None:
+    elsewhere = (home(command) + 1) % PARTITIONS
+    assert execute(core, command, **operation_with(command, elsewhere)) == [Refusal.INVALID]
+    assert facts(core)["entries"] == 0
+
+
+def test_one_key_of_many_in_another_partition_makes_all_invalid(core: DataPlane) -> None:
+    others = [b"x%d" % number for number in range(50)]
+    stray = next(key for key in others if home(get(key)) != home(get(b"k")))
+    for command in (
+        (commands.SET_MANY, (b"k", ONE, stray, ONE), 0),
+        (commands.GET_MANY, (b"k", stray)),
+        (commands.DELETE_MANY, (b"k", stray)),
+    ):
+        assert execute(core, command) == [Refusal.INVALID]
+    assert facts(core)["entries"] == 0
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        Reply(CLUSTER, 1, 0, 1, 0, (1,), (None,), ()),
+        TableRows(CLUSTER, 1, 0, 9, None),
+        Status(CLUSTER, 1, 0, 1, ()),
+        ErrorReply(CLUSTER, 1, 0, 1, 1, "no, you"),
+    ],
+    ids=lambda message: type(message).__name__,
+)
+def test_an_unexpected_message_gets_a_problem_reply(core: DataPlane, message: Message) -> None:
+    problem = reply_to(core, message)
+    assert isinstance(problem, ErrorReply)
+    assert problem.fault == ErrorCode.UNEXPECTED
+    assert type(message).__name__ in problem.text
+    assert facts(core)["protocol_errors"] == 1
+
+
+def test_a_malformed_frame_gets_a_reply_and_is_logged_once_a_minute(core: DataPlane) -> None:
+    error = RemoteProtocolError("x" * 10_000)
+    logged = []
+    for second in (0, 1, 59, 60, 61):
+        core.reject(b"peer", error, later(second))
+        logged.append(len(core.log_lines()))
+    assert logged == [1, 0, 0, 1, 0]
+    core.reject(b"other", error, later(61))
+    assert [(level, b"other".hex() in text) for level, text in core.log_lines()] == [("warning", True)]
+    problems = core.drain()
+    assert [peer for peer, _ in problems] == [b"peer"] * 5 + [b"other"]
+    for _, problem in problems:
+        assert isinstance(problem, ErrorReply)
+        assert problem.fault == ErrorCode.MALFORMED
+        assert [decode(frame) for _, frame in frames(problem)] == [problem]
+    assert facts(core, later(61))["protocol_errors"] == 6
+
+
+# -- replies -----------------------------------------------------------------------------
+
+
+def test_a_turn_sends_one_reply_to_each_client(core: DataPlane) -> None:
+    for number in range(5):
+        for peer in (b"a", b"b", b"c"):
+            core.receive(peer, request(incr(b"k" + peer), get(b"x"), first=10 * number + 1), START)
+    replies = core.drain()
+    assert [peer for peer, _ in replies] == [b"a", b"b", b"c"]
+    for _, reply in replies:
+        assert isinstance(reply, Reply)
+        assert reply.numbers == (1, 2, 11, 12, 21, 22, 31, 32, 41, 42)
+        assert reply.results == (1, None, 2, None, 3, None, 4, None, 5, None)
+    assert core.drain() == []
+
+
+def test_a_long_reply_with_results_and_refusals_is_split(core: DataPlane) -> None:
+    wanted = [get(b"x%d" % number) for number in range(limits.OPERATIONS_MAX)]
+    for _ in range(8):
+        core.receive(b"peer", request(*wanted, destination=77), START)
+        core.receive(b"peer", request(*wanted), START)
+    parts = [decode(frame) for _, reply in core.drain() for _, frame in frames(reply)]
+    assert all(isinstance(part, Reply) for part in parts)
+    assert sum(len(part.numbers) for part in parts if isinstance(part, Reply)) == 8 * len(wanted)
+    assert sum(len(part.refusals) for part in parts if isinstance(part, Reply)) == 8 * len(wanted)
+
+
+BIG = limits.VALUE_BYTES_MAX
+
+
+def receipt_of(core: DataPlane, *wanted: Command, receipt: int = 0, now: Instant = START) -> tuple[int, bool]:
+    """Return the receipt of the reply, and whether all operations were refused as overload."""
+    core.receive(b"peer", request(*wanted, receipt=receipt), now)
+    ((_, reply),) = core.drain()
+    assert isinstance(reply, Reply)
+    refused = {refusal for _, refusal, _ in reply.refusals}
+    assert refused <= {Refusal.OVERLOADED}
+    return reply.receipt, bool(refused)
+
+
+def fill_up(core: DataPlane) -> int:
+    """Exceed the limit of unread replies of a client; return the last receipt before the refusal."""
+    execute(core, set_(b"big", bytes(BIG)))
+    last = 0
+    for _ in range(limits.UNREAD_REPLY_BYTES_MAX // BIG + 5):
+        receipt, refused = receipt_of(core, get(b"big"))
+        if refused:
+            return last
+        last = receipt
+    raise AssertionError("a client may leave everything unread")
+
+
+def test_a_client_that_does_not_read_is_refused_until_it_does(core: DataPlane) -> None:
+    last = fill_up(core)
+    for guess in (0, 1, last + 2, last ^ 2):
+        assert receipt_of(core, get(b"big"), incr(b"n"), receipt=guess)[1]
+    assert execute(core, get(b"n"), peer=b"other") == [None], (
+        "refused operations are not executed, and others are served"
+    )
+    assert not receipt_of(core, get(b"big"), receipt=last)[1]
+
+
+def test_a_silent_overloaded_client_is_removed(core: DataPlane) -> None:
+    fill_up(core)
+    core.tick(later(60))
+    assert receipt_of(core, get(b"big"), now=later(60))[1]
+    core.tick(later(200))
+    assert not receipt_of(core, get(b"big"), now=later(200))[1]
+
+
+def test_an_overloaded_client_gets_no_table(core: DataPlane) -> None:
+    last = fill_up(core)
+    core.receive(b"peer", FetchTable(CLUSTER, 0, 0, 0), START)
+    assert core.drain() == []
+    receipt_of(core, get(b"n"), receipt=last)
+    assert isinstance(reply_to(core, FetchTable(CLUSTER, 0, 0, 0)), TableRows)
+
+
+def test_a_result_that_exceeds_a_message_is_refused_as_too_large(core: DataPlane) -> None:
+    execute(core, set_(b"{t}a", bytes(BIG)), set_(b"{t}b", bytes(BIG)))
+    assert execute(core, (commands.GET_MANY, (b"{t}a", b"{t}b"))) == [Refusal.TOO_LARGE]
+    assert len(execute(core, (commands.GET_MANY, (b"{t}a",)))[0][0]) == BIG + 8
+
+
+def test_one_request_cannot_exceed_the_limit_of_unread_replies(core: DataPlane) -> None:
+    execute(core, set_(b"big", bytes(BIG)))
+    count = limits.UNREAD_REPLY_BYTES_MAX // BIG
+    results = execute(core, *[get(b"big")] * (3 * count))
+    sent = sum(len(result) for result in results if isinstance(result, bytes))
+    assert sent <= limits.UNREAD_REPLY_BYTES_MAX + 2 * BIG
+
+
+# -- table and status --------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("cluster", "version", "is_sent"),
+    [(b"", 0, True), (b"", 1, True), (CLUSTER, 0, True), (CLUSTER, 1, False), (CLUSTER, 2, False)],
+)
+def test_the_table_is_sent_to_clients_with_an_older_one(
+    core: DataPlane, cluster: bytes, version: int, is_sent: bool
+) -> None:
+    rows = reply_to(core, FetchTable(cluster, 0, 0, version))
+    assert isinstance(rows, TableRows)
+    if is_sent:
+        ((_, frame),) = frames(rows)
+        received = decode(frame)
+        assert isinstance(received, TableRows)
+        assert Table.from_wire(received.table) == TABLE
+    else:
+        assert rows.table is None
+
+
+def test_each_key_of_a_get_is_a_hit_or_a_miss(core: DataPlane) -> None:
+    many = (commands.GET_MANY, (b"{k}1", b"{k}2", b"{k}3"))
+    execute(core, set_(b"{k}1"), get(b"{k}1"), get(b"{k}2"), many, (commands.EXISTS, b"{k}1"))
+    assert (facts(core)["hits"], facts(core)["misses"]) == (2, 3)
+
+
+def test_the_status_has_all_facts(core: DataPlane) -> None:
+    execute(core, set_(b"k"), set_(b"l", ttl_ms=500), get(b"k"))
+    status = facts(core, later(7.9))
+    assert status.pop("memory_bytes") > 2 * record_bytes(b"k", NEW + ONE)
+    assert status.pop("log_bytes") > 0
+    assert status.pop("unread_bytes") > 0
+    counts = {"partitions_led": PARTITIONS, "partitions_held": PARTITIONS, "entries": 2, "operations": 3, "requests": 1}
+    assert status == {
+        **counts,
+        **dict.fromkeys(("moved", "reads_confirmed", "protocol_errors", "expired", "evicted"), 0),
+        **dict.fromkeys(("partitions_under_replicated", "uncommitted_bytes", "snapshots_sent", "snapshots_taken"), 0),
+        **dict.fromkeys(("replicas_filling", "replicas_to_send", "bytes_to_send", "snapshot_bytes_sent"), 0),
+        "replicas_max": limits.PARTITIONS_MAX,
+        "hits": 1,
+        **dict.fromkeys(("misses", "consumes_waiting"), 0),
+        **dict.fromkeys(("max_memory_bytes", "subscriptions", "slow_subscribers", "consume_bytes", "delayed_bytes"), 0),
+    }
+
+
+# -- expiry ------------------------------------------------------------------------------
+
+
+def test_keys_expire_without_being_read(core: DataPlane) -> None:
+    execute(core, set_(b"k", ttl_ms=100), set_(b"l", ttl_ms=200), set_(b"m"))
+    core.tick(later(0.099))
+    assert facts(core, later(0.099))["entries"] == 3
+    core.tick(later(0.1))
+    status = facts(core, later(0.1))
+    assert (status["entries"], status["expired"]) == (2, 1)
+    core.tick(later(1))
+    assert facts(core, later(1))["entries"] == 1
+    assert facts(core, later(1))["memory_bytes"] == record_bytes(b"m", NEW + ONE)
+    assert core.next_deadline() == inf
+
+
+@pytest.mark.parametrize(
+    ("command", "result"),
+    [
+        (get(b"k"), None),
+        ((commands.EXISTS, b"k"), False),
+        ((commands.TTL, b"k"), -2),
+        ((commands.GET_MANY, (b"k", b"k")), (None, None)),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+def test_reading_an_expired_key_expires_it_first(core: DataPlane, command: Command, result: object) -> None:
+    execute(core, set_(b"k", ttl_ms=100))
+    assert execute(core, command, now=later(0.099)) != [result]
+    assert execute(core, command, now=later(0.1)) == [result]
+    status = facts(core, later(0.1))
+    assert (status["expired"], status["entries"]) == (1, 0)
+    core.tick(later(5))
+    assert facts(core, later(5))["expired"] == 1, "the timer finds no expired key"
+
+
+def test_a_scan_omits_expired_keys(core: DataPlane) -> None:
+    execute(core, set_(b"k", ttl_ms=100))
+    scan = operation_with((commands.SCAN, b"", 0, 0), home(get(b"k")))
+    assert execute(core, get(b"k"), now=later(0.099), **scan)[0][1][0][3] == (b"k",)
+    assert execute(core, get(b"k"), now=later(0.1), **scan)[0][1] == ()
+
+
+def test_the_deadline_is_the_next_expiry_or_a_second(core: DataPlane) -> None:
+    assert core.next_deadline() == inf
+    execute(core, set_(b"far", ttl_ms=3_600_000))
+    assert core.next_deadline() == START.seconds + 1
+    execute(core, set_(b"near", ttl_ms=250))
+    assert core.next_deadline() == START.seconds + 0.25
+    core.tick(later(0.1))
+    assert core.next_deadline() == pytest.approx(START.seconds + 0.25)
+    core.tick(later(0.25))
+    assert core.next_deadline() == START.seconds + 1.25
+
+
+def test_many_expiries_are_spread_over_turns(core: DataPlane) -> None:
+    execute(core, *[set_(b"k%d" % number, ttl_ms=10) for number in range(1_200)])
+    left = []
+    while (deadline := core.next_deadline()) < inf:
+        assert deadline <= START.seconds + 1
+        core.tick(later(1))
+        left.append(facts(core, later(1))["entries"])
+    assert left == sorted(left, reverse=True)
+    assert len(left) > 1
+    assert (left[-1], facts(core, later(1))["expired"]) == (0, 1_200)
+
+
+def test_reads_and_writes_expire_the_same_keys_if_the_clock_goes_back(core: DataPlane) -> None:
+    execute(core, set_(b"{t}k", ttl_ms=100))
+    execute(core, set_(b"{t}other"), now=later(1))
+    back = Instant(START.seconds + 2, START.unix_ms)
+    seen, created = execute(core, get(b"{t}k"), (commands.SET, b"{t}k", ONE, 0, commands.NX, None), now=back)
+    assert (seen is None) is created
+
+
+# -- memory ------------------------------------------------------------------------------
+
+
+def test_lru_evicts_the_oldest_key_of_all_partitions() -> None:
+    core = new_core(MemoryLimits(max_entries=4, policy="lru"))
+    names = [b"k%d" % number for number in range(5)]
+    assert len({home(get(name)) for name in names}) > 1
+    execute(core, *map(set_, names[:4]))
+    execute(core, get(names[0]))
+    assert execute(core, set_(names[4])) == [True]
+    assert [name for name in names if execute(core, (commands.EXISTS, name)) == [True]] == [
+        *(names[0], names[2], names[3], names[4])
+    ]
+    status = facts(core)
+    assert (status["entries"], status["evicted"], status["expired"]) == (4, 1, 0)
+
+
+def test_a_write_refused_for_memory_changes_nothing() -> None:
+    core = new_core(MemoryLimits(max_entries=2))
+    execute(core, set_(b"a"), set_(b"b"))
+    before = facts(core)
+    assert execute(core, set_(b"c"), incr(b"c"), get(b"c"), get(b"a"))[:3] == [
+        *(Refusal.OUT_OF_MEMORY, Refusal.OUT_OF_MEMORY, None)
+    ]
+    after = facts(core)
+    assert (after["entries"], after["memory_bytes"], after["evicted"]) == (2, before["memory_bytes"], 0)
+    execute(core, (commands.DELETE, b"a", None))
+    assert execute(core, set_(b"c")) == [True]

@@ -1,0 +1,55 @@
+"""Nodes without room for more replicas, and how they are reported to the leader of the meta group."""
+
+from typing import Any
+
+import pytest
+
+from gimmal.hashing import key_slot, partition_of
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.wire import messages as client_messages
+from gimmal.wire import peer_messages as messages
+from gimmal.wire.codec import pack_value
+from gimmal.wire.limits import PARTITIONS_MAX
+from tests.harness.cluster.data_planes import DataPlanes
+from tests.unit.cluster.meta.test_lease_grants import Leader
+from tests.unit.node.control.test_control_plane import Node
+from tests.unit.node.data.test_data_plane import set_
+
+
+@pytest.mark.parametrize(
+    ("limits", "replicas_max"),
+    [
+        (MemoryLimits(), PARTITIONS_MAX),
+        (MemoryLimits(max_entries=20), 8),
+        (MemoryLimits(max_entries=9), 3),
+        (MemoryLimits(max_memory_bytes=10_000), 3),
+        (MemoryLimits(max_entries=9, policy="lru"), PARTITIONS_MAX),
+        (MemoryLimits(max_memory_bytes=10_000, policy="lru"), PARTITIONS_MAX),
+    ],
+)
+def test_a_node_has_room_for_replicas_up_to_90_percent_of_a_limit(limits: MemoryLimits, replicas_max: int) -> None:
+    planes = DataPlanes(memory=limits)
+    planes.run(0.1)
+    planes.call("n1", *(set_(b"%d" % number, pack_value(bytes(900))) for number in range(9)))
+    planes.run(0.1)
+    found = [planes[name].facts()["replicas_max"] for name in ("n1", "n2")]
+    assert found == [replicas_max, replicas_max], "the limits count all replicas"
+
+
+def test_the_leader_of_the_meta_group_knows_the_room_of_all_nodes() -> None:
+    leader = Leader()
+    for name, replicas_max in (("d", 5), ("c", 7), ("d", 4)):
+        leader.take(messages.Heartbeat(*messages.BLANK, 1, replicas_max=replicas_max), sender=name)
+    assert leader.meta.replicas_max == {"c": 7, "d": 4}
+
+
+def test_a_node_reports_itself() -> None:
+    node = Node(memory_limits=MemoryLimits(max_entries=1))
+    node.wait(2)
+    assert node.core.control.meta.replicas_max == {"a": PARTITIONS_MAX}
+    operation: Any = (1, partition_of(key_slot(b"k"), 8), 0, 0, 0, set_(b"k"))
+    node.core.receive(b"client", client_messages.Request(b"", 0, 0, 0, 0, 1_000, (operation,)), node.instant)
+    node.turn()
+    assert node.facts()["entries"] == 1
+    node.wait(2)
+    assert node.core.control.meta.replicas_max == {"a": 7}, "of 8 partitions"

@@ -1,0 +1,87 @@
+"""A node keeps few frozen states for clients that make a backup, and not for long."""
+
+from typing import Any
+
+import pytest
+
+from gimmal.node.data import scans as state_readers
+from gimmal.node.data.scans import KEPT_S, READERS_MAX, StateReaders
+from gimmal.replication.replica import Replica
+from gimmal.store.engine import Engine
+from gimmal.store.footprint import Footprint
+from gimmal.store.keys import Refused
+from gimmal.types import Incarnation
+from gimmal.wire import commands
+from gimmal.wire.messages import Refusal
+from tests.harness.cluster.data_planes import DataPlanes
+
+
+@pytest.fixture(autouse=True)
+def _small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_readers, "CHUNK_ITEMS", 1)
+
+
+def replica_of(keys: int) -> Replica:
+    replica = Replica(0, Incarnation("n1", 1), Engine(Footprint()))
+    for seq in range(1, keys + 1):
+        replica.engine.apply(seq, (1, 5, 0, 0, 0, (commands.SET, b"%d" % seq, b"\1", 0, 0, None)))
+    replica.commit = keys
+    return replica
+
+
+def read(readers: StateReaders, replica: Replica, index: int, reader: int = 1, now_s: float = 0.0) -> Any:
+    return readers.read(replica, (commands.READ_STATE, reader, index), now_s)
+
+
+def test_a_state_is_read_as_it_was_at_the_first_chunk() -> None:
+    readers, replica = StateReaders(), replica_of(2)
+    first = read(readers, replica, 0)
+    replica.engine.apply(3, (1, 5, 0, 0, 0, (commands.DELETE, b"1", None)))
+    replica.commit = 3
+    assert read(readers, replica, 0) == first, "a request is repeated if its reply was lost"
+    second = read(readers, replica, 1)
+    assert b"1" in second[2]
+    assert read(readers, replica, 1) == second
+    third = read(readers, replica, 2)
+    assert [is_last for _, is_last, _ in (first, second, third)] == [False, False, True]
+    assert {number for number, _, _ in (first, second, third)} == {2}
+    assert read(readers, replica, 3) is None
+
+
+def test_a_client_begins_again_where_its_state_is_not_known() -> None:
+    readers, replica, other = StateReaders(), replica_of(3), replica_of(3)
+    assert read(readers, replica, 1) is None
+    assert read(readers, replica, 0)
+    assert read(readers, replica, 2) is None, "a chunk was left out"
+    assert read(readers, other, 1) is None
+    assert read(readers, other, 0), "a reader has one state at a time"
+    assert read(readers, replica, 1) is None
+
+
+def test_states_are_limited_and_expire() -> None:
+    readers, replica = StateReaders(), replica_of(3)
+    for reader in range(1, READERS_MAX + 1):
+        assert read(readers, replica, 0, reader)
+    refused = read(readers, replica, 0, READERS_MAX + 1)
+    assert isinstance(refused, Refused)
+    assert refused.refusal == Refusal.OVERLOADED
+    assert read(readers, replica, 1, reader=1, now_s=KEPT_S / 2)
+    readers.tick(KEPT_S)
+    assert read(readers, replica, 2, reader=1, now_s=KEPT_S), "it is in use"
+    assert read(readers, replica, 0, READERS_MAX + 1)
+    assert read(readers, replica, 1, reader=2) is None
+
+
+def test_only_a_leader_that_knows_that_it_leads_sends_its_state() -> None:
+    planes = DataPlanes()
+    planes.call("n1", (commands.SET, b"key", b"\1", 0, 0, None))
+    request = commands.READ_STATE, 1, 0
+    assert planes.call("n2", request) == [Refusal.MOVED]
+    ((number, is_last, _),) = planes.call("n1", request, epoch=1)
+    assert number > 0
+    assert not is_last or number
+    planes["n1"].on_lease(0.0)
+    ((_, _, chunk),) = planes.call("n1", request, epoch=1)
+    assert chunk, "its followers have confirmed it"
+    planes.cuts = {"n1"}
+    assert planes.call("n1", request, epoch=1) == ["nothing"]

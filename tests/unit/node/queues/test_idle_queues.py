@@ -1,0 +1,91 @@
+"""Queues with an idle TTL, and deleted state that is freed in steps."""
+
+import itertools
+
+import pytest
+
+from gimmal.store import footprint as deleted
+from gimmal.store.queues import Settings
+from gimmal.wire import queue_commands as q
+from gimmal.wire.messages import Refusal
+from tests.harness.cluster.replicated_queue import ANNA, NOTHING, SHARD, ReplicatedQueue
+
+
+@pytest.fixture
+def queue() -> ReplicatedQueue:
+    return ReplicatedQueue(idle_ttl_ms=10_000)
+
+
+def settings(**given: int) -> tuple[int | None, ...]:
+    return tuple(given.get(name) for name in Settings._fields)
+
+
+def is_there(queue: ReplicatedQueue) -> bool:
+    return bool(queue.call(q.DESCRIBE) != Refusal.NO_QUEUE)
+
+
+def test_an_idle_queue_is_deleted_with_its_messages(queue: ReplicatedQueue) -> None:
+    queue.wait(8.0)
+    queue.produce(b"one")
+    queue.wait(9.0)
+    assert is_there(queue)
+    queue.wait(3.0)
+    assert not is_there(queue), "reading its statistics is no use"
+
+
+def test_a_queue_is_in_use_while_a_consumer_waits_or_has_messages(queue: ReplicatedQueue) -> None:
+    waiting = queue.consume(wait_ms=30_000)
+    queue.wait(25.0, ANNA)
+    queue.produce(b"one")
+    assert queue.got(waiting) == [b"one"]
+    queue.wait(25.0, ANNA)
+    assert is_there(queue)
+    queue.call(q.ACK, b"default", ANNA, queue.deliveries(waiting))
+    queue.wait(9.0, ANNA)
+    assert is_there(queue)
+    queue.wait(3.0, ANNA)
+    assert not is_there(queue)
+
+
+def test_a_new_leader_gives_a_queue_the_full_time(queue: ReplicatedQueue) -> None:
+    queue.wait(8.0)
+    queue.elect("n2")
+    queue.wait(9.0)
+    assert is_there(queue)
+    queue.wait(3.0)
+    assert not is_there(queue)
+
+
+def test_an_idle_ttl_can_be_changed(queue: ReplicatedQueue) -> None:
+    assert queue.call(q.UPDATE, settings(idle_ttl_ms=0))[6] == 0
+    queue.wait(30.0)
+    assert is_there(queue)
+    assert queue.call(q.UPDATE, settings(idle_ttl_ms=2_000))[6] == 2_000
+    queue.wait(4.0)
+    assert not is_there(queue)
+
+
+def test_a_queue_with_an_idle_ttl_has_one_shard(queue: ReplicatedQueue) -> None:
+    assert queue.call(q.DECLARE, settings(shards=2)) == Refusal.SETTINGS_MISMATCH
+    queue.wait(12.0)
+    assert queue.call(q.DECLARE, settings(shards=2, idle_ttl_ms=1_000)) == Refusal.INVALID
+
+
+@pytest.mark.parametrize("code", [q.DELETE_QUEUE, q.DELETE_GROUP, q.PURGE])
+def test_deleted_messages_are_freed_over_several_turns(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+    queue = ReplicatedQueue("n1")
+    for _ in range(20):
+        queue.produce(*[b"x"] * 100)
+    manager = queue.planes["n1"].serving.replica_manager
+    monkeypatch.setattr(deleted.Deleted.free, "__defaults__", (300,))
+    full = manager.footprint.size_bytes
+    queue.planes.send("n1", (code, SHARD) if code == q.DELETE_QUEUE else (code, SHARD, b"default"))
+    sizes = [full]
+    while manager.freeing:
+        queue.planes["n1"].tick(queue.planes.instant())
+        queue.planes["n1"].drain_for_nodes(queue.planes.instant())
+        sizes.append(manager.footprint.size_bytes)
+    assert len(sizes) > 6
+    assert all(0 <= before - after <= 300 * 400 for before, after in itertools.pairwise(sizes))
+    assert sizes[-1] < 5_000
+    assert queue.got(queue.consume()) in (NOTHING, [], Refusal.NO_QUEUE, Refusal.NO_GROUP)

@@ -1,0 +1,75 @@
+"""The memory that clients use on a node has a limit for each client and for all, and a reserve for small clients."""
+
+import sys
+
+from gimmal.node.clients import PeerMemory, Usage
+from gimmal.store.queues import Settings
+from gimmal.store.sessions import window_of
+from gimmal.wire import commands, limits, queue_commands
+from gimmal.wire.messages import Refusal, Reply, Request
+from tests.unit.node.data.test_data_plane import CLUSTER, START, execute, home, new_core, request
+
+
+def test_a_client_has_a_limit_and_a_reserve_when_all_use_too_much() -> None:
+    usage = Usage(client_bytes_max=100, total_bytes_max=250, reserve_bytes=10)
+    usage.add(b"a", 100)
+    assert not usage.is_exceeded_by(b"a")
+    usage.add(b"a", 1)
+    assert usage.is_exceeded_by(b"a")
+    assert not usage.is_exceeded_by(b"b")
+    usage.add(b"b", 10)
+    usage.add(b"c", 100)
+    usage.add(b"d", 100)
+    assert [usage.is_exceeded_by(peer) for peer in (b"a", b"b", b"c", b"new")] == [True, False, True, False]
+    usage.add(b"b", 1)
+    assert usage.is_exceeded_by(b"b")
+    for peer, size_bytes in ((b"a", 101), (b"b", 11), (b"c", 100), (b"d", 100)):
+        usage.subtract(peer, size_bytes)
+    assert usage.size_bytes == 0
+    assert not usage._by_peer, "clients that use nothing take no memory"
+
+
+def test_one_client_cannot_use_up_all_waiting_consume_requests() -> None:
+    core = new_core()
+    execute(core, (queue_commands.DECLARE, b"q", (None,) * len(Settings._fields)))
+    partition = home((commands.GET, b"q"))
+
+    def consume(peer: bytes, count: int) -> int:
+        """Send consume requests that wait; return how many were refused."""
+        start = queue_commands.CONSUME, b"q", b"default", (peer * 16, b"w")
+        operations = tuple(
+            (number, partition, 0, 0, 0, (*start, number, (1, 60_000, 0))) for number in range(1, count + 1)
+        )
+        core.receive(peer, Request(CLUSTER, 0, 0, 0, 0, 60_000, operations), START)
+        replies = [reply for _, reply in core.drain() if isinstance(reply, Reply)]
+        refusals = [refusal for reply in replies for _, refusal, _ in reply.refusals]
+        assert set(refusals) <= {Refusal.OVERLOADED}
+        return len(refusals)
+
+    most = limits.CONSUMES_BYTES_MAX // 1_024 + 1
+    assert consume(b"a", 2 * most) == most
+    assert core.facts()["consume_bytes"] == most * 1_024
+    assert consume(b"b", 100) == 0
+    core.adopt(None, 0, START)
+    assert core.facts()["consume_bytes"] == 0
+    assert PeerMemory().facts().keys() <= core.facts().keys()
+
+
+def test_one_client_cannot_use_up_all_sessions() -> None:
+    core = new_core()
+    core.receive(b"victim", request((commands.OPEN_SESSION,)), START)
+    ((_, reply),) = core.drain()
+    assert isinstance(reply, Reply)
+    (victim,) = reply.results
+    windows = core.serving.served[0].engine.sessions.write_sessions
+    for _ in range(30):
+        execute(core, *[(commands.OPEN_SESSION,)] * 500)
+        assert len(windows) <= limits.SESSIONS_PER_CLIENT_MAX + 1
+    assert victim in windows
+
+
+def test_a_long_reply_takes_as_much_memory_as_is_counted() -> None:
+    window = window_of(0, 1, 0, {1: tuple(range(10**12, 10**12 + 1_000)), 2: (1, 2), 3: "text"})
+    assert sum(map(sys.getsizeof, window.replies.values())) < 9 * 1_000 + 300
+    assert window.copy().replies == window.replies
+    assert window.live_replies() == {1: tuple(range(10**12, 10**12 + 1_000)), 2: (1, 2), 3: "text"}

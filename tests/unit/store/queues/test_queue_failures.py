@@ -1,0 +1,60 @@
+"""When a message becomes a dead letter: failures and lost consumers have a limit each."""
+
+import pytest
+
+from tests.unit.store.queues.queue_partition import ADA, DONE, QueuePartition
+
+
+def fail(queue: QueuePartition, cause: str) -> None:
+    """Deliver the first message, and let its handler fail."""
+    queue.now_ms += 400_000
+    assert queue.grant() == [1]
+    if cause == "nack":
+        assert queue.nack(1) == [DONE]
+    elif cause == "lease":
+        assert queue.lease_end(1) == 1
+    else:
+        assert queue.vanish(ADA, is_counted=True) == 1
+
+
+@pytest.mark.parametrize("last", ["nack", "lease"])
+def test_lost_consumers_use_up_no_retries(last: str) -> None:
+    queue = QueuePartition()
+    queue.produce(b"a")
+    for cause in ("vanished", "nack", "vanished", "vanished", "lease", "vanished"):
+        fail(queue, cause)
+    assert queue.letters() == ()
+    fail(queue, last)
+    ((_, _, _, attempts, retries, failures),) = queue.letters()
+    assert (attempts, retries) == (7, 3)
+    assert [cause for _, cause, _, _ in failures][-2:] == ["vanished", last]
+
+
+def test_a_message_that_repeatedly_loses_its_consumers_becomes_a_dead_letter() -> None:
+    queue = QueuePartition()
+    queue.produce(b"poison")
+    fail(queue, "nack")
+    for _ in range(9):
+        fail(queue, "vanished")
+    assert queue.letters() == ()
+    fail(queue, "vanished")
+    assert len(queue.letters()) == 1
+
+
+@pytest.mark.parametrize(("retries", "lost", "cause"), [(0, 5, "nack"), (5, 0, "vanished"), (1, 9, "lease")])
+def test_both_limits_are_settings(retries: int, lost: int, cause: str) -> None:
+    queue = QueuePartition(retries, None, None, None, None, None, None, lost)
+    queue.produce(b"a")
+    fail(queue, cause)
+    assert len(queue.letters()) == 1
+
+
+def test_a_redriven_message_starts_with_both_limits_again() -> None:
+    queue = QueuePartition(2, None, None, None, None, None, None, 2)
+    queue.produce(b"a")
+    for _ in range(2):
+        fail(queue, "vanished")
+        fail(queue, "nack")
+        fail(queue, "vanished")
+        assert queue.redrive() == 1
+    assert queue.letters() == ()
