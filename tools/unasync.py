@@ -1,4 +1,4 @@
-"""Writes the queue, the lock and the calls on keys for threads from those for asyncio, without `async` and `await`.
+"""Writes the operations, the queue and the lock for threads from those for asyncio, without `async` and `await`.
 
 Run `make unasync` after each change of one of `SOURCES`. `make check` fails if a generated file is not up to date.
 """
@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 CLIENT = Path(__file__).resolve().parent.parent / "gimmal" / "client"
-SOURCES = tuple(CLIENT / "aio" / name for name in ("keys.py", "lock.py", "queue.py"))
+SOURCES = tuple(CLIENT / "aio" / name for name in ("keys.py", "lock.py", "operations.py", "queue.py"))
 
 HEADER = "# Generated from aio/{name} by `make unasync`. Change that file, not this one.\n"
 REPLACEMENTS = (

@@ -109,14 +109,17 @@ def error_text(error: BaseException) -> str:
 
 def settings_of(
     queue_name: QueueName,
-    counts: tuple[int | None, int | None, int | None],
-    times: tuple[float | None, float | None, float | None],
+    *,
+    max_retries: int | None = None,
+    lease: float | None = None,
+    backoff: float | None = None,
+    backoff_max: float | None = None,
+    shards: int | None = None,
+    max_length: int | None = None,
     idle_ttl: float | None = None,
     max_lost_consumers: int | None = None,
 ) -> Settings:
-    """Return the settings for (max_retries, shards, max_length) and (lease, backoff, backoff_max) in seconds."""
-    max_retries, shards, max_length = counts
-    lease, backoff, backoff_max = times
+    """Return the settings for the arguments of `Client.queue`, whose times are in seconds."""
     if idle_ttl and shards not in (None, 1):
         raise InvalidArgument(f"queue {name_text(queue_name.name)!r} needs shards=1: it has an idle_ttl")
     if queue_name.is_tagged and shards not in (None, 1):
@@ -134,7 +137,7 @@ def settings_of(
         None
         if max_lost_consumers is None
         else count_of("max_lost_consumers", max_lost_consumers, limits.RETRIES_MAX, least=0),
-        None,
+        None,  # the version of the settings, which the shard counts
     )
 
 

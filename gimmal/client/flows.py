@@ -1,10 +1,13 @@
-"""Operations of several calls, as plans that both clients carry out in the same way.
+"""Operations of several calls, as flows that both clients run in the same way.
 
-A plan is a generator without I/O. It yields a `Call` and receives its outcome, or the error is thrown in. It yields a
+A flow is a generator without I/O. It yields a `Call` and receives its outcome, or the error is thrown in. It yields a
 `BackgroundStep` for a call whose reply it does not need. Its return value is the result of the operation.
 
-A plan also receives interrupts and cancellations as errors. It may answer an error with a last `BackgroundStep`, for
+A flow also receives interrupts and cancellations as errors. It may answer an error with a last `BackgroundStep`, for
 example to cancel a consume request at the node.
+
+The body of a generator runs from its first step on. Before that step the client checks that it is open, and connects
+again after a fork. So a flow may read `QueueShards.deliveries`; the function that creates the flow must not.
 """
 
 import time
@@ -12,7 +15,6 @@ from collections.abc import Callable, Generator
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from gimmal.client.core.calls import Call
-from gimmal.client.deliveries import Deliveries
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError
 
@@ -23,9 +25,9 @@ _LEAST_TIMEOUT_S: Final = 0.001
 
 
 class BackgroundStep(NamedTuple):
-    """A call whose reply the plan does not need; it is retried for `ASIDE_TIMEOUT_S`.
+    """A call whose reply the flow does not need; it is retried for `ASIDE_TIMEOUT_S`.
 
-    `ended` is an earlier call of the plan: the client stops waiting for its replies.
+    `ended` is an earlier call of the flow: the client stops waiting for its replies.
     """
 
     call: Call[Any]
@@ -34,12 +36,9 @@ class BackgroundStep(NamedTuple):
 
 Flow: TypeAlias = Generator[Call[Any] | BackgroundStep, Any, T]
 
-PlanFactory: TypeAlias = Callable[[Deliveries], Flow[T]]
-"""Returns a new plan. Its argument is the delivery state of the client, which is new after a fork."""
-
 
 class StepTimeout:
-    """The timeout of each call of a plan: `timeout` seconds for all together, or for each with `is_for_each`."""
+    """The timeout of each call of a flow: `timeout` seconds for all together, or for each with `is_for_each`."""
 
     def __init__(self, timeout: float, *, is_for_each: bool) -> None:
         self.last_call: Call[Any] | None = None
@@ -54,12 +53,12 @@ class StepTimeout:
         return min(call.patience_s, max(_LEAST_TIMEOUT_S, self._give_up_at - time.monotonic()))
 
 
-class PlanCancelled(GimmalError):
-    """The plan was cancelled by its `CancelToken`."""
+class FlowCancelled(GimmalError):
+    """The flow was cancelled by its `CancelToken`."""
 
 
 class CancelToken:
-    """Cancels a plan from another thread: interrupts the current call, and prevents the next one."""
+    """Cancels a flow from another thread: interrupts the current call, and prevents the next one."""
 
     def __init__(self) -> None:
         self.is_stopped = False
@@ -75,41 +74,39 @@ class CancelToken:
         self._watched = call, interrupt
 
     def stop(self) -> None:
-        """Cancel the plan: it ends with `PlanCancelled`."""
+        """Cancel the flow: it ends with `FlowCancelled`."""
         self.is_stopped = True
         if self._watched is not None:
             call, interrupt = self._watched
-            interrupt(call, PlanCancelled(self.why))
+            interrupt(call, FlowCancelled(self.why))
 
 
-class PlanRunner(Protocol):
-    """Carries out a plan and returns its result.
+class FlowRunner(Protocol):
+    """Runs a flow and returns its result.
 
-    `timeout` is in seconds; None stands for the client's. It applies to the whole plan, or to each call with
-    `is_waiting`, for a plan that waits for messages. `stopper` cancels the plan from another thread.
+    `timeout` is in seconds; None stands for the client's. It applies to the whole flow, or to each call with
+    `is_waiting`, for a flow that waits for messages. `stopper` cancels the flow from another thread.
     """
 
     def __call__(
         self,
-        make: PlanFactory[T],
+        flow: Flow[T],
         timeout: float | None,
         *,
         is_waiting: bool = False,
         stopper: CancelToken | None = None,
     ) -> T:
-        """Carry out the plan that `make` returns."""
-        ...
+        """Run the flow."""
 
 
-class AsyncPlanRunner(Protocol):
-    """The same as `PlanRunner`, for asyncio. Cancel the task to cancel the plan."""
+class AsyncFlowRunner(Protocol):
+    """The same as `FlowRunner`, for asyncio. Cancel the task to cancel the flow."""
 
-    async def __call__(self, make: PlanFactory[T], timeout: float | None, *, is_waiting: bool = False) -> T:
-        """Carry out the plan that `make` returns."""
-        ...
+    async def __call__(self, flow: Flow[T], timeout: float | None, *, is_waiting: bool = False) -> T:
+        """Run the flow."""
 
 
-Runner = TypeVar("Runner", PlanRunner, AsyncPlanRunner)
+Runner = TypeVar("Runner", FlowRunner, AsyncFlowRunner)
 
 
 class QueueClient(NamedTuple, Generic[Runner]):

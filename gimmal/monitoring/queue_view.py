@@ -9,7 +9,6 @@ import heapq
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -79,7 +78,7 @@ class QueueView:
 
 def _dead_letters(db: Client, queue: bytes, group: bytes) -> list[dict[str, Any]]:
     """Return a sample. `Queue.dead_letters` reads all shards at once, which can take gigabytes."""
-    sample = partial(sample_dead_letters, db.queue(queue)._shards, group=group, limit=_LETTERS_MAX)
+    sample = sample_dead_letters(db.queue(queue)._shards, group, _LETTERS_MAX)
     return [
         {
             "id": letter.id,
@@ -88,7 +87,7 @@ def _dead_letters(db: Client, queue: bytes, group: bytes) -> list[dict[str, Any]
             "attempts": letter.attempts,
             "failed_at": letter.last_failure,
         }
-        for letter in db._carry_out(sample, None)
+        for letter in db._run_flow(sample, None)
     ]
 
 

@@ -157,7 +157,7 @@ class Backup:
 # Loads the keys and queues of a backup into an empty cluster, with any number of partitions.
 #
 # Each key and queue shard goes to the partition that it belongs to now. The commands are writes like others, so all
-# in-sync replicas have them when the plan ends. Keys that clients write meanwhile are kept.
+# in-sync replicas have them when the flow ends. Keys that clients write meanwhile are kept.
 
 
 _NUMBERS_SKIPPED: Final = 2**36
@@ -326,16 +326,16 @@ def back_up(client: Client, path: Path, timeout: float) -> None:
     with _new_file(path) as write:
         writer = BackupWriter(write, core.table.cluster, secrets.token_bytes(MARK_BYTES), _now_ms())
         reader = secrets.randbits(62) or 1
-        client._carry_out(lambda _: _paced(read_states(core, reader, writer)), timeout, is_waiting=True)
+        client._run_flow(_paced(read_states(core, reader, writer)), timeout, is_waiting=True)
         writer.finish(_now_ms())
 
 
-def _paced(plan: Flow[None]) -> Flow[None]:
-    """Pause after each step of a plan, so that the nodes have time for other clients."""
+def _paced(flow: Flow[None]) -> Flow[None]:
+    """Pause after each step of a flow, so that the nodes have time for other clients."""
     outcome = None
     with suppress(StopIteration):
         while True:
-            step = plan.send(outcome)
+            step = flow.send(outcome)
             started_at = time.monotonic()
             outcome = yield step
             time.sleep(min(_PAUSE_MAX_S, _PAUSE * (time.monotonic() - started_at)))
@@ -351,9 +351,8 @@ def restore(client: Client, path: Path, timeout: float, *, replace: bool = False
     check(path)  # before anything is deleted
     core = client._current_core()
     with _opened(path) as backup:
-        return client._carry_out(
-            lambda deliveries: load_states(backup, core, deliveries, replace=replace), timeout, is_waiting=True
-        )
+        flow = load_states(backup, core, client._current_network_client().deliveries, replace=replace)
+        return client._run_flow(flow, timeout, is_waiting=True)
 
 
 def check(path: Path) -> Contents:

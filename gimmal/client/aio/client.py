@@ -10,25 +10,19 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeAlias, TypeVar
 
 from gimmal.client.aio.consumer import AsyncConsumer, stop_all
-from gimmal.client.aio.keys import AsyncKeys
 from gimmal.client.aio.network import AsyncNetworkClient
-from gimmal.client.aio.queue import AsyncQueue
+from gimmal.client.aio.operations import AsyncOperations
 from gimmal.client.aio.subscription import AsyncSubscription
-from gimmal.client.arguments import DEFAULT_GROUP, ProcessBound, parse_queue_name, settings_of, wait_seconds
-from gimmal.client.cluster_info import Cluster
-from gimmal.client.commands import Commands, Key
+from gimmal.client.arguments import ProcessBound, wait_seconds
+from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
-from gimmal.client.core.machine import ClientCore
-from gimmal.client.deliveries import Deliveries, Message, QueueSummary
-from gimmal.client.flows import Flow, QueueClient, StepTimeout
+from gimmal.client.flows import Flow, StepTimeout
 from gimmal.client.hooks import HOOKS, observe
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.options import KeySource, options_of
-from gimmal.client.pubsub.inbox import Gap, Overflow, channel_bytes, check_callbacks, inbox_for
+from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.pubsub.receiver import Receiver
-from gimmal.client.queues import admin
-from gimmal.client.queues.consume import consume_any
-from gimmal.client.queues.shards import QueueCache, QueueShards
+from gimmal.client.queues.shards import QueueCache
 from gimmal.client.serializer import Serializer
 from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
@@ -36,7 +30,7 @@ from gimmal.errors import ClientClosed
 T = TypeVar("T")
 
 
-class AsyncClient(AsyncKeys, ProcessBound):
+class AsyncClient(AsyncOperations, ProcessBound):
     """A connection to a cluster, for one event loop. Created by `gimmal.connect_async`; `await` it or use `async with`.
 
     Every operation takes `timeout` in seconds (default: the client's), and raises errors of `gimmal.errors`:
@@ -88,6 +82,7 @@ class AsyncClient(AsyncKeys, ProcessBound):
             network_client.close("the client could not connect")
             raise
         self._commands_of_cluster = Commands(partitions, self._values)
+        self._queue_cache.attach(network_client.deliveries)
         self._network_client = network_client
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -130,10 +125,10 @@ class AsyncClient(AsyncKeys, ProcessBound):
         """Whether `close` was called."""
         return self._is_closed
 
-    def _current_core(self) -> ClientCore:
+    def _current_network_client(self, timeout: float | None = None) -> AsyncNetworkClient:
         if self._network_client is None:
             raise ClientClosed(self._why_closed)
-        return self._network_client.core
+        return self._network_client
 
     @property
     def _commands(self) -> Commands:  # type: ignore[override] # read-only
@@ -148,110 +143,23 @@ class AsyncClient(AsyncKeys, ProcessBound):
         work = self._network_client.run(call, self._timeout if timeout is None else check_timeout(timeout))
         return observe(work, self._network_client.core, lambda: call) if HOOKS else work
 
-    async def _carry_out(
-        self, make: Callable[[Deliveries], Flow[T]], timeout: float | None, *, is_waiting: bool = False
-    ) -> T:
-        """Run a plan. `timeout` is for the whole plan, or for each of its steps with `is_waiting`."""
-        network_client = self._network_client
-        if network_client is None:
-            raise ClientClosed(self._why_closed)
-        timeout = self._timeout if timeout is None else check_timeout(timeout)
-        steps = StepTimeout(timeout, is_for_each=is_waiting)
-        work = network_client.run_flow(make(network_client.deliveries), steps)
+    async def _run_flow(self, flow: Flow[T], timeout: float | None, *, is_waiting: bool = False) -> T:
+        network_client = self._current_network_client()
+        steps = StepTimeout(self._timeout_or_default(timeout), is_for_each=is_waiting)
+        work = network_client.run_flow(flow, steps)
         return await (observe(work, network_client.core, lambda: steps.last_call) if HOOKS else work)
 
-    # -- queues -----------------------------------------------------------------------------------------------
-
-    def queue(
+    async def _subscribe(
         self,
-        name: Key,
-        *,
-        max_retries: int | None = None,
-        lease: float | None = None,
-        backoff: float | None = None,
-        backoff_max: float | None = None,
-        shards: int | None = None,
-        max_length: int | None = None,
-        idle_ttl: float | None = None,
-        max_lost_consumers: int | None = None,
-    ) -> AsyncQueue:
-        """Return a queue by its name. Nothing is sent yet: the first produce or consume creates it if necessary.
-
-        A setting that is None is as the queue has it. A new queue has `max_retries=3`, `lease=30.0`, `backoff=0.5`,
-        `backoff_max=300.0` (seconds), `shards=1`, `max_lost_consumers=10`, no `max_length` and no `idle_ttl`. If a
-        given setting differs from that of the queue, its operations raise `QueueSettingsMismatch`; `Queue.update`
-        changes the queue. A name with a `{tag}` requires `shards=1`, and is placed like a key of that name.
-        """
-        queue_name = parse_queue_name(name)
-        counts, times = (max_retries, shards, max_length), (lease, backoff, backoff_max)
-        given = settings_of(queue_name, counts, times, idle_ttl, max_lost_consumers)
-        client = QueueClient(self._carry_out, self._values, self._consumers)
-        return AsyncQueue(client, QueueShards(queue_name, given, self._queue_cache))
-
-    async def queues(self, *, timeout: float | None = None) -> list[QueueSummary]:
-        """Return all queues with their settings, and the counts of their consumer groups."""
-        return await self._carry_out(admin.queues, timeout)
-
-    async def consume(
-        self, queues: Iterable[Any], consumer_id: Key | None = None, timeout: float = 5.0, *, group: Key = DEFAULT_GROUP
-    ) -> Message | None:
-        """Return the next message of one of several queues, given as objects or names; otherwise as `Queue.consume`.
-
-        Messages of the first queues come first. `Message.queue` is the name of the queue, which settles the message:
-        `db.queue(message.queue).ack(message)`.
-        """
-        if isinstance(queues, str | bytes | AsyncQueue):
-            raise TypeError(f"expected several queues, not {queues!r}: use its own `consume` for a single queue")
-        shards = [(queue if isinstance(queue, AsyncQueue) else self.queue(queue))._shards for queue in queues]
-        make = consume_any(shards, self._values, (consumer_id, group, timeout))
-        messages = await self._carry_out(make, None, is_waiting=True)
-        return messages[0] if messages else None
-
-    # -- channels ---------------------------------------------------------------------------------------------
-
-    async def publish(self, channel: Key, message: Any, *, timeout: float | None = None) -> int:
-        """Publish a message to the current subscribers of a channel; return their number.
-
-        It is delivered at most once. If the leader fails meanwhile, `OperationTimeout` has `maybe_applied=True`.
-        """
-        return await self._run(self._commands.publish(channel_bytes(channel), (message,)), timeout)
-
-    async def publish_many(self, channel: Key, messages: Iterable[Any], *, timeout: float | None = None) -> int:
-        """Publish up to 1,000 messages at once, in their order; otherwise as `publish`."""
-        return await self._run(self._commands.publish(channel_bytes(channel), messages), timeout)
-
-    async def subscribe(
-        self,
-        channel: Key,
-        callback: Callable[[Any], Any] | None = None,
-        *,
-        pattern: bool = False,
-        on_gap: Callable[[Gap], Any] | None = None,
-        max_pending: int = 10_000,
-        overflow: Overflow = "drop_oldest",
-        timeout: float | None = None,
+        topic: bytes,
+        inbox: Inbox,
+        callback: Callable[[Any], Any] | None,
+        on_gap: Callable[[Gap], Any] | None,
+        timeout: float,
     ) -> AsyncSubscription:
-        """Subscribe to a channel; return when every message published from now on will arrive.
-
-        Iterate over the subscription for `ChannelMessage(channel, payload)` and `Gap(channel, missed)`, in order. With
-        a `callback`, the client calls it with each payload instead, in the background, and logs its exceptions.
-
-        With `pattern` the channel is a glob pattern (`*`, `?`, `[a-z]`). `on_gap` is called with each `Gap`, which
-        otherwise is iterated over, or logged. The client keeps up to `max_pending` messages that were not taken. Beyond
-        that, `overflow` drops the oldest, or the newest with "drop_newest", and adds a `Gap` in their place.
-
-        Raises:
-            NoRoute: not all leaders of the channel or pattern replied within `timeout`.
-            Overloaded: a node accepts no more subscriptions, or no more different patterns.
-            PermissionDenied: the key of this client has no right to subscribe.
-        """
-        check_callbacks(callback, on_gap, awaits=True)
-        topic, inbox = inbox_for(channel, max_pending, overflow, pattern=pattern)
-        timeout = self._timeout if timeout is None else check_timeout(timeout)
-        if self._network_client is None:
-            raise ClientClosed(self._why_closed)
+        receiver = self._receiver_for(self._current_network_client())
         subscription = AsyncSubscription(self, inbox, self._values, on_gap)
-        await subscription.begin(self._receiver_for(self._network_client), topic, timeout)
+        await subscription.begin(receiver, topic, timeout)
         if callback is not None:
             subscription.call(callback)
         return subscription
@@ -263,28 +171,6 @@ class AsyncClient(AsyncKeys, ProcessBound):
             self._receiver = Receiver(weakref.ref(network_client))
             network_client.call_on_close(self._receiver.close)
         return self._receiver
-
-    # -- the cluster ------------------------------------------------------------------------------------------
-
-    async def cluster(self, *, timeout: float | None = None) -> Cluster:
-        """Return the nodes and partitions, by the newest table that this client or a node that it asks has.
-
-        If a node does not reply, the client asks another one.
-        """
-        if self._network_client is None:
-            raise ClientClosed(self._why_closed)
-        return await self._network_client.cluster_info(self._timeout if timeout is None else check_timeout(timeout))
-
-    async def counters(self) -> dict[str, int]:
-        """Return the counters of this client by name.
-
-        `redirects` and `overloaded` count refusals, `resent_reads` and `resent_writes` attempts after the first,
-        `sessions_opened` and `sessions_expired` write sessions, `problems` and `protocol_errors` errors reported by
-        nodes and invalid messages.
-        """
-        if self._network_client is None:
-            raise ClientClosed(self._why_closed)
-        return dict(self._network_client.core.counters)
 
 
 def connect_async(
@@ -310,9 +196,6 @@ def connect_async(
         InvalidArgument: a seed is not `host:port`, or the timeout is out of range.
     """
     return AsyncClient(seeds, timeout=timeout, network=network, serializer=serializer, key=key)
-
-
-# One asyncio client for each URL and event loop.
 
 
 _Clients: TypeAlias = dict[str, AsyncClient]

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from gimmal.client.arguments import ProcessBound, check_outcome
 from gimmal.client.deliveries import Message, Receipt
-from gimmal.client.flows import AsyncPlanRunner, QueueClient
+from gimmal.client.flows import AsyncFlowRunner, QueueClient
 from gimmal.client.numbers import patience
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions, Handler, Settlement, receipt_in
 from gimmal.client.queues.shards import QueueShards
@@ -31,7 +31,7 @@ class AsyncConsumer(ProcessBound):
     """Worker tasks on one queue. Made by `AsyncQueue.start_consumer`; ends with `stop`, or with its client."""
 
     def __init__(
-        self, client: QueueClient[AsyncPlanRunner], shards: QueueShards, options: ConsumerOptions, handler: Handler
+        self, client: QueueClient[AsyncFlowRunner], shards: QueueShards, options: ConsumerOptions, handler: Handler
     ) -> None:
         self._client = client
         self._queue = shards.name
@@ -114,7 +114,7 @@ class AsyncConsumer(ProcessBound):
 
     async def _next(self) -> Message | None:
         """Return the next message; None after a failure and a pause, or when the consumer was stopped."""
-        consume = asyncio.ensure_future(self._client.run(self._core.consume, None, is_waiting=True))
+        consume = asyncio.ensure_future(self._client.run(self._core.consume(), None, is_waiting=True))
         self._consumes.add(consume)
         try:
             messages = await consume

@@ -108,10 +108,10 @@ class AsyncNetworkClient:
             core.forget(call)
             raise
 
-    async def run_flow(self, plan: Flow[T], budget: StepTimeout) -> T:
-        """Run a plan and return its result."""
+    async def run_flow(self, flow: Flow[T], budget: StepTimeout) -> T:
+        """Run a flow and return its result."""
         try:
-            step = next(plan)
+            step = next(flow)
             while True:
                 outcome = None
                 try:
@@ -119,10 +119,10 @@ class AsyncNetworkClient:
                         self._post(step)
                     else:
                         outcome = await self.run(step, budget.timeout_of(step))
-                except BaseException as error:  # noqa: BLE001 - plans clean up when their task is cancelled
-                    step = plan.throw(error)
+                except BaseException as error:  # noqa: BLE001 - flows clean up when their task is cancelled
+                    step = flow.throw(error)
                 else:
-                    step = plan.send(outcome)
+                    step = flow.send(outcome)
         except StopIteration as end:
             value: T = end.value
             return value

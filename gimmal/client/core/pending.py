@@ -345,7 +345,7 @@ class PendingOperations:
     def end(self, in_flight: list[tuple[int, Call[Any]]], why: str) -> Iterator[Call[Any]]:
         """End the calls that may have had an effect, or have a part of their result; yield these and all others.
 
-        A consume ends too, as its plan has to declare the queue first.
+        A consume ends too, as its flow has to declare the queue first.
         """
         sent = {number for number, _ in in_flight}
         for call in dict.fromkeys(self.call_by_number.values()):

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from gimmal.client.arguments import name_text
 from gimmal.client.core.calls import GatherCall
-from gimmal.client.deliveries import DeadLetter, Deliveries, Failure, QueueSummary
+from gimmal.client.deliveries import DeadLetter, Failure, QueueSummary
 from gimmal.client.flows import Flow
 from gimmal.client.queues.headers import split
-from gimmal.client.queues.shards import QueueShards
+from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -21,14 +21,12 @@ LETTERS_MAX: Final = 400
 """Dead letters requested from a shard at a time: with their histories they fit into one reply."""
 
 
-def _in_group(
-    shards: QueueShards, deliveries: Deliveries, commands: Sequence[tuple[int, Command]]
-) -> Flow[dict[int, Any]]:
+def _in_group(shards: QueueShards, commands: Sequence[tuple[int, Command]]) -> Flow[dict[int, Any]]:
     """Send commands about a group, (shard, command), and return the results by shard.
 
     Shards without the group are left out: their partition has lost its data, and nothing was produced since.
     """
-    replies = yield from shards.call_each(deliveries, commands)
+    replies = yield from shards.call_each(commands)
     results: dict[int, Any] = {}
     for (shard, _), reply in zip(commands, replies, strict=True):
         if not isinstance(reply, GimmalError):
@@ -38,24 +36,24 @@ def _in_group(
     return results
 
 
-def _counts(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[dict[int, Any]]:
+def _counts(shards: QueueShards, group: bytes) -> Flow[dict[int, Any]]:
     """Return the counts of a group by shard.
 
     Raises:
         QueueNotFound: the queue does not exist.
         GroupNotFound: the group does not exist.
     """
-    found = yield from shards.find(deliveries)
+    found = yield from shards.find()
     command: Command = (wire.QUEUE_STATS, group)
-    counts = yield from _in_group(shards, deliveries, [(shard, command) for shard in range(found.shard_count)])
+    counts = yield from _in_group(shards, [(shard, command) for shard in range(found.shard_count)])
     if not counts:
         raise shards.no_group(group)
     return counts
 
 
-def stats(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[dict[str, Any]]:
+def stats(shards: QueueShards, group: bytes) -> Flow[dict[str, Any]]:
     """Return the counts of a group over all shards, and the age of its oldest message in seconds."""
-    return _sum((yield from _counts(shards, deliveries, group)).values())
+    return _sum((yield from _counts(shards, group)).values())
 
 
 def _sum(shards: Collection[Sequence[int]]) -> dict[str, Any]:
@@ -64,11 +62,11 @@ def _sum(shards: Collection[Sequence[int]]) -> dict[str, Any]:
     return counts | {"oldest_age": max(counts[len(_COUNTS)] for counts in shards) / 1000}
 
 
-def queues(deliveries: Deliveries) -> Flow[list[QueueSummary]]:
+def queues(cache: QueueCache) -> Flow[list[QueueSummary]]:
     """Return all queues, ordered by their names. Each node receives one message, unless a partition has thousands."""
     settings: dict[bytes, Sequence[int]] = {}
     groups: dict[bytes, dict[bytes, list[Sequence[int]]]] = {}
-    after = dict.fromkeys(range(deliveries.partition_count), b"")
+    after = dict.fromkeys(range(cache.deliveries.partition_count), b"")
     while after:
         call = GatherCall([(partition, (wire.LIST_QUEUES, key)) for partition, key in after.items()])
         yield call
@@ -108,13 +106,13 @@ def _settings(stored: Sequence[int]) -> dict[str, Any]:
 
 
 def dead_letters(
-    shards: QueueShards, deliveries: Deliveries, group: bytes, limit: int, decode: Callable[[bytes], Any]
+    shards: QueueShards, group: bytes, limit: int, decode: Callable[[bytes], Any]
 ) -> Flow[list[DeadLetter]]:
     """Return up to `limit` dead letters of a group, in the order of their last failure.
 
     Each shard returns pages of `LETTERS_MAX`, until it has returned `limit` letters or all.
     """
-    counts = yield from _counts(shards, deliveries, group)
+    counts = yield from _counts(shards, group)
     letters: dict[tuple[int, int], DeadLetter] = {}  # without duplicates: a shard may begin anew
     received = {shard: 0 for shard, count in counts.items() if count[_DEAD]}
     after = dict.fromkeys(received, 0)
@@ -123,7 +121,7 @@ def dead_letters(
         commands: list[tuple[int, Command]] = [
             (shard, (wire.DEAD_LETTERS, group, number, most)) for shard, number in after.items()
         ]
-        pages = yield from _in_group(shards, deliveries, commands)
+        pages = yield from _in_group(shards, commands)
         for shard, page in pages.items():
             letters |= {(shard, row[0]): _letter(shard, row, decode) for row in page}
             received[shard] += len(page)
@@ -131,17 +129,15 @@ def dead_letters(
     return sorted(letters.values(), key=lambda letter: letter.last_failure)[:limit]
 
 
-def sample_dead_letters(
-    shards: QueueShards, deliveries: Deliveries, group: bytes, limit: int
-) -> Flow[list[DeadLetter]]:
+def sample_dead_letters(shards: QueueShards, group: bytes, limit: int) -> Flow[list[DeadLetter]]:
     """Return up to `limit` dead letters with encoded payloads, from one shard at a time, to bound the memory."""
     letters: list[DeadLetter] = []
-    for shard, counts in (yield from _counts(shards, deliveries, group)).items():
+    for shard, counts in (yield from _counts(shards, group)).items():
         if len(letters) >= limit or sum(len(letter.payload) for letter in letters) >= limits.GRANT_BYTES_MAX:
             break
         if counts[_DEAD]:
             command: Command = (wire.DEAD_LETTERS, group, 0, limit - len(letters))
-            pages = yield from _in_group(shards, deliveries, [(shard, command)])
+            pages = yield from _in_group(shards, [(shard, command)])
             letters += [_letter(shard, row, bytes) for row in pages.get(shard, ())]
     return letters
 
@@ -176,34 +172,32 @@ def _text(data: bytes) -> str:
     return data.decode("utf-8", "backslashreplace")
 
 
-def redrive(shards: QueueShards, deliveries: Deliveries, group: bytes, limit: int | None) -> Flow[int]:
+def redrive(shards: QueueShards, group: bytes, limit: int | None) -> Flow[int]:
     """Requeue all dead letters, or those that `dead_letters` returns with `limit`; return how many."""
-    return (yield from _end_dead_letters(shards, deliveries, wire.REDRIVE, group, limit))
+    return (yield from _end_dead_letters(shards, wire.REDRIVE, group, limit))
 
 
-def purge_dead_letters(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[int]:
+def purge_dead_letters(shards: QueueShards, group: bytes) -> Flow[int]:
     """Delete all dead letters of a group; return how many."""
-    return (yield from _end_dead_letters(shards, deliveries, wire.PURGE_DEAD_LETTERS, group, None))
+    return (yield from _end_dead_letters(shards, wire.PURGE_DEAD_LETTERS, group, None))
 
 
-def purge(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[int]:
+def purge(shards: QueueShards, group: bytes) -> Flow[int]:
     """Delete all messages of a group that wait or are delayed; return how many."""
-    found = yield from shards.find(deliveries)
+    found = yield from shards.find()
     command: Command = (wire.PURGE, group)
-    counts = yield from _in_group(shards, deliveries, [(shard, command) for shard in range(found.shard_count)])
+    counts = yield from _in_group(shards, [(shard, command) for shard in range(found.shard_count)])
     if not counts:
         raise shards.no_group(group)
     return sum(counts.values())
 
 
-def _end_dead_letters(
-    shards: QueueShards, deliveries: Deliveries, code: int, group: bytes, limit: int | None
-) -> Flow[int]:
+def _end_dead_letters(shards: QueueShards, code: int, group: bytes, limit: int | None) -> Flow[int]:
     """Redrive or purge in batches, as many as there are now: a redriven message may soon be a dead letter again."""
-    left = {shard: counts[_DEAD] for shard, counts in (yield from _counts(shards, deliveries, group)).items()}
+    left = {shard: counts[_DEAD] for shard, counts in (yield from _counts(shards, group)).items()}
     if limit is not None and limit < sum(left.values()):
         if len(left) > 1:
-            letters = yield from dead_letters(shards, deliveries, group, limit, bytes)
+            letters = yield from dead_letters(shards, group, limit, bytes)
             left = dict(Counter(int(letter.id.partition("-")[0]) for letter in letters))
         else:
             left = dict.fromkeys(left, limit)
@@ -211,7 +205,7 @@ def _end_dead_letters(
     while left := {shard: count for shard, count in left.items() if count}:
         batches = {shard: min(count, limits.DELIVERIES_MAX) for shard, count in left.items()}
         commands: list[tuple[int, Command]] = [(shard, (code, group, most)) for shard, most in batches.items()]
-        ended = yield from _in_group(shards, deliveries, commands)
+        ended = yield from _in_group(shards, commands)
         total += sum(ended.values())
         left = {shard: left[shard] - count for shard, count in ended.items() if count == batches[shard]}
     return total
@@ -220,21 +214,21 @@ def _end_dead_letters(
 # -- groups -------------------------------------------------------------------------------------------------------
 
 
-def groups(shards: QueueShards, deliveries: Deliveries) -> Flow[list[str]]:
+def groups(shards: QueueShards) -> Flow[list[str]]:
     """Return the names of all groups."""
-    found = yield from shards.find(deliveries)
+    found = yield from shards.find()
     return [name_text(name) for name in found.groups]
 
 
-def create_group(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[bool]:
+def create_group(shards: QueueShards, group: bytes) -> Flow[bool]:
     """Create a group in all shards; return whether one of them did not have it."""
-    _, is_new = yield from shards.create_group(deliveries, group)
+    _, is_new = yield from shards.create_group(group)
     return is_new
 
 
-def delete_group(shards: QueueShards, deliveries: Deliveries, group: bytes) -> Flow[bool]:
+def delete_group(shards: QueueShards, group: bytes) -> Flow[bool]:
     """Delete a group in all shards; return whether one of them had it."""
-    found = yield from shards.find(deliveries)
+    found = yield from shards.find()
     command: Command = (wire.DELETE_GROUP, group)
-    replies = yield from shards.call(deliveries, [(shard, command) for shard in range(found.shard_count)])
+    replies = yield from shards.call([(shard, command) for shard in range(found.shard_count)])
     return any(replies)

@@ -15,7 +15,7 @@ from gimmal.client.arguments import count_of, error_text, lease_to_ms, name_byte
 from gimmal.client.core.calls import UNANSWERED, Call, GatherCall
 from gimmal.client.core.retry import GroupDeleted, QueueDeleted
 from gimmal.client.deliveries import Deliveries, Message, Receipt
-from gimmal.client.flows import BackgroundStep, Flow, PlanFactory
+from gimmal.client.flows import BackgroundStep, Flow
 from gimmal.client.queues.headers import split
 from gimmal.client.queues.shards import QueueInfo, QueueShards
 from gimmal.client.values import Values, unreadable
@@ -53,13 +53,28 @@ def consume_request(
     )
 
 
+def consume_one_queue(
+    shards: QueueShards,
+    values: Values,
+    *,
+    consumer_id: Any,
+    group: Any,
+    max_messages: int,
+    timeout: float,
+    lease: float | None = None,
+) -> Flow[list[Message]]:
+    """Consume up to `max_messages` messages of a queue, for a user's arguments."""
+    request = consume_request(shards.deliveries, consumer_id, group, max_messages, timeout, lease)
+    return (yield from Consume(shards, request, values).steps())
+
+
 class Consume:
     """One consume of a user, from its first step to its messages."""
 
-    def __init__(self, shards: QueueShards, deliveries: Deliveries, request: ConsumeRequest, values: Values) -> None:
+    def __init__(self, shards: QueueShards, request: ConsumeRequest, values: Values) -> None:
         self.shards = shards
         self.request = request
-        self._deliveries = deliveries
+        self._deliveries = shards.deliveries
         self._values = values
         self._rows: list[tuple[int, Any]] = []  # (shard, message as it travels)
         self._open: dict[tuple[int, int], None] = {}  # (shard, request number) that may have been granted messages
@@ -72,8 +87,8 @@ class Consume:
         until = clock() + request.wait_s
         try:
             while True:
-                info = yield from shards.ensure_group(deliveries, request.group)
-                partitions = shards.partitions(deliveries, info)
+                info = yield from shards.ensure_group(request.group)
+                partitions = shards.partitions(info)
                 deliveries.consume_started(partitions)
                 try:
                     yield from self._poll(info, max(0.0, until - clock()))
@@ -149,9 +164,7 @@ class Consume:
     def _counts(self, info: QueueInfo, shards: list[int]) -> Flow[dict[int, Any]]:
         """Return the counts of the group in some shards, or an error for each."""
         command: Command = (wire.QUEUE_STATS, self.request.group)
-        call = GatherCall(
-            [self.shards.part(self._deliveries, shard, command) for shard in shards], patience_s=_PATIENCE_S
-        )
+        call = GatherCall([self.shards.part(shard, command) for shard in shards], patience_s=_PATIENCE_S)
         yield call
         return dict(zip(shards, call.outcome(), strict=True))
 
@@ -184,7 +197,7 @@ class Consume:
         for shard, most in shares.items():
             wanted = most, int(wait_s * 1000), request.lease_ms or info.lease_ms
             command = wire.CONSUME, request.group, (deliveries.client, request.consumer), numbers[shard], wanted
-            parts.append(self.shards.part(deliveries, shard, command))
+            parts.append(self.shards.part(shard, command))
         return parts
 
     def take(self, info: QueueInfo, results: Sequence[Any], *, is_patient: bool) -> Flow[dict[int, Any]]:
@@ -236,7 +249,7 @@ class Consume:
         parts = []
         for shard, number in list(requests):
             command = wire.CANCEL, self.request.group, self._deliveries.client, number
-            parts.append(self.shards.part(self._deliveries, shard, command))
+            parts.append(self.shards.part(shard, command))
             self._open.pop((shard, number), None)
         if parts:
             yield BackgroundStep(GatherCall(parts), self.call)
@@ -261,7 +274,7 @@ class Consume:
                 first_error = first_error or error
                 reason = reason_bytes(f"the payload cannot be read: {error_text(error)}")
                 command = wire.NACK, request.group, client, ((number, token),), (True, None), reason
-                yield BackgroundStep(GatherCall([self.shards.part(self._deliveries, shard, command)]))
+                yield BackgroundStep(GatherCall([self.shards.part(shard, command)]))
                 continue
             receipt = Receipt(queue, group, shard, number, token, client)
             messages.append(
@@ -282,7 +295,7 @@ class Consume:
         used = {shard for shard, _ in newest}
         yield from self._cancel([(shard, number) for shard, number in self._open if shard not in used])
         for shard, receipts in receipts_by_shard.items():
-            self._deliveries.add(receipts, self.shards.placement(self._deliveries, shard)[0], lease_s)
+            self._deliveries.add(receipts, self.shards.placement(shard)[0], lease_s)
         if first_error is not None and not messages:
             raise first_error
         return messages
@@ -304,38 +317,31 @@ def _split(count: int, shards: list[int]) -> dict[int, int]:
     return {shard: min(limits.CONSUME_MAX, each + (turn < more)) for turn, shard in enumerate(shards)}
 
 
-# Consumes from several queues in one call: polls them in the given order, and then waits at all shards of all of them.
-#
-# The first reply with messages ends the wait, and the requests to all others are cancelled. If two queues reply at
-# once, the first in the given order counts. The messages of the other one are requeued, without counting a delivery.
-
-
 def consume_any(
-    shards: Sequence[QueueShards], values: Values, arguments: tuple[Any, Any, float]
-) -> PlanFactory[list[Message]]:
-    """Return a plan that consumes one message of several queues, for a user's (consumer_id, group, timeout).
+    queues: Sequence[QueueShards], values: Values, *, consumer_id: Any, group: Any, timeout: float
+) -> Flow[list[Message]]:
+    """Consume one message of several queues of one client, for a user's arguments.
 
     Raises:
         InvalidArgument: there is no queue.
     """
-    by_name = {one.queue_name.name: one for one in shards}
+    by_name = {shards.queue_name.name: shards for shards in queues}
     if not by_name:
         raise InvalidArgument("consume needs at least one queue")
-
-    def make(deliveries: Deliveries) -> Flow[list[Message]]:
-        consumer_id, group, timeout = arguments
-        request = consume_request(deliveries, consumer_id, group, 1, timeout, None)
-        consumes = [Consume(one, deliveries, request, values) for one in by_name.values()]
-        return ConsumeAny(deliveries, consumes).steps()
-
-    return make
+    request = consume_request(queues[0].deliveries, consumer_id, group, 1, timeout, None)
+    return (yield from ConsumeAny([Consume(shards, request, values) for shards in by_name.values()]).steps())
 
 
 class ConsumeAny:
-    """One consume from several queues. The `consumes` have the same request."""
+    """One consume from several queues: polls them in the given order, and then waits at all shards of all of them.
 
-    def __init__(self, deliveries: Deliveries, consumes: Sequence[Consume]) -> None:
-        self._deliveries = deliveries
+    The first reply with messages ends the wait, and the requests to all others are cancelled. If two queues reply at
+    once, the first in the given order counts. The messages of the other one are requeued, without counting a delivery.
+    The `consumes` have the same request and the same client.
+    """
+
+    def __init__(self, consumes: Sequence[Consume]) -> None:
+        self._deliveries = consumes[0].shards.deliveries
         self._consumes = consumes
 
     def steps(self) -> Flow[list[Message]]:
@@ -347,8 +353,8 @@ class ConsumeAny:
                 infos: list[QueueInfo] = []
                 partitions: list[int] = []
                 for consume in self._consumes:
-                    infos.append((yield from consume.shards.ensure_group(self._deliveries, request.group)))
-                    partitions += consume.shards.partitions(self._deliveries, infos[-1])
+                    infos.append((yield from consume.shards.ensure_group(request.group)))
+                    partitions += consume.shards.partitions(infos[-1])
                 self._deliveries.consume_started(partitions)
                 try:
                     found = yield from self._poll(infos, until)

@@ -1,4 +1,4 @@
-"""Shared by `Consumer` and `AsyncConsumer`: the plans to run, lease renewals, retries and settlement. No I/O.
+"""Shared by `Consumer` and `AsyncConsumer`: the flows to run, lease renewals, retries and settlement. No I/O.
 
 A consumer has `concurrency` workers. Each takes one message at a time, calls the handler, and acknowledges the message
 or nacks it with the text of the error. The lease of a message is renewed while its handler runs.
@@ -18,10 +18,10 @@ from gimmal.backoff import backoff_s
 from gimmal.client.arguments import count_of, error_text, lease_to_ms, name_bytes, reason_bytes
 from gimmal.client.commands import Key
 from gimmal.client.core.calls import GatherCall
-from gimmal.client.deliveries import Deliveries, Message, Receipt
-from gimmal.client.flows import BackgroundStep, Flow, PlanFactory
+from gimmal.client.deliveries import Message, Receipt
+from gimmal.client.flows import BackgroundStep, Flow
 from gimmal.client.queues import settle
-from gimmal.client.queues.consume import Consume, consume_request
+from gimmal.client.queues.consume import consume_one_queue
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.values import Values
 from gimmal.errors import (
@@ -66,14 +66,9 @@ class ConsumerOptions:
         self.pass_message = pass_message
 
 
-def create_group(shards: QueueShards, options: ConsumerOptions) -> PlanFactory[None]:
-    """Return the plan that creates the queue and the group of a consumer, if they do not exist."""
-    group = name_bytes("the name of a group", options.group)
-
-    def make(deliveries: Deliveries) -> Flow[None]:
-        yield from shards.create_group(deliveries, group)
-
-    return make
+def create_group(shards: QueueShards, options: ConsumerOptions) -> Flow[None]:
+    """Create the queue and the group of a consumer, if they do not exist."""
+    yield from shards.create_group(name_bytes("the name of a group", options.group))
 
 
 class LeaseRenewals:
@@ -155,7 +150,7 @@ class RetryBackoff:
 
 
 class ConsumerCore:
-    """The plans, renewals and retries of one consumer, for all its workers."""
+    """The flows, renewals and retries of one consumer, for all its workers."""
 
     def __init__(self, shards: QueueShards, values: Values, options: ConsumerOptions) -> None:
         self.shards = shards
@@ -164,12 +159,19 @@ class ConsumerCore:
         self._values = values
         self._options = options
 
-    def consume(self, deliveries: Deliveries) -> Flow[list[Message]]:
-        """Return the plan that waits for the next message."""
+    def consume(self) -> Flow[list[Message]]:
+        """Return the flow that waits for the next message."""
         options = self._options
         lease_s = self.renewals.lease_ms / 1000  # also after the queue's setting was changed
-        request = consume_request(deliveries, options.consumer_id, options.group, 1, math.inf, lease_s)
-        return Consume(self.shards, deliveries, request, self._values).steps()
+        return consume_one_queue(
+            self.shards,
+            self._values,
+            consumer_id=options.consumer_id,
+            group=options.group,
+            max_messages=1,
+            timeout=math.inf,
+            lease=lease_s,
+        )
 
     def consumed(self, messages: list[Message]) -> Message | None:
         """Return the message that a consume has returned, if any."""
@@ -204,35 +206,27 @@ class ConsumerCore:
         """Return the argument of the handler."""
         return message if self._options.pass_message else message.payload
 
-    def release(self, receipt: Receipt) -> PlanFactory[None]:
-        """Return a plan that releases a message in the background."""
+    def release(self, receipt: Receipt) -> Flow[None]:
+        """Release a message in the background."""
+        command = wire.RELEASE, receipt.group, receipt.client, ((receipt.number, receipt.token),)
+        self.shards.deliveries.remove([receipt])
+        yield BackgroundStep(GatherCall([self.shards.part(receipt.shard, command)]))
 
-        def make(deliveries: Deliveries) -> Flow[None]:
-            command = wire.RELEASE, receipt.group, receipt.client, ((receipt.number, receipt.token),)
-            deliveries.remove([receipt])
-            yield BackgroundStep(GatherCall([self.shards.part(deliveries, receipt.shard, command)]))
-
-        return make
-
-    def renew(self, receipts: list[Receipt]) -> PlanFactory[dict[Receipt, GimmalError]]:
-        """Return a plan that renews leases and returns the failures."""
+    def renew(self, receipts: list[Receipt]) -> Flow[dict[Receipt, GimmalError]]:
+        """Renew leases and return the failures."""
         lease_ms = self.renewals.lease_ms
-
-        def make(deliveries: Deliveries) -> Flow[dict[Receipt, GimmalError]]:
-            failed = yield from settle.settle(self.shards, deliveries, wire.EXTEND, receipts, lease_ms)
-            for receipt in receipts:
-                if receipt not in failed:
-                    partition, _ = self.shards.placement(deliveries, receipt.shard)
-                    deliveries.extend_lease(receipt, partition, lease_ms / 1000)
-            return failed
-
-        return make
+        failed = yield from settle.settle(self.shards, wire.EXTEND, receipts, lease_ms)
+        for receipt in receipts:
+            if receipt not in failed:
+                partition, _ = self.shards.placement(receipt.shard)
+                self.shards.deliveries.extend_lease(receipt, partition, lease_ms / 1000)
+        return failed
 
 
 class Settlement:
     """Settles one message after its handler has ended: an ack, or a nack with the text of the handler's error.
 
-    While `is_due`, run the plan of `next_attempt`. If that fails, wait for `pause_after(error)` seconds. Attempts are
+    While `is_due`, run the flow of `next_attempt`. If that fails, wait for `pause_after(error)` seconds. Attempts are
     not limited while the consumer runs. Of those that begin after it was stopped there are at most two.
     """
 
@@ -245,16 +239,16 @@ class Settlement:
         if error is not None and not isinstance(error, Exception):
             logger.warning("consumer of queue %r: handler raised %s", core.shards.name, type(error).__name__)
 
-    def next_attempt(self, *, is_stopped: bool) -> PlanFactory[None]:
-        """Return the plan that settles the message, unless the handler has done so."""
+    def next_attempt(self, *, is_stopped: bool) -> Flow[None]:
+        """Return the flow that settles the message, unless the handler has done so."""
         self.is_due = False
         self._attempts_left -= is_stopped
         self._core.renewals.end(self._receipt)
-        return self._plan
+        return self._settle()
 
-    def _plan(self, deliveries: Deliveries) -> Flow[None]:
-        if deliveries.contains(self._receipt):  # an ack would undo a nack of the handler
-            yield from settle.settle_one(self._core.shards, deliveries, self._code, self._receipt, *self._details)
+    def _settle(self) -> Flow[None]:
+        if self._core.shards.deliveries.contains(self._receipt):  # an ack would undo a nack of the handler
+            yield from settle.settle_one(self._core.shards, self._code, self._receipt, *self._details)
 
     def pause_after(self, error: GimmalError, now: float) -> float:
         """Return the pause before the next attempt in seconds, 0 if there is none.

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from gimmal.client.arguments import count_of, delay_to_ms, key_bytes
-from gimmal.client.deliveries import Deliveries, Message
+from gimmal.client.deliveries import Message
 from gimmal.client.flows import Flow
 from gimmal.client.numbers import milliseconds
 from gimmal.client.queues.headers import encode_headers, join
@@ -67,22 +67,20 @@ def encode_messages(
     return [(data, key, b"") for data in encoded]
 
 
-def produce(shards: QueueShards, deliveries: Deliveries, terms: Terms, message: EncodedMessage) -> Flow[str]:
+def produce(shards: QueueShards, terms: Terms, message: EncodedMessage) -> Flow[str]:
     """Add one message; return its id."""
-    info = yield from shards.ensure_declared(deliveries)
+    info = yield from shards.ensure_declared()
     shard = _shard_of(info, message)
-    (reply,) = yield from shards.call_each(deliveries, [(shard, (wire.PRODUCE, terms, (message,)))])
+    (reply,) = yield from shards.call_each([(shard, (wire.PRODUCE, terms, (message,)))])
     if isinstance(reply, QueueNotFound):
         shards.forget(info)
-        return (yield from produce_many(shards, deliveries, terms, [message]))[0]
+        return (yield from produce_many(shards, terms, [message]))[0]
     if isinstance(reply, GimmalError):
         raise reply
     return f"{shard}-{reply[0]}"
 
 
-def produce_many(
-    shards: QueueShards, deliveries: Deliveries, terms: Terms, messages: list[EncodedMessage]
-) -> Flow[list[str]]:
+def produce_many(shards: QueueShards, terms: Terms, messages: list[EncodedMessage]) -> Flow[list[str]]:
     """Add messages; return their ids in the same order.
 
     An error has `done` (index -> id) and `failed` (index -> error).
@@ -91,8 +89,8 @@ def produce_many(
     failed: dict[int, GimmalError] = {}
     left = dict(enumerate(messages))
     for _ in range(ATTEMPTS_MAX):
-        info = yield from shards.ensure_declared(deliveries)
-        done, refused = yield from _send(shards, deliveries, info, terms, left)
+        info = yield from shards.ensure_declared()
+        done, refused = yield from _send(shards, info, terms, left)
         ids |= done
         failed |= refused
         left = {index: left[index] for index, error in refused.items() if isinstance(error, QueueNotFound)}
@@ -123,14 +121,14 @@ def parse_message_id(message: Message | str) -> tuple[int, int]:
     return shard, number
 
 
-def cancel(shards: QueueShards, deliveries: Deliveries, message: Message | str) -> Flow[bool]:
+def cancel(shards: QueueShards, message: Message | str) -> Flow[bool]:
     """Drop a message that no consumer has; return whether it was waiting."""
     shard, number = parse_message_id(message)
     if isinstance(message, Message):
         check_queue(shards, message)
-    (reply,) = yield from shards.call_each(deliveries, [(shard, (wire.CANCEL_MESSAGE, number))])
+    (reply,) = yield from shards.call_each([(shard, (wire.CANCEL_MESSAGE, number))])
     if isinstance(reply, QueueNotFound):
-        yield from shards.find(deliveries)  # raises if there is no queue; else it has no such shard any more
+        yield from shards.find()  # raises if there is no queue; else it has no such shard any more
         return False
     if isinstance(reply, GimmalError):
         raise reply
@@ -138,7 +136,7 @@ def cancel(shards: QueueShards, deliveries: Deliveries, message: Message | str) 
 
 
 def _send(
-    shards: QueueShards, deliveries: Deliveries, info: QueueInfo, terms: Terms, messages: Mapping[int, EncodedMessage]
+    shards: QueueShards, info: QueueInfo, terms: Terms, messages: Mapping[int, EncodedMessage]
 ) -> Flow[tuple[dict[int, str], dict[int, GimmalError]]]:
     """Send messages, given by index, to their shards; return the ids and the errors by index."""
     indexes_by_shard: dict[int, list[int]] = {}
@@ -155,7 +153,7 @@ def _send(
         commands: list[tuple[int, Command]] = [
             (shard, (wire.PRODUCE, terms, tuple([messages[index] for index in batch]))) for shard, batch in now.items()
         ]
-        replies = yield from shards.call_each(deliveries, commands)
+        replies = yield from shards.call_each(commands)
         for (shard, batch), reply in zip(now.items(), replies, strict=True):
             if isinstance(reply, GimmalError):
                 failed |= dict.fromkeys([*batch, *(index for later in batches[shard] for index in later)], reply)

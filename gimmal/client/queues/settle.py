@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from gimmal.client.arguments import name_text
-from gimmal.client.deliveries import Deliveries, Message, Receipt
+from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.flows import Flow
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import GimmalError, GroupNotFound, InvalidArgument, QueueNotFound, StaleLease
@@ -21,7 +21,7 @@ _STALE: Final = int(Outcome.STALE)
 _NAMES: Final = {wire.ACK: "ack", wire.NACK: "nack", wire.RELEASE: "release", wire.EXTEND: "extend"}
 
 
-def receipt_of(shards: QueueShards, deliveries: Deliveries, message: Message | str) -> Receipt:
+def receipt_of(shards: QueueShards, message: Message | str) -> Receipt:
     """Return the receipt of a message, or of a message id that this client holds.
 
     Raises:
@@ -36,7 +36,7 @@ def receipt_of(shards: QueueShards, deliveries: Deliveries, message: Message | s
         return receipt
     if not isinstance(message, str):
         raise TypeError(f"expected a Message or the id of one, not {type(message).__name__}")
-    found = deliveries.find(shards.queue_name.name, message)
+    found = shards.deliveries.find(shards.queue_name.name, message)
     if not found:
         raise InvalidArgument(f"this client holds no message {message!r} of queue {shards.name!r}")
     if len(found) > 1:
@@ -54,15 +54,8 @@ def check_queue(shards: QueueShards, message: Message) -> None:
         )
 
 
-def receipts_of(shards: QueueShards, deliveries: Deliveries, messages: Iterable[Message | str]) -> list[Receipt]:
-    """Return the receipts of several messages or ids."""
-    if isinstance(messages, str | Message):
-        raise TypeError(f"expected several messages, not the one message {messages!r}")
-    return [receipt_of(shards, deliveries, message) for message in messages]
-
-
 def settle(
-    shards: QueueShards, deliveries: Deliveries, code: int, receipts: Sequence[Receipt], *details: object
+    shards: QueueShards, code: int, receipts: Sequence[Receipt], *details: object
 ) -> Flow[dict[Receipt, GimmalError]]:
     """Send ACK, NACK, RELEASE or EXTEND for deliveries; return the failures."""
     batches: dict[tuple[int, bytes, bytes], list[Receipt]] = {}
@@ -82,7 +75,7 @@ def settle(
             (shard, (code, group, client, tuple([receipt[3:5] for receipt in batch]), *details))  # number and token
             for (shard, group, client), batch in sent.items()
         ]
-        replies = yield from shards.call_each(deliveries, commands)
+        replies = yield from shards.call_each(commands)
         for batch, reply in zip(sent.values(), replies, strict=True):
             if isinstance(reply, QueueNotFound | GroupNotFound):  # the messages were deleted with it
                 failed |= {receipt: _stale(shards, code, receipt, reply) for receipt in batch}
@@ -93,25 +86,31 @@ def settle(
                 stale = [batch[index] for index, outcome in enumerate(reply) if outcome == _STALE]
                 failed |= {receipt: _stale(shards, code, receipt) for receipt in stale}
             if code != wire.EXTEND:  # the message may still be acknowledged after its lease has expired
-                deliveries.remove(batch)
+                shards.deliveries.remove(batch)
     return failed
 
 
-def settle_one(
-    shards: QueueShards, deliveries: Deliveries, code: int, receipt: Receipt, *details: object
-) -> Flow[None]:
+def settle_one(shards: QueueShards, code: int, receipt: Receipt, *details: object) -> Flow[None]:
     """Send ACK, NACK, RELEASE or EXTEND for one delivery; raises its error."""
-    failed = yield from settle(shards, deliveries, code, [receipt], *details)
+    failed = yield from settle(shards, code, [receipt], *details)
     for error in failed.values():
         raise error
 
 
-def ack_many(shards: QueueShards, deliveries: Deliveries, receipts: Sequence[Receipt]) -> Flow[None]:
-    """Acknowledge deliveries. An error has `done` (the ids acknowledged) and `failed` (id -> error).
+def settle_message(shards: QueueShards, code: int, message: Message | str, *details: object) -> Flow[None]:
+    """As `settle_one`, for a message or the id of one that this client holds."""
+    yield from settle_one(shards, code, receipt_of(shards, message), *details)
+
+
+def ack_many(shards: QueueShards, messages: Iterable[Message | str]) -> Flow[None]:
+    """Acknowledge messages. An error has `done` (the ids acknowledged) and `failed` (id -> error).
 
     A message is acknowledged if one of its deliveries was. Otherwise its error is that of its last delivery.
     """
-    failed = yield from settle(shards, deliveries, wire.ACK, receipts)
+    if isinstance(messages, str | Message):
+        raise TypeError(f"expected several messages, not the one message {messages!r}")
+    receipts = [receipt_of(shards, message) for message in messages]
+    failed = yield from settle(shards, wire.ACK, receipts)
     acknowledged = {receipt.place for receipt in receipts if receipt not in failed} if failed else set()
     errors = {
         receipt.message_id: failed[receipt]
@@ -125,10 +124,11 @@ def ack_many(shards: QueueShards, deliveries: Deliveries, receipts: Sequence[Rec
         raise error
 
 
-def extend(shards: QueueShards, deliveries: Deliveries, receipt: Receipt, lease_ms: int) -> Flow[None]:
-    """Set the lease of a delivery to `lease_ms` from now."""
-    yield from settle_one(shards, deliveries, wire.EXTEND, receipt, lease_ms)
-    deliveries.add([receipt], shards.placement(deliveries, receipt.shard)[0], lease_ms / 1000)
+def extend(shards: QueueShards, message: Message | str, lease_ms: int) -> Flow[None]:
+    """Set the lease of a message to `lease_ms` from now."""
+    receipt = receipt_of(shards, message)
+    yield from settle_one(shards, wire.EXTEND, receipt, lease_ms)
+    shards.deliveries.add([receipt], shards.placement(receipt.shard)[0], lease_ms / 1000)
 
 
 def _stale(shards: QueueShards, code: int, receipt: Receipt, missing: GimmalError | None = None) -> StaleLease:

@@ -80,10 +80,13 @@ class QueueInfo:
 
 
 class QueueCache:
-    """The queues that one client knows, by name. `lost_shards` has the number of shards of queues that lost some.
+    """The queues that one client knows, by name, and its deliveries. All queue handles of the client share it.
 
-    Both are dropped when the client has another id: it is then in another cluster, or in another process.
+    `lost_shards` has the number of shards of queues that lost some. It and `info_by_name` are dropped when the client
+    has another id: it is then in another cluster, or in another process.
     """
+
+    deliveries: Deliveries  # of the current connection; there is none before `attach`
 
     def __init__(self, rng: "Random") -> None:
         self.info_by_name: dict[bytes, QueueInfo] = {}
@@ -91,8 +94,13 @@ class QueueCache:
         self._rng = rng
         self._client = b""
 
-    def get(self, name: bytes, client: bytes) -> QueueInfo | None:
+    def attach(self, deliveries: Deliveries) -> None:
+        """Use the deliveries of a new connection: the first one, or that of a child process after a fork."""
+        self.deliveries = deliveries
+
+    def get(self, name: bytes) -> QueueInfo | None:
         """Return what is known about a queue."""
+        client = self.deliveries.client
         if client != self._client:
             self._client, self.info_by_name, self.lost_shards = client, {}, {}
         return self.info_by_name.get(name)
@@ -115,6 +123,15 @@ class QueueShards:
         self._placements: dict[int, tuple[int, bytes]] = {}  # partition and key of each shard
 
     @property
+    def deliveries(self) -> Deliveries:
+        """The deliveries of the client. Read them only within a flow: a fork replaces them."""
+        return self._cache.deliveries
+
+    def for_client(self, cache: QueueCache) -> "QueueShards":
+        """Return the same queue as a handle of the client that has `cache`."""
+        return self if cache is self._cache else QueueShards(self.queue_name, self._given, cache)
+
+    @property
     def name(self) -> Any:
         """The queue's name: str, or bytes if it is not UTF-8."""
         return name_text(self.queue_name.name)
@@ -125,32 +142,32 @@ class QueueShards:
         info = self._agreed or self._cache.info_by_name[self.queue_name.name]
         return info.lease_ms / 1000
 
-    def part(self, deliveries: Deliveries, shard: int, command: Command) -> tuple[int, Command]:
+    def part(self, shard: int, command: Command) -> tuple[int, Command]:
         """Return the (partition, command) that sends a command, given without its key, to a shard."""
-        partition, key = self._placements.get(shard) or self.placement(deliveries, shard)
+        partition, key = self._placements.get(shard) or self.placement(shard)
         return partition, (command[0], key, *command[1:])
 
-    def placement(self, deliveries: Deliveries, shard: int) -> tuple[int, bytes]:
+    def placement(self, shard: int) -> tuple[int, bytes]:
         """Return the partition of a shard, and its key."""
         placement = self._placements.get(shard)
         if placement is None:
             key = self.queue_name.key(shard)
-            placement = self._placements[shard] = deliveries.partition_of(key), key
+            placement = self._placements[shard] = self.deliveries.partition_of(key), key
         return placement
 
-    def partitions(self, deliveries: Deliveries, info: QueueInfo) -> list[int]:
+    def partitions(self, info: QueueInfo) -> list[int]:
         """Return the partitions of all shards."""
-        return [self.placement(deliveries, shard)[0] for shard in range(info.count)]
+        return [self.placement(shard)[0] for shard in range(info.count)]
 
     # -- finding --------------------------------------------------------------------------------------------------
 
-    def find(self, deliveries: Deliveries) -> Flow[Description]:
+    def find(self) -> Flow[Description]:
         """Return the settings and consumer groups of the queue, without creating it.
 
         Raises:
             QueueNotFound: the queue does not exist.
         """
-        (reply,) = yield from self.call_each(deliveries, [(0, (wire.DESCRIBE,))])
+        (reply,) = yield from self.call_each([(0, (wire.DESCRIBE,))])
         if isinstance(reply, QueueNotFound):
             raise self.not_found() from None
         if isinstance(reply, GimmalError):
@@ -171,76 +188,76 @@ class QueueShards:
 
     # -- changing -------------------------------------------------------------------------------------------------
 
-    def update(self, deliveries: Deliveries, given: Settings) -> Flow[None]:
+    def update(self, given: Settings) -> Flow[None]:
         """Change settings, first in shard 0. A repeated call converges if a shard did not reply."""
-        (reply,) = yield from self.call_each(deliveries, [(0, (wire.UPDATE, given))])
+        (reply,) = yield from self.call_each([(0, (wire.UPDATE, given))])
         if isinstance(reply, QueueNotFound):
             raise self.not_found() from None
         (settings,) = _raise_first([reply])
         info = self._cache.info_by_name.get(self.queue_name.name)
         if info is not None:
             self.follow(info, settings)
-        yield from self.call(deliveries, [(shard, (wire.DECLARE, settings)) for shard in range(1, settings[_SHARDS])])
+        yield from self.call([(shard, (wire.DECLARE, settings)) for shard in range(1, settings[_SHARDS])])
 
-    def delete(self, deliveries: Deliveries) -> Flow[None]:
+    def delete(self) -> Flow[None]:
         """Delete the queue. Shard 0 is deleted after the others, so that a repeated call finds them.
 
         The others are deleted once more: a client that knew the queue may have declared them again in the meantime.
         """
-        found = yield from self.find(deliveries)
+        found = yield from self.find()
         others = range(1, found.shard_count)
         for shards in (others, [0], others):
-            yield from self.call(deliveries, [(shard, (wire.DELETE_QUEUE,)) for shard in shards])
+            yield from self.call([(shard, (wire.DELETE_QUEUE,)) for shard in shards])
         info = self._cache.info_by_name.get(self.queue_name.name)
         if info is not None:
             self.forget(info, is_deleted=True)
 
     # -- declaring ------------------------------------------------------------------------------------------------
 
-    def ensure_declared(self, deliveries: Deliveries) -> Flow[QueueInfo]:
+    def ensure_declared(self) -> Flow[QueueInfo]:
         """Declare all shards, if that has not been done; return the information about the queue.
 
         Raises:
             QueueSettingsMismatch: the queue has other settings than the given ones.
         """
         name, cache = self.queue_name.name, self._cache
-        info = cache.get(name, deliveries.client)
+        info = cache.get(name)
         if info is not None and info is self._agreed and len(info.shards) == info.count:
-            if deliveries.clock() < info.fresh_until:
+            if self.deliveries.clock() < info.fresh_until:
                 return info
-            info = yield from self._refresh(deliveries, info)
+            info = yield from self._refresh(info)
             if info is not None:
                 return info
         if info is None or not self._agrees(info):
             if name in cache.lost_shards:
-                yield from self._restore(deliveries, cache.lost_shards[name])
+                yield from self._restore(cache.lost_shards[name])
                 cache.lost_shards.pop(name, None)
-            info = cache.add(name, (yield from self._declare_first(deliveries)))
-            info.fresh_until = deliveries.clock() + _FRESH_S
+            info = cache.add(name, (yield from self._declare_first()))
+            info.fresh_until = self.deliveries.clock() + _FRESH_S
         missing = [shard for shard in range(info.count) if shard not in info.shards]
         if missing:
-            yield from self.call(deliveries, [(shard, (wire.DECLARE, info.settings)) for shard in missing])
+            yield from self.call([(shard, (wire.DECLARE, info.settings)) for shard in missing])
             info.shards.update(missing)
         self._agreed = info
         return info
 
-    def _declare_first(self, deliveries: Deliveries) -> Flow[tuple[int, ...]]:
+    def _declare_first(self) -> Flow[tuple[int, ...]]:
         """Declare shard 0 with the given settings, and return the stored ones.
 
         If the handle was in use before, another client has created the queue again. Then the handle follows the stored
         settings, as after an update: its consumers would fail until their program is restarted.
         """
-        (reply,) = yield from self.call_each(deliveries, [(0, (wire.DECLARE, self._given))])
+        (reply,) = yield from self.call_each([(0, (wire.DECLARE, self._given))])
         if isinstance(reply, QueueSettingsMismatch) and self._agreed is not None:
             logger.warning("queue %r was created again with other settings, using these: %s", self.name, reply)
-            (reply,) = yield from self.call_each(deliveries, [(0, (wire.DECLARE, (None,) * len(self._given)))])
+            (reply,) = yield from self.call_each([(0, (wire.DECLARE, (None,) * len(self._given)))])
         settings: tuple[int, ...] = _raise_first([reply])[0]
         return settings
 
-    def _refresh(self, deliveries: Deliveries, info: QueueInfo) -> Flow[QueueInfo | None]:
+    def _refresh(self, info: QueueInfo) -> Flow[QueueInfo | None]:
         """Follow changes of the settings. Return None if the queue was deleted, or created again with other shards."""
-        info.fresh_until = deliveries.clock() + _FRESH_S
-        call = GatherCall([self.part(deliveries, 0, (wire.DESCRIBE,))], patience_s=_PATIENCE_S)
+        info.fresh_until = self.deliveries.clock() + _FRESH_S
+        call = GatherCall([self.part(0, (wire.DESCRIBE,))], patience_s=_PATIENCE_S)
         yield call
         (reply,) = call.outcome()
         if isinstance(reply, QueueNotFound):
@@ -261,19 +278,19 @@ class QueueShards:
     def _agrees(self, info: QueueInfo) -> bool:
         return all(given in (None, stored) for given, stored in zip(self._given, info.settings, strict=True))
 
-    def ensure_group(self, deliveries: Deliveries, group: bytes) -> Flow[QueueInfo]:
+    def ensure_group(self, group: bytes) -> Flow[QueueInfo]:
         """Declare the queue and create a consumer group in all shards, if that has not been done."""
-        info = yield from self.ensure_declared(deliveries)
+        info = yield from self.ensure_declared()
         if group not in info.groups:
-            info, _ = yield from self.create_group(deliveries, group)
+            info, _ = yield from self.create_group(group)
         return info
 
-    def create_group(self, deliveries: Deliveries, group: bytes) -> Flow[tuple[QueueInfo, bool]]:
+    def create_group(self, group: bytes) -> Flow[tuple[QueueInfo, bool]]:
         """Create a consumer group in all shards; return whether one of them did not have it."""
         for _ in range(ATTEMPTS_MAX):
-            info = yield from self.ensure_declared(deliveries)
+            info = yield from self.ensure_declared()
             command: Command = (wire.CREATE_GROUP, group)
-            replies = yield from self.call_each(deliveries, [(shard, command) for shard in range(info.count)])
+            replies = yield from self.call_each([(shard, command) for shard in range(info.count)])
             if not any(isinstance(reply, QueueNotFound) for reply in replies):
                 break
             self.forget(info)
@@ -293,12 +310,12 @@ class QueueShards:
             if info.count > 1 and not is_deleted:
                 self._cache.lost_shards[name] = info.count
 
-    def _restore(self, deliveries: Deliveries, count: int) -> Flow[None]:
+    def _restore(self, count: int) -> Flow[None]:
         """Restore missing shards with the settings and groups of the others, if one of `count` shards is left.
 
         If the queue was deleted and created again, it may have fewer shards.
         """
-        replies = yield from self.call_each(deliveries, [(shard, (wire.DESCRIBE,)) for shard in range(count)])
+        replies = yield from self.call_each([(shard, (wire.DESCRIBE,)) for shard in range(count)])
         found = [Description(*reply) for reply in replies if not isinstance(reply, GimmalError)]
         if not found:
             return
@@ -306,23 +323,21 @@ class QueueShards:
         expected = replies[: newest.shard_count]
         missing = [shard for shard, reply in enumerate(expected) if isinstance(reply, QueueNotFound)]
         if missing:
-            yield from self.call(deliveries, [(shard, (wire.DECLARE, newest.settings)) for shard in missing])
+            yield from self.call([(shard, (wire.DECLARE, newest.settings)) for shard in missing])
             groups = dict.fromkeys(group for description in found for group in description.groups)
-            yield from self.call(
-                deliveries, [(shard, (wire.CREATE_GROUP, group)) for shard in missing for group in groups]
-            )
+            yield from self.call([(shard, (wire.CREATE_GROUP, group)) for shard in missing for group in groups])
 
     # -- sending --------------------------------------------------------------------------------------------------
 
-    def call(self, deliveries: Deliveries, commands: Sequence[tuple[int, Command]]) -> Flow[list[Any]]:
+    def call(self, commands: Sequence[tuple[int, Command]]) -> Flow[list[Any]]:
         """Send commands, (shard, command without its key), and return the results; raises the first error."""
-        return _raise_first((yield from self.call_each(deliveries, commands)))
+        return _raise_first((yield from self.call_each(commands)))
 
-    def call_each(self, deliveries: Deliveries, commands: Sequence[tuple[int, Command]]) -> Flow[list[Any]]:
+    def call_each(self, commands: Sequence[tuple[int, Command]]) -> Flow[list[Any]]:
         """Send commands, (shard, command without its key), and return a result or an error for each."""
         if not commands:
             return []
-        call = GatherCall([self.part(deliveries, *command) for command in commands])
+        call = GatherCall([self.part(*command) for command in commands])
         yield call
         return call.outcome()
 

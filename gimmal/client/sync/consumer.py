@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from gimmal.client.arguments import ProcessBound, check_outcome
 from gimmal.client.deliveries import Message, Receipt
-from gimmal.client.flows import CancelToken, PlanCancelled, PlanRunner, QueueClient
+from gimmal.client.flows import CancelToken, FlowCancelled, FlowRunner, QueueClient
 from gimmal.client.numbers import patience
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions, Handler, Settlement, receipt_in
 from gimmal.client.queues.shards import QueueShards
@@ -20,7 +20,7 @@ class Consumer(ProcessBound):
     """Worker threads on one queue. Made by `Queue.start_consumer`; ends with `stop`, or with its client."""
 
     def __init__(
-        self, client: QueueClient[PlanRunner], shards: QueueShards, options: ConsumerOptions, handler: Handler
+        self, client: QueueClient[FlowRunner], shards: QueueShards, options: ConsumerOptions, handler: Handler
     ) -> None:
         self._client = client
         self._queue = shards.name
@@ -94,7 +94,7 @@ class Consumer(ProcessBound):
                     self._client.run(self._core.release(receipt_in(message)), None)
                 elif message is not None:
                     self._handle(message)
-        except (ClientClosed, PlanCancelled):
+        except (ClientClosed, FlowCancelled):
             pass
         finally:
             with self._lock:
@@ -107,8 +107,8 @@ class Consumer(ProcessBound):
     def _next(self, token: CancelToken) -> Message | None:
         """Return the next message; None after a failure and a pause."""
         try:
-            messages = self._client.run(self._core.consume, None, is_waiting=True, stopper=token)
-        except (ClientClosed, PlanCancelled):
+            messages = self._client.run(self._core.consume(), None, is_waiting=True, stopper=token)
+        except (ClientClosed, FlowCancelled):
             raise
         except Exception as error:  # noqa: BLE001 - a user's serializer may raise anything
             self._is_stopped.wait(self._core.pause_after(error))

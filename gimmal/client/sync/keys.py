@@ -2,15 +2,14 @@
 """The calls on keys, for threads. All that start in one turn of the event loop travel as one message for each node."""
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Literal, TypeVar, overload
 
 from gimmal.client import prefixes
 from gimmal.client.commands import Commands, Consistency, Key, prefix_bytes
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
-from gimmal.client.deliveries import Deliveries
-from gimmal.client.flows import Flow
+from gimmal.client.flows import FlowRunner
 from gimmal.client.sync.lock import Lock
 from gimmal.wire.commands import SCAN
 
@@ -21,16 +20,12 @@ class Keys:
     """The part of an `Client` with the calls on keys. The client has the connection."""
 
     _commands: Commands
+    _run_flow: FlowRunner
 
     def _run(self, call: Call[T], timeout: float | None) -> T:
         raise NotImplementedError
 
-    def _carry_out(
-        self, make: Callable[[Deliveries], Flow[T]], timeout: float | None, *, is_waiting: bool = False
-    ) -> T:
-        raise NotImplementedError
-
-    def _current_core(self) -> ClientCore:
+    def _current_core(self, timeout: float | None = None) -> ClientCore:
         raise NotImplementedError
 
     # -- one key ----------------------------------------------------------------------------------------------
@@ -182,8 +177,8 @@ class Keys:
 
         Of the keys that are set or deleted meanwhile, some may be counted. `timeout` is for each part of the work.
         """
-        data = prefix_bytes(prefix)
-        return self._carry_out(lambda deliveries: prefixes.count(data, self._current_core()), timeout, is_waiting=True)
+        flow = prefixes.count(prefix_bytes(prefix), self._current_core(timeout))
+        return self._run_flow(flow, timeout, is_waiting=True)
 
     def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
         """Delete all keys that start with `prefix`, and return their number. An empty prefix deletes all keys.
@@ -191,5 +186,5 @@ class Keys:
         A key that is set meanwhile may be deleted or not. After an error, a part of the keys may be deleted: repeat the
         call. `timeout` is for each part of the work.
         """
-        data = prefix_bytes(prefix)
-        return self._carry_out(lambda deliveries: prefixes.delete(data, self._current_core()), timeout, is_waiting=True)
+        flow = prefixes.delete(prefix_bytes(prefix), self._current_core(timeout))
+        return self._run_flow(flow, timeout, is_waiting=True)

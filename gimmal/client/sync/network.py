@@ -25,7 +25,7 @@ from typing import Any, Final, TypeVar
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.flows import ASIDE_TIMEOUT_S, BackgroundStep, CancelToken, Flow, PlanCancelled, StepTimeout
+from gimmal.client.flows import ASIDE_TIMEOUT_S, BackgroundStep, CancelToken, Flow, FlowCancelled, StepTimeout
 from gimmal.client.net.diagnosis import FirstTable
 from gimmal.client.net.keepalive import Keepalive
 from gimmal.client.net.sockets import check_descriptors
@@ -223,10 +223,10 @@ class NetworkClient:
 
     # -- calls of several steps ---------------------------------------------------------------------------------
 
-    def run_flow(self, plan: Flow[T], budget: StepTimeout, stopper: CancelToken | None = None) -> T:
-        """Run a plan and return its result. `stopper` cancels it from another thread."""
+    def run_flow(self, flow: Flow[T], budget: StepTimeout, stopper: CancelToken | None = None) -> T:
+        """Run a flow and return its result. `stopper` cancels it from another thread."""
         try:
-            step = next(plan)
+            step = next(flow)
             while True:
                 outcome = None
                 try:
@@ -236,10 +236,10 @@ class NetworkClient:
                         if stopper is not None:
                             stopper.watch(step, self.interrupt)
                         outcome = self.run(step, budget.timeout_of(step))
-                except BaseException as error:  # noqa: BLE001 - plans clean up after any interrupt
-                    step = plan.throw(error)
+                except BaseException as error:  # noqa: BLE001 - flows clean up after any interrupt
+                    step = flow.throw(error)
                 else:
-                    step = plan.send(outcome)
+                    step = flow.send(outcome)
         except StopIteration as end:
             value: T = end.value
             return value
@@ -285,7 +285,7 @@ class NetworkClient:
         if self._why_closed is not None:
             raise ClientClosed(self._why_closed)
         if call.stopper is not None and call.stopper.is_stopped:
-            raise PlanCancelled(call.stopper.why)
+            raise FlowCancelled(call.stopper.why)
         thread = threading.get_ident()
         is_alone, self._last_thread = self._last_thread == thread, thread
         now = time.monotonic()

@@ -1,5 +1,5 @@
 # Generated from aio/queue.py by `make unasync`. Change that file, not this one.
-"""A queue for threads. Each method makes a plan, and the client carries it out."""
+"""A queue for threads. Each method makes a flow, and the client runs it."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -16,10 +16,10 @@ from gimmal.client.arguments import (
     settings_of,
 )
 from gimmal.client.commands import Key
-from gimmal.client.deliveries import DeadLetter, Deliveries, Message
-from gimmal.client.flows import Flow, PlanRunner, QueueClient
+from gimmal.client.deliveries import DeadLetter, Message
+from gimmal.client.flows import FlowRunner, QueueClient
 from gimmal.client.queues import admin, produce, settle
-from gimmal.client.queues.consume import Consume, consume_request
+from gimmal.client.queues.consume import consume_one_queue
 from gimmal.client.queues.consumer_core import ConsumerOptions, Handler, create_group
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.sync.consumer import Consumer
@@ -42,7 +42,7 @@ class Queue(ProcessBound):
     or `QueueSettingsMismatch` if the queue has other settings than those given.
     """
 
-    def __init__(self, client: QueueClient[PlanRunner], shards: QueueShards) -> None:
+    def __init__(self, client: QueueClient[FlowRunner], shards: QueueShards) -> None:
         self._client = client
         self._shards = shards
 
@@ -81,7 +81,7 @@ class Queue(ProcessBound):
         """
         terms = produce.terms_of(delay, expires, priority)
         message = produce.encode_message(self._client.values, payload, group_key, dedup_id, headers)
-        return self._client.run(lambda deliveries: produce.produce(self._shards, deliveries, terms, message), timeout)
+        return self._client.run(produce.produce(self._shards, terms, message), timeout)
 
     def produce_many(
         self,
@@ -101,9 +101,7 @@ class Queue(ProcessBound):
         """
         terms = produce.terms_of(delay, expires, priority)
         messages = produce.encode_messages(self._client.values, payloads, group_key, headers)
-        return self._client.run(
-            lambda deliveries: produce.produce_many(self._shards, deliveries, terms, messages), timeout
-        )
+        return self._client.run(produce.produce_many(self._shards, terms, messages), timeout)
 
     def cancel(self, message: Message | str, *, timeout: float | None = None) -> bool:
         """Drop a message that was produced, given by its id. Return False if a consumer has it, or if it is settled.
@@ -113,7 +111,7 @@ class Queue(ProcessBound):
         Raises:
             QueueNotFound: the queue does not exist.
         """
-        return self._client.run(lambda deliveries: produce.cancel(self._shards, deliveries, message), timeout)
+        return self._client.run(produce.cancel(self._shards, message), timeout)
 
     # -- consuming --------------------------------------------------------------------------------------------
 
@@ -134,12 +132,16 @@ class Queue(ProcessBound):
         """Return up to `n` messages as soon as there are some, or none after `timeout` seconds."""
         return self._consume(consumer_id, timeout, group, n)
 
-    def _consume(self, consumer_id: Key | None, timeout: float, group: Key, most: int) -> list[Message]:
-        def make(deliveries: Deliveries) -> Flow[list[Message]]:
-            request = consume_request(deliveries, consumer_id, group, most, timeout, None)
-            return Consume(self._shards, deliveries, request, self._client.values).steps()
-
-        return self._client.run(make, None, is_waiting=True)
+    def _consume(self, consumer_id: Key | None, timeout: float, group: Key, max_messages: int) -> list[Message]:
+        flow = consume_one_queue(
+            self._shards,
+            self._client.values,
+            consumer_id=consumer_id,
+            group=group,
+            max_messages=max_messages,
+            timeout=timeout,
+        )
+        return self._client.run(flow, None, is_waiting=True)
 
     def start_consumer(
         self,
@@ -183,16 +185,12 @@ class Queue(ProcessBound):
             StaleLease: the message was redelivered to another consumer, is a dead letter, or was deleted.
             InvalidArgument: the client holds no message with this id.
         """
-        self._settle(wire.ACK, message, (), timeout)
+        self._client.run(settle.settle_message(self._shards, wire.ACK, message), timeout)
 
     def ack_many(self, messages: Iterable[Message | str], *, timeout: float | None = None) -> None:
         """Acknowledge messages. An error has `done` (the ids acknowledged) and `failed` (id -> error)."""
         messages = messages if isinstance(messages, str | Message) else list(messages)
-
-        def make(deliveries: Deliveries) -> Flow[None]:
-            return settle.ack_many(self._shards, deliveries, settle.receipts_of(self._shards, deliveries, messages))
-
-        self._client.run(make, timeout)
+        self._client.run(settle.ack_many(self._shards, messages), timeout)
 
     def nack(
         self,
@@ -212,29 +210,17 @@ class Queue(ProcessBound):
             StaleLease: the lease expired, or the message was settled.
             InvalidArgument: the client holds no message with this id.
         """
-        details = (bool(requeue), None if delay is None else delay_to_ms(delay)), reason_bytes(reason)
-        self._settle(wire.NACK, message, details, timeout)
+        retry = bool(requeue), None if delay is None else delay_to_ms(delay)
+        flow = settle.settle_message(self._shards, wire.NACK, message, retry, reason_bytes(reason))
+        self._client.run(flow, timeout)
 
     def release(self, message: Message | str, *, timeout: float | None = None) -> None:
         """Requeue a message at once, without counting a failure. Raises the same errors as `nack`."""
-        self._settle(wire.RELEASE, message, (), timeout)
+        self._client.run(settle.settle_message(self._shards, wire.RELEASE, message), timeout)
 
     def extend(self, message: Message | str, lease: float, *, timeout: float | None = None) -> None:
         """Set the lease of a message to `lease` seconds from now. Raises the same errors as `nack`."""
-        lease_ms = lease_to_ms(lease)
-
-        def make(deliveries: Deliveries) -> Flow[None]:
-            receipt = settle.receipt_of(self._shards, deliveries, message)
-            return settle.extend(self._shards, deliveries, receipt, lease_ms)
-
-        self._client.run(make, timeout)
-
-    def _settle(self, code: int, message: Message | str, details: tuple[object, ...], timeout: float | None) -> None:
-        def make(deliveries: Deliveries) -> Flow[None]:
-            receipt = settle.receipt_of(self._shards, deliveries, message)
-            return settle.settle_one(self._shards, deliveries, code, receipt, *details)
-
-        self._client.run(make, timeout)
+        self._client.run(settle.extend(self._shards, message, lease_to_ms(lease)), timeout)
 
     # -- administration ---------------------------------------------------------------------------------------
 
@@ -248,7 +234,7 @@ class Queue(ProcessBound):
             GroupNotFound: the group does not exist.
         """
         name = name_bytes(_GROUP, group)
-        return self._client.run(lambda deliveries: admin.stats(self._shards, deliveries, name), timeout)
+        return self._client.run(admin.stats(self._shards, name), timeout)
 
     def dead_letters(
         self, limit: int = 100, group: Key = DEFAULT_GROUP, *, timeout: float | None = None
@@ -259,10 +245,8 @@ class Queue(ProcessBound):
             QueueNotFound: the queue does not exist.
             GroupNotFound: the group does not exist.
         """
-        name, most, decode = name_bytes(_GROUP, group), count_of("limit", limit), self._client.values.decode
-        return self._client.run(
-            lambda deliveries: admin.dead_letters(self._shards, deliveries, name, most, decode), timeout
-        )
+        name, limit = name_bytes(_GROUP, group), count_of("limit", limit)
+        return self._client.run(admin.dead_letters(self._shards, name, limit, self._client.values.decode), timeout)
 
     def redrive(self, limit: int | None = None, group: Key = DEFAULT_GROUP, *, timeout: float | None = None) -> int:
         """Requeue dead letters, with their failures reset; return how many.
@@ -273,8 +257,8 @@ class Queue(ProcessBound):
             QueueNotFound: the queue does not exist.
             GroupNotFound: the group does not exist.
         """
-        name, most = name_bytes(_GROUP, group), None if limit is None else count_of("limit", limit)
-        return self._client.run(lambda deliveries: admin.redrive(self._shards, deliveries, name, most), timeout)
+        name, limit = name_bytes(_GROUP, group), None if limit is None else count_of("limit", limit)
+        return self._client.run(admin.redrive(self._shards, name, limit), timeout)
 
     def purge(self, group: Key = DEFAULT_GROUP, *, timeout: float | None = None) -> int:
         """Delete the messages of a group that wait or are delayed; return how many.
@@ -286,7 +270,7 @@ class Queue(ProcessBound):
             GroupNotFound: the group does not exist.
         """
         name = name_bytes(_GROUP, group)
-        return self._client.run(lambda deliveries: admin.purge(self._shards, deliveries, name), timeout)
+        return self._client.run(admin.purge(self._shards, name), timeout)
 
     def purge_dead_letters(self, group: Key = DEFAULT_GROUP, *, timeout: float | None = None) -> int:
         """Delete all dead letters of a group; return how many.
@@ -296,7 +280,7 @@ class Queue(ProcessBound):
             GroupNotFound: the group does not exist.
         """
         name = name_bytes(_GROUP, group)
-        return self._client.run(lambda deliveries: admin.purge_dead_letters(self._shards, deliveries, name), timeout)
+        return self._client.run(admin.purge_dead_letters(self._shards, name), timeout)
 
     def update(
         self,
@@ -320,9 +304,18 @@ class Queue(ProcessBound):
             QueueNotFound: the queue does not exist.
             InvalidArgument: `shards` differs from the number of shards, which cannot be changed.
         """
-        counts, times = (max_retries, shards, max_length), (lease, backoff, backoff_max)
-        given = settings_of(self._shards.queue_name, counts, times, idle_ttl, max_lost_consumers)
-        self._client.run(lambda deliveries: self._shards.update(deliveries, given), timeout)
+        given = settings_of(
+            self._shards.queue_name,
+            max_retries=max_retries,
+            lease=lease,
+            backoff=backoff,
+            backoff_max=backoff_max,
+            shards=shards,
+            max_length=max_length,
+            idle_ttl=idle_ttl,
+            max_lost_consumers=max_lost_consumers,
+        )
+        self._client.run(self._shards.update(given), timeout)
 
     def delete(self, *, timeout: float | None = None) -> None:
         """Delete the queue with all its messages and groups.
@@ -333,16 +326,16 @@ class Queue(ProcessBound):
         Raises:
             QueueNotFound: the queue does not exist.
         """
-        self._client.run(self._shards.delete, timeout)
+        self._client.run(self._shards.delete(), timeout)
 
     def create_group(self, name: Key, *, timeout: float | None = None) -> bool:
         """Create a consumer group, which receives all messages produced from now on; False if it exists already."""
         group = name_bytes(_GROUP, name)
-        return self._client.run(lambda deliveries: admin.create_group(self._shards, deliveries, group), timeout)
+        return self._client.run(admin.create_group(self._shards, group), timeout)
 
     def groups(self, *, timeout: float | None = None) -> list[str]:
         """Return the names of the consumer groups. Raises QueueNotFound if the queue does not exist."""
-        return self._client.run(lambda deliveries: admin.groups(self._shards, deliveries), timeout)
+        return self._client.run(admin.groups(self._shards), timeout)
 
     def delete_group(self, name: Key, *, timeout: float | None = None) -> bool:
         """Delete a consumer group with its unsettled messages; False if it does not exist.
@@ -350,4 +343,4 @@ class Queue(ProcessBound):
         A `consume` that waits for the group raises `GroupNotFound`. Raises QueueNotFound if the queue does not exist.
         """
         group = name_bytes(_GROUP, name)
-        return self._client.run(lambda deliveries: admin.delete_group(self._shards, deliveries, group), timeout)
+        return self._client.run(admin.delete_group(self._shards, group), timeout)

@@ -1,9 +1,9 @@
-"""Clients of queues with a simulated network: they run plans in simulated time against real nodes.
+"""Clients of queues with a simulated network: they run flows in simulated time against real nodes.
 
 world = QueueWorld()                     three nodes, each with a replica of every partition
 client = world.client()                  a client that has the cluster table and sends a keepalive every second
-queue = client.queue("q", shards=4)      a handle; its methods start plans
-consume = queue.consume(timeout=5.0)     a `RunningPlan`; `result()` is available after `world.run`
+queue = client.queue("q", shards=4)      a handle; its methods start flows
+consume = queue.consume(timeout=5.0)     a `RunningFlow`; `result()` is available after `world.run`
 """
 
 import random
@@ -27,25 +27,25 @@ from tests.harness.cluster.replicated_network import Trio
 VALUES = Values()
 
 
-class RunningPlan:
-    """A plan that is being executed, its result, and the time at which it ended."""
+class RunningFlow:
+    """A flow that is being executed, its result, and the time at which it ended."""
 
-    def __init__(self, client: "QueueClient", plan: Flow[Any], timeout: float) -> None:
+    def __init__(self, client: "QueueClient", flow: Flow[Any], timeout: float) -> None:
         self.client = client
         self.ended_at: float | None = None
         self.call: Call[Any] | None = None
-        self._plan = plan
+        self._flow = flow
         self._timeout = timeout
         self._result: Any = None
         self._error: BaseException | None = None
-        self._go(lambda: next(plan))
+        self._go(lambda: next(flow))
 
     @property
     def is_done(self) -> bool:
         return self.ended_at is not None
 
     def result(self) -> Any:
-        assert self.is_done, "the plan has not ended"
+        assert self.is_done, "the flow has not ended"
         if self._error is not None:
             raise self._error
         return self._result
@@ -66,12 +66,12 @@ class RunningPlan:
         except Exception as error:  # noqa: BLE001
             self.interrupt(error)
         else:
-            self._go(lambda: self._plan.send(outcome))
+            self._go(lambda: self._flow.send(outcome))
 
     def interrupt(self, error: BaseException) -> None:
-        """Throw an error into the plan, as a signal or a cancelled task would."""
-        self.client.running_plans.pop(self.call, None)
-        self._go(lambda: self._plan.throw(error))
+        """Throw an error into the flow, as a signal or a cancelled task would."""
+        self.client.running_flows.pop(self.call, None)
+        self._go(lambda: self._flow.throw(error))
 
     def _go(self, step: Any) -> None:
         try:
@@ -80,14 +80,14 @@ class RunningPlan:
                 if found.ended is not None:
                     self.client.core.forget(found.ended)
                 self.client.core.start(found.call, 30.0, self.client.world.now)
-                found = self._plan.send(None)
+                found = self._flow.send(None)
         except StopIteration as stop:
             self._result, self.ended_at = stop.value, self.client.world.now
         except BaseException as error:  # noqa: BLE001
             self._error, self.ended_at = error, self.client.world.now
         else:
             self.call = found
-            self.client.running_plans[found] = self
+            self.client.running_flows[found] = self
             self.client.core.start(found, min(found.patience_s, self._timeout + found.waits_s), self.client.world.now)
 
 
@@ -98,49 +98,47 @@ class Handle:
         self.client = client
         self.shards = QueueShards(place, settings, client.book)
 
-    def begin(self, plan: Flow[Any], timeout: float = 5.0) -> RunningPlan:
-        return RunningPlan(self.client, plan, timeout)
+    def begin(self, flow: Flow[Any], timeout: float = 5.0) -> RunningFlow:
+        return RunningFlow(self.client, flow, timeout)
 
     def produce(
         self, payload: Any, delay: float = 0.0, group_key: Any = None, dedup_id: Any = None, timeout: float = 5.0
-    ) -> RunningPlan:
+    ) -> RunningFlow:
         terms, message = produce.terms_of(delay, None, 0), produce.encode_message(VALUES, payload, group_key, dedup_id)
-        return self.begin(produce.produce(self.shards, self.client.at, terms, message), timeout)
+        return self.begin(produce.produce(self.shards, terms, message), timeout)
 
-    def produce_many(self, payloads: Any, delay: float = 0.0, group_key: Any = None) -> RunningPlan:
+    def produce_many(self, payloads: Any, delay: float = 0.0, group_key: Any = None) -> RunningFlow:
         terms, messages = produce.terms_of(delay, None, 0), produce.encode_messages(VALUES, payloads, group_key)
-        return self.begin(produce.produce_many(self.shards, self.client.at, terms, messages))
+        return self.begin(produce.produce_many(self.shards, terms, messages))
 
-    def cancel(self, message: Any) -> RunningPlan:
-        return self.begin(produce.cancel(self.shards, self.client.at, message))
+    def cancel(self, message: Any) -> RunningFlow:
+        return self.begin(produce.cancel(self.shards, message))
 
-    def consume(self, timeout: float = 0.0, most: int = 1, group: str = "default", lease: float = 0.0) -> RunningPlan:
+    def consume(self, timeout: float = 0.0, most: int = 1, group: str = "default", lease: float = 0.0) -> RunningFlow:
         request = ConsumeRequest(b"me", group.encode(), most, timeout, int(lease * 1000))
-        return self.begin(Consume(self.shards, self.client.at, request, self.client.values).steps())
+        return self.begin(Consume(self.shards, request, self.client.values).steps())
 
-    def settle(self, code: int, message: Any, *details: Any) -> RunningPlan:
-        receipt = settle.receipt_of(self.shards, self.client.at, message)
-        return self.begin(settle.settle_one(self.shards, self.client.at, code, receipt, *details))
+    def settle(self, code: int, message: Any, *details: Any) -> RunningFlow:
+        return self.begin(settle.settle_message(self.shards, code, message, *details))
 
-    def ack(self, message: Any) -> RunningPlan:
+    def ack(self, message: Any) -> RunningFlow:
         return self.settle(wire.ACK, message)
 
-    def nack(self, message: Any, requeue: bool = True, delay_ms: int | None = None, reason: bytes = b"") -> RunningPlan:
+    def nack(self, message: Any, requeue: bool = True, delay_ms: int | None = None, reason: bytes = b"") -> RunningFlow:
         return self.settle(wire.NACK, message, (requeue, delay_ms), reason)
 
-    def ack_many(self, messages: Any) -> RunningPlan:
-        receipts = settle.receipts_of(self.shards, self.client.at, messages)
-        return self.begin(settle.ack_many(self.shards, self.client.at, receipts))
+    def ack_many(self, messages: Any) -> RunningFlow:
+        return self.begin(settle.ack_many(self.shards, messages))
 
     def declare(self) -> None:
-        self.now(self.begin(self.shards.ensure_group(self.client.at, b"default")))
+        self.now(self.begin(self.shards.ensure_group(b"default")))
 
-    def stats(self, group: str = "default") -> RunningPlan:
-        return self.begin(admin.stats(self.shards, self.client.at, group.encode()))
+    def stats(self, group: str = "default") -> RunningFlow:
+        return self.begin(admin.stats(self.shards, group.encode()))
 
-    # -- run a plan to its end, in 0.1 s of simulated time
+    # -- run a flow to its end, in 0.1 s of simulated time
 
-    def now(self, running: RunningPlan) -> Any:
+    def now(self, running: RunningFlow) -> Any:
         self.client.world.run(0.1)
         return running.result()
 
@@ -157,7 +155,8 @@ class QueueClient(FakeClient):
         self.values: Any = VALUES
         self.at = Deliveries(len(world.table.partitions), client, clock=lambda: world.now)
         self.book = QueueCache(random.Random(number))
-        self.running_plans: dict[Call[Any] | None, RunningPlan] = {}
+        self.book.attach(self.at)
+        self.running_flows: dict[Call[Any] | None, RunningFlow] = {}
         self.keepalive_addresses: list[str] = []
         self.is_alive = True
 
@@ -172,11 +171,17 @@ class QueueClient(FakeClient):
         backoff: float | None = None,
     ) -> Handle:
         place = parse_queue_name(name)
-        return Handle(self, place, settings_of(place, (max_retries, shards, max_length), (lease, backoff, None)))
+        return Handle(
+            self,
+            place,
+            settings_of(
+                place, max_retries=max_retries, lease=lease, backoff=backoff, shards=shards, max_length=max_length
+            ),
+        )
 
     def finished(self, calls: list[Call[Any]]) -> None:
         for call in calls:
-            running = self.running_plans.pop(call, None)
+            running = self.running_flows.pop(call, None)
             if running is not None:
                 running.proceed()
             elif call in self.outcomes:
@@ -251,7 +256,7 @@ def payloads(messages: Any) -> list[Any]:
 
 def fill(queue: Handle, shard: int, count: int) -> None:
     """Produce `count` messages in one shard."""
-    known = queue.now(queue.begin(queue.shards.ensure_declared(queue.client.at)))
+    known = queue.now(queue.begin(queue.shards.ensure_declared()))
     ids = (b"%d" % index for index in range(100_000))
     chosen = [one for one in ids if crc_hqx(one, 0) % known.count == shard][:count]
     for index, dedup_id in enumerate(chosen):
@@ -259,4 +264,4 @@ def fill(queue: Handle, shard: int, count: int) -> None:
 
 
 class Interrupt(BaseException):
-    """The exception that a signal handler or a cancelled task raises in a plan."""
+    """The exception that a signal handler or a cancelled task raises in a flow."""

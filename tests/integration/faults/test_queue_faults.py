@@ -178,9 +178,7 @@ def check_queues(db: gimmal.Client, queue: gimmal.Queue) -> list[str]:
 def settings_of_shards(queue: gimmal.Queue) -> list[tuple[int, ...]]:
     """Return the stored settings of each shard."""
     shards, command = queue._shards, (wire.DESCRIBE,)
-    replies: list[Any] = queue._client.run(
-        lambda deliveries: shards.call(deliveries, [(shard, command) for shard in range(SETTINGS["shards"])]), None
-    )
+    replies: list[Any] = queue._client.run(shards.call([(shard, command) for shard in range(SETTINGS["shards"])]), None)
     return [tuple(settings) for settings, _ in replies]
 
 

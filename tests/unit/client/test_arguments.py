@@ -28,7 +28,6 @@ from gimmal.hashing import key_slot
 from gimmal.wire import limits
 from gimmal.wire import queue_commands as wire
 
-NONE = (None, None, None)
 CLIENT = b"c" * 16
 
 
@@ -73,11 +72,11 @@ def test_other_types_are_no_queue_names(name: Any) -> None:
 
 def test_a_queue_with_a_tag_has_one_shard() -> None:
     place = parse_queue_name("jobs{user7}")
-    assert settings_of(place, (None, 1, None), NONE)[4] == 1
-    assert settings_of(place, NONE, NONE)[4] is None
+    assert settings_of(place, shards=1)[4] == 1
+    assert settings_of(place)[4] is None
     with pytest.raises(InvalidArgument, match="needs shards=1"):
-        settings_of(place, (None, 2, None), NONE)
-    assert settings_of(parse_queue_name("a{}b"), (None, 2, None), NONE)[4] == 2
+        settings_of(place, shards=2)
+    assert settings_of(parse_queue_name("a{}b"), shards=2)[4] == 2
 
 
 # -- settings and numbers
@@ -85,40 +84,38 @@ def test_a_queue_with_a_tag_has_one_shard() -> None:
 
 def test_settings_are_encoded_in_milliseconds_and_none_stays_none() -> None:
     place = parse_queue_name("q")
-    assert settings_of(place, NONE, NONE) == (None,) * 9
-    assert settings_of(place, (0, 4, 10), (1.5, 0.0, 60)) == (0, 1_500, 0, 60_000, 4, 10, None, None, None)
+    assert settings_of(place) == (None,) * 9
+    given = settings_of(place, max_retries=0, shards=4, max_length=10, lease=1.5, backoff=0.0, backoff_max=60)
+    assert given == (0, 1_500, 0, 60_000, 4, 10, None, None, None)
 
 
 @pytest.mark.parametrize(
-    ("counts", "times"),
+    ("name", "value"),
     [
-        ((-1, None, None), NONE),
-        ((1_000_001, None, None), NONE),
-        ((None, 0, None), NONE),
-        ((None, 1_025, None), NONE),
-        ((None, None, -1), NONE),
-        (NONE, (0, None, None)),
-        (NONE, (-1.0, None, None)),
-        (NONE, (math.nan, None, None)),
-        (NONE, (12 * 3600 + 1, None, None)),
-        (NONE, (None, -0.1, None)),
-        (NONE, (None, None, math.inf)),
+        ("max_retries", -1),
+        ("max_retries", 1_000_001),
+        ("shards", 0),
+        ("shards", 1_025),
+        ("max_length", -1),
+        ("lease", 0),
+        ("lease", -1.0),
+        ("lease", math.nan),
+        ("lease", 12 * 3600 + 1),
+        ("backoff", -0.1),
+        ("backoff_max", math.inf),
     ],
 )
-def test_a_setting_that_is_out_of_range_is_refused(counts: Any, times: Any) -> None:
+def test_a_setting_that_is_out_of_range_is_refused(name: str, value: Any) -> None:
     with pytest.raises(InvalidArgument):
-        settings_of(parse_queue_name("q"), counts, times)
+        settings_of(parse_queue_name("q"), **{name: value})
 
 
 @pytest.mark.parametrize("wrong", ["3", 1.5, True, [3]])
 def test_a_setting_of_the_wrong_type_is_a_type_error(wrong: Any) -> None:
-    for counts in ((wrong, None, None), (None, wrong, None), (None, None, wrong)):
-        with pytest.raises(TypeError):
-            settings_of(parse_queue_name("q"), counts, NONE)
-    if wrong != 1.5:
-        for times in ((wrong, None, None), (None, wrong, None), (None, None, wrong)):
-            with pytest.raises(TypeError):
-                settings_of(parse_queue_name("q"), NONE, times)
+    times = ("lease", "backoff", "backoff_max") if wrong != 1.5 else ()
+    for name in ("max_retries", "shards", "max_length", *times):
+        with pytest.raises(TypeError, match=f"^{name} "):
+            settings_of(parse_queue_name("q"), **{name: wrong})
 
 
 def test_times_are_rounded_up_to_milliseconds() -> None:

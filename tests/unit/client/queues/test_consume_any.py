@@ -7,7 +7,7 @@ import pytest
 
 from gimmal.client.queues.consume import consume_any
 from gimmal.errors import InvalidArgument
-from tests.harness.cluster.queue_world import VALUES, Handle, Interrupt, QueueClient, QueueWorld, RunningPlan, payloads
+from tests.harness.cluster.queue_world import VALUES, Handle, Interrupt, QueueClient, QueueWorld, RunningFlow, payloads
 from tests.slow import slow_after
 
 
@@ -21,9 +21,9 @@ def client(world: QueueWorld) -> QueueClient:
     return world.client()
 
 
-def consume(*queues: Handle, timeout: float = 0.0) -> RunningPlan:
-    plan = consume_any([queue.shards for queue in queues], VALUES, ("me", "default", timeout))
-    return queues[0].begin(plan(queues[0].client.at))
+def consume(*queues: Handle, timeout: float = 0.0) -> RunningFlow:
+    plan = consume_any([queue.shards for queue in queues], VALUES, consumer_id="me", group="default", timeout=timeout)
+    return queues[0].begin(plan)
 
 
 def test_earlier_queues_come_first(client: QueueClient) -> None:
@@ -83,7 +83,7 @@ def test_every_message_is_delivered_once(world: QueueWorld, client: QueueClient,
     rng = random.Random(seed)
     workers = [client, world.client()]
     found: list[Any] = []
-    trips: dict[int, RunningPlan] = {}
+    trips: dict[int, RunningFlow] = {}
     producer = world.client()
     for number in range(60):
         queue = producer.queue(rng.choice("abc"))
@@ -110,4 +110,13 @@ def test_every_message_is_delivered_once(world: QueueWorld, client: QueueClient,
 
 def test_at_least_one_queue_is_needed() -> None:
     with pytest.raises(InvalidArgument, match="at least one queue"):
-        consume_any([], VALUES, ("me", "default", 1.0))
+        next(consume_any([], VALUES, consumer_id="me", group="default", timeout=1.0))
+
+
+def test_a_handle_of_another_client_consumes_for_this_client(world: QueueWorld, client: QueueClient) -> None:
+    theirs, ours = world.client().queue("q"), client.queue("q")
+    theirs.now(theirs.produce("x"))
+    shards = theirs.shards.for_client(client.book)
+    (message,) = ours.now(ours.begin(consume_any([shards], VALUES, consumer_id="me", group="default", timeout=0.0)))
+    assert not theirs.client.at.partitions()
+    ours.now(ours.ack(message.id))

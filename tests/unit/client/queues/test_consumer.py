@@ -14,7 +14,7 @@ from gimmal.client.aio.consumer import AsyncConsumer
 from gimmal.client.arguments import check_function, parse_queue_name
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Message, Receipt
-from gimmal.client.flows import CancelToken, PlanCancelled
+from gimmal.client.flows import CancelToken, FlowCancelled
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions, LeaseRenewals, receipt_in
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.sync.consumer import Consumer, stop_all
@@ -86,7 +86,7 @@ class FakeClient:
 
     def run(
         self,
-        make: Callable[..., Any],
+        flow: Any,
         timeout: float | None,
         *,
         is_waiting: bool = False,
@@ -100,7 +100,7 @@ class FakeClient:
         stopper.watch(GatherCall(()), lambda call, error: self._idle.set())
         if not stopper.is_stopped:
             assert self._idle.wait(PATIENCE_S)
-        raise PlanCancelled("stopped")
+        raise FlowCancelled("stopped")
 
 
 class FakeAsyncClient:
@@ -111,7 +111,7 @@ class FakeAsyncClient:
         self.values = None
         self.consumers: dict[Any, None] = {}
 
-    async def run(self, make: Callable[..., Any], timeout: float | None, *, is_waiting: bool = False) -> Any:
+    async def run(self, flow: Any, timeout: float | None, *, is_waiting: bool = False) -> Any:
         await asyncio.sleep(0)
         if not is_waiting:
             return self.script.settle(timeout)
@@ -319,7 +319,7 @@ def test_a_message_that_arrives_when_the_consumer_stops_is_requeued() -> None:
     seen: list[Any] = []
 
     class Late(FakeClient):
-        def run(self, make: Any, timeout: Any, *, is_waiting: bool = False, stopper: Any = None) -> Any:
+        def run(self, flow: Any, timeout: Any, *, is_waiting: bool = False, stopper: Any = None) -> Any:
             if is_waiting:
                 consumers[0].stop()
                 return [message(1)]

@@ -24,11 +24,11 @@ def test_the_group_of_a_consumer_exists_before_its_first_consume(
     queue = client.queue("q", shards=shards)
     options = ConsumerOptions("me", "new", 1, None, pass_message=False)
     for _ in range(2):  # another client may delete the group without this one noticing
-        queue.now(queue.begin(create_group(queue.shards, options)(client.at)))
+        queue.now(queue.begin(create_group(queue.shards, options)))
         queue.now(queue.produce("first"))
         assert queue.now(queue.consume(group="new")).pop().payload == "first"
         other = world.client().queue("q")
-        assert other.now(other.begin(admin.delete_group(other.shards, other.client.at, b"new")))
+        assert other.now(other.begin(admin.delete_group(other.shards, b"new")))
 
 
 def test_a_client_with_another_id_has_an_empty_cache(client: QueueClient) -> None:

@@ -326,7 +326,7 @@ def test_an_unreadable_payload_is_nacked_and_the_other_messages_are_returned(
         world.run(0.1)
         assert isinstance(trip.error(), ZeroDivisionError)
     assert queue.counts() == (0, 2, 0, 1)
-    plan = admin.dead_letters(queue.shards, client.at, b"default", 10, client.values.decode)
+    plan = admin.dead_letters(queue.shards, b"default", 10, client.values.decode)
     (letter,) = queue.now(queue.begin(plan))
     assert (letter.payload, letter.reason) == (VALUES.encode("bad"), "nack")
     assert letter.error == "the payload cannot be read: ZeroDivisionError: integer division or modulo by zero"

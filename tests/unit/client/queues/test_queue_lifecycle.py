@@ -28,15 +28,15 @@ def client(world: QueueWorld) -> QueueClient:
 def test_reading_never_creates_a_queue(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q")
     looks: list[Callable[[], Flow[Any]]] = [
-        lambda: admin.stats(queue.shards, client.at, b"default"),
-        lambda: admin.dead_letters(queue.shards, client.at, b"default", 10, VALUES.decode),
-        lambda: admin.groups(queue.shards, client.at),
-        lambda: admin.redrive(queue.shards, client.at, b"default", None),
-        lambda: admin.purge(queue.shards, client.at, b"default"),
-        lambda: admin.purge_dead_letters(queue.shards, client.at, b"default"),
-        lambda: queue.shards.update(client.at, (5, *(None,) * 8)),
-        lambda: queue.shards.delete(client.at),
-        lambda: admin.delete_group(queue.shards, client.at, b"default"),
+        lambda: admin.stats(queue.shards, b"default"),
+        lambda: admin.dead_letters(queue.shards, b"default", 10, VALUES.decode),
+        lambda: admin.groups(queue.shards),
+        lambda: admin.redrive(queue.shards, b"default", None),
+        lambda: admin.purge(queue.shards, b"default"),
+        lambda: admin.purge_dead_letters(queue.shards, b"default"),
+        lambda: queue.shards.update((5, *(None,) * 8)),
+        queue.shards.delete,
+        lambda: admin.delete_group(queue.shards, b"default"),
     ]
     for look in looks:
         trip = queue.begin(look())
@@ -55,7 +55,7 @@ def test_a_waiting_consume_ends_when_its_group_is_deleted(world: QueueWorld, cli
     queue.declare()
     trip = queue.consume(timeout=60.0, group="g")
     world.run(1.0)
-    assert other.now(other.begin(admin.delete_group(other.shards, other.client.at, b"g"))) is True
+    assert other.now(other.begin(admin.delete_group(other.shards, b"g"))) is True
     assert type(trip.error()) is GroupNotFound
     assert queue.now(queue.consume(group="g")) == [], "the next one creates it again"
 
@@ -104,15 +104,15 @@ def test_the_next_produce_to_a_deleted_queue_creates_a_new_one(
     old = plain.now(plain.consume())[0]
     waiting = plain.consume(timeout=60.0, group="other")
     world.run(0.5)
-    assert do(world, queue, queue.shards.delete(client.at)) is None
+    assert do(world, queue, queue.shards.delete()) is None
     assert type(waiting.error()) is QueueNotFound
-    assert type(do(world, queue, queue.shards.delete(client.at))) is QueueNotFound
-    stale = do(world, plain, settle.settle_one(plain.shards, plain.client.at, wire.ACK, old._receipt))
+    assert type(do(world, queue, queue.shards.delete())) is QueueNotFound
+    stale = do(world, plain, settle.settle_one(plain.shards, wire.ACK, old._receipt))
     assert isinstance(stale, StaleLease)
     assert "was deleted" in str(stale)
-    assert do(world, queue, admin.queues(client.at)) == []
+    assert do(world, queue, admin.queues(client.book)) == []
     message_id = plain.now(plain.produce("new"))
-    (found,) = do(world, queue, admin.queues(client.at))
+    (found,) = do(world, queue, admin.queues(client.book))
     assert (found.settings["max_retries"], found.settings["shards"]) == (3, 1), "like a new queue"
     assert int(message_id.split("-")[1]) > int(old.id.split("-")[1])
     trip = plain.settle(wire.ACK, old)
@@ -125,7 +125,7 @@ def test_a_client_finds_a_new_queue_with_another_number_of_shards(world: QueueWo
     queue, other = client.queue("q"), world.client()
     queue.now(queue.produce("a"))
     maker = other.queue("q", shards=8)
-    assert do(world, maker, maker.shards.delete(other.at)) is None
+    assert do(world, maker, maker.shards.delete()) is None
     maker.now(maker.produce_many(range(80)))
     world.run(61.0)
     assert len(queue.now(queue.consume(most=100))) == 80
@@ -152,11 +152,11 @@ def test_a_client_with_an_outdated_number_of_shards_does_not_declare_more(
     old, new = other.queue("q", shards=3), other.queue("q", shards=1)
     old.declare()
     queue.now(queue.produce_many(range(9)))
-    assert do(world, old, old.shards.delete(other.at)) is None
+    assert do(world, old, old.shards.delete()) is None
     new.declare()
     queue.now(queue.produce_many(range(9)))
-    assert do(world, new, new.shards.delete(other.at)) is None
-    assert do(world, new, admin.queues(other.at)) == []
+    assert do(world, new, new.shards.delete()) is None
+    assert do(world, new, admin.queues(other.book)) == []
 
 
 # -- changing ----------------------------------------------------------------------------------------------------
@@ -169,8 +169,8 @@ def test_an_update_changes_all_shards_and_other_clients_use_it(
     queue, other = client.queue("q", shards=shards, max_retries=5), world.client()
     queue.now(queue.produce("a"))
     plain = other.queue("q")
-    assert do(world, plain, plain.shards.update(other.at, (7, 9_000, *(None,) * 7))) is None
-    (found,) = do(world, plain, admin.queues(other.at))
+    assert do(world, plain, plain.shards.update((7, 9_000, *(None,) * 7))) is None
+    (found,) = do(world, plain, admin.queues(other.book))
     assert (found.settings["max_retries"], found.settings["lease"]) == (7, 9.0)
     world.run(61.0)
     assert queue.now(queue.produce("b")), "an existing handle uses it"
@@ -181,7 +181,7 @@ def test_an_update_changes_all_shards_and_other_clients_use_it(
     assert type(trip.error()) is QueueSettingsMismatch
     assert "max_retries is 7, not 5" in str(trip.error())
     assert "`update`" in str(trip.error())
-    refused = do(world, plain, plain.shards.update(other.at, (None, None, None, None, 9, None, None, None, None)))
+    refused = do(world, plain, plain.shards.update((None, None, None, None, 9, None, None, None, None)))
     assert type(refused) is InvalidArgument
     assert "cannot be changed" in str(refused)
 
@@ -192,9 +192,9 @@ def test_an_update_that_reached_only_the_first_shard_is_completed_by_the_next_on
     queue = client.queue("q", shards=3)
     queue.declare()
     given = (7, *(None,) * 8)
-    (settings,) = do(world, queue, queue.shards.call(client.at, [(0, (wire.UPDATE, given))]))
-    assert do(world, queue, queue.shards.update(client.at, given)) is None
-    stored = do(world, queue, queue.shards.call(client.at, [(shard, (wire.DESCRIBE,)) for shard in range(3)]))
+    (settings,) = do(world, queue, queue.shards.call([(0, (wire.UPDATE, given))]))
+    assert do(world, queue, queue.shards.update(given)) is None
+    stored = do(world, queue, queue.shards.call([(shard, (wire.DESCRIBE,)) for shard in range(3)]))
     assert [description[0] for description in stored] == [settings] * 3
 
 
@@ -207,7 +207,7 @@ def test_listing_all_queues_takes_one_message_per_node(world: QueueWorld, client
     jobs.now(jobs.consume(most=3))
     tagged.now(tagged.produce("a", delay=60.0))
     client.requests.clear()
-    first, second = do(world, jobs, admin.queues(client.at))
+    first, second = do(world, jobs, admin.queues(client.book))
     assert (first.name, first.settings["shards"], first.settings["max_length"]) == ("jobs", 4, 100)
     assert (first.groups["default"]["pending"], first.groups["default"]["in_progress"]) == (7, 3)
     assert (second.name, second.groups["default"]["delayed"]) == ("jobs{user7}", 1)
@@ -221,7 +221,7 @@ def test_an_unused_default_group_keeps_no_messages(world: QueueWorld, client: Qu
     queue = client.queue("q", max_length=5)
     first = queue.now(queue.produce("first"))
     for group in ("billing", "shipping"):
-        assert do(world, queue, admin.create_group(queue.shards, client.at, group.encode())) is True
+        assert do(world, queue, admin.create_group(queue.shards, group.encode())) is True
     for turn in range(20):
         queue.now(queue.produce(turn))
         for group in ("billing", "shipping"):
@@ -236,7 +236,7 @@ def test_the_error_of_a_full_queue_names_the_group_with_the_most_messages(
 ) -> None:
     queue = client.queue("q", max_length=3)
     for group in (b"fast", b"slow"):
-        do(world, queue, admin.create_group(queue.shards, client.at, group))
+        do(world, queue, admin.create_group(queue.shards, group))
     queue.now(queue.produce_many(range(3)))
     queue.now(queue.ack_many(queue.now(queue.consume(most=3, group="fast"))))
     trip = queue.produce("x")
@@ -254,8 +254,8 @@ def test_a_purge_drops_waiting_messages_and_keeps_those_in_flight(world: QueueWo
     queue.now(queue.produce("later", delay=60.0))
     held = queue.now(queue.consume(most=4))
     queue.now(queue.nack(held[0], requeue=False))
-    assert do(world, queue, admin.purge(queue.shards, client.at, b"default")) == 7
+    assert do(world, queue, admin.purge(queue.shards, b"default")) == 7
     assert queue.counts() == (0, 3, 0, 1)
     queue.now(queue.nack(held[1], delay_ms=0))
     assert [message.id for message in queue.now(queue.consume(most=9))] == [held[1].id]
-    assert do(world, queue, admin.purge_dead_letters(queue.shards, client.at, b"default")) == 1
+    assert do(world, queue, admin.purge_dead_letters(queue.shards, b"default")) == 1

@@ -238,7 +238,7 @@ def test_an_id_is_valid_while_this_client_has_the_message(world: QueueWorld, cli
 def test_an_id_that_is_in_flight_in_two_groups_requires_the_message(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q")
     for group in (b"default", b"g"):
-        queue.now(queue.begin(admin.create_group(queue.shards, client.at, group)))
+        queue.now(queue.begin(admin.create_group(queue.shards, group)))
     queue.now(queue.produce("a"))
     (one,), (other,) = queue.now(queue.consume()), queue.now(queue.consume(group="g"))
     assert one == other
@@ -277,18 +277,18 @@ def test_a_nack_counts_and_the_third_makes_a_dead_letter(world: QueueWorld, clie
         assert (message.attempts, message.retry_count) == (count + 1, count)
         queue.now(queue.nack(message, reason=b"ValueError: %d" % count))
     assert queue.now(queue.consume()) == []
-    (letter,) = queue.now(queue.begin(admin.dead_letters(queue.shards, client.at, b"default", 10, VALUES.decode)))
+    (letter,) = queue.now(queue.begin(admin.dead_letters(queue.shards, b"default", 10, VALUES.decode)))
     assert (letter.id, letter.payload, letter.attempts, letter.retry_count) == (message.id, {"n": 1}, 3, 3)
     assert (letter.reason, letter.error, letter.consumer) == ("nack", "ValueError: 2", "me")
     assert letter.created_at <= letter.first_failure < letter.last_failure
     assert [failure.error for failure in letter.history] == [f"ValueError: {count}" for count in range(3)]
-    assert queue.now(queue.begin(admin.redrive(queue.shards, client.at, b"default", None))) == 1
+    assert queue.now(queue.begin(admin.redrive(queue.shards, b"default", None))) == 1
     (message,) = queue.now(queue.consume())
     assert message.retry_count == 0
     queue.now(queue.nack(message, requeue=False))
-    (letter,) = queue.now(queue.begin(admin.dead_letters(queue.shards, client.at, b"default", 10, VALUES.decode)))
+    (letter,) = queue.now(queue.begin(admin.dead_letters(queue.shards, b"default", 10, VALUES.decode)))
     assert letter.reason == "rejected"
-    assert queue.now(queue.begin(admin.purge_dead_letters(queue.shards, client.at, b"default"))) == 1
+    assert queue.now(queue.begin(admin.purge_dead_letters(queue.shards, b"default"))) == 1
     assert queue.counts() == (0, 0, 0, 0)
 
 
@@ -316,10 +316,10 @@ def test_a_client_that_was_paused_between_two_requests_returns_no_message_twice(
 
 def test_a_message_of_a_deleted_group_is_stale(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q")
-    queue.now(queue.begin(admin.create_group(queue.shards, client.at, b"g")))
+    queue.now(queue.begin(admin.create_group(queue.shards, b"g")))
     queue.now(queue.produce("a"))
     (message,) = queue.now(queue.consume(group="g"))
-    assert queue.now(queue.begin(admin.delete_group(queue.shards, client.at, b"g"))) is True
+    assert queue.now(queue.begin(admin.delete_group(queue.shards, b"g"))) is True
     trip = queue.ack(message)
     world.run(0.1)
     assert isinstance(trip.error(), StaleLease)
@@ -338,15 +338,15 @@ def test_the_first_consume_creates_the_group_in_all_shards(client: QueueClient) 
     assert len(queue.now(queue.consume(group="g", most=8))) == 8
     assert len(queue.now(queue.consume(most=8))) == 8
     assert client.names().count("create group") == 4
-    assert queue.now(queue.begin(admin.groups(queue.shards, client.at))) == ["default", "g"]
-    assert queue.now(queue.begin(admin.create_group(queue.shards, client.at, b"g"))) is False
+    assert queue.now(queue.begin(admin.groups(queue.shards))) == ["default", "g"]
+    assert queue.now(queue.begin(admin.create_group(queue.shards, b"g"))) is False
 
 
 def test_the_next_consume_creates_a_deleted_group_again(world: QueueWorld, client: QueueClient) -> None:
     queue, other = client.queue("q", shards=3), world.client().queue("q")
     for name in ("g", "default"):
         queue.now(queue.consume(group=name))
-        other.now(other.begin(admin.delete_group(other.shards, other.client.at, name.encode())))
+        other.now(other.begin(admin.delete_group(other.shards, name.encode())))
         trip = queue.consume(group=name, timeout=3.0)
         world.run(0.5)
         queue.now(queue.produce("a"))
@@ -357,12 +357,12 @@ def test_reading_a_missing_group_is_an_error(world: QueueWorld, client: QueueCli
     queue = client.queue("q", shards=2)
     queue.declare()
     plans: list[Callable[[], Flow[Any]]] = [
-        lambda: admin.stats(queue.shards, client.at, b"g"),
-        lambda: admin.dead_letters(queue.shards, client.at, b"g", 10, VALUES.decode),
-        lambda: admin.redrive(queue.shards, client.at, b"g", None),
-        lambda: admin.redrive(queue.shards, client.at, b"g", 5),
-        lambda: admin.purge(queue.shards, client.at, b"g"),
-        lambda: admin.purge_dead_letters(queue.shards, client.at, b"g"),
+        lambda: admin.stats(queue.shards, b"g"),
+        lambda: admin.dead_letters(queue.shards, b"g", 10, VALUES.decode),
+        lambda: admin.redrive(queue.shards, b"g", None),
+        lambda: admin.redrive(queue.shards, b"g", 5),
+        lambda: admin.purge(queue.shards, b"g"),
+        lambda: admin.purge_dead_letters(queue.shards, b"g"),
     ]
     for plan in plans:
         trip = queue.begin(plan())
@@ -370,12 +370,12 @@ def test_reading_a_missing_group_is_an_error(world: QueueWorld, client: QueueCli
         error = trip.error()
         assert type(error) is GroupNotFound
         assert "no consumer group 'g'" in str(error)
-    assert queue.now(queue.begin(admin.delete_group(queue.shards, client.at, b"g"))) is False
+    assert queue.now(queue.begin(admin.delete_group(queue.shards, b"g"))) is False
 
 
 def test_a_group_that_is_missing_in_one_shard_is_created_there_again(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q", shards=3)
-    queue.now(queue.begin(admin.create_group(queue.shards, client.at, b"g")))
+    queue.now(queue.begin(admin.create_group(queue.shards, b"g")))
     queue.now(queue.produce_many(range(6)))
     world.lose(b"{q/1}")
     assert queue.counts("g") == (4, 0, 0, 0)
@@ -392,9 +392,9 @@ def test_a_redrive_does_not_exceed_its_limit(world: QueueWorld, client: QueueCli
     queue.now(queue.produce_many(range(9)))
     for message in queue.now(queue.consume(most=9)):
         queue.now(queue.nack(message, requeue=False))
-    assert queue.now(queue.begin(admin.redrive(queue.shards, client.at, b"default", 4))) == 4
+    assert queue.now(queue.begin(admin.redrive(queue.shards, b"default", 4))) == 4
     assert queue.counts() == (4, 0, 0, 5)
-    letters = queue.now(queue.begin(admin.dead_letters(queue.shards, client.at, b"default", 2, VALUES.decode)))
+    letters = queue.now(queue.begin(admin.dead_letters(queue.shards, b"default", 2, VALUES.decode)))
     assert len(letters) == 2
 
 

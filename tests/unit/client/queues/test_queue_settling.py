@@ -133,9 +133,8 @@ def test_an_extended_lease_expires_later(world: QueueWorld, client: QueueClient)
     queue = client.queue("q", lease=1.0)
     queue.now(queue.produce("a"))
     (message,) = queue.now(queue.consume())
-    receipt = settle.receipt_of(queue.shards, client.at, message)
     for _ in range(5):
-        queue.now(queue.begin(settle.extend(queue.shards, client.at, receipt, 1_000)))
+        queue.now(queue.begin(settle.extend(queue.shards, message, 1_000)))
         world.run(0.7)
     assert queue.counts()[1] == 1
     world.run(1.5)
@@ -150,12 +149,12 @@ def test_a_client_remembers_a_message_that_it_keeps_for_long(
     queue.now(queue.produce("a"))
     other.now(other.produce("b"))
     (message,) = queue.now(queue.consume())
-    receipt = settle.receipt_of(queue.shards, client.at, message)
+    receipt = settle.receipt_of(queue.shards, message)
     if is_consumer:
         options = ConsumerOptions("me", "default", 1, 600.0, pass_message=False)
-        queue.now(queue.begin(ConsumerCore(queue.shards, VALUES, options).renew([receipt])(client.at)))
+        queue.now(queue.begin(ConsumerCore(queue.shards, VALUES, options).renew([receipt])))
     else:
-        queue.now(queue.begin(settle.extend(queue.shards, client.at, receipt, 600_000)))
+        queue.now(queue.begin(settle.extend(queue.shards, message, 600_000)))
     world.run(100.0)
     other.now(other.consume())  # old entries are dropped when new ones are added
     world.run(10.0)

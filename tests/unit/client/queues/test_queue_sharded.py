@@ -10,7 +10,7 @@ import pytest
 from gimmal.errors import NoRoute, OperationTimeout
 from gimmal.wire.messages import Message
 from tests.harness.cluster.fake_network import DROP
-from tests.harness.cluster.queue_world import Handle, Interrupt, QueueClient, QueueWorld, RunningPlan, fill, payloads
+from tests.harness.cluster.queue_world import Handle, Interrupt, QueueClient, QueueWorld, RunningFlow, fill, payloads
 from tests.slow import slow_after
 
 
@@ -239,8 +239,8 @@ def test_no_message_is_lost_or_stays_in_flight_with_random_faults(seed: int) -> 
         return arrives_at[way] - world.now
 
     world.fate = lossy
-    makes: list[RunningPlan] = []
-    takes: list[tuple[Handle, RunningPlan]] = []
+    makes: list[RunningFlow] = []
+    takes: list[tuple[Handle, RunningFlow]] = []
     for turn in range(60):
         queue = queues[turn % 3]
         if turn < 40:

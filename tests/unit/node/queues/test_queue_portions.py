@@ -34,7 +34,7 @@ def test_the_requested_number_of_dead_letters_is_returned(
 ) -> None:
     queue = with_dead_letters(client, 30)
     monkeypatch.setattr(admin, "LETTERS_MAX", 4)
-    plan = admin.dead_letters(queue.shards, client.at, b"default", limit, VALUES.decode)
+    plan = admin.dead_letters(queue.shards, b"default", limit, VALUES.decode)
     letters = queue.now(queue.begin(plan))
     assert len(letters) == len(set(letters)) == min(limit, 30)
     assert [letter.last_failure for letter in letters] == sorted(letter.last_failure for letter in letters)
@@ -45,10 +45,10 @@ def test_dead_letters_are_returned_after_the_last_one_was_removed(
 ) -> None:
     queue = with_dead_letters(client, 30)
     monkeypatch.setattr(admin, "LETTERS_MAX", 4)
-    trip = queue.begin(admin.dead_letters(queue.shards, client.at, b"default", 100, VALUES.decode))
+    trip = queue.begin(admin.dead_letters(queue.shards, b"default", 100, VALUES.decode))
     while len(client.sent_operations(q.DEAD_LETTERS)) < 4:
         client.world.run(0.0005)
-    queue.now(queue.begin(admin.redrive(queue.shards, client.at, b"default", 12)))
+    queue.now(queue.begin(admin.redrive(queue.shards, b"default", 12)))
     assert 18 <= len(queue.now(trip)) <= 30
 
 
@@ -59,10 +59,10 @@ def test_a_redrive_of_many_messages_runs_in_steps_and_returns_their_total(
     queue = with_dead_letters(client, 30)
     monkeypatch.setattr(admin, "LETTERS_MAX", 4)
     monkeypatch.setattr(limits, "DELIVERIES_MAX", 4)
-    assert queue.now(queue.begin(admin.redrive(queue.shards, client.at, b"default", limit))) == expected
+    assert queue.now(queue.begin(admin.redrive(queue.shards, b"default", limit))) == expected
     assert max(operation[5][3] for _, operation in client.sent_operations(q.REDRIVE)) == 4
     assert queue.counts() == (expected, 0, 0, 30 - expected)
-    assert queue.now(queue.begin(admin.purge_dead_letters(queue.shards, client.at, b"default"))) == 30 - expected
+    assert queue.now(queue.begin(admin.purge_dead_letters(queue.shards, b"default"))) == 30 - expected
     assert queue.counts() == (expected, 0, 0, 0)
 
 
@@ -70,9 +70,9 @@ def test_a_redrive_of_many_messages_runs_in_steps_and_returns_their_total(
 def test_a_limited_redrive_takes_the_dead_letters_that_are_listed_first(client: QueueClient, limit: int) -> None:
     """A user who lists some, redrives as many and purges the rest must not lose the listed ones."""
     queue = with_dead_letters(client, 30)
-    shown = queue.now(queue.begin(admin.dead_letters(queue.shards, client.at, b"default", limit, VALUES.decode)))
-    queue.now(queue.begin(admin.redrive(queue.shards, client.at, b"default", limit)))
-    queue.now(queue.begin(admin.purge_dead_letters(queue.shards, client.at, b"default")))
+    shown = queue.now(queue.begin(admin.dead_letters(queue.shards, b"default", limit, VALUES.decode)))
+    queue.now(queue.begin(admin.redrive(queue.shards, b"default", limit)))
+    queue.now(queue.begin(admin.purge_dead_letters(queue.shards, b"default")))
     ready = queue.now(queue.consume(most=30)) + queue.now(queue.consume(most=30)) + queue.now(queue.consume(most=30))
     assert sorted(message.id for message in ready) == sorted(letter.id for letter in shown)
 

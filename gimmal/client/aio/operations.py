@@ -1,0 +1,169 @@
+"""The operations of a client for asyncio on queues, channels and the cluster."""
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from gimmal.client.aio.consumer import AsyncConsumer
+from gimmal.client.aio.keys import AsyncKeys
+from gimmal.client.aio.network import AsyncNetworkClient
+from gimmal.client.aio.queue import AsyncQueue
+from gimmal.client.aio.subscription import AsyncSubscription
+from gimmal.client.arguments import DEFAULT_GROUP, parse_queue_name, settings_of
+from gimmal.client.cluster_info import Cluster
+from gimmal.client.commands import Key
+from gimmal.client.core.machine import ClientCore
+from gimmal.client.deliveries import Message, QueueSummary
+from gimmal.client.flows import QueueClient
+from gimmal.client.net.transport import check_timeout
+from gimmal.client.pubsub.inbox import Gap, Inbox, Overflow, channel_bytes, check_callbacks, inbox_for
+from gimmal.client.queues import admin
+from gimmal.client.queues.consume import consume_any
+from gimmal.client.queues.shards import QueueCache, QueueShards
+from gimmal.client.values import Values
+
+
+class AsyncOperations(AsyncKeys):
+    """The part of the client that has all its operations. `AsyncClient` adds the connection."""
+
+    _timeout: float
+    _values: Values
+    _queue_cache: QueueCache
+    _consumers: dict[AsyncConsumer, None]  # those that run, in the order of their start
+
+    def _current_network_client(self, timeout: float | None = None) -> AsyncNetworkClient:
+        """Return the connection, or raise ClientClosed. `timeout` limits the time to connect again after a fork."""
+        raise NotImplementedError
+
+    async def _subscribe(
+        self,
+        topic: bytes,
+        inbox: Inbox,
+        callback: Callable[[Any], Any] | None,
+        on_gap: Callable[[Gap], Any] | None,
+        timeout: float,
+    ) -> AsyncSubscription:
+        raise NotImplementedError
+
+    def _timeout_or_default(self, timeout: float | None) -> float:
+        return self._timeout if timeout is None else check_timeout(timeout)
+
+    def _current_core(self, timeout: float | None = None) -> ClientCore:
+        return self._current_network_client(self._timeout_or_default(timeout)).core
+
+    # -- queues -----------------------------------------------------------------------------------------------
+
+    def queue(
+        self,
+        name: Key,
+        *,
+        max_retries: int | None = None,
+        lease: float | None = None,
+        backoff: float | None = None,
+        backoff_max: float | None = None,
+        shards: int | None = None,
+        max_length: int | None = None,
+        idle_ttl: float | None = None,
+        max_lost_consumers: int | None = None,
+    ) -> AsyncQueue:
+        """Return a queue by its name. Nothing is sent yet: the first produce or consume creates it if necessary.
+
+        A setting that is None is as the queue has it. A new queue has `max_retries=3`, `lease=30.0`, `backoff=0.5`,
+        `backoff_max=300.0` (seconds), `shards=1`, `max_lost_consumers=10`, no `max_length` and no `idle_ttl`. If a
+        given setting differs from that of the queue, its operations raise `QueueSettingsMismatch`; `Queue.update`
+        changes the queue. A name with a `{tag}` requires `shards=1`, and is placed like a key of that name.
+        """
+        queue_name = parse_queue_name(name)
+        given = settings_of(
+            queue_name,
+            max_retries=max_retries,
+            lease=lease,
+            backoff=backoff,
+            backoff_max=backoff_max,
+            shards=shards,
+            max_length=max_length,
+            idle_ttl=idle_ttl,
+            max_lost_consumers=max_lost_consumers,
+        )
+        client = QueueClient(self._run_flow, self._values, self._consumers)
+        return AsyncQueue(client, QueueShards(queue_name, given, self._queue_cache))
+
+    async def queues(self, *, timeout: float | None = None) -> list[QueueSummary]:
+        """Return all queues with their settings, and the counts of their consumer groups."""
+        return await self._run_flow(admin.queues(self._queue_cache), timeout)
+
+    async def consume(
+        self, queues: Iterable[Any], consumer_id: Key | None = None, timeout: float = 5.0, *, group: Key = DEFAULT_GROUP
+    ) -> Message | None:
+        """Return the next message of one of several queues, given as objects or names; otherwise as `Queue.consume`.
+
+        Messages of the first queues come first. `Message.queue` is the name of the queue, which settles the message:
+        `db.queue(message.queue).ack(message)`.
+        """
+        if isinstance(queues, str | bytes | AsyncQueue):
+            raise TypeError(f"expected several queues, not {queues!r}: use its own `consume` for a single queue")
+        handles = [queue if isinstance(queue, AsyncQueue) else self.queue(queue) for queue in queues]
+        shards = [handle._shards.for_client(self._queue_cache) for handle in handles]
+        flow = consume_any(shards, self._values, consumer_id=consumer_id, group=group, timeout=timeout)
+        messages = await self._run_flow(flow, None, is_waiting=True)
+        return messages[0] if messages else None
+
+    # -- channels ---------------------------------------------------------------------------------------------
+
+    async def publish(self, channel: Key, message: Any, *, timeout: float | None = None) -> int:
+        """Publish a message to the current subscribers of a channel; return their number.
+
+        It is delivered at most once. If the leader fails meanwhile, `OperationTimeout` has `maybe_applied=True`.
+        """
+        return await self._run(self._commands.publish(channel_bytes(channel), (message,)), timeout)
+
+    async def publish_many(self, channel: Key, messages: Iterable[Any], *, timeout: float | None = None) -> int:
+        """Publish up to 1,000 messages at once, in their order; otherwise as `publish`."""
+        return await self._run(self._commands.publish(channel_bytes(channel), messages), timeout)
+
+    async def subscribe(
+        self,
+        channel: Key,
+        callback: Callable[[Any], Any] | None = None,
+        *,
+        pattern: bool = False,
+        on_gap: Callable[[Gap], Any] | None = None,
+        max_pending: int = 10_000,
+        overflow: Overflow = "drop_oldest",
+        timeout: float | None = None,
+    ) -> AsyncSubscription:
+        """Subscribe to a channel; return when every message published from now on will arrive.
+
+        Iterate over the subscription for `ChannelMessage(channel, payload)` and `Gap(channel, missed)`, in order. With
+        a `callback`, the client calls it with each payload instead, in the background, and logs its exceptions.
+
+        With `pattern` the channel is a glob pattern (`*`, `?`, `[a-z]`). `on_gap` is called with each `Gap`, which
+        otherwise is iterated over, or logged. The client keeps up to `max_pending` messages that were not taken. Beyond
+        that, `overflow` drops the oldest, or the newest with "drop_newest", and adds a `Gap` in their place.
+
+        Raises:
+            NoRoute: not all leaders of the channel or pattern replied within `timeout`.
+            Overloaded: a node accepts no more subscriptions, or no more different patterns.
+            PermissionDenied: the key of this client has no right to subscribe.
+        """
+        check_callbacks(callback, on_gap, awaits=True)
+        topic, inbox = inbox_for(channel, max_pending, overflow, pattern=pattern)
+        return await self._subscribe(topic, inbox, callback, on_gap, self._timeout_or_default(timeout))
+
+    # -- the cluster ------------------------------------------------------------------------------------------
+
+    async def cluster(self, *, timeout: float | None = None) -> Cluster:
+        """Return the nodes and partitions, by the newest table that this client or a node that it asks has.
+
+        If a node does not reply, the client asks another one.
+        """
+        timeout = self._timeout_or_default(timeout)
+        return await self._current_network_client(timeout).cluster_info(timeout)
+
+    async def counters(self) -> dict[str, int]:
+        """Return the counters of this client by name.
+
+        `redirects` and `overloaded` count refusals, `resent_reads` and `resent_writes` attempts after the first,
+        `sessions_opened` and `sessions_expired` write sessions, `problems` and `protocol_errors` errors reported by
+        nodes and invalid messages.
+        """
+        return dict(self._current_core().counters)
