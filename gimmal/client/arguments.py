@@ -29,7 +29,7 @@ class QueueName(NamedTuple):
     def key(self, shard: int) -> bytes:
         """Return the key whose slot the shard is in. The `/` keeps the keys of all queues different.
 
-        `gimmal.wire.queue_commands.queue_of` is the inverse.
+        `gimmal.store.queues.commands.queue_of` is the inverse.
         """
         return self.name + b"/" if self.is_tagged else b"{%b/%d}" % (self.name, shard)
 

@@ -13,8 +13,9 @@ from gimmal.client.numbers import integer, milliseconds
 from gimmal.client.values import Values, unreadable
 from gimmal.errors import GimmalError, InvalidArgument, TooLarge
 from gimmal.hashing import SLOTS, key_slot
+from gimmal.store import keys as kv
+from gimmal.store.channels import PUBLISH
 from gimmal.types import Command
-from gimmal.wire import commands as wire
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_value
 
@@ -62,11 +63,11 @@ def _condition(if_version: object) -> int | None:
 
 
 def _get_command(keys: Collection[bytes]) -> Command:
-    return (wire.GET, *keys) if len(keys) == 1 else (wire.GET_MANY, tuple(keys))
+    return (kv.GET, *keys) if len(keys) == 1 else (kv.GET_MANY, tuple(keys))
 
 
 def _delete_command(keys: Collection[bytes]) -> Command:
-    return (wire.DELETE, *keys, None) if len(keys) == 1 else (wire.DELETE_MANY, tuple(keys))
+    return (kv.DELETE, *keys, None) if len(keys) == 1 else (kv.DELETE_MANY, tuple(keys))
 
 
 def _check_set_many_size(pairs: list[bytes]) -> None:
@@ -111,12 +112,12 @@ class Commands:
 
     def get(self, key: object, default: Any, consistency: object) -> Call[Any]:
         """Return the call for the value of a key, or the default."""
-        call = self._one((wire.GET, encode_key(key)), partial(self._value, key, default))
+        call = self._one((kv.GET, encode_key(key)), partial(self._value, key, default))
         return call if consistency == "linearizable" else _with_consistency(call, consistency)
 
     def get_versioned(self, key: object) -> Call[tuple[Any, int] | None]:
         """Return the call for a key's value and version."""
-        return self._one((wire.GET, encode_key(key)), partial(self._versioned, key))
+        return self._one((kv.GET, encode_key(key)), partial(self._versioned, key))
 
     def set(
         self,
@@ -130,39 +131,39 @@ class Commands:
         nx, xx, keep_ttl = flags
         bits = self._flags(flags, ttl) if nx or xx or keep_ttl else 0
         ttl_ms, version = _new_ttl_to_ms(ttl), _condition(if_version)
-        return self._one((wire.SET, encode_key(key), self._values.encode(value), ttl_ms, bits, version))
+        return self._one((kv.SET, encode_key(key), self._values.encode(value), ttl_ms, bits, version))
 
     def claim(self, key: object, owner: str, ttl: object) -> Call[int]:
         """Return the call that sets an absent key, and returns its version; 0 if the key exists."""
-        command = wire.SET, encode_key(key), pack_value(owner), ttl_to_ms(ttl), wire.NX | wire.VERSION, None
+        command = kv.SET, encode_key(key), pack_value(owner), ttl_to_ms(ttl), kv.NX | kv.VERSION, None
         return self._one(command, _version)
 
     def delete(self, key: object, if_version: object = None) -> Call[bool]:
         """Return the call that deletes a key."""
-        return self._one((wire.DELETE, encode_key(key), _condition(if_version)))
+        return self._one((kv.DELETE, encode_key(key), _condition(if_version)))
 
     def exists(self, key: object, consistency: object) -> Call[bool]:
         """Return the call that checks whether a key exists."""
-        return _with_consistency(self._one((wire.EXISTS, encode_key(key))), consistency)
+        return _with_consistency(self._one((kv.EXISTS, encode_key(key))), consistency)
 
     def ttl(self, key: object, consistency: object) -> Call[float]:
         """Return the call for the time to live of a key in seconds: -1 without expiry, -2 without such a key."""
-        return _with_consistency(self._one((wire.TTL, encode_key(key)), _seconds), consistency)
+        return _with_consistency(self._one((kv.TTL, encode_key(key)), _seconds), consistency)
 
     def expire(self, key: object, ttl: object, if_version: object = None) -> Call[bool]:
         """Return the call that sets the time to live of a key."""
-        return self._one((wire.SET_TTL, encode_key(key), ttl_to_ms(ttl), _condition(if_version)))
+        return self._one((kv.SET_TTL, encode_key(key), ttl_to_ms(ttl), _condition(if_version)))
 
     def persist(self, key: object) -> Call[bool]:
         """Return the call that removes the time to live of a key."""
-        return self._one((wire.PERSIST, encode_key(key)))
+        return self._one((kv.PERSIST, encode_key(key)))
 
     def incr(self, key: object, amount: object, ttl: object = None, *, xx: object = False) -> Call[int | None]:
         """Return the call that adds to a counter. `ttl` is for a new one, `xx` creates none."""
         if xx and ttl is not None:
             raise InvalidArgument("xx (only if present) and ttl (of a new counter) exclude each other")
-        flags = wire.XX if xx else 0
-        return self._one((wire.INCR, encode_key(key), integer("amount", amount), _new_ttl_to_ms(ttl), flags))
+        flags = kv.XX if xx else 0
+        return self._one((kv.INCR, encode_key(key), integer("amount", amount), _new_ttl_to_ms(ttl), flags))
 
     def decr(self, key: object, amount: object, ttl: object = None, *, xx: object = False) -> Call[int | None]:
         """Return the call that subtracts from a counter; otherwise as `incr`."""
@@ -206,10 +207,10 @@ class Commands:
             for data, key in group.items():
                 pairs += (data, self._values.encode(mapping[key]))
             if len(pairs) == 2:
-                parts.append((partition, (wire.SET, pairs[0], pairs[1], ttl_ms, 0, None)))
+                parts.append((partition, (kv.SET, pairs[0], pairs[1], ttl_ms, 0, None)))
             else:
                 _check_set_many_size(pairs)
-                parts.append((partition, (wire.SET_MANY, tuple(pairs), ttl_ms)))
+                parts.append((partition, (kv.SET_MANY, tuple(pairs), ttl_ms)))
         return Call(parts, sum, groups.values())
 
     def delete_many(self, keys: Iterable[object]) -> Call[int]:
@@ -229,7 +230,7 @@ class Commands:
         if size_bytes > limits.SET_MANY_BYTES_MAX:
             raise TooLarge(f"publish of {size_bytes} bytes: at most {limits.SET_MANY_BYTES_MAX} at once")
         partition = key_slot(channel) // self._slots_per_partition
-        return Call(((partition, (wire.PUBLISH, channel, payloads)),) if payloads else (), sum)
+        return Call(((partition, (PUBLISH, channel, payloads)),) if payloads else (), sum)
 
     # -- shared ---------------------------------------------------------------------------------------------
 
@@ -280,4 +281,4 @@ class Commands:
             raise InvalidArgument("nx (only if absent) and xx (only if present) exclude each other")
         if keep_ttl and ttl is not None:
             raise InvalidArgument("keep_ttl and ttl exclude each other")
-        return (wire.NX if nx else 0) | (wire.XX if xx else 0) | (wire.KEEP_TTL if keep_ttl else 0)
+        return (kv.NX if nx else 0) | (kv.XX if xx else 0) | (kv.KEEP_TTL if keep_ttl else 0)

@@ -11,7 +11,8 @@ from typing import Any, Final
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow
-from gimmal.wire import commands, limits
+from gimmal.store import keys as kv
+from gimmal.wire import limits
 
 _START: Final = 0, 0
 _DELETED_AT_ONCE: Final = 4_096
@@ -19,7 +20,7 @@ _DELETED_AT_ONCE: Final = 4_096
 
 
 class Sweep:
-    """A read of all keys with a prefix that is under way. `code` is one of `commands.PAGED`.
+    """A read of all keys with a prefix that is under way. `code` is SCAN or COUNT.
 
     Each partition that is not finished has a cursor: (position, removals). `gimmal.store.keys` explains why it misses
     no key.
@@ -84,7 +85,7 @@ def count(prefix: bytes, core: ClientCore) -> Flow[int]:
 
 def _count_by_partition(prefix: bytes, core: ClientCore) -> Flow[Counter[int]]:
     counts: Counter[int] = Counter()
-    sweep = Sweep(commands.COUNT, prefix, core)
+    sweep = Sweep(kv.COUNT, prefix, core)
     while sweep.is_open:
         for partition, number in sweep.take((yield sweep.next_call())):
             counts[partition] += number
@@ -99,7 +100,7 @@ def delete(prefix: bytes, core: ClientCore) -> Flow[int]:
     while cursors:
         sizes = accumulate(min(counts[partition], limits.SCAN_EXAMINED_MAX) for partition in cursors)
         chosen = [partition for partition, size in zip(cursors, sizes, strict=True) if size <= _DELETED_AT_ONCE]
-        call = Call([(number, (commands.DELETE_PREFIX, prefix, *cursors[number])) for number in chosen], list)
+        call = Call([(number, (kv.DELETE_PREFIX, prefix, *cursors[number])) for number in chosen], list)
         for partition, (position, removals, number) in zip(chosen, (yield call), strict=True):
             deleted += number
             if position < 0:

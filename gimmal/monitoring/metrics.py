@@ -15,9 +15,9 @@ from gimmal.monitoring.readiness import risk_of_stopping
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.metered_core import BOUNDS_S, TIMED_ONE_IN, MeteredCore
+from gimmal.store.queues.commands import queue_of, shard_number
 from gimmal.wire import commands
 from gimmal.wire.messages import Refusal
-from gimmal.wire.queue_commands import queue_of, shard_number
 
 MEDIA_TYPE: Final = "text/plain; version=0.0.4"
 GROUPS_MAX: Final = 5_000
@@ -101,7 +101,9 @@ def _status(core: MeteredCore, config: NodeConfig) -> Iterator[str]:
 
 
 def _commands(core: MeteredCore) -> Iterator[str]:
-    names = {code: name.replace(" ", "_") for code, name in commands.NAMES.items() if code < commands.FIRST_OWN}
+    names = {
+        code: spec.name.replace(" ", "_") for code, spec in sorted(commands.COMMANDS.items()) if not spec.is_internal
+    }
     counts = [(_labels(command=name), core.operations[code]) for code, name in names.items()]
     yield _family("commands_total", "Operations received from clients.", counts)
     refusals = [(_labels(reason=refusal.name.lower()), core.refusals[refusal]) for refusal in Refusal]

@@ -20,7 +20,7 @@ from gimmal.node.net.authenticator import AccessControl
 from gimmal.security.key_files import parse_client_key, read_text
 from gimmal.security.key_pairs import encode
 from gimmal.types import Command
-from gimmal.wire.rights import RIGHTS_BY_CODE
+from gimmal.wire.commands import COMMANDS
 
 _PASSWORD_LENGTH_MIN: Final = 16
 """Attempts are not limited, so a password must be too long to guess."""
@@ -73,7 +73,7 @@ class Policy:
         if client is None:
             raise _denied("the key is not in the access file of the node")
         if not client.may(command):
-            raise _denied(client.explain(RIGHTS_BY_CODE[command[0]]))
+            raise _denied(client.explain(COMMANDS[command[0]].rights))
 
 
 def _denied(reason: str) -> HttpError:

@@ -24,7 +24,7 @@ from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.metered_core import MeteredCore
 from gimmal.node.net.authenticator import AccessControl
-from gimmal.wire.queue_commands import DEAD_LETTERS, REDRIVE
+from gimmal.store.queues.commands import DEAD_LETTERS, REDRIVE
 
 logger = logging.getLogger("gimmal.node")
 

@@ -10,10 +10,9 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from gimmal.store.keys import Refused
+from gimmal.store.keys import GET, GET_MANY, Refused
 from gimmal.types import Instant
 from gimmal.wire import limits
-from gimmal.wire.commands import GET, GET_MANY
 from gimmal.wire.messages import Refusal, Reply
 
 if TYPE_CHECKING:

@@ -12,10 +12,10 @@ from typing import Final
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeSettings
 from gimmal.node.core import NodeCore
+from gimmal.store.queues.commands import CONSUME, LIST_QUEUES
 from gimmal.types import Instant
-from gimmal.wire.commands import FIRST_OWN
+from gimmal.wire.commands import CODES
 from gimmal.wire.messages import Message, Reply, Request
-from gimmal.wire.queue_commands import CONSUME, LIST_QUEUES
 
 TIMED_ONE_IN: Final = 31
 """A prime, so that the timed operation does not have the same position in every batch."""
@@ -44,7 +44,7 @@ class MeteredCore(NodeCore):
 
     def __init__(self, settings: NodeSettings, journal: bytes, rng: Random, now: Instant) -> None:
         super().__init__(settings, journal, rng, now)
-        self.operations = [0] * FIRST_OWN
+        self.operations = [0] * CODES
         self.durations: defaultdict[int, Histogram] = defaultdict(Histogram)
         self.refusals: Counter[int] = Counter()
         self._timed: dict[bytes, dict[int, tuple[int, float]]] = {}  # code and arrival, by client and number

@@ -19,8 +19,8 @@ from gimmal.replication.log import Batch, History, Log, LogMemory, Section
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.memory import MemoryUsage
+from gimmal.store.numbers import NOOP
 from gimmal.types import Command, Entry, Incarnation, Origin
-from gimmal.wire import commands
 
 _UNFOLLOWED_BYTES: Final = 32 * 1024
 _NUMBERS_PER_EPOCH: Final = 2**40
@@ -133,7 +133,7 @@ class Replica:
                 if view.reset_epoch > self.log.last_epoch and view.survivor == self.me.name:
                     self._commit_whole_log(view.reset_epoch)
                 self.leader_state = LeaderState(self.me, view, self.log.last, self.disk)
-                self.log.append((view.epoch, max(self.log.now_ms, now_ms), 0, 0, 0, (commands.NOOP,)))
+                self.log.append((view.epoch, max(self.log.now_ms, now_ms), 0, 0, 0, (NOOP,)))
                 self.aligned_epoch = view.epoch
             self.leader_state.apply_partition_state(view)
         return abandoned

@@ -13,14 +13,8 @@ from typing import Any, Final, NamedTuple
 from gimmal.security.key_pairs import CLUSTER, check_name, decode_public
 from gimmal.types import Command
 from gimmal.wire import topics
-from gimmal.wire.rights import (
-    ADMIN,
-    FOR_NAMES,
-    RIGHTS_BY_CODE,
-    SUBSCRIBE,
-    names_of,
-    prefix_of,
-)
+from gimmal.wire.commands import COMMANDS
+from gimmal.wire.rights import ADMIN, FOR_NAMES, SUBSCRIBE
 
 KEYS: Final = "keys"
 _FIELDS: Final = (KEYS, *FOR_NAMES, ADMIN)
@@ -90,13 +84,13 @@ class Client:
 
     def may(self, command: Command) -> bool:
         """Return whether the client may send a command, which must be well-formed."""
-        rights = RIGHTS_BY_CODE[command[0]]
-        if self.is_admin or not rights:
+        spec = COMMANDS[command[0]]
+        if self.is_admin or not spec.rights:
             return True
-        prefix = prefix_of(command)
-        for right in rights:
+        prefix = spec.prefix(command)
+        for right in spec.rights:
             patterns = self.patterns.get(right)
-            if patterns and (patterns.cover(names_of(command)) if prefix is None else patterns.cover_prefix(prefix)):
+            if patterns and (patterns.cover(spec.names(command)) if prefix is None else patterns.cover_prefix(prefix)):
                 return True
         return False
 

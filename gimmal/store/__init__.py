@@ -1,1 +1,8 @@
-"""The state of one partition, and the pure functions that change and read it. No clock, no memory limit, no I/O."""
+"""The state of one partition, and the pure functions that change and read it. No clock, no memory limit, no I/O.
+
+Each module with a `PART` defines commands. Importing this package adds them to the table of `gimmal.wire.commands`.
+"""
+
+from gimmal.store import channels, engine
+
+__all__ = ["channels", "engine"]

@@ -4,9 +4,12 @@
 replica. It depends only on the state, the entry and its sequence number, not on clocks, random numbers, memory limits
 or the order of reads.
 
-The state consists of keys (`kv`), queues (`queues`) and write sessions (`sessions`). `WRITES` assigns each command to
-one of them. An entry with a session passes `Sessions.apply` first, which skips it if it was applied before.
-`freeze` copies the state for a `snapshot`; `digest` compares the states of two replicas.
+The state consists of parts: `keys`, `queues`, write `sessions` and `numbers`. The row of a command names its part and
+its handler. An entry with a session passes `Sessions.apply` first, which skips it if it was applied before.
+
+`freeze` copies the state for a `snapshot`, and `digest` compares the states of two replicas. A backup is a snapshot
+without secrets: it has no write sessions, and no ids of clients that have messages in flight, which give the right to
+settle them.
 """
 
 from collections.abc import Iterator
@@ -14,56 +17,21 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from gimmal.store import keys as kv
-from gimmal.store import queues, sessions, snapshot
+from gimmal.store import numbers, queues, sessions, snapshot
 from gimmal.store.footprint import Deleted, Footprint
+from gimmal.store.queues.commands import CLIENT_BYTES
 from gimmal.store.queues.snapshot import DELIVERY
 from gimmal.store.queues.snapshot import freeze as freeze_queues
 from gimmal.types import Command, Entry
-from gimmal.wire import commands, limits, queue_commands
+from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
+from gimmal.wire.commands import COMMANDS, Part
 from gimmal.wire.messages import Wire
+from gimmal.wire.rights import ADMIN
+from gimmal.wire.schema import NATURAL, POSITIVE
 
 _DIGEST_BYTES: Final = 8
 _DIGEST_CHUNK_BYTES: Final = 64 * 1024  # part of the digest's definition: another size gives another digest
-
-
-def _do_nothing(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> None:
-    """Apply NOOP, which changes nothing. Its commit shows that all earlier entries have committed."""
-
-
-class Numbers:
-    """The numbers of a partition's entries as its state has them: versions, message numbers and tokens.
-
-    They are the sequence numbers of the log, increased by `offset`. After a backup is loaded they are higher than all
-    numbers in it, since clients keep them: a fencing token, for example, must never decrease.
-    """
-
-    __slots__ = ("offset",)
-
-    def __init__(self) -> None:
-        self.offset = 0
-
-
-def _skip_numbers(numbers: Numbers, seq: int, now_ms: int, command: Command) -> bool:
-    """Let the next entry have a higher number than the given one. Return whether that is a change."""
-    missing = max(0, command[1] - seq)
-    numbers.offset += missing
-    return missing > 0
-
-
-_KEYS: Final = 0
-_SESSIONS: Final = 1
-_QUEUES: Final = 2
-_NUMBERS: Final = 3
-
-WRITES: Final[dict[int, tuple[int, sessions.Write]]] = {
-    commands.NOOP: (_KEYS, _do_nothing),
-    commands.SKIP_NUMBERS: (_NUMBERS, _skip_numbers),
-    **{code: (_KEYS, write) for code, write in kv.WRITES.items()},
-    **{code: (_SESSIONS, write) for code, write in sessions.WRITES.items()},
-    **{code: (_QUEUES, write) for code, write in queues.WRITES.items()},
-}
-"""For each command that a log may hold: the part of the state that it changes, and its handler."""
 
 
 class Engine:
@@ -75,8 +43,13 @@ class Engine:
         self.keys = kv.Keys(footprint)
         self.sessions = sessions.Sessions()
         self.queues = queues.Queues(footprint)
-        self.numbers = Numbers()
-        self._parts = (self.keys, self.sessions, self.queues, self.numbers)
+        self.numbers = numbers.Numbers()
+        self._parts: dict[Part, object] = {
+            kv.PART: self.keys,
+            sessions.PART: self.sessions,
+            queues.PART: self.queues,
+            numbers.PART: self.numbers,
+        }
 
     @property
     def deleted(self) -> Deleted:
@@ -85,28 +58,25 @@ class Engine:
 
     def apply(self, seq: int, entry: Entry) -> Any:
         """Apply the committed entry with sequence number `seq`. Return its result: a plain value or a `Refused`."""
-        part, write = WRITES[entry[5][0]]
-        number = seq + self.numbers.offset
-        if entry[2]:
-            return self.sessions.apply(write, self._parts[part], number, entry)
-        return write(self._parts[part], number, entry[1], entry[5])
+        _, now_ms, session, _, _, command = entry
+        spec = COMMANDS[command[0]]
+        write, number = spec.write, seq + self.numbers.offset
+        assert write is not None, "a log has only writes"
+        if session:
+            return self.sessions.apply(write, self._parts[spec.part], number, entry)
+        return write(self._parts[spec.part], number, now_ms, command)
 
     def read(self, now_ms: int, command: Command) -> Any:
         """Return the result of a command that only reads."""
-        code = command[0]
-        if code in kv.READS:
-            return kv.READS[code](self.keys, now_ms, command)
-        return queues.READS[code](self.queues, now_ms, command)
+        spec = COMMANDS[command[0]]
+        read = spec.read
+        assert read is not None, "the command is a read"
+        return read(self._parts[spec.part], now_ms, command)
 
     def steps_of(self, command: Command) -> int:
-        """Estimate how many items a scan or a queue read examines; the caller limits their number per turn."""
-        code = command[0]
-        if code == commands.READ_STATE:
-            return limits.SCAN_EXAMINED_MAX
-        if code in (commands.SCAN, commands.COUNT, commands.DELETE_PREFIX):
-            length = limits.COUNT_EXAMINED_MAX if code == commands.COUNT else limits.SCAN_EXAMINED_MAX
-            return min(command[2] + length, len(self.keys.records))
-        return queues.steps_of(self.queues, command)
+        """Estimate how many items a read examines; the caller limits their number per turn."""
+        spec = COMMANDS[command[0]]
+        return spec.steps(self._parts[spec.part], command) if spec.steps is not None else 0
 
     @property
     def item_count(self) -> int:
@@ -136,9 +106,8 @@ class Engine:
         engine = cls(footprint)
         engine.keys.load(frozen.records, frozen.expires_at_ms, frozen.removals)
         engine.sessions.write_sessions.update(frozen.write_sessions)
-        engine.queues = engine_queues
+        engine.queues = engine._parts[queues.PART] = engine_queues
         engine.numbers.offset = frozen.offset
-        engine._parts = (engine.keys, engine.sessions, engine_queues, engine.numbers)
         return engine
 
     def digest(self) -> bytes:
@@ -172,13 +141,7 @@ class Engine:
         return {session: window.copy() for session, window in self.sessions.write_sessions.items()}
 
 
-# The state of a partition in a backup: a snapshot without secrets.
-#
-# Every client may read it. So it has no write sessions, and no ids of clients that have messages in flight: these ids
-# give the right to settle the messages.
-
-
-_NO_CLIENT: Final = bytes(queue_commands.CLIENT_BYTES)
+_NO_CLIENT: Final = bytes(CLIENT_BYTES)
 
 
 def backup_chunks(engine: Engine, bytes_max: int, items_max: int) -> Iterator[Wire]:
@@ -186,6 +149,14 @@ def backup_chunks(engine: Engine, bytes_max: int, items_max: int) -> Iterator[Wi
     frozen = engine.freeze()._replace(write_sessions={})
     for position, items in snapshot.chunks(frozen, bytes_max, items_max):
         yield position, tuple([_without_client(item) if item[0] == DELIVERY else item for item in items])
+
+
+def _chunk_steps(keys: kv.Keys, command: Command) -> int:
+    return limits.SCAN_EXAMINED_MAX
+
+
+READ_STATE: Final = kv.PART.on_leader(14, "read state", POSITIVE, NATURAL, right=ADMIN, steps=_chunk_steps)
+"""The arguments are a reader and the index of a chunk. `gimmal.node.data.scans` has the result."""
 
 
 def highest_number(engine: Engine, seq: int) -> int:

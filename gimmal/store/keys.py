@@ -1,4 +1,4 @@
-"""The keys of one partition, and the handlers of key commands.
+"""The keys of one partition, and their commands.
 
 A record is one bytes object: 8 bytes of version, big-endian, and the value as the client sent it. The version is the
 sequence number of the log entry that wrote the value. Decision 0002 has the reasons.
@@ -6,22 +6,38 @@ sequence number of the log entry that wrote the value. Decision 0002 has the rea
 Expiry times are Unix milliseconds. For a write, a key has expired if its time is not after the timestamp of the log
 entry, so all replicas agree. Reads ignore expiry times: the leader removes expired keys (EXPIRE) before it reads.
 
-Handlers are `write(keys, seq, now_ms, command) -> result` in `WRITES` and `read(keys, now_ms, command) -> result` in
-`READS`. A result is a plain value, or a `Refused`, which leaves the state unchanged.
+Each command has its row below its handler (`gimmal.wire.commands`). The docstring of the handler gives the result: a
+plain value, or a `Refused`, which leaves the state unchanged. `if_version` is a version, 0 for a missing key, or None.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Footprint
 from gimmal.types import Command
-from gimmal.wire import commands, limits
+from gimmal.wire import limits
 from gimmal.wire.codec import integer_of, pack_integer
+from gimmal.wire.commands import ENTRY_BYTES, KEY, PREFIX, TTL_MS, VALUE, Part, Ttl
 from gimmal.wire.messages import Refusal
+from gimmal.wire.rights import ADMIN, READ, WRITE
+from gimmal.wire.schema import NATURAL, Bytes, Int, Many, Maybe
 
 VERSION_BYTES: Final = 8
+_COUNTER_BYTES: Final = VERSION_BYTES + 9  # the record of the longest integer
 _NEVER_MS: Final = 1 << 62
+
+NX: Final = 1  # flag of SET: only if the key does not exist
+XX: Final = 2  # flag of SET and INCR: only if the key exists
+KEEP_TTL: Final = 4  # flag of SET: keep the expiry time
+VERSION: Final = 8  # flag of SET: the result is the new version instead of True
+
+PART: Final = Part("keys")
+
+_KEYS: Final = Many(KEY, high=limits.OPERATIONS_MAX)
+_IF_VERSION: Final = Maybe(NATURAL)
+_CURSOR: Final = NATURAL, NATURAL
+"""The position of a page, and `Keys.removals` when the last one was read. Both are 0 for the first page."""
 
 
 class Refused(NamedTuple):
@@ -131,18 +147,42 @@ def _set(keys: Keys, seq: int, now_ms: int, command: Command) -> object:
     """Return whether the key was set, or its version. In one type or expression, mypyc would turn True into 1."""
     _, key, value, ttl_ms, flags, if_version = command
     old = keys.live(key, now_ms) if keys.expires_at_ms else keys.records.get(key)
-    if flags & (commands.XX if old is None else commands.NX):
+    if flags & (XX if old is None else NX):
         return False
     if if_version is not None and not _has_version(old, if_version):
         return False
     keys.put(key, old, seq.to_bytes(VERSION_BYTES, "big") + value)
     if ttl_ms:
         keys.set_expiry(key, now_ms + ttl_ms)
-    elif keys.expires_at_ms and not flags & commands.KEEP_TTL:
+    elif keys.expires_at_ms and not flags & KEEP_TTL:
         keys.clear_expiry(key)
-    if flags & commands.VERSION:
+    if flags & VERSION:
         return seq
     return True
+
+
+def _set_growth(keys: Keys, command: Command) -> tuple[int, int]:
+    _, key, value, ttl_ms, _, _ = command
+    return _growth(keys, key, value, ttl_ms)
+
+
+def _growth(keys: Keys, key: bytes, value: bytes, ttl_ms: int) -> tuple[int, int]:
+    """Return the keys and bytes that setting a value adds. Conditions are ignored: they may hold when it is applied."""
+    old = keys.records.get(key)
+    size_bytes = VERSION_BYTES + len(value)
+    if ttl_ms and key not in keys.expires_at_ms:
+        size_bytes += EXPIRY_OVERHEAD_BYTES
+    return (1, size_bytes + record_bytes(key, b"")) if old is None else (0, size_bytes - len(old))
+
+
+def _set_size(command: Command) -> int:
+    return ENTRY_BYTES + len(command[1]) + len(command[2])
+
+
+_SET_FLAGS: Final = Int(0, NX | XX | KEEP_TTL | VERSION)
+SET: Final = PART.write(
+    16, "set", _set, KEY, VALUE, TTL_MS, _SET_FLAGS, _IF_VERSION, right=WRITE, growth=_set_growth, size=_set_size
+)
 
 
 def _has_version(record: bytes | None, if_version: int | None) -> bool:
@@ -151,15 +191,33 @@ def _has_version(record: bytes | None, if_version: int | None) -> bool:
 
 
 def _set_many(keys: Keys, seq: int, now_ms: int, command: Command) -> int:
+    """Return the number of keys."""
     _, pairs, ttl_ms = command
     for key, value in zip(pairs[::2], pairs[1::2], strict=True):
-        _set(keys, seq, now_ms, (commands.SET, key, value, ttl_ms, 0, None))
+        _set(keys, seq, now_ms, (SET, key, value, ttl_ms, 0, None))
     return len(pairs) // 2
+
+
+def _set_many_growth(keys: Keys, command: Command) -> tuple[int, int]:
+    _, pairs, ttl_ms = command
+    last_values = dict(zip(pairs[::2], pairs[1::2], strict=True))
+    parts = [_growth(keys, key, value, ttl_ms) for key, value in last_values.items()]
+    return sum(entries for entries, _ in parts), sum(size_bytes for _, size_bytes in parts)
+
+
+def _pairs_fit(command: Command) -> bool:
+    return sum(map(len, command[1])) <= limits.SET_MANY_BYTES_MAX  # a larger entry could not be replicated
+
+
+_PAIRS: Final = Many(KEY, VALUE, high=limits.OPERATIONS_MAX)
+SET_MANY: Final = PART.write(
+    17, "set_many", _set_many, _PAIRS, TTL_MS, right=WRITE, growth=_set_many_growth, rule=_pairs_fit
+)
 
 
 def _load(keys: Keys, seq: int, now_ms: int, command: Command) -> int | Refused:
     """Add the keys of a backup with their versions. A key that exists has been written since, and is kept."""
-    rows = command[1]
+    _, rows = command
     highest = max(map(version_of, rows[1::3]))
     if highest > seq:
         return Refused(Refusal.INVALID, f"a key has version {highest}, and this entry is {seq}: SKIP_NUMBERS first")
@@ -173,7 +231,27 @@ def _load(keys: Keys, seq: int, now_ms: int, command: Command) -> int | Refused:
     return loaded
 
 
+def _load_growth(keys: Keys, command: Command) -> tuple[int, int]:
+    _, rows = command
+    new = {
+        key: record_bytes(key, record) + (EXPIRY_OVERHEAD_BYTES if at_ms else 0)
+        for key, record, at_ms in zip(rows[::3], rows[1::3], rows[2::3], strict=True)
+        if key not in keys.records
+    }
+    return len(new), sum(new.values())
+
+
+def _records_fit(command: Command) -> bool:
+    return sum(map(len, command[1][1::3])) <= limits.SET_MANY_BYTES_MAX
+
+
+_RECORD: Final = Bytes(VERSION_BYTES + 1, VERSION_BYTES + limits.VALUE_BYTES_MAX)
+_LOADED: Final = Many(KEY, _RECORD, NATURAL, high=limits.LOAD_MAX)  # the number is the expiry time; 0: none
+LOAD: Final = PART.write(24, "load", _load, _LOADED, right=ADMIN, growth=_load_growth, rule=_records_fit)
+
+
 def _delete(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
+    """Return whether the key was deleted."""
     _, key, if_version = command
     record = keys.live(key, now_ms)
     if record is None or not _has_version(record, if_version):
@@ -182,16 +260,33 @@ def _delete(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
     return True
 
 
+DELETE: Final = PART.write(18, "delete", _delete, KEY, _IF_VERSION, right=WRITE, growth=None)
+
+
 def _delete_many(keys: Keys, seq: int, now_ms: int, command: Command) -> int:
-    return sum(_delete(keys, seq, now_ms, (commands.DELETE, key, None)) for key in command[1])
+    """Return the number of deleted keys."""
+    return sum(_delete(keys, seq, now_ms, (DELETE, key, None)) for key in command[1])
+
+
+DELETE_MANY: Final = PART.write(19, "delete_many", _delete_many, _KEYS, right=WRITE, growth=None)
 
 
 def _delete_found(keys: Keys, seq: int, now_ms: int, command: Command) -> tuple[int, int, int]:
+    """Return (position of the next page or -1, removals, number of deleted keys)."""
     _, found, position, removals = command
-    return position, removals, _delete_many(keys, seq, now_ms, (commands.DELETE_MANY, found))
+    return position, removals, _delete_many(keys, seq, now_ms, (DELETE_MANY, found))
+
+
+# The leader reads one page of keys for a DELETE_PREFIX and logs DELETE_FOUND, so that followers do not scan.
+DELETE_PREFIX: Final = PART.write(23, "delete_prefix", None, PREFIX, *_CURSOR, right=WRITE, growth=None)
+_FOUND: Final = Many(KEY, low=0, high=limits.SCAN_EXAMINED_MAX)
+DELETE_FOUND: Final = PART.internal(
+    80, "delete_prefix (leader)", _delete_found, _FOUND, Int(-1, limits.INTEGER_MAX), NATURAL
+)
 
 
 def _set_ttl(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
+    """Return whether the expiry time was set."""
     _, key, ttl_ms, if_version = command
     record = keys.live(key, now_ms)
     if record is None or not _has_version(record, if_version):
@@ -200,14 +295,29 @@ def _set_ttl(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
     return True
 
 
+def _set_ttl_growth(keys: Keys, command: Command) -> tuple[int, int]:
+    _, key, _, _ = command
+    return 0, EXPIRY_OVERHEAD_BYTES if key in keys.records and key not in keys.expires_at_ms else 0
+
+
+SET_TTL: Final = PART.write(
+    20, "expire", _set_ttl, KEY, Ttl(1, limits.TTL_MS_MAX), _IF_VERSION, right=WRITE, growth=_set_ttl_growth
+)
+
+
 def _persist(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
+    """Return whether the key had an expiry time."""
     return keys.live(command[1], now_ms) is not None and keys.clear_expiry(command[1])
 
 
+PERSIST: Final = PART.write(21, "persist", _persist, KEY, right=WRITE, growth=None)
+
+
 def _incr(keys: Keys, seq: int, now_ms: int, command: Command) -> int | Refused | None:
+    """Return the new integer; None for a missing key with XX. The TTL applies to a new key only."""
     _, key, amount, ttl_ms, flags = command
     old = keys.live(key, now_ms)
-    if old is None and flags & commands.XX:
+    if old is None and flags & XX:
         return None
     before = 0 if old is None else integer_of(old[VERSION_BYTES:])
     if before is None:
@@ -221,7 +331,29 @@ def _incr(keys: Keys, seq: int, now_ms: int, command: Command) -> int | Refused 
     return count
 
 
+def _incr_growth(keys: Keys, command: Command) -> tuple[int, int]:
+    _, key, amount, ttl_ms, _ = command
+    old = keys.records.get(key)
+    if old is None:
+        return 1, record_bytes(key, bytes(_COUNTER_BYTES)) + (EXPIRY_OVERHEAD_BYTES if ttl_ms else 0)
+    count = integer_of(old[VERSION_BYTES:])
+    if count is None or not limits.INTEGER_MIN <= count + amount <= limits.INTEGER_MAX:
+        return 0, 0  # the command will be refused
+    return 0, VERSION_BYTES + len(pack_integer(count + amount)) - len(old)
+
+
+def _lacks_nx(command: Command) -> bool:
+    return not command[4] & NX
+
+
+_AMOUNT: Final = Int(limits.INTEGER_MIN, limits.INTEGER_MAX)
+INCR: Final = PART.write(
+    22, "incr", _incr, KEY, _AMOUNT, TTL_MS, Int(0, XX), right=WRITE, growth=_incr_growth, rule=_lacks_nx
+)
+
+
 def _expire(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
+    """Return whether the key was removed. It is not if it has changed since the leader saw it."""
     _, key, version = command
     record = keys.records.get(key)
     if record is None or version_of(record) != version or keys.expires_at_ms.get(key, _NEVER_MS) > now_ms:
@@ -230,7 +362,11 @@ def _expire(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
     return True
 
 
+EXPIRE: Final = PART.internal(64, "expire (timer)", _expire, KEY, NATURAL)
+
+
 def _evict(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
+    """Return whether the key was removed. It is not if it has changed since the leader saw it."""
     _, key, version = command
     record = keys.records.get(key)
     if record is None or version_of(record) != version:
@@ -239,19 +375,8 @@ def _evict(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
     return True
 
 
-WRITES: Final[dict[int, Callable[[Keys, int, int, Command], Any]]] = {
-    commands.SET: _set,
-    commands.SET_MANY: _set_many,
-    commands.DELETE: _delete,
-    commands.DELETE_MANY: _delete_many,
-    commands.SET_TTL: _set_ttl,
-    commands.PERSIST: _persist,
-    commands.INCR: _incr,
-    commands.EXPIRE: _expire,
-    commands.EVICT: _evict,
-    commands.DELETE_FOUND: _delete_found,
-    commands.LOAD: _load,
-}
+EVICT: Final = PART.internal(65, "evict (timer)", _evict, KEY, NATURAL)
+
 
 # -- reads ------------------------------------------------------------------------------------------------------
 
@@ -260,15 +385,25 @@ def _get(keys: Keys, now_ms: int, command: Command) -> bytes | None:
     return keys.records.get(command[1])
 
 
+GET: Final = PART.read(1, "get", _get, KEY, right=READ)
+
+
 def _get_many(keys: Keys, now_ms: int, command: Command) -> tuple[bytes | None, ...]:
     return tuple(map(keys.records.get, command[1]))
+
+
+GET_MANY: Final = PART.read(2, "get_many", _get_many, _KEYS, right=READ)
 
 
 def _exists(keys: Keys, now_ms: int, command: Command) -> bool:
     return command[1] in keys.records
 
 
+EXISTS: Final = PART.read(3, "exists", _exists, KEY, right=READ)
+
+
 def _ttl(keys: Keys, now_ms: int, command: Command) -> int:
+    """Return the milliseconds left; -1 if the key does not expire, -2 if it does not exist."""
     key = command[1]
     if key not in keys.records:
         return -2
@@ -276,8 +411,11 @@ def _ttl(keys: Keys, now_ms: int, command: Command) -> int:
     return -1 if at_ms is None else max(0, at_ms - now_ms)
 
 
+TTL: Final = PART.read(4, "ttl", _ttl, KEY, right=READ)
+
+
 def _scan(keys: Keys, now_ms: int, command: Command) -> tuple[int, int, tuple[bytes, ...]]:
-    """Return one page of keys, from a position in insertion order.
+    """Return (position of the next page or -1, removals, keys) for one page, in insertion order.
 
     A removal moves all later keys one position towards the front, and nothing else moves keys. So the scan goes back by
     the number of removals since the last page. It misses no key that exists throughout, and may return keys twice.
@@ -287,6 +425,15 @@ def _scan(keys: Keys, now_ms: int, command: Command) -> tuple[int, int, tuple[by
     return position, keys.removals, tuple(_matching(keys, now_ms, prefix, page))
 
 
+def _scan_steps(keys: Keys, command: Command) -> int:
+    _, _, position, _ = command
+    steps: int = min(position + limits.SCAN_EXAMINED_MAX, len(keys.records))  # a dict cannot skip to a position
+    return steps
+
+
+SCAN: Final = PART.scan(5, "scan", _scan, PREFIX, *_CURSOR, right=READ, steps=_scan_steps)
+
+
 def _count(keys: Keys, now_ms: int, command: Command) -> tuple[int, int, int]:
     """Return the number of keys in one page, which is longer than one of `_scan`."""
     _, prefix, position, removals = command
@@ -294,6 +441,15 @@ def _count(keys: Keys, now_ms: int, command: Command) -> tuple[int, int, int]:
         return -1, keys.removals, len(keys.records)
     position, page = _page(keys, position, removals, limits.COUNT_EXAMINED_MAX)
     return position, keys.removals, len(_matching(keys, now_ms, prefix, page))
+
+
+def _count_steps(keys: Keys, command: Command) -> int:
+    _, _, position, _ = command
+    steps: int = min(position + limits.COUNT_EXAMINED_MAX, len(keys.records))  # a dict cannot skip to a position
+    return steps
+
+
+COUNT: Final = PART.scan(13, "count", _count, PREFIX, *_CURSOR, right=READ, steps=_count_steps)
 
 
 def _page(keys: Keys, position: int, removals: int, length: int) -> tuple[int, list[bytes]]:
@@ -310,13 +466,3 @@ def _matching(keys: Keys, now_ms: int, prefix: bytes, page: list[bytes]) -> list
         page = [key for key in page if key.startswith(prefix)]
     expiry = keys.expires_at_ms
     return [key for key in page if expiry.get(key, _NEVER_MS) > now_ms] if expiry else page
-
-
-READS: Final[dict[int, Callable[[Keys, int, Command], Any]]] = {
-    commands.GET: _get,
-    commands.GET_MANY: _get_many,
-    commands.EXISTS: _exists,
-    commands.TTL: _ttl,
-    commands.SCAN: _scan,
-    commands.COUNT: _count,
-}

@@ -10,17 +10,19 @@ own (`gimmal.wire.limits`) and do not count as memory of a node. `gimmal.node.da
 """
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple, TypeAlias
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
 
 from gimmal.store.keys import Refused
 from gimmal.types import Command, Entry
-from gimmal.wire import commands, limits
+from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
+from gimmal.wire.commands import Part, Write
 from gimmal.wire.messages import Refusal
+from gimmal.wire.rights import ANY_CLIENT
+from gimmal.wire.schema import NATURAL, POSITIVE
 
-Write: TypeAlias = Callable[[Any, int, int, Command], Any]
-"""`write(state, seq, now_ms, command) -> result`: applies one command to its part of the state."""
+PART: Final = Part("sessions")
 
 _EXPIRED: Final = Refused(
     Refusal.SESSION_EXPIRED, "the write session does not exist: it was idle for too long and was closed"
@@ -216,6 +218,7 @@ class Sessions:
 
 
 def _open(sessions: Sessions, seq: int, now_ms: int, command: Command) -> Any:
+    """Return the id of the new session, which the leader has added to the command."""
     _, session = command
     write_sessions = sessions.write_sessions
     if session in write_sessions:
@@ -228,7 +231,11 @@ def _open(sessions: Sessions, seq: int, now_ms: int, command: Command) -> Any:
     return session
 
 
+OPEN_SESSION: Final = PART.write(32, "open session", _open, right=ANY_CLIENT, growth=None, added=(POSITIVE,))
+
+
 def _close(sessions: Sessions, seq: int, now_ms: int, command: Command) -> bool:
+    """Return whether the session was closed. It is not if it has used a higher number since the leader saw it."""
     _, session, number = command
     window = sessions.write_sessions.get(session)
     if window is None or window.highest != number:
@@ -237,7 +244,4 @@ def _close(sessions: Sessions, seq: int, now_ms: int, command: Command) -> bool:
     return True
 
 
-WRITES: Final[dict[int, Callable[[Sessions, int, int, Command], Any]]] = {
-    commands.OPEN_SESSION: _open,
-    commands.CLOSE_SESSION: _close,
-}
+CLOSE_SESSION: Final = PART.internal(67, "close session (timer)", _close, POSITIVE, NATURAL, may_free=False)

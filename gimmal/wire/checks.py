@@ -7,7 +7,7 @@ They are written out, because nested shapes take several times as long. A messag
 from typing import Any, Final
 
 from gimmal.wire import limits
-from gimmal.wire.commands import IS_WELL_FORMED, MAY_BE_LOGGED
+from gimmal.wire.commands import is_entry, is_request
 
 
 def are_operations(operations: Any) -> bool:
@@ -24,7 +24,7 @@ def are_operations(operations: Any) -> bool:
             and 0 <= epoch <= highest
             and 0 <= session <= highest
             and (0 <= floor <= highest if type(floor) is int else _is_long_floor(floor))
-            and IS_WELL_FORMED[command[0]](command)
+            and is_request(command)
         ):
             return False
     return True
@@ -74,7 +74,7 @@ def are_sections(sections: Any) -> bool:
                 and (0 <= floor <= highest if type(floor) is int else _is_long_floor(floor))
                 and type(command) is tuple
                 and type(command[0]) is int
-                and MAY_BE_LOGGED[command[0]](command)
+                and is_entry(command)
             ):
                 return False
             lowest = entry_epoch

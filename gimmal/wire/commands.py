@@ -1,333 +1,318 @@
-"""The commands of a partition: codes, arguments and results, and the checks of what clients send.
+"""The table of commands: one row for each thing that a partition can be asked to do.
 
-A command is a tuple `(code, *arguments)`. The comment of each code gives its arguments and its result. Keys and values
-are bytes; times are integer milliseconds; `if_version` is a version or None. A record is the version of the value (8
-bytes, big-endian) followed by the value.
+A command is a tuple `(code, *arguments)`. Its row stands below its handler in `gimmal.store`, and importing that
+package fills the table:
 
-Commands from `FIRST_WRITE` on change the state and are logged. Those from `FIRST_OWN` on are only created by leaders,
-on timers for example. They name the version that the leader saw, and do nothing if it has changed. Queue commands are
-in `gimmal.wire.queue_commands`.
+    INCR: Final = PART.write(22, "incr", _incr, KEY, INT64, TTL_MS, right=WRITE)
+
+Everything else is derived from the row:
+
+    check       the shapes of the arguments, and a `rule` for what shapes cannot express
+    partition   the arguments of the shape `Key`; all of them have to belong to the partition of the operation
+    rights      `right` for each key, or for a `Prefix`; a command without either needs it for all names
+    memory      `growth`; without it, a write counts as new keys that are as large as its arguments
+    expiry      the leader watches the keys of each write that adds data, unless its `Ttl` argument is 0
+    log         the size of the entry, for flow control
+
+Codes are part of the protocol and of stored logs: they never change, and are never used again. Their value has no
+meaning. `tests/unit/test_conformance.py` takes each row through every event in the life of its data.
 """
 
 from collections.abc import Callable
-from typing import Final
+from enum import Enum
+from typing import Any, Final, TypeAlias
 
 from gimmal.types import Command
-from gimmal.wire import limits, queue_commands
+from gimmal.wire import limits
+from gimmal.wire.schema import Bytes, Int, Many, Maybe, Row, Shape
 
-GET: Final = 1  # key -> record | None
-GET_MANY: Final = 2  # keys -> (record | None, ...)
-EXISTS: Final = 3  # key -> bool
-TTL: Final = 4  # key -> milliseconds left | -1: does not expire | -2: no such key
-SCAN: Final = 5  # prefix, position, removals -> pages of keys (see `PAGED`)
-PUBLISH: Final = 11  # channel, payloads -> number of receivers; changes no state and is not logged
-COUNT: Final = 13  # prefix, position, removals -> pages with the number of keys (see `PAGED`)
-READ_STATE: Final = 14  # reader, index -> chunk `index` of the partition's state (`gimmal.node.data.scans`)
-SET: Final = 16  # key, value, ttl_ms (0: none), flags, if_version -> bool: whether it was set; or the version (VERSION)
-SET_MANY: Final = 17  # (key, value, key, value, ...), ttl_ms -> number of keys
-DELETE: Final = 18  # key, if_version -> bool: whether it was deleted
-DELETE_MANY: Final = 19  # keys -> number of deleted keys
-SET_TTL: Final = 20  # key, ttl_ms, if_version -> bool: whether it was set
-PERSIST: Final = 21  # key -> bool: whether it had an expiry time
-INCR: Final = 22  # key, amount, ttl_ms (of a new key; 0: none), flags (XX) -> the new integer | None: no such key
-DELETE_PREFIX: Final = 23  # prefix, position, removals -> (next position | -1: end, removals, number of deleted keys)
-LOAD: Final = 24  # (key, record, expiry time in Unix ms (0: none), ...) -> number of keys; those that exist are kept
-SKIP_NUMBERS: Final = 25  # number -> bool; later versions, message numbers and tokens are higher than it
-OPEN_SESSION: Final = 32  # -> id of the write session: 62 random bits, which the leader adds as an argument
-EXPIRE: Final = 64  # key, version -> bool
-EVICT: Final = 65  # key, version -> bool
-NOOP: Final = 66  # the first entry of each epoch
-CLOSE_SESSION: Final = 67  # session, highest operation number -> bool
-DELETE_FOUND: Final = 80  # keys, position, removals -> as DELETE_PREFIX, which the leader logs in this form
+Read: TypeAlias = Callable[[Any, int, Command], Any]
+"""`read(state, now_ms, command)` returns a result: a tree of plain values, or a `Refused`."""
 
-FIRST_WRITE: Final = SET
-"""Lower codes only read."""
+Write: TypeAlias = Callable[[Any, int, int, Command], Any]
+"""`write(state, seq, now_ms, command)` returns a result. It is deterministic, because every replica executes it."""
 
-FIRST_OWN: Final = EXPIRE
-"""Clients may send lower codes only."""
+Growth: TypeAlias = Callable[[Any, Command], tuple[int, int]]
+"""`growth(state, command)` returns the most keys and bytes that a write may add."""
 
-PAGED: Final = frozenset([SCAN, COUNT])
-"""Reads of all keys with a prefix, in the partition of the operation and in others that the node leads.
+Steps: TypeAlias = Callable[[Any, Command], int]
+"""`steps(state, command)` estimates how many items a read examines."""
 
-The result is `(finished, pages)`. `finished` has the numbers of partitions without further keys. A page is `(partition,
-next position | -1: end, removals, keys or their number)`. A read starts with position 0 and removals 0, and continues
-with those of the last page. They apply to the partition of the operation; the others, with higher numbers, start at 0.
-"""
+Rule: TypeAlias = Callable[[Command], bool]
+"""A check of a command whose arguments have their shapes."""
 
-STALE_READS: Final = frozenset([GET, GET_MANY, EXISTS, TTL]) | PAGED | queue_commands.FOR_READING
-"""Reads that any replica answers under leader epoch 0, with the state that it has."""
+Rights: TypeAlias = str | tuple[str, ...]
+"""A right of `gimmal.wire.rights`, or several of which one is enough."""
 
-ONE_KEY: Final = frozenset(
-    [GET, EXISTS, TTL, SET, DELETE, SET_TTL, PERSIST, INCR, EXPIRE, EVICT, PUBLISH]
-) | queue_commands.CODES - {queue_commands.LIST_QUEUES}
-"""Commands whose first argument is their only key."""
+CODES: Final = 256
+"""All codes are below this number."""
 
-NX: Final = 1  # flag of SET: only if the key does not exist
-XX: Final = 2  # flag of SET and INCR: only if the key exists
-KEEP_TTL: Final = 4  # flag of SET: keep the expiry time
-VERSION: Final = 8  # flag of SET: the result is the new version instead of True
+ENTRY_BYTES: Final = 320
+"""The approximate memory of a log entry besides its values and lists. It also covers that of a new key with a TTL."""
 
-NAMES: Final = {
-    GET: "get",
-    GET_MANY: "get_many",
-    EXISTS: "exists",
-    TTL: "ttl",
-    SCAN: "scan",
-    COUNT: "count",
-    READ_STATE: "read state",
-    PUBLISH: "publish",
-    SET: "set",
-    SET_MANY: "set_many",
-    DELETE: "delete",
-    DELETE_MANY: "delete_many",
-    SET_TTL: "expire",
-    PERSIST: "persist",
-    INCR: "incr",
-    DELETE_PREFIX: "delete_prefix",
-    LOAD: "load",
-    SKIP_NUMBERS: "skip numbers",
-    OPEN_SESSION: "open session",
-    EXPIRE: "expire (timer)",
-    EVICT: "evict (timer)",
-    NOOP: "no-op",
-    CLOSE_SESSION: "close session (timer)",
-    DELETE_FOUND: "delete_prefix (leader)",
-    **queue_commands.NAMES,
-}
+
+class Kind(Enum):
+    """How a node executes a command."""
+
+    READ = "read"  # answered from committed state, in a time that its arguments bound
+    SCAN = "scan"  # a read whose time depends on the state; each turn has a limit on their steps
+    PAGED = "paged"  # a scan of a prefix that continues in the other partitions of the leader
+    ON_LEADER = "on leader"  # executed by a component of the leader, and not logged
+    WRITE = "write"  # logged, and answered when it has committed
+    INTERNAL = "internal"  # logged; only leaders create it, on timers for example
+
+
+class Name(Bytes):
+    """A short identifier. `ENTRY_BYTES` covers its size, unless it is part of a list."""
+
+    def size_bytes(self, value: Any) -> int:
+        return 0
+
+
+class Key(Name):
+    """A name that determines the partition of its command."""
+
+    def name_of(self, key: bytes) -> bytes:
+        """Return the name for which a client needs a right."""
+        return key
+
+
+class Prefix(Name):
+    """The beginning of all keys that a command concerns."""
+
+
+class Ttl(Int):
+    """A time to live in milliseconds. With 0, the command sets no expiry time."""
+
+
+KEY: Final = Key(1, limits.KEY_BYTES_MAX)
+PREFIX: Final = Prefix(0, limits.KEY_BYTES_MAX)
+VALUE: Final = Bytes(1, limits.VALUE_BYTES_MAX)
+TTL_MS: Final = Ttl(0, limits.TTL_MS_MAX)
+
+
+class Spec:
+    """One row of the table. The methods of `Part` create it; it does not change afterwards."""
+
+    def __init__(
+        self,
+        part: "Part",
+        kind: Kind,
+        code: int,
+        name: str,
+        shapes: tuple[Shape, ...],
+        *,
+        right: Rights,
+        rule: Rule | None,
+    ) -> None:
+        assert 0 < code < CODES, f"the code of {name!r} is out of range"
+        assert code not in COMMANDS, f"{name!r} has the code of another command"
+        assert not any(map(_hides_key, shapes)), f"a key of {name!r} is neither an argument nor in a list that is one"
+        self.part = part
+        self.kind = kind
+        self.code = code
+        self.name = name
+        self.shapes = list(shapes)
+        self.rule = rule
+        self.rights: tuple[str, ...] = (right,) if isinstance(right, str) else right  # empty: any client may send it
+        self.is_write = kind is Kind.WRITE
+        self.is_internal = kind is Kind.INTERNAL
+        self.is_point_read = kind is Kind.READ
+        self.read: Read | None = None  # set if every replica can answer the command from its state
+        self.write: Write | None = None  # set if a log may have the command
+        self.steps: Steps | None = None
+        self.growth: Growth | None = None  # None if the command adds no data
+        self.may_free = False  # whether it may remove keys or messages
+        self.size: Callable[[Command], int] | None = None
+        self.restricted: Callable[[Command], Command] | None = None
+        self.added: list[Shape] = []  # of the arguments that the leader appends before it logs the command
+        self._key_places = _key_places(shapes)
+        self._ttl_indexes = [index for index, shape in enumerate(shapes, 1) if isinstance(shape, Ttl)]
+        self._sized = [(index, shape) for index, shape in enumerate(shapes, 1) if not isinstance(shape, (Int, Name))]
+        # Most commands have a single key as their first argument. Callers on the hot path then read it themselves.
+        self.has_one_key = len(self._key_places) == 1 and isinstance(shapes[0], Key)
+        COMMANDS[code] = self
+
+    def accepts(self, command: Command) -> bool:
+        """Return whether the arguments of a command with this code are well-formed."""
+        shapes = self.shapes
+        if len(command) != len(shapes) + 1:
+            return False
+        index = 1
+        for shape in shapes:  # `zip` and `all` take twice as long
+            if not shape.accepts(command[index]):
+                return False
+            index += 1
+        return self.rule is None or self.rule(command)
+
+    def keys(self, command: Command) -> tuple[bytes, ...]:
+        """Return the keys, shard keys or channels that determine the partition of a command."""
+        if self.has_one_key:
+            return (command[1],)
+        keys: tuple[bytes, ...] = ()
+        for _, index, column, width in self._key_places:
+            keys += command[index][column::width] if width else (command[index],)
+        return keys
+
+    def names(self, command: Command) -> tuple[bytes, ...]:
+        """Return the names of the keys, queues or channels for which a client needs one of `rights`."""
+        keys = self.keys(command)
+        if not keys or type(shape := self._key_places[0][0]) is Key:
+            return keys
+        return tuple([shape.name_of(key) for key in keys])
+
+    def prefix(self, command: Command) -> bytes | None:
+        """Return the prefix of all names that a command concerns; None if it concerns only its `names`."""
+        if self.shapes and isinstance(self.shapes[0], Prefix):
+            prefix: bytes = command[1]
+            return prefix
+        return None if self._key_places else b""
+
+    def may_set_expiry(self, command: Command) -> bool:
+        """Return whether a write may have given its keys an expiry time, which is data like any other."""
+        for index in self._ttl_indexes:
+            if command[index]:
+                return True
+        return self.growth is not None and not self._ttl_indexes
+
+    def size_bytes(self, command: Command) -> int:
+        """Return the approximate size of a command in a log."""
+        size_bytes = ENTRY_BYTES
+        for index, shape in self._sized:
+            size_bytes += shape.size_bytes(command[index])
+        return size_bytes
+
+
+COMMANDS: Final[dict[int, Spec]] = {}
+"""All rows by their code."""
+
+
+def _key_places(shapes: tuple[Shape, ...]) -> list[tuple[Key, int, int, int]]:
+    """Return (shape, index of the argument, column, width) for each key. The width is 0 outside a list."""
+    places: list[tuple[Key, int, int, int]] = []
+    for index, shape in enumerate(shapes, 1):
+        if isinstance(shape, Key):
+            places.append((shape, index, 0, 0))
+        elif isinstance(shape, Many):
+            width = len(shape.shapes)
+            places += [
+                (item, index, column, width) for column, item in enumerate(shape.shapes) if isinstance(item, Key)
+            ]
+    return places
+
+
+def _hides_key(shape: Shape) -> bool:
+    """Return whether an argument has a key that `_key_places` does not find. Rights would not apply to it."""
+    if isinstance(shape, Many):
+        return any(_has_key(item) for item in shape.shapes if not isinstance(item, Key))
+    return not isinstance(shape, Key) and _has_key(shape)
+
+
+def _has_key(shape: Shape) -> bool:
+    if isinstance(shape, Maybe):
+        return _has_key(shape.shape)
+    if isinstance(shape, (Row, Many)):
+        return any(map(_has_key, shape.shapes))
+    return isinstance(shape, Key)
+
+
+def _as_large_as_its_arguments(state: Any, command: Command) -> tuple[int, int]:
+    keys = keys_of(command)
+    return len(keys), size_of(command) + sum([ENTRY_BYTES + len(key) for key in keys])
+
+
+class Part:
+    """A part of a partition's state, such as its keys. Each method adds a row for it, and returns the code.
+
+    The handlers of the rows get this part as their `state`.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def read(self, code: int, name: str, handler: Read, *shapes: Shape, right: Rights) -> int:
+        """Add a read whose time is bounded by its arguments."""
+        Spec(self, Kind.READ, code, name, shapes, right=right, rule=None).read = handler
+        return code
+
+    def scan(self, code: int, name: str, handler: Read, *shapes: Shape, right: Rights, steps: Steps) -> int:
+        """Add a read whose time depends on the state. With a `Prefix` it is of the kind `PAGED`."""
+        kind = Kind.PAGED if shapes and isinstance(shapes[0], Prefix) else Kind.SCAN
+        spec = Spec(self, kind, code, name, shapes, right=right, rule=None)
+        spec.read, spec.steps = handler, steps
+        return code
+
+    def on_leader(self, code: int, name: str, *shapes: Shape, right: Rights, steps: Steps | None = None) -> int:
+        """Add a command that a component of the leader executes. `gimmal.node.data.handler` passes it on."""
+        Spec(self, Kind.ON_LEADER, code, name, shapes, right=right, rule=None).steps = steps
+        return code
+
+    def write(
+        self,
+        code: int,
+        name: str,
+        handler: Write | None,
+        *shapes: Shape,
+        right: Rights,
+        growth: Growth | None = _as_large_as_its_arguments,
+        rule: Rule | None = None,
+        size: Callable[[Command], int] | None = None,
+        added: tuple[Shape, ...] = (),
+        restricted: Callable[[Command], Command] | None = None,
+    ) -> int:
+        """Add a write of clients.
+
+        Args:
+            code: the first item of the command.
+            name: its name in errors and metrics.
+            handler: None if the leader logs another command in its place.
+            *shapes: one for each argument.
+            right: what a client needs for it.
+            growth: None if it adds no data. A full node then still accepts it.
+            rule: a further check.
+            size: its size in a log, if the shapes do not give it or take too long.
+            added: the shapes of arguments that the leader appends before it logs the command.
+            restricted: returns what is executed instead for a client without the right `admin`.
+        """
+        spec = Spec(self, Kind.WRITE, code, name, shapes, right=right, rule=rule)
+        spec.write, spec.growth, spec.size = handler, growth, size
+        spec.added, spec.restricted = list(added), restricted
+        spec.may_free = growth is None and bool(_key_places(shapes))
+        return code
+
+    def internal(self, code: int, name: str, handler: Write, *shapes: Shape, may_free: bool = True) -> int:
+        """Add a write that only leaders create. It adds no data, because no limit applies to it."""
+        spec = Spec(self, Kind.INTERNAL, code, name, shapes, right=(), rule=None)
+        spec.write, spec.may_free = handler, may_free
+        return code
+
+
+def is_request(command: Command) -> bool:
+    """Return whether a client may send a command. Raises LookupError or TypeError if it has no known code."""
+    spec = COMMANDS[command[0]]
+    return not spec.is_internal and spec.accepts(command)
+
+
+def is_entry(command: Command) -> bool:
+    """Return whether a log may have a command. Raises LookupError or TypeError if it has no known code."""
+    spec = COMMANDS[command[0]]
+    if spec.added:
+        given = len(spec.shapes) + 1
+        return spec.accepts(command[:given]) and Row(*spec.added).accepts(command[given:])
+    return spec.write is not None and spec.accepts(command)
 
 
 def keys_of(command: Command) -> tuple[bytes, ...]:
     """Return the keys of a command; empty for commands with a prefix, and for those without a key."""
-    code = command[0]
-    if code in (GET_MANY, DELETE_MANY, DELETE_FOUND):
-        keys: tuple[bytes, ...] = command[1]
-        return keys
-    if code == SET_MANY:
-        pairs: tuple[bytes, ...] = command[1]
-        return pairs[::2]
-    if code == LOAD:
-        rows: tuple[bytes, ...] = command[1]
-        return rows[::3]
-    return () if code in _KEYLESS else (command[1],)
+    return COMMANDS[command[0]].keys(command)
 
 
-_KEYLESS: Final = frozenset(
-    [
-        *(SCAN, COUNT, READ_STATE, DELETE_PREFIX, SKIP_NUMBERS, OPEN_SESSION, NOOP, CLOSE_SESSION),
-        queue_commands.LIST_QUEUES,
-    ]
-)
-
-
-ENTRY_BYTES: Final = 320
-"""Approximate memory of a log entry besides its keys and values."""
+def name_of(command: Command) -> str:
+    """Return the name of a command, as errors and metrics have it."""
+    return COMMANDS[command[0]].name
 
 
 def size_of(command: Command) -> int:
     """Return the approximate size of a command in a log in bytes."""
-    code = command[0]
-    if code == SET:
-        return ENTRY_BYTES + len(command[1]) + len(command[2])
-    if code in (SET_MANY, DELETE_MANY, DELETE_FOUND):
-        return ENTRY_BYTES + sum(map(len, command[1])) + 64 * len(command[1])
-    if code == LOAD:
-        rows = command[1]
-        return ENTRY_BYTES + sum(map(len, rows[::3])) + sum(map(len, rows[1::3])) + 64 * len(rows)
-    return ENTRY_BYTES + queue_commands.extra_bytes(command) if code in queue_commands.CODES else ENTRY_BYTES
-
-
-_KEY_BYTES_MAX: Final = limits.KEY_BYTES_MAX  # used for every operation: a global name is faster than an attribute
-_VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX
-_TTL_MS_MAX: Final = limits.TTL_MS_MAX
-_FLAGS: Final = NX | XX | KEEP_TTL | VERSION
-_VERSION_BYTES: Final = 8
-
-
-def _key(key: object) -> bool:
-    return type(key) is bytes and 0 < len(key) <= limits.KEY_BYTES_MAX
-
-
-def _value(value: object) -> bool:
-    return type(value) is bytes and 0 < len(value) <= limits.VALUE_BYTES_MAX
-
-
-def _between(number: object, low: int, high: int) -> bool:
-    return type(number) is int and low <= number <= high
-
-
-def _one_key(command: Command) -> bool:
-    _, key = command
-    return type(key) is bytes and 0 < len(key) <= _KEY_BYTES_MAX
-
-
-def _many_keys(command: Command) -> bool:
-    _, keys = command
-    return type(keys) is tuple and 0 < len(keys) <= limits.OPERATIONS_MAX and all(map(_key, keys))
-
-
-def _with_a_prefix(command: Command) -> bool:
-    _, prefix, position, removals = command
-    return (
-        type(prefix) is bytes
-        and len(prefix) <= limits.KEY_BYTES_MAX
-        and _between(position, 0, limits.INTEGER_MAX)
-        and _between(removals, 0, limits.INTEGER_MAX)
-    )
-
-
-def _set(command: Command) -> bool:
-    _, key, value, ttl_ms, flags, if_version = command
-    return (
-        type(key) is type(value) is bytes
-        and 0 < len(key) <= _KEY_BYTES_MAX
-        and 0 < len(value) <= _VALUE_BYTES_MAX
-        and type(ttl_ms) is type(flags) is int
-        and 0 <= ttl_ms <= _TTL_MS_MAX
-        and 0 <= flags <= _FLAGS
-        and (if_version is None or _is_condition(if_version))
-    )
-
-
-def _is_condition(if_version: object) -> bool:
-    return if_version is None or _between(if_version, 0, limits.INTEGER_MAX)
-
-
-def _delete(command: Command) -> bool:
-    _, key, if_version = command
-    return _key(key) and _is_condition(if_version)
-
-
-def _set_many(command: Command) -> bool:
-    _, pairs, ttl_ms = command
-    return (
-        type(pairs) is tuple
-        and 0 < len(pairs) <= 2 * limits.OPERATIONS_MAX
-        and len(pairs) % 2 == 0
-        and all(map(_key, pairs[::2]))
-        and all(map(_value, pairs[1::2]))
-        and sum(map(len, pairs)) <= limits.SET_MANY_BYTES_MAX
-        and _between(ttl_ms, 0, limits.TTL_MS_MAX)
-    )
-
-
-def _read_state(command: Command) -> bool:
-    _, reader, index = command
-    return _between(reader, 1, limits.INTEGER_MAX) and _between(index, 0, limits.INTEGER_MAX)
-
-
-def _load(command: Command) -> bool:
-    _, rows = command
-    return (
-        type(rows) is tuple
-        and 0 < len(rows) <= 3 * limits.LOAD_MAX
-        and len(rows) % 3 == 0
-        and all(map(_key, rows[::3]))
-        and all(map(_record, rows[1::3]))
-        and all(_between(at_ms, 0, limits.INTEGER_MAX) for at_ms in rows[2::3])
-        and sum(map(len, rows[1::3])) <= limits.SET_MANY_BYTES_MAX
-    )
-
-
-def _record(record: object) -> bool:
-    return type(record) is bytes and _VERSION_BYTES < len(record) <= _VERSION_BYTES + limits.VALUE_BYTES_MAX
-
-
-def _skip_numbers(command: Command) -> bool:
-    _, number = command
-    return _between(number, 0, limits.SKIPPED_NUMBER_MAX)
-
-
-def _publish(command: Command) -> bool:
-    _, channel, payloads = command
-    return (
-        type(channel) is bytes
-        and 0 < len(channel) <= limits.CHANNEL_BYTES_MAX
-        and type(payloads) is tuple
-        and 0 < len(payloads) <= limits.PUBLISH_MAX
-        and all(map(_value, payloads))
-    )
-
-
-def _set_ttl(command: Command) -> bool:
-    _, key, ttl_ms, if_version = command
-    return _key(key) and _between(ttl_ms, 1, limits.TTL_MS_MAX) and _is_condition(if_version)
-
-
-def _incr(command: Command) -> bool:
-    _, key, amount, ttl_ms, flags = command
-    return (
-        _key(key)
-        and _between(amount, limits.INTEGER_MIN, limits.INTEGER_MAX)
-        and _between(ttl_ms, 0, limits.TTL_MS_MAX)
-        and type(flags) is int
-        and flags in (0, XX)
-    )
-
-
-def _alone(command: Command) -> bool:
-    return type(command) is tuple and len(command) == 1  # bytes have a first item, too
-
-
-def _opening(command: Command) -> bool:
-    _, session = command
-    return type(command) is tuple and _between(session, 1, limits.INTEGER_MAX)
-
-
-def _about_a_version(command: Command) -> bool:
-    _, key, version = command
-    return _key(key) and _between(version, 0, limits.INTEGER_MAX)
-
-
-def _found(command: Command) -> bool:
-    _, keys, position, removals = command
-    return (
-        type(keys) is tuple
-        and len(keys) <= limits.SCAN_EXAMINED_MAX
-        and all(map(_key, keys))
-        and _between(position, -1, limits.INTEGER_MAX)
-        and _between(removals, 0, limits.INTEGER_MAX)
-    )
-
-
-def _about_a_session(command: Command) -> bool:
-    _, session, number = command
-    return (
-        type(command) is tuple and _between(session, 1, limits.INTEGER_MAX) and _between(number, 0, limits.INTEGER_MAX)
-    )
-
-
-IS_WELL_FORMED: Final[dict[int, Callable[[Command], bool]]] = {
-    GET: _one_key,
-    GET_MANY: _many_keys,
-    EXISTS: _one_key,
-    TTL: _one_key,
-    SCAN: _with_a_prefix,
-    COUNT: _with_a_prefix,
-    READ_STATE: _read_state,
-    PUBLISH: _publish,
-    SET: _set,
-    SET_MANY: _set_many,
-    DELETE: _delete,
-    DELETE_MANY: _many_keys,
-    SET_TTL: _set_ttl,
-    PERSIST: _one_key,
-    INCR: _incr,
-    DELETE_PREFIX: _with_a_prefix,
-    LOAD: _load,
-    SKIP_NUMBERS: _skip_numbers,
-    OPEN_SESSION: _alone,
-    **queue_commands.IS_WELL_FORMED,
-}
-"""For each code that a client may send: the check of its arguments. It may raise TypeError or ValueError."""
-
-MAY_BE_LOGGED: Final = {
-    **{code: check for code, check in IS_WELL_FORMED.items() if code >= FIRST_WRITE and code != DELETE_PREFIX},
-    OPEN_SESSION: _opening,
-    EXPIRE: _about_a_version,
-    EVICT: _about_a_version,
-    NOOP: _alone,
-    CLOSE_SESSION: _about_a_session,
-    DELETE_FOUND: _found,
-    **queue_commands.OWN_ARE_WELL_FORMED,
-}
-"""The same for each code that a log may have."""
+    spec = COMMANDS[command[0]]
+    return spec.size_bytes(command) if spec.size is None else spec.size(command)

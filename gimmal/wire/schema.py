@@ -111,7 +111,7 @@ class Many(Shape):
     def size_bytes(self, value: Any) -> int:
         size_bytes, width = _ITEM_BYTES * len(value), len(self.shapes)
         for column, shape in enumerate(self.shapes):
-            size_bytes += sum(map(len if type(shape) is Bytes else shape.size_bytes, value[column::width]))
+            size_bytes += sum(map(len if isinstance(shape, Bytes) else shape.size_bytes, value[column::width]))
         return size_bytes
 
 

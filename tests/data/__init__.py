@@ -8,7 +8,10 @@ from pathlib import Path
 
 from gimmal.client.admin.backup import BackupWriter
 from gimmal.hashing import key_slot, partition_of
-from gimmal.wire import commands, queue_commands
+from gimmal.store import keys as kv
+from gimmal.store.engine import READ_STATE
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.wire.codec import pack_integer
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
 from tests.sim.cluster.disk import Disk, SegmentDisk
@@ -20,10 +23,10 @@ QUEUE, GROUP, CLIENT = b"{tasks/0}", b"default", bytes(range(16))
 def write(directory: Path) -> None:
     """Create a data directory with keys, a write session, and a queue with a dead letter; and a backup of it."""
     node = StoredNode()
-    node.ask((commands.SET, b"key", pack_integer(7), 0, 0, None))
-    node.ask((commands.SET, b"short", pack_integer(8), 60_000, 0, None))
-    session = node.ask((commands.OPEN_SESSION,), partition=partition_of(key_slot(b"count"), PARTITIONS))
-    assert node.ask((commands.INCR, b"count", 1, 0, 0), session, number=100) == 1
+    node.ask((kv.SET, b"key", pack_integer(7), 0, 0, None))
+    node.ask((kv.SET, b"short", pack_integer(8), 60_000, 0, None))
+    session = node.ask((OPEN_SESSION,), partition=partition_of(key_slot(b"count"), PARTITIONS))
+    assert node.ask((kv.INCR, b"count", 1, 0, 0), session, number=100) == 1
     node.ask((queue_commands.DECLARE, QUEUE, (1, 1_000, 0, None, None, None, None, None, None)))
     node.ask((queue_commands.PRODUCE, QUEUE, (0, 0, 0), ((b"fails", b"", b""), (b"waits", b"", b""))))
     ((number, token, *_),) = node.ask((queue_commands.CONSUME, QUEUE, GROUP, (CLIENT, b"Ada"), 1, (1, 0, 0)))
@@ -41,7 +44,7 @@ def backup_of(node: StoredNode) -> bytes:
     file = BytesIO()
     writer = BackupWriter(file.write, bytes(16), b"mark", 1_000)
     for partition in range(PARTITIONS):
-        number, is_last, chunk = node.ask((commands.READ_STATE, 1, 0), partition=partition)
+        number, is_last, chunk = node.ask((READ_STATE, 1, 0), partition=partition)
         assert is_last
         writer.add(partition, 0, number, chunk)
     writer.finish(2_000)

@@ -15,7 +15,8 @@ from typing import Any
 
 from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
-from gimmal.wire import commands, topics
+from gimmal.store.channels import PUBLISH
+from gimmal.wire import topics
 from gimmal.wire.messages import Message, Refusal
 from gimmal.wire.peer_messages import ChannelsLastSent
 from tests.harness.cluster.channel_wire import Node, Wire
@@ -88,7 +89,7 @@ class Stage:
         self.inboxes.append(inbox)
 
     def publish(self, *payloads: str) -> Iterator[str]:
-        command = commands.PUBLISH, NEWS, tuple(payload.encode() for payload in payloads)
+        command = PUBLISH, NEWS, tuple(payload.encode() for payload in payloads)
         leader = self.planes.table.partitions[home(command)].leader
         assert leader is not None
         (answer,) = self.planes.call(leader, command)

@@ -29,7 +29,7 @@ from typing import Any
 
 from gimmal.cluster.table import FENCED
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
-from gimmal.wire.commands import GET, SET
+from gimmal.store.keys import GET, SET
 from gimmal.wire.messages import Refusal, Reply, Request
 from gimmal.wire.peer_messages import PeerMessage
 from tests.harness.cluster.meta_states import CLUSTER

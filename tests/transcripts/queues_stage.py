@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from gimmal.store.queues import Settings
-from gimmal.wire import queue_commands as q
+from gimmal.store.queues import commands as q
 from gimmal.wire.messages import KeepAlive, Refusal
 from tests.harness.cluster.data_planes import CLUSTER
 from tests.harness.cluster.replicated_queue import NOTHING, ReplicatedQueue

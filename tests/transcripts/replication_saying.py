@@ -2,8 +2,9 @@
 
 from typing import Final
 
+from gimmal.store.numbers import NOOP
+from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
-from gimmal.wire import commands
 from gimmal.wire.peer_messages import (
     Append,
     AppendAck,
@@ -17,9 +18,9 @@ from gimmal.wire.peer_messages import (
 from tests.harness.replicas.replica_group import Packet
 
 _NAMES: Final = {
-    commands.NOOP: "no-op",
-    commands.OPEN_SESSION: "opening of a session",
-    commands.CLOSE_SESSION: "end of a session",
+    NOOP: "no-op",
+    OPEN_SESSION: "opening of a session",
+    CLOSE_SESSION: "end of a session",
 }
 
 

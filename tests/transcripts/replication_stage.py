@@ -41,8 +41,9 @@ from typing import Any, NamedTuple
 from gimmal.replication.append_pipeline import BATCH_BYTES
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import LOG_BYTES
+from gimmal.store import keys as kv
 from gimmal.store.keys import Refused
-from gimmal.wire import commands
+from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from tests.harness.replicas.replica_group import get, set_
 from tests.harness.replicas.replica_group_with_meta import ReplicaGroupWithMeta
 from tests.sim.replication import request_hooks
@@ -147,9 +148,7 @@ class Stage:
 
     def open(self, name: str, session: str) -> Iterator[str]:
         number = ord(session[0])  # the client's own; it counts for nothing
-        self.propose(
-            name, Attempt(0, 0, number, 0, session), (commands.OPEN_SESSION, self.on.replica(name).log.last + 1)
-        )
+        self.propose(name, Attempt(0, 0, number, 0, session), (OPEN_SESSION, self.on.replica(name).log.last + 1))
         yield from ()
 
     def count(self, name: str, session: str, number: str, *floor: str) -> Iterator[str]:
@@ -161,14 +160,14 @@ class Stage:
         memory = self.memories.setdefault(name, {})
         known = request_hooks.known_reply(memory, self.on.replica(name), attempt)
         if known is request_hooks.NOTHING:
-            self.propose(name, attempt, (commands.INCR, b"counter", 1, 0, 0))
+            self.propose(name, attempt, (kv.INCR, b"counter", 1, 0, 0))
         elif known is not request_hooks.SILENCE:
             yield from self.answered(name, attempt, known)
 
     def close(self, name: str, session: str) -> Iterator[str]:
         number = self.sessions[session]
         window = self.on.replica(name).engine.sessions.write_sessions[number]
-        self.propose(name, None, (commands.CLOSE_SESSION, number, window.highest))
+        self.propose(name, None, (CLOSE_SESSION, number, window.highest))
         yield from ()
 
     def propose(self, name: str, attempt: Attempt | None, command: tuple[Any, ...]) -> None:

@@ -20,14 +20,18 @@ from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow
 from gimmal.client.sync.client import Client
 from gimmal.errors import CommandError, GimmalError, RemoteProtocolError
+from gimmal.store import keys as kv
+from gimmal.store.engine import READ_STATE
 from gimmal.store.footprint import Footprint
+from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Queues, Shard
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.commands import queue_of
 from gimmal.store.queues.loading import content_commands, queue_command
 from gimmal.store.snapshot import Assembly, Frozen
 from gimmal.types import Command
-from gimmal.wire import commands, limits, queue_commands
+from gimmal.wire import commands, limits
 from gimmal.wire.codec import pack_tree, unpack_tree
-from gimmal.wire.queue_commands import queue_of
 from gimmal.wire.segments import MARK_BYTES, encode_frame, frame_at
 
 # The format of a backup file. Numbers are big-endian.
@@ -190,7 +194,7 @@ def load_states(backup: Backup, core: ClientCore, deliveries: Deliveries, *, rep
         yield from _delete_queues(deliveries)
     yield from _check_empty(core, deliveries)
     number = min(backup.highest_number + _NUMBERS_SKIPPED, limits.SKIPPED_NUMBER_MAX)
-    yield _for_all(deliveries, (commands.SKIP_NUMBERS, number))
+    yield _for_all(deliveries, (SKIP_NUMBERS, number))
     keys = messages = size_bytes = 0
     parts: list[tuple[int, Command]] = []
     shards: dict[bytes, Shard] = {}
@@ -249,13 +253,13 @@ def key_commands(frozen: Frozen, partition_of: Callable[[bytes], int]) -> Iterat
         rows = rows_by_partition.setdefault(partition, [])
         size_bytes = bytes_by_partition.get(partition, 0) + len(key) + len(record)
         if rows and (len(rows) == 3 * limits.LOAD_MAX or size_bytes > _COMMAND_BYTES):
-            yield partition, (commands.LOAD, tuple(rows))
+            yield partition, (kv.LOAD, tuple(rows))
             rows.clear()
             size_bytes = len(key) + len(record)
         rows += key, record, frozen.expires_at_ms.get(key, 0)
         bytes_by_partition[partition] = size_bytes
     for partition, rows in rows_by_partition.items():
-        yield partition, (commands.LOAD, tuple(rows))
+        yield partition, (kv.LOAD, tuple(rows))
 
 
 def _load_queues(shards: dict[bytes, Shard], partition_of: Callable[[bytes], int]) -> Flow[int]:
@@ -285,7 +289,7 @@ def read_states(core: ClientCore, reader: int, writer: BackupWriter) -> Flow[Non
     next_index = dict.fromkeys(range(len(core.table.partitions)), 0)
     while next_index:
         asked = core.first_of_each_leader(next_index)
-        call = Call([(partition, (commands.READ_STATE, reader, next_index[partition])) for partition in asked], list)
+        call = Call([(partition, (READ_STATE, reader, next_index[partition])) for partition in asked], list)
         for partition, result in zip(asked, (yield call), strict=True):
             if result is None:
                 next_index[partition] = 0

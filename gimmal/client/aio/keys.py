@@ -10,7 +10,7 @@ from gimmal.client.commands import Commands, Consistency, Key, prefix_bytes
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import AsyncFlowRunner
-from gimmal.wire.commands import SCAN
+from gimmal.store.keys import SCAN
 
 T = TypeVar("T")
 

@@ -23,7 +23,7 @@ from gimmal.client.net.transport import Transport
 from gimmal.cluster.table import Table
 from gimmal.errors import ClientClosed, GimmalError
 from gimmal.security.key_pairs import ClientKey
-from gimmal.wire.queue_commands import CLIENT_BYTES
+from gimmal.store.queues.commands import CLIENT_BYTES
 
 T = TypeVar("T")
 

@@ -5,8 +5,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 from gimmal.errors import GimmalError
+from gimmal.store.channels import PUBLISH
+from gimmal.store.queues import commands as queue_commands
 from gimmal.types import Command
-from gimmal.wire import commands, queue_commands
+from gimmal.wire import commands
+from gimmal.wire.commands import COMMANDS
 
 T = TypeVar("T")
 
@@ -59,7 +62,7 @@ class Call(Generic[T]):
         self.parts = parts
         self.decode = decode
         self.user_keys = user_keys
-        self.is_write: bool = bool(parts) and parts[0][1][0] >= commands.FIRST_WRITE
+        self.is_write: bool = bool(parts) and COMMANDS[parts[0][1][0]].is_write
         self.results: list[Any] = [_OPEN] * len(parts)
         self.open_count = len(parts)
         self.errors: dict[int, GimmalError] | None = None
@@ -82,12 +85,12 @@ class Call(Generic[T]):
     @property
     def name(self) -> str:
         """The call's name in the public interface."""
-        return commands.NAMES[self.parts[0][1][0]] if self.parts else "cluster"
+        return commands.name_of(self.parts[0][1]) if self.parts else "cluster"
 
     @property
     def is_publish(self) -> bool:
         """Whether it publishes. It has no session that removes duplicates, so it is sent once."""
-        return bool(self.parts) and self.parts[0][1][0] == commands.PUBLISH
+        return bool(self.parts) and self.parts[0][1][0] == PUBLISH
 
     @property
     def has_effect(self) -> bool:

@@ -27,8 +27,10 @@ from gimmal.client.core.table_refresh import TableRefresh
 from gimmal.client.core.write_sessions import WriteSession, WriteSessions
 from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
 from gimmal.errors import GimmalError, Unavailable
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Floor, Operation
-from gimmal.wire import commands, limits, queue_commands
+from gimmal.wire import limits
 
 if TYPE_CHECKING:
     from random import Random
@@ -38,7 +40,7 @@ _LATE_AFTER_S: Final = 1.0
 _LATE_AFTER_MAX_S: Final = 8.0
 REFRESH_WHILE_WAITING_S: Final = 5.0
 """How often the table is refreshed while a consume waits: an isolated leader does not know that it was replaced."""
-_OPEN_SESSION: Final = (commands.OPEN_SESSION,)
+_OPEN_SESSION: Final = (OPEN_SESSION,)
 
 
 class PendingOperations:

@@ -28,10 +28,10 @@ from gimmal.client.net.sockets import NodeSockets
 from gimmal.client.numbers import seconds
 from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
+from gimmal.store.queues.commands import CLIENT_BYTES
 from gimmal.wire import limits
 from gimmal.wire.codec import UnsupportedVersion, decode, frames
 from gimmal.wire.messages import TO_CLIENTS
-from gimmal.wire.queue_commands import CLIENT_BYTES
 
 logger = logging.getLogger("gimmal.client")
 

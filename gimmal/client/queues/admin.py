@@ -11,9 +11,9 @@ from gimmal.client.flows import Flow
 from gimmal.client.queues.headers import split
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound
+from gimmal.store.queues import commands as wire
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as wire
 
 _COUNTS: Final = ("pending", "in_progress", "completed", "dead_letter", "delayed", "redelivered", "expired")
 _DEAD: Final = _COUNTS.index("dead_letter")

@@ -20,9 +20,9 @@ from gimmal.client.queues.headers import split
 from gimmal.client.queues.shards import QueueInfo, QueueShards
 from gimmal.client.values import Values, unreadable
 from gimmal.errors import GimmalError, GroupNotFound, InvalidArgument, OperationTimeout, QueueNotFound, Unavailable
+from gimmal.store.queues import commands as wire
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as wire
 
 _WAIT_S: Final = limits.WAIT_MS_MAX / 1000
 _PATIENCE_S: Final = 0.5

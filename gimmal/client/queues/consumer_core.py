@@ -34,8 +34,9 @@ from gimmal.errors import (
     StaleLease,
     Unavailable,
 )
+from gimmal.store.queues import commands as wire
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as wire
+from gimmal.wire.commands import COMMANDS
 
 logger = logging.getLogger("gimmal.client")
 
@@ -259,7 +260,7 @@ class Settlement:
         if isinstance(error, StaleLease):
             logger.warning("lease lost: %s", error)
             return 0.0
-        name, queue = wire.NAMES[self._code], self._core.shards.name
+        name, queue = COMMANDS[self._code].name, self._core.shards.name
         if self._attempts_left and isinstance(error, Unavailable | OperationTimeout):
             self.is_due = True
             self._core.renewals.begin(self._receipt, now)

@@ -22,9 +22,9 @@ from gimmal.client.queues.settle import check_queue
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, InvalidArgument, QueueNotFound
+from gimmal.store.queues import commands as wire
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as wire
 
 _BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 _MESSAGE_ID: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,20})")

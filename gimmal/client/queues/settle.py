@@ -12,10 +12,10 @@ from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.flows import Flow
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import GimmalError, GroupNotFound, InvalidArgument, QueueNotFound, StaleLease
+from gimmal.store.queues import commands as wire
+from gimmal.store.queues.commands import Outcome
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as wire
-from gimmal.wire.queue_commands import Outcome
 
 _STALE: Final = int(Outcome.STALE)
 _NAMES: Final = {wire.ACK: "ack", wire.NACK: "nack", wire.RELEASE: "release", wire.EXTEND: "extend"}

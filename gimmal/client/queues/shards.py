@@ -18,8 +18,8 @@ from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
+from gimmal.store.queues import commands as wire
 from gimmal.types import Command
-from gimmal.wire import queue_commands as wire
 
 if TYPE_CHECKING:
     from random import Random

@@ -11,7 +11,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import FlowRunner
 from gimmal.client.sync.lock import Lock
-from gimmal.wire.commands import SCAN
+from gimmal.store.keys import SCAN
 
 T = TypeVar("T")
 

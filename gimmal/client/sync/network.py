@@ -33,7 +33,7 @@ from gimmal.client.net.transport import Transport
 from gimmal.cluster.table import Table
 from gimmal.errors import ClientClosed, GimmalError, LocalProtocolError, OperationTimeout
 from gimmal.security.key_pairs import ClientKey
-from gimmal.wire.queue_commands import CLIENT_BYTES
+from gimmal.store.queues.commands import CLIENT_BYTES
 
 # Waits for the descriptors of all sockets and for a wake-up from other threads (`poll()` plus a self-pipe).
 #

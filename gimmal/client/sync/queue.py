@@ -23,7 +23,7 @@ from gimmal.client.queues.consume import consume_one_queue
 from gimmal.client.queues.consumer_core import ConsumerOptions, Handler, create_group
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.sync.consumer import Consumer
-from gimmal.wire import queue_commands as wire
+from gimmal.store.queues import commands as wire
 
 _GROUP = "the name of a group"
 

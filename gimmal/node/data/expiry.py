@@ -9,9 +9,10 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from gimmal.store import keys as kv
 from gimmal.store.keys import Keys, version_of
 from gimmal.types import Command
-from gimmal.wire import commands
+from gimmal.wire.commands import COMMANDS
 
 _REBUILD_ABOVE: Final = 1_024
 
@@ -34,17 +35,11 @@ class Expiry:
 
     def on_committed(self, partition: int, command: Command) -> None:
         """Add the expiry times that a committed write has set."""
-        code = command[0]
-        if code in (commands.SET, commands.INCR):
-            if not command[3]:
-                return
-        elif code == commands.SET_MANY:
-            if not command[2]:
-                return
-        elif code not in (commands.SET_TTL, commands.LOAD):
+        spec = COMMANDS[command[0]]
+        if spec.part is not kv.PART or not spec.may_set_expiry(command):
             return
         expires_at_ms = _times_of(self._led[partition])
-        for key in commands.keys_of(command):
+        for key in spec.keys(command):
             at_ms = expires_at_ms.get(key)
             if at_ms is not None:
                 heapq.heappush(self._heap, (at_ms, partition, key))
@@ -85,4 +80,4 @@ def expire_if_due(keys: Keys, key: bytes, now_ms: int) -> Command | None:
     at_ms = keys.expires_at_ms.get(key)
     if at_ms is None or at_ms > now_ms:
         return None
-    return (commands.EXPIRE, key, version_of(keys.records[key]))
+    return (kv.EXPIRE, key, version_of(keys.records[key]))

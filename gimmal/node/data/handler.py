@@ -36,12 +36,17 @@ from gimmal.replication import controlled_shutdown
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import AbandonedProposals, ReplicaManager
+from gimmal.store import keys as kv
+from gimmal.store.channels import PUBLISH
+from gimmal.store.engine import READ_STATE
 from gimmal.store.keys import Keys, Refused
-from gimmal.store.memory import ADDING, MemoryUsage
+from gimmal.store.memory import MemoryUsage
 from gimmal.store.queues import Queues
-from gimmal.store.sessions import Sessions
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.sessions import OPEN_SESSION, Sessions
 from gimmal.types import Command, Incarnation, Instant, Operation, Origin
-from gimmal.wire import commands, limits, queue_commands
+from gimmal.wire import commands, limits
+from gimmal.wire.commands import COMMANDS, Kind
 from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import ChannelsLastSent, ConsumersLastSeen, PeerMessage
 
@@ -390,28 +395,28 @@ class OperationHandler:
         """
         number, partition, epoch, _, _, command = operation
         replica = self.served.get(partition)
-        code = command[0]
+        spec = COMMANDS[command[0]]
         if replica is None or (epoch and epoch != replica.epoch):
             self._on_not_served(caller, operation)
             return True
         if not (
             key_slot(command[1]) // self._slots_per_partition == partition
-            if code in commands.ONE_KEY
+            if spec.has_one_key
             else self._keys_belong_to(partition, command)
         ):
             self._refuse_wrong_partition(caller, number, partition)
             return False
         is_certain = self.now.seconds < self.lease_until_s or not epoch  # under epoch 0, any replica may answer
-        if code < commands.SCAN and is_certain:
+        if spec.is_point_read and is_certain:
             return self._read(replica, caller, operation)
-        if code >= commands.FIRST_WRITE:
+        if spec.is_write:
             self._write(replica, caller, operation, waited_s)
-        elif code == commands.PUBLISH:
+        elif spec.code == PUBLISH:
             (self._publish if self.now.seconds < self.lease_until_s else self._confirm)(replica, caller, operation)
-        elif code in queue_commands.FOR_CONSUMERS:
+        elif spec.kind is Kind.ON_LEADER and spec.part is queue_commands.PART:
             may_write = self._may_write(replica) and not self._is_congested
             self._propose_all(self.queue_dispatcher.on_operation(caller, operation, may_write=may_write))
-        elif code >= commands.SCAN and code not in commands.PAGED and not self._scanner.may_read(replica, command):
+        elif spec.steps is not None and spec.kind is not Kind.PAGED and not self._scanner.may_read(replica, command):
             self._refuse_overloaded(caller, number, _TOO_MANY_SCANS)
         else:
             (self._answer if is_certain else self._confirm)(replica, caller, operation)
@@ -429,11 +434,11 @@ class OperationHandler:
     def _answer(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Answer a read, or publish, as the leader."""
         code = operation[-1][0]
-        if code == commands.PUBLISH:
+        if code == PUBLISH:
             self._publish(replica, caller, operation)
-        elif code in commands.PAGED:
+        elif COMMANDS[code].kind is Kind.PAGED:
             self._scan(replica, caller, operation)
-        elif code == commands.READ_STATE:
+        elif code == READ_STATE:
             self._reply(caller, operation[0], self._state_readers.read(replica, operation[-1], self.now.seconds))
         else:
             self._read(replica, caller, operation)
@@ -489,18 +494,19 @@ class OperationHandler:
         if replica is None or (epoch and epoch != replica.epoch):
             self._refuse_moved(caller, number, partition)
         elif replica.leader_state is None:
-            is_stale_read = not epoch and command[0] in commands.STALE_READS
+            spec = COMMANDS[command[0]]
+            is_stale_read = not epoch and spec.read is not None
             if not (is_stale_read and replica.aligned_epoch and self.is_open):
                 self._refuse_moved(caller, number, partition)
             elif not self._keys_belong_to(partition, command):
                 self._refuse_wrong_partition(caller, number, partition)
-            elif command[0] in commands.PAGED:
+            elif spec.kind is Kind.PAGED:
                 self._scan(replica, caller, operation)
-            elif command[0] >= commands.SCAN and not self._scanner.may_read(replica, command):
+            elif spec.kind is Kind.SCAN and not self._scanner.may_read(replica, command):
                 self._refuse_overloaded(caller, number, _TOO_MANY_SCANS)
             else:
                 self._replies.add_read(caller.peer, number, command[0], replica.read(command, self.now.unix_ms))
-        elif command[0] == commands.PUBLISH and replica.leader_state.transferee:
+        elif command[0] == PUBLISH and replica.leader_state.transferee:
             self._refuse_moved(caller, number, partition)  # a client does not resend it without a refusal
         elif not replica.leader_state.can_commit:
             self._refuse_not_enough(replica, caller, number)
@@ -546,18 +552,18 @@ class OperationHandler:
         elif (
             disk is not None
             and disk.refusal
-            and command[0] in ADDING
+            and COMMANDS[command[0]].growth is not None
             and not replica.engine.sessions.is_over(session, number)  # a retry needs only its reply
         ):
             self._replies.refuse(caller.peer, number, Refusal.OUT_OF_DISK, f"{self.me.name}: {disk.refusal}")
-        elif command[0] == commands.OPEN_SESSION and not self._session_quota.may_open(replica.partition, caller.peer):
+        elif command[0] == OPEN_SESSION and not self._session_quota.may_open(replica.partition, caller.peer):
             self._refuse_overloaded(caller, number, _TOO_MANY_SESSIONS)
         else:
             logged: Command | None = command
-            if command[0] == commands.DELETE_PREFIX:
+            if command[0] == kv.DELETE_PREFIX:
                 logged = self._scanner.found(replica, command, self.now.unix_ms)
-            elif command[0] == commands.OPEN_SESSION:
-                logged = commands.OPEN_SESSION, self._rng.getrandbits(62) or 1
+            elif command[0] == OPEN_SESSION:
+                logged = OPEN_SESSION, self._rng.getrandbits(62) or 1
             if logged is None:
                 self._refuse_overloaded(caller, number, _TOO_MANY_SCANS)
             else:
@@ -631,8 +637,9 @@ class OperationHandler:
 
     def _on_committed(self, replica: Replica, ticket: Ticket, command: Command | None, result: Any) -> None:
         partition = replica.partition
-        if command is not None and command[0] >= commands.FIRST_OWN and result:
-            self._counters[commands.NAMES[command[0]]] += 1
+        spec = None if command is None else COMMANDS[command[0]]
+        if spec is not None and spec.is_internal and result:
+            self._counters[spec.name] += 1
         if type(ticket) is WaitingRead:
             self.on_operation(ticket.caller, ticket.operation)
         elif type(ticket) is tuple:
@@ -642,13 +649,13 @@ class OperationHandler:
             if self.serve(replica):
                 self._run_delayed(partition)
             return
-        if command is None:
+        if command is None or spec is None:
             return  # a duplicate gets its stored reply and has no other effect
-        if command[0] == commands.OPEN_SESSION and type(ticket) is tuple:
+        if command[0] == OPEN_SESSION and type(ticket) is tuple:
             opener, _ = ticket
             for _, close in tuple(self._session_quota.on_opened(partition, opener.peer, result)):
                 self._propose(replica, None, _TIMER, close)
-        elif command[0] in queue_commands.CODES:
+        elif spec.part is queue_commands.PART:
             may_write = self._may_write(replica)
             proposals = self.queue_dispatcher.on_committed(partition, ticket, command, result, may_write=may_write)
             self._propose_all(proposals)

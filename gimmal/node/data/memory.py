@@ -15,12 +15,14 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final, Literal, NamedTuple, TypeAlias
 
+from gimmal.store import keys as kv
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Keys, version_of
-from gimmal.store.memory import MemoryUsage, growth
+from gimmal.store.memory import MemoryUsage, growth, is_pinned
 from gimmal.store.queues import Queues
+from gimmal.store.queues import commands as queue_commands
 from gimmal.types import Command
-from gimmal.wire import commands, queue_commands
+from gimmal.wire import commands
 from gimmal.wire.limits import PARTITIONS_MAX
 
 # Divides a limit of a node among the leaders of its partitions, when together they exceed it.
@@ -148,7 +150,7 @@ class MemoryLimiter:
         if limits.max_memory_bytes is not None and size_bytes > 0:
             used = total.size_bytes, upcoming.size_bytes, own.size_bytes + size_bytes
             if self._evicts:
-                rival = own.pinned_bytes + size_bytes if command[0] in queue_commands.CODES else 0
+                rival = own.pinned_bytes + size_bytes if is_pinned(command) else 0
                 used = total.pinned_bytes, upcoming.pinned_bytes, rival
             if not self._fits(limits.max_memory_bytes, size_bytes, used, (now_ms, waited_s)):
                 used_by = " by queue messages" if self._evicts and used[0] else ""
@@ -239,7 +241,7 @@ class MemoryLimiter:
             keys = self._led.get(partition)  # None if this node does not lead it any more
             record = keys.records.get(key) if keys is not None else None
             if record is not None:
-                yield partition, (commands.EVICT, key, version_of(record))
+                yield partition, (kv.EVICT, key, version_of(record))
 
     def _exceeds_share(self) -> bool:
         """Return whether this leader has to evict another key."""
@@ -276,4 +278,4 @@ def _backlog(queues: Queues, command: Command) -> str:
 
 def _keys_of(command: Command) -> tuple[bytes, ...]:
     """Return the keys that a command uses. The first argument of queue commands is not a key of the store."""
-    return () if command[0] in queue_commands.CODES else commands.keys_of(command)
+    return () if is_pinned(command) else commands.keys_of(command)

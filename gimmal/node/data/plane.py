@@ -28,6 +28,7 @@ from gimmal.replication.controlled_shutdown import LeadershipTransfer, has_left
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.replica_manager import LOG_BYTES, ReplicaManager
 from gimmal.replication.snapshot_transfer import COPY_RATE
+from gimmal.store import keys as kv
 from gimmal.store.memory import MemoryUsage
 from gimmal.types import Incarnation, Instant
 from gimmal.wire import commands, limits
@@ -476,8 +477,8 @@ class DataPlane:
             "consumes_waiting": self.serving.queue_dispatcher.waiting_count,
             "subscriptions": self.broadcaster.receivers,
             "slow_subscribers": self.counters["slow_subscribers"],
-            "expired": self.counters[commands.NAMES[commands.EXPIRE]],
-            "evicted": self.counters[commands.NAMES[commands.EVICT]],
+            "expired": self.counters[commands.COMMANDS[kv.EXPIRE].name],
+            "evicted": self.counters[commands.COMMANDS[kv.EVICT].name],
             **replica_manager.facts(),
             **self._clients.memory.facts(),
             **(self.disk.facts() if self.disk is not None else {}),

@@ -9,10 +9,11 @@ from typing import Any, Final
 from gimmal.cluster.table import Table
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import ReplicaManager
+from gimmal.store import keys as kv
 from gimmal.store.engine import backup_chunks, highest_number
 from gimmal.store.keys import Refused
 from gimmal.types import Command
-from gimmal.wire import commands, limits
+from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Refusal, Wire
 
@@ -48,6 +49,10 @@ class Scanner:
     def pages(self, first: Replica, command: Command, now_ms: int, *, is_leased: bool) -> Any:
         """Return the result of a `PAGED` read; None if the limit of this turn is reached.
 
+        The result is `(finished, pages)`. `finished` has the numbers of partitions without further keys. A page is
+        `(partition, next position or -1, removals, keys or their number)`. The position and the removals of the command
+        apply to the first partition; the others start at 0.
+
         With a lease, it includes the partitions with higher numbers that this node leads, until the limit is reached.
         """
         code, prefix, position, removals = command
@@ -67,7 +72,7 @@ class Scanner:
                 following, removals, found = replica.read(page_command, now_ms)
             if found or following >= 0:
                 pages.append((replica.partition, following, removals, found))
-                found_count = len(found) if code == commands.SCAN else 0
+                found_count = len(found) if type(found) is tuple else 0
                 item_count += len(pages[-1]) + found_count
                 self._steps_left -= _FOUND_STEPS * found_count
             else:
@@ -85,9 +90,9 @@ class Scanner:
         """Return a DELETE_PREFIX as it is logged, with its keys; None if the limit of this turn is reached."""
         if not self.may_read(replica, command):
             return None
-        position, removals, keys = replica.read((commands.SCAN, *command[1:]), now_ms)
+        position, removals, keys = replica.read((kv.SCAN, *command[1:]), now_ms)
         self._steps_left -= _REMOVAL_STEPS * len(keys)
-        return commands.DELETE_FOUND, keys, position, removals
+        return kv.DELETE_FOUND, keys, position, removals
 
 
 # Sends the state of partitions to clients that make a backup (READ_STATE).

@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from gimmal.store.sessions import Sessions
+from gimmal.store.sessions import CLOSE_SESSION, Sessions
 from gimmal.types import Command
-from gimmal.wire import commands, limits
+from gimmal.wire import limits
 
 CHECK_INTERVAL_MS: Final = 10_000
 
@@ -31,7 +31,7 @@ class IdleSessions:
         self._check_at_ms = now_ms + CHECK_INTERVAL_MS
         for partition, sessions in self._led.items():
             for session, number in sessions.idle_since(now_ms - limits.SESSION_IDLE_MS_MAX):
-                yield partition, (commands.CLOSE_SESSION, session, number)
+                yield partition, (CLOSE_SESSION, session, number)
 
 
 # Gives each client a share of the write sessions of a partition.
@@ -65,7 +65,7 @@ class SessionQuota:
         self._owners.setdefault(partition, {})[session] = peer
         windows = self._led[partition].write_sessions
         for oldest in self._sessions_of(partition, peer)[: -limits.SESSIONS_PER_CLIENT_MAX]:
-            yield partition, (commands.CLOSE_SESSION, oldest, windows[oldest].highest)
+            yield partition, (CLOSE_SESSION, oldest, windows[oldest].highest)
 
     def _sessions_of(self, partition: int, peer: bytes) -> list[int]:
         """Return the open sessions of a client, and drop closed ones of all clients."""

@@ -16,6 +16,7 @@ from gimmal.security.access import Client
 from gimmal.security.curve import CLIENTS, SUBSCRIBERS
 from gimmal.types import Instant, Operation
 from gimmal.wire.codec import encode
+from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import (
     Disconnect,
     ErrorCode,
@@ -27,14 +28,12 @@ from gimmal.wire.messages import (
     Request,
     Subscribe,
 )
-from gimmal.wire.queue_commands import DECLARE
-from gimmal.wire.rights import ADMIN, RIGHTS_BY_CODE
+from gimmal.wire.rights import ADMIN
 
 if TYPE_CHECKING:
     from gimmal.node.core import NodeCore
 
 _TEXT_MAX: Final = 300
-_LOWEST_VERSION: Final = 1
 _FOR_ALL: Final = frozenset([FetchTable, FetchStatus, KeepAlive, Disconnect])
 """Messages that need no right."""
 
@@ -111,17 +110,11 @@ class Authorizer:
         """Refuse the operations that the client may not send; return a request with the others."""
         if client.is_admin:
             return request
-        permitted = tuple(
-            [
-                _without_update(operation) if operation[-1][0] == DECLARE else operation
-                for operation in request.operations
-                if client.may(operation[-1])
-            ]
-        )
+        permitted = tuple([_restricted(operation) for operation in request.operations if client.may(operation[-1])])
         if permitted == request.operations:
             return request
         refused = [operation for operation in request.operations if not client.may(operation[-1])]
-        texts = [(number, self._explain(client, RIGHTS_BY_CODE[command[0]])) for number, *_, command in refused]
+        texts = [(number, self._explain(client, COMMANDS[command[0]].rights)) for number, *_, command in refused]
         if texts:
             self._core.forbid(peer, texts, now)
         return replace(request, operations=permitted)
@@ -130,7 +123,7 @@ class Authorizer:
         return f"{client.explain(rights)[:_TEXT_MAX]} (access file of node {self._core.name})"
 
 
-def _without_update(operation: Operation) -> Operation:
-    """Return a DECLARE that can only create a shard. Settings with a higher version would replace the stored ones."""
-    code, shard, (*settings, version) = operation[-1]
-    return operation if version is None else (*operation[:-1], (code, shard, (*settings, _LOWEST_VERSION)))
+def _restricted(operation: Operation) -> Operation:
+    """Return an operation as it is executed for a client without the right `admin`."""
+    restricted = COMMANDS[operation[-1][0]].restricted
+    return operation if restricted is None else (*operation[:-1], restricted(operation[-1]))

@@ -19,13 +19,14 @@ from gimmal.node.queues.timers import IdleQueues, MessageLeases
 from gimmal.node.queues.wait_queue import GroupRef, WaitingRequest, WaitQueue
 from gimmal.store.keys import Refused
 from gimmal.store.queues import Queues
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.commands import Outcome
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.shard import Shard
 from gimmal.types import Command, Instant, Operation
-from gimmal.wire import limits, queue_commands
+from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import BLANK, ConsumersLastSeen
-from gimmal.wire.queue_commands import Outcome
 
 QueueProposal: TypeAlias = tuple[int, WriteTicket | WaitingRequest | None, Command]
 """A command to be proposed to the log: (partition, ticket, command)."""

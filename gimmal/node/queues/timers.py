@@ -13,10 +13,11 @@ from typing import Final, TypeAlias
 
 from gimmal.node.queues.wait_queue import GroupRef
 from gimmal.store.queues import Queues
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.shard import Shard
 from gimmal.types import Command
-from gimmal.wire import limits, queue_commands
+from gimmal.wire import limits
 
 _SWEEP_FROM: Final = 10_000
 

@@ -6,7 +6,8 @@ Queues          the shards of a partition, by their keys
     └ Delivery  the deliveries of one message so far: lease, attempts, failures
 """
 
-from gimmal.store.queues.handlers import READS, WRITES, steps_of
+from gimmal.store.queues import loading
+from gimmal.store.queues.commands import PART
 from gimmal.store.queues.shard import Queues, Settings, Shard
 
-__all__ = ["READS", "WRITES", "Queues", "Settings", "Shard", "steps_of"]
+__all__ = ["PART", "Queues", "Settings", "Shard", "loading"]

@@ -11,16 +11,20 @@ LOAD_MESSAGES and LOAD_DEDUP_IDS. A message is
 Messages keep their numbers. Those in flight wait again, without a failure. Deliveries of before cannot be settled.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final, TypeAlias
 
 from gimmal.store.keys import Refused
+from gimmal.store.queues.commands import CONSUMER, GROUP, MESSAGE_BYTES, PART, PRIORITY, REASON, SETTING_RANGES, SHARD
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.message import CAUSES, Delivery, Failure, Message, Terms
-from gimmal.store.queues.shard import Queues, Settings, Shard
+from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Settings, Shard, dedup_bytes, message_bytes
 from gimmal.types import Command
-from gimmal.wire import limits, queue_commands
+from gimmal.wire import limits
+from gimmal.wire.commands import ENTRY_BYTES, VALUE
 from gimmal.wire.messages import Refusal
+from gimmal.wire.rights import ADMIN
+from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row
 
 _COMMAND_BYTES: Final = 1024 * 1024
 _ITEMS_MAX: Final = 4_000
@@ -44,7 +48,7 @@ def queue_command(key: bytes, shard: Shard) -> Command:
         (name, group.is_claimed, (group.completed, group.redelivered, group.expired))
         for name, group in shard.groups.items()
     )
-    return queue_commands.LOAD_QUEUE, key, tuple(shard.settings), shard.base, groups
+    return LOAD_QUEUE, key, tuple(shard.settings), shard.base, groups
 
 
 def content_commands(key: bytes, shard: Shard) -> Iterator[Command]:
@@ -67,18 +71,18 @@ def content_commands(key: bytes, shard: Shard) -> Iterator[Command]:
         row_bytes = len(message.payload) + len(message.group_key)
         is_full = len(rows) >= limits.LOAD_MAX or items + row_items > _ITEMS_MAX
         if rows and (is_full or size_bytes + row_bytes > _COMMAND_BYTES):
-            yield queue_commands.LOAD_MESSAGES, key, names, tuple(rows)
+            yield LOAD_MESSAGES, key, names, tuple(rows)
             rows, size_bytes, items = [], 0, 0
         terms = message.due_ms, message.expires_ms, message.priority
         rows.append((number, message.payload, message.group_key, message.created_ms, terms, places))
         size_bytes += row_bytes
         items += row_items
     if rows:
-        yield queue_commands.LOAD_MESSAGES, key, names, tuple(rows)
+        yield LOAD_MESSAGES, key, names, tuple(rows)
     dedup = [(dedup_id, number, until_ms) for dedup_id, (number, until_ms) in shard.dedup.items()]
     for start in range(0, len(dedup), limits.LOAD_MAX):
         portion = dedup[start : start + limits.LOAD_MAX]
-        yield queue_commands.LOAD_DEDUP_IDS, key, tuple(item for row in portion for item in row)
+        yield LOAD_DEDUP_IDS, key, tuple(item for row in portion for item in row)
 
 
 def _place(position: int, group: Group, number: int) -> Place:
@@ -109,6 +113,23 @@ def _load_queue(queues: Queues, seq: int, now_ms: int, command: Command) -> bool
         group = shard.add_group(name, is_claimed=is_claimed)
         group.completed, group.redelivered, group.expired = counts
     return True
+
+
+def _queue_growth(queues: Queues, command: Command) -> tuple[int, int]:
+    _, key, _, _, groups = command
+    return 0, 0 if key in queues.shards else SHARD_BYTES + GROUP_BYTES * len(groups)
+
+
+def _groups_differ(command: Command) -> bool:
+    _, _, _, _, groups = command
+    return len({name for name, _, _ in groups}) == len(groups)
+
+
+_GROUPS: Final = Many(Row(GROUP, BOOL, Row(NATURAL, NATURAL, NATURAL)), low=0, high=limits.GROUPS_MAX)
+_QUEUE: Final = SHARD, Row(*SETTING_RANGES), NATURAL, _GROUPS
+LOAD_QUEUE: Final = PART.write(
+    53, "load queue", _load_queue, *_QUEUE, right=ADMIN, growth=_queue_growth, rule=_groups_differ
+)
 
 
 def _load_messages(queues: Queues, seq: int, now_ms: int, command: Command) -> int | Refused:
@@ -143,6 +164,64 @@ def _delivery(counts: tuple[int, ...], failures: tuple[Any, ...]) -> Delivery | 
     return delivery
 
 
+def _messages_growth(queues: Queues, command: Command) -> tuple[int, int]:
+    _, _, _, rows = command
+    return 0, sum(message_bytes(payload, group_key) for _, payload, group_key, *_ in rows)
+
+
+def _messages_size(command: Command) -> int:
+    _, _, _, rows = command
+    return ENTRY_BYTES + sum(
+        len(payload) + len(group_key) + MESSAGE_BYTES * (1 + len(places))
+        for _, payload, group_key, _, _, places in rows
+    )
+
+
+def _messages_agree(command: Command) -> bool:
+    _, _, names, rows = command
+    return (
+        len(set(names)) == len(names)
+        and sum(len(payload) for _, payload, *_ in rows) <= limits.SET_MANY_BYTES_MAX
+        and all(_places_agree(places, len(names)) for *_, places in rows)
+    )
+
+
+def _places_agree(places: tuple[Place, ...], group_count: int) -> bool:
+    positions = {position for position, *_ in places}
+    return (
+        len(positions) == len(places)
+        and all(position < group_count for position in positions)
+        and all(_is_possible(counts, failures) for _, _, counts, failures in places)
+    )
+
+
+def _is_possible(counts: tuple[int, ...], failures: tuple[Any, ...]) -> bool:
+    """Return whether a message can have had these deliveries."""
+    if not counts:
+        return not failures
+    grants, attempts, retries, lost, _, is_dead = counts
+    return retries + lost <= attempts <= grants and (bool(failures) or not is_dead)
+
+
+_COUNTS: Final = Many(NATURAL, NATURAL, NATURAL, NATURAL, BOOL, BOOL, low=0, high=1)
+_FAILURES: Final = Many(Row(CONSUMER, Int(0, len(CAUSES) - 1), REASON, NATURAL), low=0, high=limits.FAILURES_MAX)
+_PLACES: Final = Many(Row(Int(0, limits.GROUPS_MAX - 1), NATURAL, _COUNTS, _FAILURES), low=0, high=limits.GROUPS_MAX)
+_MESSAGE: Final = Row(
+    POSITIVE, VALUE, Bytes(0, limits.KEY_BYTES_MAX), NATURAL, Row(NATURAL, NATURAL, PRIORITY), _PLACES
+)
+_CONTENT: Final = SHARD, Many(GROUP, low=0, high=limits.GROUPS_MAX), Many(_MESSAGE, high=limits.LOAD_MAX)
+LOAD_MESSAGES: Final = PART.write(
+    54,
+    "load messages",
+    _load_messages,
+    *_CONTENT,
+    right=ADMIN,
+    growth=_messages_growth,
+    rule=_messages_agree,
+    size=_messages_size,
+)
+
+
 def _load_dedup_ids(queues: Queues, seq: int, now_ms: int, command: Command) -> int | Refused:
     _, key, rows = command
     shard = queues.shards.get(key)
@@ -158,8 +237,14 @@ def _load_dedup_ids(queues: Queues, seq: int, now_ms: int, command: Command) -> 
     return loaded
 
 
-WRITES: Final[dict[int, Callable[[Queues, int, int, Command], Any]]] = {
-    queue_commands.LOAD_QUEUE: _load_queue,
-    queue_commands.LOAD_MESSAGES: _load_messages,
-    queue_commands.LOAD_DEDUP_IDS: _load_dedup_ids,
-}
+def _dedup_growth(queues: Queues, command: Command) -> tuple[int, int]:
+    _, _, rows = command
+    return 0, sum(map(dedup_bytes, rows[::3]))
+
+
+_DEDUP_IDS: Final = Many(
+    Bytes(1, limits.KEY_BYTES_MAX), POSITIVE, NATURAL, high=limits.LOAD_MAX
+)  # id, number, until_ms
+LOAD_DEDUP_IDS: Final = PART.write(
+    55, "load dedup ids", _load_dedup_ids, SHARD, _DEDUP_IDS, right=ADMIN, growth=_dedup_growth
+)

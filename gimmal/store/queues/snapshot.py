@@ -18,11 +18,15 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from gimmal.store.footprint import Footprint
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.commands import SETTING_RANGES
+from gimmal.store.queues.commands import SHARD as SHARD_KEY
 from gimmal.store.queues.group import FINISHED_MAX, Group
 from gimmal.store.queues.message import CAUSES, Delivery, Failure, Message, Terms
 from gimmal.store.queues.shard import Queues, Settings, Shard
-from gimmal.wire import limits, queue_commands
+from gimmal.wire import limits
 from gimmal.wire.messages import Wire
+from gimmal.wire.schema import Row
 
 SHARD: Final = 16
 DEDUP: Final = 17
@@ -205,8 +209,7 @@ class Assembly:
     def _take_shard(self, item: Wire) -> None:
         _check(self._shard is None, "SHARD before the END of another shard")
         _, key, settings, base, last = item
-        shape = (queue_commands.DECLARE, key, settings)
-        _check(queue_commands.IS_WELL_FORMED[queue_commands.DECLARE](shape) and None not in settings, "malformed shard")
+        _check(SHARD_KEY.accepts(key) and Row(*SETTING_RANGES).accepts(settings), "malformed shard")
         _check(_is_natural(base) and _is_number(last) and base <= last, "malformed shard")
         _check(key not in self.queues.shards, "malformed shard")
         self._shard = self.queues.shards[key] = Shard(Settings(*settings), base, self.queues.footprint)

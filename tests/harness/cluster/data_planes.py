@@ -17,6 +17,7 @@ from gimmal.hashing import key_slot, partition_of
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.replication.replica import Replica
+from gimmal.store import keys as kv
 from gimmal.types import Command, Incarnation, Instant
 from gimmal.wire import commands
 from gimmal.wire.codec import decode, encode
@@ -54,7 +55,7 @@ class DataPlanes:
         return self.planes[name]
 
     def replica(self, name: str, key: bytes) -> Replica:
-        return self.planes[name].serving.replica_manager.replicas[home((commands.GET, key))]
+        return self.planes[name].serving.replica_manager.replicas[home((kv.GET, key))]
 
     def instant(self) -> Instant:
         return Instant(self.now, START_MS + int((self.now - 5_000.0) * 1000))

@@ -18,8 +18,9 @@ from gimmal.client.queues import admin, produce, settle
 from gimmal.client.queues.consume import Consume, ConsumeRequest
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.values import Values
+from gimmal.store.queues import commands as wire
 from gimmal.types import Operation
-from gimmal.wire import queue_commands as wire
+from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import FetchTable, KeepAlive, Message, Request
 from tests.harness.cluster.fake_network import FakeClient
 from tests.harness.cluster.replicated_network import Trio
@@ -209,12 +210,12 @@ class QueueClient(FakeClient):
         found = []
         for address, message in self.requests:
             if isinstance(message, Request):
-                found += [(address, op) for op in message.operations if op[5][0] in (codes or wire.CODES)]
+                found += [(address, op) for op in message.operations if _is_one_of(op[5][0], codes)]
         return found
 
     def names(self) -> list[str]:
         """Return the names of the queue commands sent, in order."""
-        return [wire.NAMES[operation[5][0]] for _, operation in self.sent_operations()]
+        return [COMMANDS[operation[5][0]].name for _, operation in self.sent_operations()]
 
     def requests_sent(self) -> int:
         """Return the number of requests sent."""
@@ -265,3 +266,8 @@ def fill(queue: Handle, shard: int, count: int) -> None:
 
 class Interrupt(BaseException):
     """The exception that a signal handler or a cancelled task raises in a flow."""
+
+
+def _is_one_of(code: int, codes: tuple[int, ...]) -> bool:
+    """Return whether a code is one of these; without any, whether it is that of a queue command."""
+    return code in codes if codes else COMMANDS[code].part is wire.PART

@@ -11,8 +11,9 @@ from gimmal.cluster.table import FENCED, Table
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.store.keys import VERSION_BYTES
+from gimmal.store.sessions import CLOSE_SESSION
 from gimmal.types import Incarnation
-from gimmal.wire import commands, limits
+from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode, integer_of
 from gimmal.wire.peer_messages import PeerMessage
 from tests.harness.cluster.fake_network import PARTITIONS, FakeClient, World, three_nodes
@@ -100,7 +101,7 @@ class Trio(World):
         replica = core.serving.replica_manager.replicas[self.partition(key)]
         if replica.is_ready:
             for session, number in list(replica.engine.sessions.idle_since(limits.INTEGER_MAX)):
-                command = (commands.CLOSE_SESSION, session, number)
+                command = (CLOSE_SESSION, session, number)
                 core.serving.replica_manager.propose(replica, None, (0, 0, 0), command, self.instant().unix_ms)
             self.settle(self.leader_address(key), core)
 

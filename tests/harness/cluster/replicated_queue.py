@@ -11,7 +11,7 @@ from typing import Any
 
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.store.queues import Settings
-from gimmal.wire import queue_commands as q
+from gimmal.store.queues import commands as q
 from gimmal.wire.messages import KeepAlive
 from tests.harness.cluster.data_planes import CLUSTER, DataPlanes, home
 

@@ -3,8 +3,8 @@
 from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import ReplicaManager
+from gimmal.store import keys as kv
 from gimmal.types import Incarnation, Instant
-from gimmal.wire import commands
 from gimmal.wire.peer_messages import PeerMessage
 
 Packet = tuple[Incarnation, Incarnation, PeerMessage]
@@ -59,7 +59,7 @@ class Copies:
     def write(self, name: str, count: int = 1, partition: int = 0) -> None:
         """Append `count` entries on a leader."""
         for number in range(count):
-            command = (commands.INCR, b"%d" % number, 1, 0, 0)
+            command = (kv.INCR, b"%d" % number, 1, 0, 0)
             replica_manager = self.replica_manager[name]
             replica_manager.propose(replica_manager.replicas[partition], None, (0, 0, 0), command, self.now.unix_ms)
 

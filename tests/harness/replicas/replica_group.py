@@ -22,8 +22,9 @@ from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Committed, Replica
 from gimmal.replication.replica_manager import LOG_BYTES, ReplicaManager
+from gimmal.store import keys as kv
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command, Incarnation, Instant
-from gimmal.wire import commands
 from gimmal.wire.codec import decode, encode, pack_value
 from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
 
@@ -49,11 +50,11 @@ class Decision:
 
 
 def set_(key: str, value: object = 1) -> Command:
-    return (commands.SET, key.encode(), pack_value(value), 0, 0, None)
+    return (kv.SET, key.encode(), pack_value(value), 0, 0, None)
 
 
 def get(key: str) -> Command:
-    return (commands.GET, key.encode())
+    return (kv.GET, key.encode())
 
 
 class ReplicaGroup:
@@ -198,8 +199,8 @@ class ReplicaGroup:
 
     def propose(self, name: str, ticket: Any, command: Command, partition: int = 0) -> None:
         replica = self.replica(name, partition)
-        if command == (commands.OPEN_SESSION,):
-            command = (commands.OPEN_SESSION, replica.log.last + 1)  # unique, as the random ids of a node
+        if command == (OPEN_SESSION,):
+            command = (OPEN_SESSION, replica.log.last + 1)  # unique, as the random ids of a node
         found = self.replica_manager[name].propose(replica, ticket, (0, 0, 0), command, self.instant().unix_ms)
         self._note(list(found))
 

@@ -18,6 +18,7 @@ from gimmal.cluster.table import Table
 from gimmal.errors import OperationTimeout
 from gimmal.hashing import key_slot, partition_of
 from gimmal.replication.replica_manager import LOG_BYTES
+from gimmal.store import keys as kv
 from gimmal.testing import LocalCluster
 from gimmal.types import Command
 from gimmal.wire import commands
@@ -69,7 +70,7 @@ def ask_directly(cluster: LocalCluster, name: str, command: Command) -> object:
 def test_a_leader_that_is_cut_off_refuses_and_its_clients_go_on_with_the_majority(cluster: LocalCluster) -> None:
     leader = cluster.owner_of("k")
     others = [name for name in cluster.names if name != leader]
-    write: Command = (commands.SET, b"k", pack_value("late"), 0, 0, None)
+    write: Command = (kv.SET, b"k", pack_value("late"), 0, 0, None)
     with cluster.connect() as client, gimmal.connect(cluster.addresses[others[0]]) as other:
         client.set("k", "before")
         other.get("k")
@@ -86,7 +87,7 @@ def test_a_leader_that_is_cut_off_refuses_and_its_clients_go_on_with_the_majorit
         )
         waits = fact(cluster, leader, "uncommitted_bytes")
         assert ask_directly(cluster, leader, write) is Refusal.NOT_ENOUGH_REPLICAS
-        assert ask_directly(cluster, leader, (commands.GET, b"k")) is Refusal.NOT_ENOUGH_REPLICAS
+        assert ask_directly(cluster, leader, (kv.GET, b"k")) is Refusal.NOT_ENOUGH_REPLICAS
         assert fact(cluster, leader, "uncommitted_bytes") == waits, "what is refused is not even appended"
         assert client.get("k") == "after"
 

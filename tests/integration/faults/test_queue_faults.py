@@ -16,8 +16,8 @@ import pytest
 
 import gimmal
 from gimmal.errors import GimmalError
+from gimmal.store.queues import commands as wire
 from gimmal.testing import ConsistencyViolation, LocalCluster
-from gimmal.wire import queue_commands as wire
 from tests.integration.faults.cluster_control import ClusterControl
 from tests.integration.faults.nemesis import ClusterFailure, Nemesis
 from tests.integration.faults.plan import Kind

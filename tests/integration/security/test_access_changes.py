@@ -18,11 +18,10 @@ from gimmal.testing import LocalCluster
 from gimmal.wire import rights
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Refusal, Reply, Request
+from tests.examples import command_of, specs
 from tests.integration.security.test_hostile import LONG_MS, LONG_S
 from tests.integration.waiting import wait_until
 from tests.unit.node.data.test_data_plane import PARTITIONS, home
-from tests.unit.wire.queue_examples import BY_CODE
-from tests.unit.wire.test_commands import KEYS_OF
 
 OTHERS = 10
 FAILURES = 3
@@ -142,8 +141,7 @@ def test_a_removed_client_cannot_begin_to_subscribe_on_an_open_connection(cluste
 
 
 def test_forbidden_commands_reach_no_log() -> None:
-    examples = BY_CODE | {command[0]: command for command, _ in KEYS_OF}
-    forbidden = [examples[code] for code, needed in rights.RIGHTS_BY_CODE.items() if needed]
+    forbidden = [command_of(spec) for spec in specs() if spec.rights]
     operations = tuple((number, home(command), 0, 0, 0, command) for number, command in enumerate(forbidden, 1))
     with (
         LocalCluster(nodes=1, keys=True, partitions=PARTITIONS) as cluster,

@@ -8,9 +8,12 @@ import pytest
 import zmq
 
 from gimmal.hashing import key_slot, partition_of
+from gimmal.store import keys as kv
 from gimmal.store.queues import Settings
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.testing import LocalCluster
-from gimmal.wire import commands, limits, queue_commands, topics
+from gimmal.wire import limits, topics
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Reply, Request
 from tests.integration.security.test_hostile import LONG_MS, LONG_S, MB, Enemy, memory_bytes, normal_use
@@ -60,7 +63,7 @@ def test_replies_of_write_sessions(cluster: LocalCluster) -> None:
         ask(0, (queue_commands.DELETE_GROUP, QUEUE, b"default"))  # so the messages take no memory
         produce = queue_commands.PRODUCE, QUEUE, (0, 0, 0), ((b"\1", b"", b""),) * limits.PRODUCE_MAX
         for _ in range(600):
-            reply = ask(0, (commands.OPEN_SESSION,))
+            reply = ask(0, (OPEN_SESSION,))
             receipt = reply.receipt
             receipt = ask(reply.results[0], *[produce] * 8).receipt
 
@@ -80,7 +83,7 @@ def test_requests_that_arrive_faster_than_a_node_processes_them(cluster: LocalCl
     enemy = Enemy(cluster)
     value = os.urandom(1 * MB)
     request = encode(
-        Request(b"", 0, 0, 0, 0, LONG_MS, ((1, PARTITIONS - 1, 0, 0, 0, (commands.SET, b"key", value, 0, 0, None)),))
+        Request(b"", 0, 0, 0, 0, LONG_MS, ((1, PARTITIONS - 1, 0, 0, 0, (kv.SET, b"key", value, 0, 0, None)),))
     )
     for _ in range(1_000):
         enemy.send(request)

@@ -19,8 +19,8 @@ import zmq
 import gimmal
 from gimmal.client.admin.requests import ask_status
 from gimmal.errors import RemoteProtocolError
+from gimmal.store import keys as kv
 from gimmal.testing import LocalCluster
-from gimmal.wire import commands
 from gimmal.wire.codec import VERSION, decode, encode, pack_value
 from gimmal.wire.limits import MESSAGE_BYTES_MAX, UNREAD_REPLY_BYTES_MAX
 from gimmal.wire.messages import ErrorReply, FetchStatus, FetchTable, Message, Reply, Request, Status, TableRows
@@ -111,7 +111,7 @@ class Enemy:
     def finish(self) -> None:
         """Return when the node has dealt with all that was sent: it answers an operation that came last."""
         self._last_number += 1
-        question = Request(b"", 0, 0, 0, 0, 0, ((self._last_number, 0, 0, 0, 0, (commands.EXISTS, b"x")),))
+        question = Request(b"", 0, 0, 0, 0, 0, ((self._last_number, 0, 0, 0, 0, (kv.EXISTS, b"x")),))
         wait_until(lambda: self._is_answered(question), "the node has answered the last question")
 
     def _is_answered(self, question: Request) -> bool:
@@ -144,19 +144,19 @@ def valid_messages(cluster_id: bytes) -> list[Message]:
     header = (cluster_id, 0, 0, 1)
     key, one = b"hostile", pack_value(1)
     wanted: list[Any] = [
-        (commands.GET, key),
-        (commands.GET_MANY, (key, b"{hostile}other")),
-        (commands.EXISTS, key),
-        (commands.TTL, key),
-        (commands.SCAN, b"", 0, 0),
-        (commands.SET, key, one, 5_000, 0, None),
-        (commands.SET, key, one, 0, commands.NX, 7),
-        (commands.SET_MANY, (key, one), 0),
-        (commands.DELETE, key, None),
-        (commands.DELETE_MANY, (key,)),
-        (commands.SET_TTL, key, 1_000, None),
-        (commands.PERSIST, key),
-        (commands.INCR, key, 2**63 - 1, 0, 0),
+        (kv.GET, key),
+        (kv.GET_MANY, (key, b"{hostile}other")),
+        (kv.EXISTS, key),
+        (kv.TTL, key),
+        (kv.SCAN, b"", 0, 0),
+        (kv.SET, key, one, 5_000, 0, None),
+        (kv.SET, key, one, 0, kv.NX, 7),
+        (kv.SET_MANY, (key, one), 0),
+        (kv.DELETE, key, None),
+        (kv.DELETE_MANY, (key,)),
+        (kv.SET_TTL, key, 1_000, None),
+        (kv.PERSIST, key),
+        (kv.INCR, key, 2**63 - 1, 0, 0),
     ]
     operations = [(number, number % 16, number % 2, 0, 0, command) for number, command in enumerate(wanted, 1)]
     requests: list[Message] = [Request(*header, 0, 5_000, (operation,)) for operation in operations]

@@ -1,10 +1,10 @@
 """Only an administrator changes the settings of a queue, whatever commands other clients send."""
 
 from gimmal.client.core.calls import Call
+from gimmal.store.queues.commands import DECLARE, DESCRIBE
 from gimmal.store.queues.shard import Settings
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits
-from gimmal.wire.queue_commands import DECLARE, DESCRIBE
 
 CALL_S = 30.0
 

@@ -13,16 +13,17 @@ from gimmal.node.core import NodeCore
 from gimmal.node.storage.journal import recover_journal
 from gimmal.replication.log import Log
 from gimmal.replication.replica import Replica
+from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANT, LEASE_EXPIRED
 from gimmal.types import Entry as DataEntry
 from gimmal.types import Instant
-from gimmal.wire.queue_commands import CANCEL_GRANT, CONSUMER_LOST, GRANT, LEASE_EXPIRED, NAMES
+from gimmal.wire.commands import COMMANDS
 from tests.sim.cluster.subject import UNREGISTERED, Entry, Identity, RaftState, ReplicaState
 
 if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
 
 PARTITIONS: Final = 8
-_OF_QUEUES: Final = tuple(NAMES[code] for code in (GRANT, CANCEL_GRANT, LEASE_EXPIRED, CONSUMER_LOST))
+_OF_QUEUES: Final = tuple(COMMANDS[code].name for code in (GRANT, CANCEL_GRANT, LEASE_EXPIRED, CONSUMER_LOST))
 COPIES: Final = 3
 
 logging.getLogger("gimmal.node").addHandler(logging.NullHandler())  # else each incomplete write prints a line

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 from gimmal.client.core.calls import Call
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.hashing import SLOTS, key_slot
+from gimmal.store.queues import commands as q
 from gimmal.testing import ConsistencyViolation
 from gimmal.testing.checkers.queue_ledger import QueueLedger
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as q
 from gimmal.wire.limits import CLIENT_SILENCE_S
 from gimmal.wire.messages import KeepAlive
 from tests.sim.cluster.checks.delivery_checks import Delivery, DeliveryChecks

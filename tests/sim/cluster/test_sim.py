@@ -4,7 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from gimmal.wire.queue_commands import CANCEL_GRANT, CONSUMER_LOST, GRANT, LEASE_EXPIRED, NAMES
+from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANT, LEASE_EXPIRED
+from gimmal.wire.commands import COMMANDS
 from tests.sim.cluster.runner import FOUND_SEEDS, SCHEDULES
 from tests.sim.schedules import read_seeds
 from tests.slow import slow_after
@@ -51,7 +52,7 @@ MUST_HAPPEN = (
     *("queue_redelivered_by_new_leader", "clients_lost"),
     *("channel_published", "channel_received", "channel_gaps_exact", "channel_gaps_unknown", "subscriptions_confirmed"),
     *("subscriber_connections", "subscriber_connections_broken", "publications_dropped"),
-    *(NAMES[code] for code in (GRANT, CANCEL_GRANT, LEASE_EXPIRED, CONSUMER_LOST)),
+    *(COMMANDS[code].name for code in (GRANT, CANCEL_GRANT, LEASE_EXPIRED, CONSUMER_LOST)),
     *("drains", "machines_lost", "replication_factors", "replicas_deleted"),
     *("suspicions", "deaths", "refutations", "impostors", "foreigners", "foreign_messages_rejected"),
 )

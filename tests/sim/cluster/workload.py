@@ -13,7 +13,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.hashing import SLOTS, key_slot
-from gimmal.wire.queue_commands import RELEASE
+from gimmal.store.queues.commands import RELEASE
 from tests.sim.cluster.checks import history as histories
 from tests.sim.cluster.checks.history import DONE, READ, REFUSED, UNKNOWN, History, Operation
 from tests.sim.cluster.client import ClientMachine, Clients

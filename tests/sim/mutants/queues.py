@@ -5,10 +5,11 @@ from random import Random
 from typing import Any, Final
 
 from gimmal.store.engine import Engine
+from gimmal.store.numbers import NOOP
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.group import Group
 from gimmal.store.sessions import Sessions
 from gimmal.types import Entry
-from gimmal.wire import commands, queue_commands
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.plan import Plan
 from tests.sim.mutants.mutant import Mutant
@@ -32,7 +33,7 @@ def _without_memory(original: Any) -> Any:
     """Release all deliveries when a new leader starts, as if only the previous leader had known them."""
 
     def apply(engine: Engine, seq: int, entry: Entry) -> Any:
-        if entry[5][0] == commands.NOOP:
+        if entry[5][0] == NOOP:
             for shard in engine.queues.shards.values():
                 for group in shard.groups.values():
                     for number in list(group.held):

@@ -6,8 +6,7 @@ from typing import Any, Final
 
 from gimmal.replication.replica import Replica
 from gimmal.store.engine import Engine
-from gimmal.store.sessions import Sessions, Window, window_of
-from gimmal.wire.commands import OPEN_SESSION
+from gimmal.store.sessions import OPEN_SESSION, Sessions, Window, window_of
 from tests.changes import Change
 from tests.sim.mutants.ablation import Ablation
 from tests.sim.replication import request_hooks

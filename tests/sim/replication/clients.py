@@ -8,9 +8,10 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final, NamedTuple
 
+from gimmal.store import keys as kv
 from gimmal.store.keys import Refused
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command
-from gimmal.wire import commands
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
 from tests.sim.violation import Violation, require
@@ -52,10 +53,10 @@ class Ops:
         self.by_origin[partition, session, number] = op
         kind = rng.randrange(3)
         if kind == 0:
-            return op, (commands.INCR, SHARED, 1, 0, 0)
+            return op, (kv.INCR, SHARED, 1, 0, 0)
         if kind == 1:
-            return op, (commands.INCR, b"op%d" % op, 1, 0, 0)
-        return op, (commands.SET, b"s%d" % (op % 3), pack_value(op), 0, 0, None)
+            return op, (kv.INCR, b"op%d" % op, 1, 0, 0)
+        return op, (kv.SET, b"s%d" % (op % 3), pack_value(op), 0, 0, None)
 
 
 class Client:
@@ -73,7 +74,7 @@ class Client:
         """Return the next request: a new operation, or a retry of an unanswered one."""
         session = self.sessions[partition]
         if not session.id:
-            return Request(self, partition, 0, 0, 0, 0, (commands.OPEN_SESSION,))
+            return Request(self, partition, 0, 0, 0, 0, (OPEN_SESSION,))
         pending = session.pending
         if pending and rng.random() < 0.1:
             del pending[rng.choice(list(pending))]  # abandoned

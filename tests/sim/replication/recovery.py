@@ -8,7 +8,7 @@ from typing import Final
 
 from gimmal.cluster.meta import commands
 from gimmal.cluster.table import ALIVE
-from gimmal.wire.commands import INCR
+from gimmal.store.keys import INCR
 from tests.sim.replication.clients import SHARED
 from tests.sim.replication.node import Node
 from tests.sim.replication.world import META, AlterRequest, Packet, World

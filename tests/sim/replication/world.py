@@ -20,8 +20,9 @@ from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.table import ALIVE, COMPLETE, Table
 from gimmal.replication.replica import Replica
+from gimmal.store.keys import GET
+from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Incarnation
-from gimmal.wire.commands import CLOSE_SESSION, GET, OPEN_SESSION
 from tests.harness.cluster.meta_states import Meta
 from tests.sim.cluster.stored_log import StoredLog
 from tests.sim.replication import plan, request_hooks

@@ -25,8 +25,8 @@ from gimmal.client.queues.consumer_core import ConsumerOptions, LeaseRenewals, s
 from gimmal.client.values import Values
 from gimmal.errors import InvalidArgument, NoRoute, TooLarge
 from gimmal.hashing import key_slot
+from gimmal.store.queues import commands as wire
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as wire
 
 CLIENT = b"c" * 16
 

@@ -13,6 +13,7 @@ from gimmal.client.options import parse_seeds
 from gimmal.client.values import Values
 from gimmal.errors import InvalidArgument, TooLarge
 from gimmal.hashing import key_slot
+from gimmal.store import keys as kv
 from gimmal.wire import commands as wire
 from gimmal.wire.limits import OPERATIONS_MAX, SET_MANY_BYTES_MAX, VALUE_BYTES_MAX
 
@@ -135,19 +136,19 @@ def test_expire_needs_a_ttl() -> None:
 
 @pytest.mark.parametrize("number", [0, 1, -1, 2**63 - 1, -(2**63)])
 def test_an_amount_is_within_64_bits(number: int) -> None:
-    assert COMMANDS.incr("k", number).parts[0][1] == (wire.INCR, b"k", number, 0, 0)
+    assert COMMANDS.incr("k", number).parts[0][1] == (kv.INCR, b"k", number, 0, 0)
 
 
 def test_an_increment_accepts_a_ttl_or_xx() -> None:
-    assert COMMANDS.incr("k", 1, 1.5).parts[0][1] == (wire.INCR, b"k", 1, 1_500, 0)
-    assert COMMANDS.decr("k", 1, xx=True).parts[0][1] == (wire.INCR, b"k", -1, 0, wire.XX)
+    assert COMMANDS.incr("k", 1, 1.5).parts[0][1] == (kv.INCR, b"k", 1, 1_500, 0)
+    assert COMMANDS.decr("k", 1, xx=True).parts[0][1] == (kv.INCR, b"k", -1, 0, kv.XX)
     with pytest.raises(InvalidArgument, match=r"xx .* and ttl"):
         COMMANDS.incr("k", 1, 5, xx=True)
 
 
 def test_delete_and_expire_accept_a_version() -> None:
-    assert COMMANDS.delete("k", 7).parts[0][1] == (wire.DELETE, b"k", 7)
-    assert COMMANDS.expire("k", 1, 7).parts[0][1] == (wire.SET_TTL, b"k", 1_000, 7)
+    assert COMMANDS.delete("k", 7).parts[0][1] == (kv.DELETE, b"k", 7)
+    assert COMMANDS.expire("k", 1, 7).parts[0][1] == (kv.SET_TTL, b"k", 1_000, 7)
     for wrong in (-1, 2**63):
         with pytest.raises(InvalidArgument, match="if_version"):
             COMMANDS.delete("k", wrong)
@@ -179,12 +180,12 @@ def test_an_amount_and_a_version_are_ints(number: Any) -> None:
 def test_flags_are_encoded_as_bits() -> None:
     for flags, bits in (
         (NO_FLAGS, 0),
-        ((True, False, False), wire.NX),
-        ((False, True, False), wire.XX),
-        ((False, False, True), wire.KEEP_TTL),
-        ((False, True, True), wire.XX | wire.KEEP_TTL),
+        ((True, False, False), kv.NX),
+        ((False, True, False), kv.XX),
+        ((False, False, True), kv.KEEP_TTL),
+        ((False, True, True), kv.XX | kv.KEEP_TTL),
     ):
-        assert COMMANDS.set("k", 1, None, flags, 0).parts[0][1] == (wire.SET, b"k", b"\x01", 0, bits, 0)
+        assert COMMANDS.set("k", 1, None, flags, 0).parts[0][1] == (kv.SET, b"k", b"\x01", 0, bits, 0)
 
 
 @pytest.mark.parametrize(
@@ -225,7 +226,7 @@ def test_many_keys_are_grouped_by_partition() -> None:
     for number, command in call.parts:
         assert {partition(key) for key in wire.keys_of(command)} == {number}
     assert sorted(key.decode() for _, command in call.parts for key in wire.keys_of(command)) == sorted(keys)
-    assert all(wire.IS_WELL_FORMED[command[0]](command) for _, command in call.parts)
+    assert all(wire.is_request(command) for _, command in call.parts)
 
 
 def test_the_same_key_twice_is_one_key() -> None:

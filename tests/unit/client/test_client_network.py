@@ -13,7 +13,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.sync import network
 from gimmal.client.sync.network import NetworkClient, Poller
 from gimmal.errors import GimmalError
-from gimmal.wire import commands
+from gimmal.store import keys as kv
 
 LONG_S = 10.0
 NEVER = float("inf")
@@ -92,7 +92,7 @@ class SilentNetworkClient(NetworkClient):
 
 
 def call_of(timeout: float = 60.0) -> Call[Any]:
-    call: Call[Any] = Call([(0, (commands.GET, b"k"))], list)
+    call: Call[Any] = Call([(0, (kv.GET, b"k"))], list)
     call.deadline = time.monotonic() + timeout
     return call
 

@@ -9,7 +9,8 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow
-from gimmal.wire import commands, limits
+from gimmal.store import keys as kv
+from gimmal.wire import limits
 from tests.harness.cluster.fake_network import FakeClient, World
 
 T = TypeVar("T")
@@ -39,7 +40,7 @@ def run_flow(client: FakeClient, plan: Flow[T], calls: list[Call[Any]] | None = 
 
 
 def scan(client: FakeClient, prefix: bytes) -> list[str | bytes]:
-    sweep = prefixes.Sweep(commands.SCAN, prefix, client.core)
+    sweep = prefixes.Sweep(kv.SCAN, prefix, client.core)
     found = []
     while sweep.is_open:
         found += prefixes.keys_in(sweep.take(outcome(client, sweep.next_call())), as_bytes=False)
@@ -73,9 +74,9 @@ def test_all_keys_are_found_counted_and_deleted(client: FakeClient, monkeypatch:
 def test_a_prefix_without_keys_takes_one_operation_for_each_node(client: FakeClient) -> None:
     assert run_flow(client, prefixes.delete(b"nothing", client.core)) == 0
     assert scan(client, b"nothing") == []
-    for code in (commands.COUNT, commands.SCAN):
+    for code in (kv.COUNT, kv.SCAN):
         assert sorted(address for address, _ in client.operations(code)) == ["h1:1", "h2:1", "h3:1"]
-    assert client.operations(commands.DELETE_PREFIX) == []
+    assert client.operations(kv.DELETE_PREFIX) == []
 
 
 def test_keys_are_deleted_in_steps_of_one_turn_each(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,9 +98,9 @@ def test_a_partition_that_two_nodes_return_counts_once(client: FakeClient) -> No
 
     monkey: Any = client.core
     monkey.__class__ = TwoLeaders
-    sweep = prefixes.Sweep(commands.COUNT, b"", client.core)
+    sweep = prefixes.Sweep(kv.COUNT, b"", client.core)
     asked = sweep.next_call()
     assert [partition for partition, _ in asked.parts] == [0, 1]
     pages = [((0,), ((1, -1, 0, 7), (2, 5, 0, 3))), ((), ((1, -1, 0, 7), (2, 5, 0, 3)))]
     assert sweep.take(pages) == [(1, 7), (2, 3)]
-    assert sweep.next_call().parts[0] == (2, (commands.COUNT, b"", 5, 0))
+    assert sweep.next_call().parts[0] == (2, (kv.COUNT, b"", 5, 0))

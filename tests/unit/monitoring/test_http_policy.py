@@ -11,7 +11,7 @@ from gimmal.node.config import NodeConfig
 from gimmal.node.net.authenticator import AccessControl
 from gimmal.security.key_files import cluster_key_text
 from gimmal.security.key_pairs import ClusterKey, KeyPair
-from gimmal.wire.queue_commands import REDRIVE
+from gimmal.store.queues.commands import REDRIVE
 
 EXPOSED = "0.0.0.0:7703"
 KEY = ClusterKey((KeyPair.create(),))

@@ -7,8 +7,11 @@ import pytest
 
 from gimmal.client.values import Values
 from gimmal.errors import TooLarge
+from gimmal.store.channels import PUBLISH
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command
-from gimmal.wire import commands, limits, queue_commands
+from gimmal.wire import limits
 from gimmal.wire.messages import Reply
 from tests.unit.node.data.test_data_plane import START, home, incr, later, new_core, reply_to, request
 from tests.unit.node.pubsub.test_patterns import subscribed, turn
@@ -24,7 +27,7 @@ def test_2000_guessed_sessions_and_numbers_change_nothing() -> None:
         assert isinstance(reply, Reply)
         return reply.results
 
-    (victim,), (own,) = (send(peer, 0, 1, (commands.OPEN_SESSION,)) for peer in (b"victim", b"attacker"))
+    (victim,), (own,) = (send(peer, 0, 1, (OPEN_SESSION,)) for peer in (b"victim", b"attacker"))
     numbers = range(2, 12)
     for session in (*range(1, 101), *range(own - 50, own), *range(own + 1, own + 51)):
         assert not any(send(b"attacker", session, number, write) for number in numbers)
@@ -55,7 +58,7 @@ def test_the_costliest_patterns_are_matched_in_several_turns(unit: bytes, report
     core, size = new_core(), limits.CHANNEL_BYTES_MAX - 4
     subscribed(core, *[unit * (size // len(unit)) + b"*%03d" % number for number in range(limits.PATTERNS_MAX)])
     turn(core, START)
-    publishes = request(*[(commands.PUBLISH, b"a" * size + b"%04d" % number, (b"x",)) for number in range(60)])
+    publishes = request(*[(PUBLISH, b"a" * size + b"%04d" % number, (b"x",)) for number in range(60)])
     receivers: list[int] = []
     turns_s: list[float] = []
     while len(receivers) < len(publishes.operations):

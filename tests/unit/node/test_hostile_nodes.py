@@ -17,10 +17,11 @@ from gimmal.cluster.meta.group import genesis
 from gimmal.cluster.raft import Configuration, read_journal
 from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import SLOTS, key_slot
+from gimmal.store.keys import EXPIRE, GET, SET
+from gimmal.store.numbers import NOOP
 from gimmal.wire import limits, schema
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.codec import decode, encode, frames
-from gimmal.wire.commands import EXPIRE, GET, NOOP, SET
 from gimmal.wire.messages import CLUSTER_ID, DIGEST, KINDS, NUMBERS, Message, Reply, Request
 from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
 from tests.harness.cluster.meta_states import CLUSTER, Meta, registration

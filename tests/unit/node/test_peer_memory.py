@@ -3,9 +3,11 @@
 import sys
 
 from gimmal.node.clients import PeerMemory, Usage
+from gimmal.store import keys as kv
 from gimmal.store.queues import Settings
-from gimmal.store.sessions import window_of
-from gimmal.wire import commands, limits, queue_commands
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.sessions import OPEN_SESSION, window_of
+from gimmal.wire import limits
 from gimmal.wire.messages import Refusal, Reply, Request
 from tests.unit.node.data.test_data_plane import CLUSTER, START, execute, home, new_core, request
 
@@ -32,7 +34,7 @@ def test_a_client_has_a_limit_and_a_reserve_when_all_use_too_much() -> None:
 def test_one_client_cannot_use_up_all_waiting_consume_requests() -> None:
     core = new_core()
     execute(core, (queue_commands.DECLARE, b"q", (None,) * len(Settings._fields)))
-    partition = home((commands.GET, b"q"))
+    partition = home((kv.GET, b"q"))
 
     def consume(peer: bytes, count: int) -> int:
         """Send consume requests that wait; return how many were refused."""
@@ -57,13 +59,13 @@ def test_one_client_cannot_use_up_all_waiting_consume_requests() -> None:
 
 def test_one_client_cannot_use_up_all_sessions() -> None:
     core = new_core()
-    core.receive(b"victim", request((commands.OPEN_SESSION,)), START)
+    core.receive(b"victim", request((OPEN_SESSION,)), START)
     ((_, reply),) = core.drain()
     assert isinstance(reply, Reply)
     (victim,) = reply.results
     windows = core.serving.served[0].engine.sessions.write_sessions
     for _ in range(30):
-        execute(core, *[(commands.OPEN_SESSION,)] * 500)
+        execute(core, *[(OPEN_SESSION,)] * 500)
         assert len(windows) <= limits.SESSIONS_PER_CLIENT_MAX + 1
     assert victim in windows
 

@@ -17,10 +17,11 @@ from gimmal.replication.append_pipeline import (
 )
 from gimmal.replication.leader_state import PartitionState, Progress
 from gimmal.replication.replica import Replica
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
+from gimmal.store.numbers import NOOP
 from gimmal.types import Incarnation
-from gimmal.wire import commands
 from gimmal.wire.peer_messages import BLANK, Append, AppendAck
 
 N1, N2 = Incarnation("n1", 1), Incarnation("n2", 22)
@@ -45,7 +46,7 @@ class Line:
     def write(self, value_bytes: int = 1, partition: int = 0, times: int = 1) -> None:
         replica = self.replicas[partition]
         for _ in range(times):
-            replica.propose(None, (0, 0, 0), (commands.SET, b"k", bytes(value_bytes), 0, 0, None), 0)
+            replica.propose(None, (0, 0, 0), (kv.SET, b"k", bytes(value_bytes), 0, 0, None), 0)
         self.stream.enqueue(replica, self.progress(partition))
 
     def send(self, now: float = 0.0) -> list[Append]:
@@ -77,7 +78,7 @@ def spans(appends: list[Append]) -> list[tuple[int, int]]:
 
 def test_the_first_append_has_the_alignment_and_the_entries_after_it() -> None:
     (append,) = Line().send()
-    noop = (5, 0, 0, 0, 0, (commands.NOOP,))
+    noop = (5, 0, 0, 0, 0, (NOOP,))
     assert append == Append(b"", 0, 22, 0, "", 1, ((0, 5, 0, 0),), ((0, 5, 0, 0, 0, (noop,)),))
 
 

@@ -9,7 +9,7 @@ import random
 import pytest
 
 from gimmal.cluster.meta import rows
-from gimmal.wire import commands
+from gimmal.store.sessions import OPEN_SESSION
 from tests.harness.replicas.replica_group import ReplicaGroup
 from tests.slow import slow_after
 
@@ -62,7 +62,7 @@ class Walk:
             ticket = f"{len(self.epoch_by_ticket)}"
             self.epoch_by_ticket[ticket] = replica.epoch
             if self.rng.random() < 0.3:
-                self.group.propose(name, ticket, (commands.OPEN_SESSION,))
+                self.group.propose(name, ticket, (OPEN_SESSION,))
             else:
                 self.group.write(name, ticket)
 

@@ -6,11 +6,13 @@ import pytest
 
 from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Replica
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused, version_of
+from gimmal.store.numbers import NOOP, SKIP_NUMBERS
+from gimmal.store.queues import commands as queue_commands
 from gimmal.types import Entry, Incarnation
-from gimmal.wire import commands, queue_commands
 from gimmal.wire.codec import pack_value
 
 ONE = pack_value(1)
@@ -36,7 +38,7 @@ def alone() -> Replica:
     """Return the only replica of partition 3; its no-op has committed."""
     replica = Replica(3, N1, Engine(Footprint()))
     see(replica, view(7, 1, N1, (N1,), (N1,)))
-    assert [fact[2] for fact in replica.advance()] == [(commands.NOOP,)]
+    assert [fact[2] for fact in replica.advance()] == [(NOOP,)]
     return replica
 
 
@@ -53,7 +55,7 @@ def follower_of(epochs: str = "", commit: int = 0, epoch: int = 5) -> Replica:
 
 
 def entry_of(epoch: int, key: bytes = b"k") -> Entry:
-    return (epoch, 1_000, 0, 0, 0, (commands.SET, key, ONE, 0, 0, None))
+    return (epoch, 1_000, 0, 0, 0, (kv.SET, key, ONE, 0, 0, None))
 
 
 def epochs_of(replica: Replica) -> str:
@@ -61,7 +63,7 @@ def epochs_of(replica: Replica) -> str:
 
 
 def set_(key: bytes, value: bytes = ONE, ttl_ms: int = 0) -> tuple[Any, ...]:
-    return (commands.SET, key, value, ttl_ms, 0, None)
+    return (kv.SET, key, value, ttl_ms, 0, None)
 
 
 # -- leader, with a single replica
@@ -69,9 +71,9 @@ def set_(key: bytes, value: bytes = ONE, ttl_ms: int = 0) -> tuple[Any, ...]:
 
 def test_a_committed_proposal_has_its_ticket_and_result() -> None:
     replica = alone()
-    ticket, incr = object(), (commands.INCR, b"k", 5, 0, 0)
+    ticket, incr = object(), (kv.INCR, b"k", 5, 0, 0)
     assert list(replica.propose(ticket, NOBODY, incr, 1_000)) == [(replica, ticket, incr, 5)]
-    ((_, no_ticket, _, result),) = replica.propose(None, NOBODY, (commands.INCR, b"k", 2**63 - 1, 0, 0), 1_000)
+    ((_, no_ticket, _, result),) = replica.propose(None, NOBODY, (kv.INCR, b"k", 2**63 - 1, 0, 0), 1_000)
     assert no_ticket is None
     assert isinstance(result, Refused)
     assert (replica.partition, replica.epoch) == (3, 7)
@@ -82,8 +84,8 @@ def test_every_entry_has_its_own_index_even_if_its_command_is_refused() -> None:
     versions = []
     for value in (ONE, pack_value("text"), ONE):
         replica.propose(None, NOBODY, set_(b"k", value), 1_000)
-        versions.append(version_of(replica.read((commands.GET, b"k"), 1_000)))
-        replica.propose(None, NOBODY, (commands.INCR, b"k", 2**63 - 1, 0, 0), 1_000)
+        versions.append(version_of(replica.read((kv.GET, b"k"), 1_000)))
+        replica.propose(None, NOBODY, (kv.INCR, b"k", 2**63 - 1, 0, 0), 1_000)
     assert versions == [2, 4, 6]
     assert (replica.commit, replica.log.last) == (7, 7)
 
@@ -101,7 +103,7 @@ def test_the_time_of_a_log_does_not_go_back() -> None:
     assert replica.log.now_ms == 1_000
     replica.propose(None, NOBODY, set_(b"late", ONE, 100), 999)
     assert replica.engine.keys.expires_at_ms == {b"k": 1_100, b"late": 1_100}
-    ((_, _, _, expired),) = replica.propose(None, NOBODY, (commands.EXPIRE, b"k", 2), 1_100)
+    ((_, _, _, expired),) = replica.propose(None, NOBODY, (kv.EXPIRE, b"k", 2), 1_100)
     assert expired is True
     assert replica.log.now_ms == 1_100
 
@@ -116,8 +118,8 @@ def test_the_no_op_of_a_later_epoch_does_not_go_back_in_time_either() -> None:
 def test_a_read_is_not_earlier_than_the_log() -> None:
     replica = alone()
     replica.propose(None, NOBODY, set_(b"k", ONE, 100), 1_000)
-    assert replica.read((commands.TTL, b"k"), 400) == 100
-    assert replica.read((commands.TTL, b"k"), 1_040) == 60
+    assert replica.read((kv.TTL, b"k"), 400) == 100
+    assert replica.read((kv.TTL, b"k"), 1_040) == 60
     assert replica.log.now_ms == 1_000, "a read does not change the log"
 
 
@@ -125,7 +127,7 @@ def test_a_command_is_not_applied_before_it_commits() -> None:
     replica = Replica(3, N1, Engine(Footprint()))
     see(replica, view(5, 1))
     assert list(replica.propose("ticket", NOBODY, set_(b"k"), 1_000)) == []
-    assert replica.read((commands.GET, b"k"), 1_000) is None
+    assert replica.read((kv.GET, b"k"), 1_000) is None
     assert not replica.is_ready
     assert replica.advance() == []
     leader_state = replica.leader_state
@@ -296,7 +298,7 @@ def test_a_snapshot_replaces_the_state_of_a_replica() -> None:
     replica.reset(engine, 9, 5, 3_000)
     assert list(before.keys.records) == []
     assert (replica.commit, replica.log.last, replica.log.now_ms) == (9, 9, 3_000)
-    assert replica.read((commands.EXISTS, b"other"), 0) is True
+    assert replica.read((kv.EXISTS, b"other"), 0) is True
     assert replica.append_from_leader(9, 5, [entry_of(5, b"next")], 10)
     assert list(replica.engine.keys.records) == [b"other", b"next"]
 
@@ -305,7 +307,7 @@ def test_a_snapshot_replaces_the_state_of_a_replica() -> None:
 def test_a_replica_is_emptied_when_its_partition_is_reset(leader: Incarnation) -> None:
     """All in-sync replicas are lost, and this replica was not in sync."""
     replica = alone()
-    replica.propose(None, NOBODY, (commands.SET, b"k", ONE, 0, 0, None), 1_000)
+    replica.propose(None, NOBODY, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
     lost = view(9, 9, leader)._replace(reset_epoch=9)
     see(replica, lost)
     assert replica.engine.keys.records == {}
@@ -318,7 +320,7 @@ def test_a_replica_is_emptied_when_its_partition_is_reset(leader: Incarnation) -
 
 def test_an_unclean_leader_keeps_its_data() -> None:
     replica = alone()
-    replica.propose(None, NOBODY, (commands.SET, b"k", ONE, 0, 0, None), 1_000)
+    replica.propose(None, NOBODY, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
     see(replica, view(9, 9)._replace(reset_epoch=9, survivor="n1"))
     assert list(replica.engine.keys.records) == [b"k"]
     see(replica, view(10, 10, N2)._replace(reset_epoch=9, survivor="n2"))
@@ -338,7 +340,7 @@ def test_an_unclean_leader_reuses_no_message_number() -> None:
 
 def test_an_unclean_leader_reuses_no_number_of_a_loaded_backup() -> None:
     replica = alone()
-    replica.propose(None, NOBODY, (commands.SKIP_NUMBERS, 2**50), 1_000)
+    replica.propose(None, NOBODY, (SKIP_NUMBERS, 2**50), 1_000)
     replica.propose(None, NOBODY, (queue_commands.DECLARE, b"q", (None,) * 9), 1_000)
     see(replica, view(9, 9, N1, (N1,), (N1,))._replace(reset_epoch=9, survivor="n1"))
     replica.advance()
@@ -349,7 +351,7 @@ def test_an_unclean_leader_reuses_no_number_of_a_loaded_backup() -> None:
 
 def test_other_replicas_keep_their_data_until_they_have_that_of_an_unclean_leader() -> None:
     replica = alone()
-    replica.propose(None, NOBODY, (commands.SET, b"k", ONE, 0, 0, None), 1_000)
+    replica.propose(None, NOBODY, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
     unclean = view(9, 9, N2)._replace(reset_epoch=9, survivor="n2")
     see(replica, unclean)
     assert list(replica.engine.keys.records) == [b"k"], "the unclean leader may fail before it has sent its data"

@@ -5,7 +5,7 @@ import pytest
 from gimmal.replication.append_pipeline import BATCH_BYTES, SLOW_AFTER_S
 from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.replica_manager import COMMIT_AFTER_S
-from gimmal.wire import commands
+from gimmal.store.numbers import NOOP
 from gimmal.wire.peer_messages import Append, AppendAck, Histories
 from tests.harness.replicas.replica_group import ReplicaGroup, get, set_
 
@@ -139,7 +139,7 @@ def test_a_new_leader_is_not_ready_before_its_no_op_commits(group: ReplicaGroup)
     group.apply_table()
     replica = group.replica("n2")
     assert not replica.is_ready
-    assert replica.log.entries[-1][5] == (commands.NOOP,)
+    assert replica.log.entries[-1][5] == (NOOP,)
     group.settle()
     assert replica.is_ready
 

@@ -3,7 +3,9 @@
 import pytest
 
 from gimmal.cluster.table import PartitionRow
-from gimmal.wire import commands, limits
+from gimmal.store import keys as kv
+from gimmal.store.numbers import NOOP
+from gimmal.wire import limits
 from gimmal.wire.codec import frames
 from gimmal.wire.peer_messages import Append, Histories, SnapshotAck, SnapshotChunk
 from tests.harness.replicas.replica_group import ReplicaGroup, set_
@@ -52,7 +54,7 @@ def test_a_snapshot_of_many_chunks_survives_message_loss() -> None:
     group = ReplicaGroup("n1", "n2", "n3", log_bytes=0)
     group.run(1)
     for number in range(40):
-        group.propose("n1", None, (commands.SET, b"k%d" % number, b"\xc4\x02" + bytes(60_000), 0, 0, None))
+        group.propose("n1", None, (kv.SET, b"k%d" % number, b"\xc4\x02" + bytes(60_000), 0, 0, None))
     group.run(1)
     group.restart("n3")
     group.apply_table()
@@ -65,7 +67,7 @@ def test_a_late_alignment_append_does_not_restart_a_snapshot() -> None:
     group = ReplicaGroup("n1", "n2", "n3", log_bytes=0)
     group.run(1)
     for number in range(40):
-        group.propose("n1", None, (commands.SET, b"k%d" % number, b"\xc4\x02" + bytes(60_000), 0, 0, None))
+        group.propose("n1", None, (kv.SET, b"k%d" % number, b"\xc4\x02" + bytes(60_000), 0, 0, None))
     group.run(1)
     group.restart("n3")
     group.apply_table()
@@ -182,7 +184,7 @@ def test_long_histories_of_many_partitions_are_sent_in_several_messages() -> Non
     group.settle()
     log = group.replica("n2").log
     for epoch in range(2, 400):
-        log.append((epoch, 0, 0, 0, 0, (commands.NOOP,)))
+        log.append((epoch, 0, 0, 0, 0, (NOOP,)))
     for replica in group["n2"].replicas.values():
         replica.log = log  # all replicas share one log, to save time
     for partition in range(200):

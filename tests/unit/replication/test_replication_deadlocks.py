@@ -3,13 +3,13 @@
 from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import ReplicaManager
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.types import Incarnation, Instant
-from gimmal.wire import commands
 
 N1, N2, N2_AGAIN = Incarnation("n1", 1), Incarnation("n2", 1), Incarnation("n2", 9)
-COMMAND = (commands.INCR, b"k", 1, 0, 0)
+COMMAND = (kv.INCR, b"k", 1, 0, 0)
 
 
 def exchange(one: ReplicaManager, other: ReplicaManager, now: float) -> None:

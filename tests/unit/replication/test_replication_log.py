@@ -3,13 +3,13 @@
 import pytest
 
 from gimmal.replication.log import Log
+from gimmal.store import keys as kv
 from gimmal.types import Entry
-from gimmal.wire import commands
 from gimmal.wire.commands import size_of
 
 
 def entry_of(epoch: int, now_ms: int = 0, value: bytes = b"\x01") -> Entry:
-    return (epoch, now_ms, 0, 0, 0, (commands.SET, b"k", value, 0, 0, None))
+    return (epoch, now_ms, 0, 0, 0, (kv.SET, b"k", value, 0, 0, None))
 
 
 def log_of(epochs: str, base: int = 0) -> Log:

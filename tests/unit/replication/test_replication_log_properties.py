@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.replication.log import Log
+from gimmal.store.numbers import NOOP
 from gimmal.types import Entry
-from gimmal.wire import commands
 from gimmal.wire.commands import size_of
 
 
@@ -57,7 +57,7 @@ def test_logs_part_where_their_entries_differ(data: st.DataObject) -> None:
         writer.truncate(data.draw(st.integers(writer.log.base, len(writer.entries))))
         for _ in range(data.draw(st.integers(0, 3))):
             count += 1
-            writer.append((epoch, count, 0, 0, 0, (commands.NOOP,)))
+            writer.append((epoch, count, 0, 0, 0, (NOOP,)))
         for other in others:
             common = common_prefix(writer.entries, other.entries)
             if other.log.base <= common and data.draw(st.booleans()):

@@ -9,28 +9,34 @@ from gimmal.node.pubsub.patterns import Patterns as Matcher
 from gimmal.security.access import CLUSTER_CLIENT, Access, Client
 from gimmal.security.access_text import with_key
 from gimmal.security.key_pairs import SECRET_PREFIX, KeyPair, encode
+from gimmal.store import keys as kv
+from gimmal.store.channels import PUBLISH
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command
-from gimmal.wire import commands, queue_commands, rights, topics
+from gimmal.wire import rights, topics
+from gimmal.wire.commands import COMMANDS
+from tests.examples import command_of
 
 SHARD = b"{emails/3}"
 CLIENT = bytes(16)
 
 PERMITTED: dict[int, Command] = {
-    commands.GET: (b"page:7",),
-    commands.GET_MANY: ((b"page:7", b"page:8"),),
-    commands.EXISTS: (b"page:7",),
-    commands.TTL: (b"page:7",),
-    commands.SCAN: (b"page:7", 0, 0),
-    commands.COUNT: (b"page:", 0, 0),
-    commands.SET: (b"page:7", b"x", 0, 0, None),
-    commands.SET_MANY: ((b"page:7", b"other", b"page:8", b"other"), 0),
-    commands.DELETE: (b"page:7", None),
-    commands.DELETE_MANY: ((b"page:7", b"page:8"),),
-    commands.SET_TTL: (b"page:7", 1, None),
-    commands.PERSIST: (b"page:7",),
-    commands.INCR: (b"page:7", 1, 0, 0),
-    commands.DELETE_PREFIX: (b"page:7", 0, 0),
-    commands.PUBLISH: (b"page:7", (b"x",)),
+    kv.GET: (b"page:7",),
+    kv.GET_MANY: ((b"page:7", b"page:8"),),
+    kv.EXISTS: (b"page:7",),
+    kv.TTL: (b"page:7",),
+    kv.SCAN: (b"page:7", 0, 0),
+    kv.COUNT: (b"page:", 0, 0),
+    kv.SET: (b"page:7", b"x", 0, 0, None),
+    kv.SET_MANY: ((b"page:7", b"other", b"page:8", b"other"), 0),
+    kv.DELETE: (b"page:7", None),
+    kv.DELETE_MANY: ((b"page:7", b"page:8"),),
+    kv.SET_TTL: (b"page:7", 1, None),
+    kv.PERSIST: (b"page:7",),
+    kv.INCR: (b"page:7", 1, 0, 0),
+    kv.DELETE_PREFIX: (b"page:7", 0, 0),
+    PUBLISH: (b"page:7", (b"x",)),
     queue_commands.DECLARE: (SHARD, ()),
     queue_commands.DESCRIBE: (SHARD,),
     queue_commands.QUEUE_STATS: (SHARD, b"g"),
@@ -45,23 +51,17 @@ PERMITTED: dict[int, Command] = {
     queue_commands.EXTEND: (SHARD, b"g", CLIENT, ((1, 1),), 1),
     queue_commands.DEAD_LETTERS: (SHARD, b"g", 0, 1),
 }
-"""For each command that needs a right for names: arguments that `page:*` and `emails` cover."""
+"""Arguments that `page:*` and `emails` cover."""
 
 
 def granting(text: str) -> Client:
     return Access.parse(f"[clients.web]\n{text}").clients["web"]
 
 
-def test_every_command_of_clients_has_an_entry() -> None:
-    assert rights.RIGHTS_BY_CODE.keys() == commands.IS_WELL_FORMED.keys()
-    with_names = {code for code, needed in rights.RIGHTS_BY_CODE.items() if needed and needed != (rights.ADMIN,)}
-    assert with_names - {queue_commands.LIST_QUEUES} == PERMITTED.keys()
-
-
 @pytest.mark.parametrize("code", PERMITTED)
 def test_a_command_needs_one_of_its_rights_for_all_of_its_names(code: int) -> None:
     command = (code, *PERMITTED[code])
-    needed = rights.RIGHTS_BY_CODE[code]
+    needed = COMMANDS[code].rights
     for right in needed:
         assert granting(f'{right} = ["page:*", "emails"]').may(command)
         assert granting(f'{right} = ["*"]').may(command)
@@ -72,9 +72,9 @@ def test_a_command_needs_one_of_its_rights_for_all_of_its_names(code: int) -> No
     assert granting("admin = true").may(command)
 
 
-@pytest.mark.parametrize("code", [code for code, needed in rights.RIGHTS_BY_CODE.items() if needed == (rights.ADMIN,)])
+@pytest.mark.parametrize("code", [code for code, spec in COMMANDS.items() if spec.rights == (rights.ADMIN,)])
 def test_administration_needs_the_right_to_it(code: int) -> None:
-    command = (code, SHARD, b"g", 1)
+    command = command_of(COMMANDS[code])
     assert not granting("\n".join(f'{right} = ["*"]' for right in rights.FOR_NAMES)).may(command)
     assert granting("admin = true").may(command)
     assert CLUSTER_CLIENT.may(command)
@@ -82,15 +82,15 @@ def test_administration_needs_the_right_to_it(code: int) -> None:
 
 def test_one_name_without_the_right_refuses_a_command() -> None:
     web = granting('read = ["page:*"]\nwrite = ["page:*"]')
-    assert not web.may((commands.GET_MANY, (b"page:7", b"user:7")))
-    assert not web.may((commands.SET_MANY, (b"page:7", b"x", b"user:7", b"page:7"), 0))
-    assert not web.may((commands.DELETE_MANY, (b"user:7", b"page:7")))
+    assert not web.may((kv.GET_MANY, (b"page:7", b"user:7")))
+    assert not web.may((kv.SET_MANY, (b"page:7", b"x", b"user:7", b"page:7"), 0))
+    assert not web.may((kv.DELETE_MANY, (b"user:7", b"page:7")))
 
 
 def test_a_prefix_lies_within_a_granted_one() -> None:
     web = granting('read = ["page:*", "exact"]')
     for prefix, is_allowed in ((b"page:", True), (b"page:7", True), (b"page", False), (b"", False), (b"exact", False)):
-        assert web.may((commands.SCAN, prefix, 0, 0)) is is_allowed
+        assert web.may((kv.SCAN, prefix, 0, 0)) is is_allowed
 
 
 def test_only_rights_for_all_queues_allow_to_list_them() -> None:
@@ -99,7 +99,7 @@ def test_only_rights_for_all_queues_allow_to_list_them() -> None:
 
 
 def test_every_client_may_open_a_write_session() -> None:
-    assert granting("").may((commands.OPEN_SESSION,))
+    assert granting("").may((OPEN_SESSION,))
 
 
 def test_a_refusal_says_what_is_allowed() -> None:

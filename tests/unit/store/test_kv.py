@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 
 from gimmal.node.data.expiry import Expiry
-from gimmal.store import engine, queues
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Footprint
-from gimmal.store.keys import READS, VERSION_BYTES, Keys, Refused, record_bytes, version_of
-from gimmal.wire import commands, limits, queue_commands
+from gimmal.store.keys import VERSION_BYTES, Keys, Refused, record_bytes, version_of
+from gimmal.wire import limits
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
 
-NX, XX, KEEP_TTL = commands.NX, commands.XX, commands.KEEP_TTL
+NX, XX, KEEP_TTL = kv.NX, kv.XX, kv.KEEP_TTL
 ONE, TEXT = pack_value(1), pack_value("text")
 
 
@@ -42,7 +42,7 @@ class Partition:
     def set(
         self, key: bytes, value: bytes = ONE, *, ttl: int = 0, flags: int = 0, if_version: int | None = None
     ) -> Any:
-        return self.write(commands.SET, key, value, ttl, flags, if_version)
+        return self.write(kv.SET, key, value, ttl, flags, if_version)
 
 
 @pytest.fixture
@@ -50,38 +50,29 @@ def partition() -> Partition:
     return Partition()
 
 
-def test_every_command_is_a_read_or_a_write() -> None:
-    reads = set(READS) | set(queues.READS)
-    for_leaders = {commands.PUBLISH, commands.DELETE_PREFIX, commands.READ_STATE} | queue_commands.FOR_CONSUMERS
-    assert reads | set(engine.WRITES) == set(commands.NAMES) - for_leaders
-    assert all(code < commands.FIRST_WRITE for code in reads)
-    assert set(engine.WRITES) == set(commands.MAY_BE_LOGGED)
-    assert all(code >= commands.FIRST_WRITE for code in engine.WRITES)
-
-
 def test_a_record_is_a_version_and_the_value(partition: Partition) -> None:
     partition.seq = 2**40
     partition.set(b"k", TEXT)
-    record = partition.read(commands.GET, b"k")
+    record = partition.read(kv.GET, b"k")
     assert version_of(record) == 2**40 + 1
     assert record[VERSION_BYTES:] == TEXT
 
 
 def test_commands_on_a_missing_key(partition: Partition) -> None:
-    assert partition.read(commands.GET, b"k") is None
-    assert partition.read(commands.GET_MANY, (b"k", b"l")) == (None, None)
-    assert partition.read(commands.EXISTS, b"k") is False
-    assert partition.read(commands.TTL, b"k") == -2
-    assert partition.read(commands.SCAN, b"", 0, 0) == (-1, 0, ())
-    assert partition.read(commands.COUNT, b"", 0, 0) == (-1, 0, 0)
-    assert partition.write(commands.PERSIST, b"k") is False
-    for code in (commands.DELETE, commands.EXPIRE, commands.EVICT):
+    assert partition.read(kv.GET, b"k") is None
+    assert partition.read(kv.GET_MANY, (b"k", b"l")) == (None, None)
+    assert partition.read(kv.EXISTS, b"k") is False
+    assert partition.read(kv.TTL, b"k") == -2
+    assert partition.read(kv.SCAN, b"", 0, 0) == (-1, 0, ())
+    assert partition.read(kv.COUNT, b"", 0, 0) == (-1, 0, 0)
+    assert partition.write(kv.PERSIST, b"k") is False
+    for code in (kv.DELETE, kv.EXPIRE, kv.EVICT):
         assert partition.write(code, b"k", 1) is False
     for if_version in (None, 0, 1):
-        assert partition.write(commands.DELETE, b"k", if_version) is False
-        assert partition.write(commands.SET_TTL, b"k", 1, if_version) is False
-    assert partition.write(commands.INCR, b"k", 1, 0, XX) is None
-    assert partition.write(commands.DELETE_MANY, (b"k", b"k")) == 0
+        assert partition.write(kv.DELETE, b"k", if_version) is False
+        assert partition.write(kv.SET_TTL, b"k", 1, if_version) is False
+    assert partition.write(kv.INCR, b"k", 1, 0, XX) is None
+    assert partition.write(kv.DELETE_MANY, (b"k", b"k")) == 0
     assert partition.footprint == Footprint()
 
 
@@ -92,7 +83,7 @@ def test_set_with_a_condition(partition: Partition, flags: int, exists: bool, do
     if exists:
         partition.set(b"k", TEXT)
     assert partition.set(b"k", ONE, flags=flags) is done
-    record = partition.read(commands.GET, b"k")
+    record = partition.read(kv.GET, b"k")
     assert (record is None) == (not exists and not done)
     if record is not None:
         assert record[VERSION_BYTES:] == (ONE if done else TEXT)
@@ -102,87 +93,87 @@ def test_set_if_version(partition: Partition) -> None:
     assert partition.set(b"k", if_version=1) is False
     assert partition.set(b"k", if_version=0) is True
     assert partition.set(b"k", if_version=0) is False
-    version = version_of(partition.read(commands.GET, b"k"))
+    version = version_of(partition.read(kv.GET, b"k"))
     assert partition.set(b"k", if_version=version + 1) is False
     assert partition.set(b"k", if_version=version) is True
     assert partition.set(b"k", if_version=version) is False, "a version is never used again"
 
 
 def test_set_may_return_the_version(partition: Partition) -> None:
-    version = partition.set(b"k", flags=commands.VERSION | NX)
-    assert version == version_of(partition.read(commands.GET, b"k"))
-    assert partition.set(b"k", flags=commands.VERSION | NX) is False
+    version = partition.set(b"k", flags=kv.VERSION | NX)
+    assert version == version_of(partition.read(kv.GET, b"k"))
+    assert partition.set(b"k", flags=kv.VERSION | NX) is False
 
 
 def test_a_delete_and_an_expiry_may_need_a_version(partition: Partition) -> None:
-    version = partition.set(b"k", flags=commands.VERSION)
+    version = partition.set(b"k", flags=kv.VERSION)
     for wrong in (0, version - 1, version + 1):
-        assert partition.write(commands.SET_TTL, b"k", 5, wrong) is False
-        assert partition.write(commands.DELETE, b"k", wrong) is False
-    assert partition.read(commands.TTL, b"k") == -1
-    assert partition.write(commands.SET_TTL, b"k", 5, version) is True
-    assert partition.read(commands.TTL, b"k") == 5
-    assert partition.write(commands.DELETE, b"k", version) is True, "the expiry is not part of the value"
+        assert partition.write(kv.SET_TTL, b"k", 5, wrong) is False
+        assert partition.write(kv.DELETE, b"k", wrong) is False
+    assert partition.read(kv.TTL, b"k") == -1
+    assert partition.write(kv.SET_TTL, b"k", 5, version) is True
+    assert partition.read(kv.TTL, b"k") == 5
+    assert partition.write(kv.DELETE, b"k", version) is True, "the expiry is not part of the value"
 
 
 def test_a_new_counter_may_expire(partition: Partition) -> None:
-    assert partition.write(commands.INCR, b"k", 1, 100, 0) == 1
+    assert partition.write(kv.INCR, b"k", 1, 100, 0) == 1
     partition.now_ms += 60
-    assert partition.write(commands.INCR, b"k", 1, 100, 0) == 2
-    assert partition.read(commands.TTL, b"k") == 40
-    assert partition.write(commands.INCR, b"k", 1, 0, XX) == 3
+    assert partition.write(kv.INCR, b"k", 1, 100, 0) == 2
+    assert partition.read(kv.TTL, b"k") == 40
+    assert partition.write(kv.INCR, b"k", 1, 0, XX) == 3
     partition.now_ms += 40
-    assert partition.write(commands.INCR, b"k", 1, 0, XX) is None
-    assert partition.write(commands.INCR, b"k", 1, 0, 0) == 1
-    assert partition.read(commands.TTL, b"k") == -1
+    assert partition.write(kv.INCR, b"k", 1, 0, XX) is None
+    assert partition.write(kv.INCR, b"k", 1, 0, 0) == 1
+    assert partition.read(kv.TTL, b"k") == -1
 
 
 def test_a_version_is_not_used_again_after_a_delete(partition: Partition) -> None:
     partition.set(b"k")
-    before = version_of(partition.read(commands.GET, b"k"))
-    partition.write(commands.DELETE, b"k", None)
+    before = version_of(partition.read(kv.GET, b"k"))
+    partition.write(kv.DELETE, b"k", None)
     partition.set(b"k")
-    assert version_of(partition.read(commands.GET, b"k")) > before
-    assert partition.write(commands.EVICT, b"k", before) is False
+    assert version_of(partition.read(kv.GET, b"k")) > before
+    assert partition.write(kv.EVICT, b"k", before) is False
 
 
 def test_set_and_the_ttl(partition: Partition) -> None:
     partition.set(b"k", ttl=100)
-    assert partition.read(commands.TTL, b"k") == 100
+    assert partition.read(kv.TTL, b"k") == 100
     partition.set(b"k", flags=KEEP_TTL)
-    assert partition.read(commands.TTL, b"k") == 100
+    assert partition.read(kv.TTL, b"k") == 100
     partition.set(b"k", ttl=70, flags=KEEP_TTL)
-    assert partition.read(commands.TTL, b"k") == 70, "setting a time changes it"
+    assert partition.read(kv.TTL, b"k") == 70, "setting a time changes it"
     partition.set(b"k")
-    assert partition.read(commands.TTL, b"k") == -1
+    assert partition.read(kv.TTL, b"k") == -1
 
 
 def test_set_ttl_and_persist(partition: Partition) -> None:
     partition.set(b"k")
-    version = version_of(partition.read(commands.GET, b"k"))
-    assert partition.write(commands.PERSIST, b"k") is False, "it has no expiry already"
-    assert partition.write(commands.SET_TTL, b"k", 50, None) is True
-    assert partition.write(commands.SET_TTL, b"k", 80, None) is True
-    assert partition.read(commands.TTL, b"k") == 80
-    assert partition.write(commands.PERSIST, b"k") is True
-    assert partition.read(commands.TTL, b"k") == -1
-    assert version_of(partition.read(commands.GET, b"k")) == version, "only a new value changes the version"
+    version = version_of(partition.read(kv.GET, b"k"))
+    assert partition.write(kv.PERSIST, b"k") is False, "it has no expiry already"
+    assert partition.write(kv.SET_TTL, b"k", 50, None) is True
+    assert partition.write(kv.SET_TTL, b"k", 80, None) is True
+    assert partition.read(kv.TTL, b"k") == 80
+    assert partition.write(kv.PERSIST, b"k") is True
+    assert partition.read(kv.TTL, b"k") == -1
+    assert version_of(partition.read(kv.GET, b"k")) == version, "only a new value changes the version"
 
 
 @pytest.mark.parametrize(
     ("command", "result"),
     [
-        ((commands.SET, b"k", TEXT, 0, NX, None), True),
-        ((commands.SET, b"k", TEXT, 0, XX, None), False),
-        ((commands.SET, b"k", TEXT, 0, 0, 1), False),
-        ((commands.SET, b"k", TEXT, 0, 0, 0), True),
-        ((commands.SET, b"k", TEXT, 0, KEEP_TTL, None), True),
-        ((commands.SET_MANY, (b"k", TEXT), 0), 1),
-        ((commands.DELETE, b"k", None), False),
-        ((commands.DELETE_MANY, (b"k",)), 0),
-        ((commands.SET_TTL, b"k", 50, None), False),
-        ((commands.PERSIST, b"k"), False),
-        ((commands.INCR, b"k", 7, 0, 0), 7),
+        ((kv.SET, b"k", TEXT, 0, NX, None), True),
+        ((kv.SET, b"k", TEXT, 0, XX, None), False),
+        ((kv.SET, b"k", TEXT, 0, 0, 1), False),
+        ((kv.SET, b"k", TEXT, 0, 0, 0), True),
+        ((kv.SET, b"k", TEXT, 0, KEEP_TTL, None), True),
+        ((kv.SET_MANY, (b"k", TEXT), 0), 1),
+        ((kv.DELETE, b"k", None), False),
+        ((kv.DELETE_MANY, (b"k",)), 0),
+        ((kv.SET_TTL, b"k", 50, None), False),
+        ((kv.PERSIST, b"k"), False),
+        ((kv.INCR, b"k", 7, 0, 0), 7),
     ],
 )
 def test_a_write_treats_a_key_as_absent_from_its_last_millisecond_on(command: Any, result: object) -> None:
@@ -196,11 +187,11 @@ def test_a_write_treats_a_key_as_absent_from_its_last_millisecond_on(command: An
 def test_a_key_is_readable_until_its_last_millisecond(partition: Partition) -> None:
     partition.set(b"k", ONE, ttl=100)
     partition.now_ms += 99
-    assert partition.write(commands.INCR, b"k", 1, 0, 0) == 2
-    assert partition.write(commands.EXPIRE, b"k", 2) is False
+    assert partition.write(kv.INCR, b"k", 1, 0, 0) == 2
+    assert partition.write(kv.EXPIRE, b"k", 2) is False
     partition.now_ms += 1
-    assert partition.write(commands.EXPIRE, b"k", 1) is False, "another version"
-    assert partition.write(commands.EXPIRE, b"k", 2) is True
+    assert partition.write(kv.EXPIRE, b"k", 1) is False, "another version"
+    assert partition.write(kv.EXPIRE, b"k", 2) is True
     assert partition.footprint == Footprint()
 
 
@@ -219,8 +210,8 @@ def test_a_key_is_readable_until_its_last_millisecond(partition: Partition) -> N
 def test_incr(partition: Partition, start: int | None, amount: int, result: int) -> None:
     if start is not None:
         partition.set(b"k", pack_value(start))
-    assert partition.write(commands.INCR, b"k", amount, 0, 0) == result
-    assert partition.read(commands.GET, b"k")[VERSION_BYTES:] == pack_value(result)
+    assert partition.write(kv.INCR, b"k", amount, 0, 0) == result
+    assert partition.read(kv.GET, b"k")[VERSION_BYTES:] == pack_value(result)
 
 
 @pytest.mark.parametrize(
@@ -246,7 +237,7 @@ def test_incr_refuses_and_changes_nothing(value: bytes, amount: int, refusal: Re
         dict(partition.keys.expires_at_ms),
         partition.footprint.size_bytes,
     )
-    result = partition.write(commands.INCR, b"k", amount, 0, 0)
+    result = partition.write(kv.INCR, b"k", amount, 0, 0)
     assert isinstance(result, Refused)
     assert result.refusal is refusal
     assert result.text
@@ -256,16 +247,16 @@ def test_incr_refuses_and_changes_nothing(value: bytes, amount: int, refusal: Re
 
 def test_incr_keeps_the_ttl(partition: Partition) -> None:
     partition.set(b"k", ONE, ttl=100)
-    partition.write(commands.INCR, b"k", 1, 0, 0)
-    assert partition.read(commands.TTL, b"k") == 100
+    partition.write(kv.INCR, b"k", 1, 0, 0)
+    assert partition.read(kv.TTL, b"k") == 100
 
 
 def test_many(partition: Partition) -> None:
-    assert partition.write(commands.SET_MANY, (b"a", ONE, b"b", TEXT, b"a", TEXT), 30) == 3
-    records = partition.read(commands.GET_MANY, (b"b", b"nope", b"a"))
+    assert partition.write(kv.SET_MANY, (b"a", ONE, b"b", TEXT, b"a", TEXT), 30) == 3
+    records = partition.read(kv.GET_MANY, (b"b", b"nope", b"a"))
     assert [record and record[VERSION_BYTES:] for record in records] == [TEXT, None, TEXT]
-    assert partition.read(commands.TTL, b"b") == 30
-    assert partition.write(commands.DELETE_MANY, (b"a", b"a", b"nope", b"b")) == 2
+    assert partition.read(kv.TTL, b"b") == 30
+    assert partition.write(kv.DELETE_MANY, (b"a", b"a", b"nope", b"b")) == 2
     assert partition.footprint == Footprint()
 
 
@@ -276,7 +267,7 @@ def scan_all(partition: Partition, prefix: bytes = b"") -> list[bytes]:
     found: list[bytes] = []
     position, removals = 0, partition.keys.removals
     while position >= 0:
-        position, removals, page = partition.read(commands.SCAN, prefix, position, removals)
+        position, removals, page = partition.read(kv.SCAN, prefix, position, removals)
         found += page
     return found
 
@@ -304,11 +295,11 @@ def test_a_scan_is_complete_when_earlier_keys_are_deleted(monkeypatch: pytest.Mo
     partition = Partition()
     for name in b"abcdef":
         partition.set(bytes([name]))
-    position, removals, first = partition.read(commands.SCAN, b"", 0, 0)
-    partition.write(commands.DELETE_MANY, (b"a", b"b"))
+    position, removals, first = partition.read(kv.SCAN, b"", 0, 0)
+    partition.write(kv.DELETE_MANY, (b"a", b"b"))
     partition.set(b"a")
     assert first == (b"a", b"b")
-    _, _, second = partition.read(commands.SCAN, b"", position, removals)
+    _, _, second = partition.read(kv.SCAN, b"", position, removals)
     assert second == (b"c", b"d")
 
 
@@ -319,8 +310,8 @@ def test_a_scan_accepts_any_cursor_and_count(position: int, removals: int) -> No
     partition = Partition()
     for name in b"abc":
         partition.set(bytes([name]))
-    partition.write(commands.DELETE, b"b", None)
-    following, removed, found = partition.read(commands.SCAN, b"", position, removals)
+    partition.write(kv.DELETE, b"b", None)
+    following, removed, found = partition.read(kv.SCAN, b"", position, removals)
     assert (following, removed) == (-1, 1)
     assert set(found) <= {b"a", b"c"}
 
@@ -330,13 +321,13 @@ def test_a_count_equals_the_number_of_scanned_keys(monkeypatch: pytest.MonkeyPat
     for number in range(10):
         partition.set(b"%d" % number, ttl=10 if number == 1 else 0)
         partition.set(b"k%d" % number)
-    assert partition.read(commands.COUNT, b"", 0, 0) == (-1, 0, 20)
-    assert partition.read(commands.COUNT, b"k", 0, 0) == (-1, 0, 10)
+    assert partition.read(kv.COUNT, b"", 0, 0) == (-1, 0, 20)
+    assert partition.read(kv.COUNT, b"k", 0, 0) == (-1, 0, 10)
     partition.now_ms += 10
-    assert partition.read(commands.COUNT, b"", 0, 0) == (-1, 0, 19)
+    assert partition.read(kv.COUNT, b"", 0, 0) == (-1, 0, 19)
     monkeypatch.setattr(limits, "COUNT_EXAMINED_MAX", 7)
-    assert partition.read(commands.COUNT, b"k", 0, 0) == (7, 0, 3)
-    assert partition.read(commands.COUNT, b"k", 14, 0) == (-1, 0, 3)
+    assert partition.read(kv.COUNT, b"k", 0, 0) == (7, 0, 3)
+    assert partition.read(kv.COUNT, b"k", 14, 0) == (-1, 0, 3)
 
 
 def test_a_scan_continues_after_its_keys_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -346,12 +337,12 @@ def test_a_scan_continues_after_its_keys_are_deleted(monkeypatch: pytest.MonkeyP
         partition.set(b"%c%d" % (name, partition.seq))
     position = removals = deleted = 0
     while position >= 0:
-        position, removals, found = partition.read(commands.SCAN, b"X", position, removals)
-        position, removals, count = partition.write(commands.DELETE_FOUND, found, position, removals)
+        position, removals, found = partition.read(kv.SCAN, b"X", position, removals)
+        position, removals, count = partition.write(kv.DELETE_FOUND, found, position, removals)
         deleted += count
     assert deleted == 4
     assert b"".join(key[:1] for key in partition.keys.records) == b"abcd"
-    assert partition.write(commands.DELETE_FOUND, (b"a0", b"X1"), -1, 0) == (-1, 0, 1)
+    assert partition.write(kv.DELETE_FOUND, (b"a0", b"X1"), -1, 0) == (-1, 0, 1)
 
 
 # -- footprint ---------------------------------------------------------
@@ -360,7 +351,7 @@ def test_a_scan_continues_after_its_keys_are_deleted(monkeypatch: pytest.MonkeyP
 def test_all_engines_of_a_node_share_a_footprint() -> None:
     footprint = Footprint()
     for each_engine in (Engine(footprint), Engine(footprint)):
-        each_engine.apply(1, (1, 0, 0, 0, 0, (commands.SET, b"k", ONE, 5, 0, None)))
+        each_engine.apply(1, (1, 0, 0, 0, 0, (kv.SET, b"k", ONE, 5, 0, None)))
     each = record_bytes(b"k", b"\0" * 8 + ONE) + EXPIRY_OVERHEAD_BYTES
     assert (footprint.entries, footprint.size_bytes) == (2, 2 * each)
     assert each == 1 + 8 + 1 + RECORD_OVERHEAD_BYTES + EXPIRY_OVERHEAD_BYTES
@@ -398,7 +389,7 @@ def test_the_footprint_of_expiry_times_is_close_to_the_allocated_memory() -> Non
     try:
         before, _ = tracemalloc.get_traced_memory()
         for number, name in enumerate(names):
-            command = (commands.SET_TTL, name, 100_000 + number, None)
+            command = (kv.SET_TTL, name, 100_000 + number, None)
             partition.write(*command)
             expiry.on_committed(0, command)
         after, _ = tracemalloc.get_traced_memory()

@@ -4,15 +4,19 @@ from typing import Any
 
 import pytest
 
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
+from gimmal.store.numbers import NOOP
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Floor
-from gimmal.wire import commands, limits, queue_commands
+from gimmal.wire import limits
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
 
-INCR = (commands.INCR, b"k", 1, 0, 0)
+INCR = (kv.INCR, b"k", 1, 0, 0)
 TEXT = pack_value("text")
 
 
@@ -31,7 +35,7 @@ class Partition:
 
     def open(self) -> int:
         """Open a session; its id is the number of its entry."""
-        session = self.apply(commands.OPEN_SESSION, self.seq + 1)
+        session = self.apply(OPEN_SESSION, self.seq + 1)
         assert session == self.seq
         return self.seq
 
@@ -54,8 +58,8 @@ def refusal_of(result: Any) -> Refusal:
 
 
 def test_a_session_has_the_id_that_the_leader_has_drawn(partition: Partition) -> None:
-    assert partition.apply(commands.OPEN_SESSION, 2**61) == 2**61
-    assert partition.apply(commands.OPEN_SESSION, 7) == 7
+    assert partition.apply(OPEN_SESSION, 2**61) == 2**61
+    assert partition.apply(OPEN_SESSION, 7) == 7
     assert partition.open_sessions() == [2**61, 7]
     assert partition.footprint == Footprint(), "it is not counted as an entry of a user"
 
@@ -63,7 +67,7 @@ def test_a_session_has_the_id_that_the_leader_has_drawn(partition: Partition) ->
 def test_an_id_that_is_in_use_is_not_given_to_another_client(partition: Partition) -> None:
     session = partition.open()
     assert partition.incr(session, 1) == 1
-    assert refusal_of(partition.apply(commands.OPEN_SESSION, session)) is Refusal.OVERLOADED
+    assert refusal_of(partition.apply(OPEN_SESSION, session)) is Refusal.OVERLOADED
     assert partition.incr(session, 1) == 1
 
 
@@ -77,12 +81,12 @@ def test_an_operation_is_applied_once_and_each_retry_gets_its_reply(partition: P
 
 def test_a_command_without_a_session_is_applied_each_time(partition: Partition) -> None:
     assert [partition.apply(*INCR) for _ in range(2)] == [1, 2]
-    assert partition.apply(commands.NOOP) is None
+    assert partition.apply(NOOP) is None
 
 
 def test_a_reply_keeps_its_type(partition: Partition) -> None:
     session = partition.open()
-    write = (commands.SET, b"k", TEXT, 0, commands.NX, None)
+    write = (kv.SET, b"k", TEXT, 0, kv.NX, None)
     assert partition.apply(*write, session=session, number=1) is True
     assert partition.apply(*write, session=session, number=2) is False
     assert partition.apply(*write, session=session, number=1) is True
@@ -90,10 +94,10 @@ def test_a_reply_keeps_its_type(partition: Partition) -> None:
 
 def test_a_refused_command_has_a_reply_like_any_other(partition: Partition) -> None:
     session = partition.open()
-    partition.apply(commands.SET, b"k", TEXT, 0, 0, None)
+    partition.apply(kv.SET, b"k", TEXT, 0, 0, None)
     refused = partition.incr(session, 1)
     assert refusal_of(refused) is Refusal.NOT_AN_INTEGER
-    partition.apply(commands.DELETE, b"k", None)
+    partition.apply(kv.DELETE, b"k", None)
     assert partition.incr(session, 1) == refused
     assert partition.incr(session, 2) == 1
 
@@ -153,16 +157,16 @@ def test_a_missing_session_applies_nothing(partition: Partition, session: int) -
 
 def test_a_session_is_closed_only_if_it_is_unused_since(partition: Partition) -> None:
     session = partition.open()
-    assert partition.apply(commands.CLOSE_SESSION, session, 1) is False
+    assert partition.apply(CLOSE_SESSION, session, 1) is False
     partition.incr(session, 4)
     partition.incr(session, 2)
     for seen in (0, 2, 5):
-        assert partition.apply(commands.CLOSE_SESSION, session, seen) is False
-    assert partition.apply(commands.CLOSE_SESSION, session, 4) is True
-    assert partition.apply(commands.CLOSE_SESSION, session, 4) is False
+        assert partition.apply(CLOSE_SESSION, session, seen) is False
+    assert partition.apply(CLOSE_SESSION, session, 4) is True
+    assert partition.apply(CLOSE_SESSION, session, 4) is False
     assert refusal_of(partition.incr(session, 4)) is Refusal.SESSION_EXPIRED
     unused = partition.open()
-    assert partition.apply(commands.CLOSE_SESSION, unused, 0) is True
+    assert partition.apply(CLOSE_SESSION, unused, 0) is True
 
 
 # -- limits ---------------------------------------------------------
@@ -182,7 +186,7 @@ def test_a_full_window_applies_nothing_until_the_floor_rises(partition: Partitio
     assert refusal_of(partition.incr(session, count + 2, floor=2)) is Refusal.OVERLOADED
     assert refusal_of(partition.incr(session, count + 3, floor=2)) is Refusal.OVERLOADED
     assert partition.incr(session, count + 3, floor=100) == count + 2
-    assert partition.apply(commands.CLOSE_SESSION, session, count + 3) is True
+    assert partition.apply(CLOSE_SESSION, session, count + 3) is True
 
 
 def test_the_number_at_the_floor_is_always_accepted(partition: Partition) -> None:
@@ -213,7 +217,7 @@ def test_a_list_of_numbers_counts_with_its_length(monkeypatch: pytest.MonkeyPatc
 def test_the_bytes_of_replies_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     partition = Partition()
     session = partition.open()
-    partition.apply(commands.SET, b"k", TEXT, 0, 0, None)
+    partition.apply(kv.SET, b"k", TEXT, 0, 0, None)
     length = len(partition.incr(session, 1).text)
     monkeypatch.setattr(limits, "SESSION_REPLY_BYTES_MAX", 3 * length)
     for number in (2, 3):
@@ -221,7 +225,7 @@ def test_the_bytes_of_replies_are_limited(monkeypatch: pytest.MonkeyPatch) -> No
     assert refusal_of(partition.incr(session, 4, floor=1)) is Refusal.OVERLOADED
     assert refusal_of(partition.incr(session, 4, floor=2)) is Refusal.NOT_AN_INTEGER
     assert refusal_of(partition.incr(session, 5, floor=2)) is Refusal.OVERLOADED
-    partition.apply(commands.DELETE, b"k", None)
+    partition.apply(kv.DELETE, b"k", None)
     for number in range(6, 100):
         assert partition.incr(session, number, floor=number) == number - 5
 
@@ -258,7 +262,7 @@ def test_a_session_can_replace_itself_with_a_new_one(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(limits, "SESSIONS_MAX", 1)
     partition = Partition()
     session = partition.open()
-    opened = partition.apply(commands.OPEN_SESSION, partition.seq + 1, session=session, number=1)
+    opened = partition.apply(OPEN_SESSION, partition.seq + 1, session=session, number=1)
     assert opened == partition.seq
     assert partition.open_sessions() == [opened]
 
@@ -282,7 +286,7 @@ def test_idle_sessions_are_returned_with_the_command_that_closes_them(partition:
     assert list(idle_since(1_000)) == [(second, 0)]
     assert list(idle_since(1_199)) == [(second, 0), (third, 3)]
     for session, highest in [*idle_since(1_200)]:
-        assert partition.apply(commands.CLOSE_SESSION, session, highest) is True
+        assert partition.apply(CLOSE_SESSION, session, highest) is True
     assert partition.open_sessions() == []
 
 

@@ -15,12 +15,13 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import VERSION_BYTES, Refused
-from gimmal.store.sessions import GIVEN_UP
+from gimmal.store.sessions import CLOSE_SESSION, GIVEN_UP, OPEN_SESSION
 from gimmal.types import Entry, Floor
-from gimmal.wire import commands, limits
+from gimmal.wire import limits
 from gimmal.wire.codec import integer_of
 from gimmal.wire.messages import Refusal
 
@@ -81,7 +82,7 @@ class SessionsAgainstModel(RuleBasedStateMachine):
         self.network: list[tuple[Client, int, Floor]] = []
         self.seq = 0
         self.now_ms = 1_000
-        self.apply((commands.SET, b"text", TEXT, 0, 0, None))
+        self.apply((kv.SET, b"text", TEXT, 0, 0, None))
 
     def teardown(self) -> None:
         self.patch.undo()
@@ -144,14 +145,14 @@ class SessionsAgainstModel(RuleBasedStateMachine):
 
     def note(self, command: Any, result: Any) -> None:
         """Check and count an execution."""
-        if command[0] == commands.OPEN_SESSION:
+        if command[0] == OPEN_SESSION:
             assert result == self.seq
             if len(self.model) == SESSIONS_MAX:
                 del self.model[min(self.model, key=self.idle_order)]
             self.model[result] = ModelSession(self.now_ms, self.seq)
-        elif command[0] == commands.INCR and command[1] == b"text":
+        elif command[0] == kv.INCR and command[1] == b"text":
             assert result.refusal is Refusal.NOT_AN_INTEGER
-        elif command[0] == commands.INCR:
+        elif command[0] == kv.INCR:
             self.counts[command[1]] = self.counts.get(command[1], 0) + 1
             assert result == self.counts[command[1]]
 
@@ -167,7 +168,7 @@ class SessionsAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: len(self.clients) < 5)
     @rule()
     def a_client_comes(self) -> None:
-        session = self.apply((commands.OPEN_SESSION, self.seq + 1))
+        session = self.apply((OPEN_SESSION, self.seq + 1))
         self.clients.append(Client(session, b"count %d" % session))
 
     @precondition(lambda self: self.clients)
@@ -176,7 +177,7 @@ class SessionsAgainstModel(RuleBasedStateMachine):
         client = self.clients[which % len(self.clients)]
         for is_refused in are_refused:
             number = len(client.commands) + 1
-            client.commands[number] = (commands.INCR, b"text" if is_refused else client.key, 1, 0, 0)
+            client.commands[number] = (kv.INCR, b"text" if is_refused else client.key, 1, 0, 0)
             client.ruled_out_by[number] = client.given_up.copy()
             self.network.append((client, number, client.floor()))
 
@@ -215,13 +216,11 @@ class SessionsAgainstModel(RuleBasedStateMachine):
         session=st.integers(0, 12),
         number=st.integers(0, 9),
         floor=st.integers(0, 9),
-        code=st.sampled_from([commands.INCR, commands.INCR, commands.OPEN_SESSION, commands.PERSIST]),
+        code=st.sampled_from([kv.INCR, kv.INCR, OPEN_SESSION, kv.PERSIST]),
     )
     def somebody_else(self, session: int, number: int, floor: int, code: int) -> None:
         """Hostile: any numbers in any session that is no client's of ours."""
-        command = {commands.INCR: (code, b"other", 1, 0, 0), commands.PERSIST: (code, b"text")}.get(
-            code, (code, self.seq + 1)
-        )
+        command = {kv.INCR: (code, b"other", 1, 0, 0), kv.PERSIST: (code, b"text")}.get(code, (code, self.seq + 1))
         if session not in {client.session for client in self.clients}:
             self.apply(command, session, number, floor)
 
@@ -230,7 +229,7 @@ class SessionsAgainstModel(RuleBasedStateMachine):
     def the_timer_closes(self, stale: int) -> None:
         session = min(self.model, key=self.idle_order)
         assert next(self.engine.sessions.idle_since(self.now_ms)) == (session, self.model[session].highest)
-        result = self.apply((commands.CLOSE_SESSION, session, self.model[session].highest + stale))
+        result = self.apply((CLOSE_SESSION, session, self.model[session].highest + stale))
         assert result is (stale == 0)
         if result:
             del self.model[session]

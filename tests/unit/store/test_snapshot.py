@@ -10,12 +10,15 @@ from typing import Any
 
 import pytest
 
+from gimmal.store import keys as kv
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import VERSION_BYTES
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues import snapshot as queue_snapshot
-from gimmal.wire import commands, limits, queue_commands
+from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
+from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, pack_value, unpack_tree
 from gimmal.wire.messages import Refusal
 from tests.snapshots import engine_of
@@ -30,14 +33,14 @@ def lived_in() -> Partition:
     """Return a partition with data of all kinds."""
     partition = Partition()
     for key, ttl_ms in ((b"a", 0), (b"b", 50), (b"c", 0), (b"d", 70)):
-        partition.apply(commands.SET, key, TEXT, ttl_ms, 0, None)
-    partition.apply(commands.DELETE, b"a", None)
-    partition.apply(commands.SET, b"a", ONE, 0, 0, None)
+        partition.apply(kv.SET, key, TEXT, ttl_ms, 0, None)
+    partition.apply(kv.DELETE, b"a", None)
+    partition.apply(kv.SET, b"a", ONE, 0, 0, None)
     session = partition.open()
     partition.open()
-    partition.apply(commands.INCR, b"c", 1, 0, 0, session=session, number=1, floor=1)
-    partition.apply(commands.INCR, b"a", 5, 0, 0, session=session, number=2, floor=1)
-    partition.apply(commands.DELETE, b"d", None, session=session, number=4, floor=1)
+    partition.apply(kv.INCR, b"c", 1, 0, 0, session=session, number=1, floor=1)
+    partition.apply(kv.INCR, b"a", 5, 0, 0, session=session, number=2, floor=1)
+    partition.apply(kv.DELETE, b"d", None, session=session, number=4, floor=1)
     return partition
 
 
@@ -56,13 +59,13 @@ def test_a_restored_partition_behaves_like_the_original(bytes_max: int) -> None:
     assert restored.engine.keys.expires_at_ms == original.engine.keys.expires_at_ms
     assert restored.engine.digest() == original.engine.digest()
     for partition in (original, restored):
-        assert partition.engine.read(1_000, (commands.SCAN, b"", 2, 1)) == (-1, 2, (b"c", b"a"))
-        assert partition.apply(commands.INCR, b"a", 5, 0, 0, session=7, number=2) == 6
-        assert refusal_of(partition.apply(commands.INCR, b"c", 1, 0, 0, session=7, number=1)) is Refusal.NOT_AN_INTEGER
-        assert partition.apply(commands.DELETE, b"d", None, session=7, number=4) is True
-        assert partition.apply(commands.INCR, b"a", 5, 0, 0, session=7, number=3, floor=3) == 11
+        assert partition.engine.read(1_000, (kv.SCAN, b"", 2, 1)) == (-1, 2, (b"c", b"a"))
+        assert partition.apply(kv.INCR, b"a", 5, 0, 0, session=7, number=2) == 6
+        assert refusal_of(partition.apply(kv.INCR, b"c", 1, 0, 0, session=7, number=1)) is Refusal.NOT_AN_INTEGER
+        assert partition.apply(kv.DELETE, b"d", None, session=7, number=4) is True
+        assert partition.apply(kv.INCR, b"a", 5, 0, 0, session=7, number=3, floor=3) == 11
         partition.now_ms += 50
-        assert partition.apply(commands.PERSIST, b"b") is False
+        assert partition.apply(kv.PERSIST, b"b") is False
     assert restored.engine.digest() == original.engine.digest()
     assert restored.footprint == original.footprint
 
@@ -89,11 +92,11 @@ def test_an_abandoned_snapshot_is_freed_at_once(make: Callable[[], object]) -> N
 def test_a_snapshot_does_not_change_with_the_partition() -> None:
     partition = lived_in()
     before, queue_snapshot = trees_of(partition.engine), partition.engine.freeze()
-    partition.apply(commands.SET, b"a", TEXT, 10, 0, None)
-    partition.apply(commands.DELETE, b"b", None)
-    partition.apply(commands.SET, b"new", TEXT, 10, 0, None)
-    partition.apply(commands.INCR, b"c", 1, 0, 0, session=7, number=9, floor=9)
-    partition.apply(commands.CLOSE_SESSION, 8, 0)
+    partition.apply(kv.SET, b"a", TEXT, 10, 0, None)
+    partition.apply(kv.DELETE, b"b", None)
+    partition.apply(kv.SET, b"new", TEXT, 10, 0, None)
+    partition.apply(kv.INCR, b"c", 1, 0, 0, session=7, number=9, floor=9)
+    partition.apply(CLOSE_SESSION, 8, 0)
     partition.open()
     assert list(snapshot.chunks(queue_snapshot, 1_000)) == before
     assert trees_of(partition.engine) != before
@@ -102,7 +105,7 @@ def test_a_snapshot_does_not_change_with_the_partition() -> None:
 def test_a_restored_full_window_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     partition = Partition()
     session = partition.open()
-    partition.apply(commands.SET, b"k", TEXT, 0, 0, None)
+    partition.apply(kv.SET, b"k", TEXT, 0, 0, None)
     refused = [partition.incr(session, number) for number in (1, 2)]
     monkeypatch.setattr(limits, "SESSION_REPLY_BYTES_MAX", sum(len(each.text) for each in refused))
     partition.engine = engine_of(Footprint(), trees_of(partition.engine))
@@ -133,10 +136,10 @@ def test_lists_of_numbers_in_replies_count_towards_the_chunk_size() -> None:
 def test_chunks_have_about_the_requested_size(bytes_max: int) -> None:
     partition = Partition()
     for number in range(200):
-        partition.apply(commands.SET, b"%0*d" % (1 + number % 50, number), bytes(1 + number % 99), number % 2, 0, None)
+        partition.apply(kv.SET, b"%0*d" % (1 + number % 50, number), bytes(1 + number % 99), number % 2, 0, None)
     session = partition.open()
     for number in range(1, 100):
-        partition.apply(commands.INCR, b"0", 2**62, 0, 0, session=session, number=number, floor=1)
+        partition.apply(kv.INCR, b"0", 2**62, 0, 0, session=session, number=number, floor=1)
     trees = trees_of(partition.engine, bytes_max)
     sizes = [len(pack_tree(tree)) for tree in trees]
     assert all(size <= bytes_max or len(items) == 1 for size, (_, items) in zip(sizes, trees, strict=True))
@@ -148,7 +151,7 @@ def test_chunks_have_about_the_requested_size(bytes_max: int) -> None:
 
 def test_a_large_record_has_its_own_chunk() -> None:
     partition = lived_in()
-    partition.apply(commands.SET, b"large", bytes(5_000), 0, 0, None)
+    partition.apply(kv.SET, b"large", bytes(5_000), 0, 0, None)
     assert [len(items) for _, items in trees_of(partition.engine, 400)] == [4, 1, 2]
 
 
@@ -156,7 +159,7 @@ def test_discarding_a_partition_frees_all_its_memory() -> None:
     footprint = Footprint()
     kept, dropped = Partition(), lived_in()
     kept.engine = Engine(footprint)
-    kept.apply(commands.SET, b"k", TEXT, 5, 0, None)
+    kept.apply(kv.SET, b"k", TEXT, 5, 0, None)
     alone = Footprint(footprint.entries, footprint.size_bytes)
     dropped.engine = engine_of(footprint, trees_of(dropped.engine))
     assert footprint.entries == alone.entries + 3
@@ -168,13 +171,13 @@ def test_discarding_a_partition_frees_all_its_memory() -> None:
 
 
 CHANGES: dict[str, tuple[Any, ...]] = {
-    "a value": (commands.SET, b"c", ONE, 0, 0, None),
-    "a version": (commands.SET, b"c", TEXT, 0, 0, None),
-    "an expiry": (commands.SET_TTL, b"c", 1, None),
-    "no expiry": (commands.PERSIST, b"b"),
-    "a key less": (commands.DELETE, b"c", None),
-    "a session": (commands.OPEN_SESSION, 99),
-    "a session less": (commands.CLOSE_SESSION, 8, 0),
+    "a value": (kv.SET, b"c", ONE, 0, 0, None),
+    "a version": (kv.SET, b"c", TEXT, 0, 0, None),
+    "an expiry": (kv.SET_TTL, b"c", 1, None),
+    "no expiry": (kv.PERSIST, b"b"),
+    "a key less": (kv.DELETE, b"c", None),
+    "a session": (OPEN_SESSION, 99),
+    "a session less": (CLOSE_SESSION, 8, 0),
 }
 
 
@@ -199,7 +202,7 @@ def test_the_digest_depends_on_all_data(change: str) -> None:
 def test_the_digest_depends_on_write_sessions(entry: dict[str, int]) -> None:
     partition, other = lived_in(), lived_in()
     partition.now_ms += entry.pop("later", False)
-    partition.apply(commands.PERSIST, b"a", session=7, **entry)
+    partition.apply(kv.PERSIST, b"a", session=7, **entry)
     assert partition.engine.digest() != other.engine.digest()
 
 
@@ -207,7 +210,7 @@ def test_the_digest_depends_on_order_and_removals() -> None:
     engines = [Engine(Footprint()) for _ in range(3)]
     for engine, order in zip(engines, ((b"a", b"b"), (b"b", b"a"), (b"a", b"b")), strict=True):
         for key in order:
-            engine.apply(5, (1, 1_000, 0, 0, 0, (commands.SET, key, ONE, 0, 0, None)))
+            engine.apply(5, (1, 1_000, 0, 0, 0, (kv.SET, key, ONE, 0, 0, None)))
     assert engines[0].digest() != engines[1].digest()
     assert engines[0].digest() == engines[2].digest()
     engines[2].keys.removals += 1
@@ -217,7 +220,7 @@ def test_the_digest_depends_on_order_and_removals() -> None:
 def test_the_digest_ignores_state_that_has_no_effect() -> None:
     """Two replicas, of which one was restored, keep different numbers of replies below the floor."""
     partition = lived_in()
-    partition.apply(commands.PERSIST, b"a", session=7, number=5, floor=3)
+    partition.apply(kv.PERSIST, b"a", session=7, number=5, floor=3)
     restored = engine_of(Footprint(), trees_of(partition.engine))
     assert len(restored.sessions.write_sessions[7].replies) < len(partition.engine.sessions.write_sessions[7].replies)
     assert restored.digest() == partition.engine.digest()

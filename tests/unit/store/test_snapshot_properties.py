@@ -6,12 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gimmal.store import keys as kv
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
+from gimmal.store.numbers import NOOP
+from gimmal.store.queues import commands as queue
+from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
-from gimmal.wire import commands, limits
-from gimmal.wire import queue_commands as queue
+from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
 from tests.snapshots import engine_of
 
@@ -20,31 +23,29 @@ VALUES = st.sampled_from([b"\x01", b"\xa4text", b"\xc4\x50" + bytes(80)])
 TTLS_MS = st.sampled_from([0, 0, 1, 3, 20])
 COMMANDS = st.one_of(
     st.tuples(
-        st.just(commands.SET),
+        st.just(kv.SET),
         KEYS,
         VALUES,
         TTLS_MS,
-        st.sampled_from([0, 0, commands.NX, commands.XX, commands.KEEP_TTL]),
+        st.sampled_from([0, 0, kv.NX, kv.XX, kv.KEEP_TTL]),
         st.none() | st.integers(0, 9),
     ),
     st.tuples(
-        st.just(commands.SET_MANY),
+        st.just(kv.SET_MANY),
         st.lists(st.tuples(KEYS, VALUES), min_size=1, max_size=3).map(lambda pairs: tuple(sum(pairs, ()))),
         TTLS_MS,
     ),
-    st.tuples(st.just(commands.PERSIST), KEYS),
-    st.tuples(st.just(commands.DELETE), KEYS, st.none() | st.integers(0, 9)),
-    st.tuples(st.just(commands.DELETE_MANY), st.lists(KEYS, min_size=1, max_size=3).map(tuple)),
-    st.tuples(st.just(commands.SET_TTL), KEYS, st.integers(1, 20), st.none() | st.integers(0, 9)),
-    st.tuples(
-        st.just(commands.INCR), KEYS, st.sampled_from([1, -5, 2**63 - 1]), TTLS_MS, st.sampled_from([0, commands.XX])
-    ),
-    st.tuples(st.sampled_from([commands.EXPIRE, commands.EVICT]), KEYS, st.integers(1, 30)),
-    st.tuples(st.just(commands.OPEN_SESSION), st.integers(1, 12)),
-    st.just((commands.NOOP,)),
-    st.tuples(st.just(commands.CLOSE_SESSION), st.integers(1, 12), st.integers(0, 9)),
+    st.tuples(st.just(kv.PERSIST), KEYS),
+    st.tuples(st.just(kv.DELETE), KEYS, st.none() | st.integers(0, 9)),
+    st.tuples(st.just(kv.DELETE_MANY), st.lists(KEYS, min_size=1, max_size=3).map(tuple)),
+    st.tuples(st.just(kv.SET_TTL), KEYS, st.integers(1, 20), st.none() | st.integers(0, 9)),
+    st.tuples(st.just(kv.INCR), KEYS, st.sampled_from([1, -5, 2**63 - 1]), TTLS_MS, st.sampled_from([0, kv.XX])),
+    st.tuples(st.sampled_from([kv.EXPIRE, kv.EVICT]), KEYS, st.integers(1, 30)),
+    st.tuples(st.just(OPEN_SESSION), st.integers(1, 12)),
+    st.just((NOOP,)),
+    st.tuples(st.just(CLOSE_SESSION), st.integers(1, 12), st.integers(0, 9)),
 )
-REFUSED = st.just((commands.INCR, b"text", 1, 0, 0))
+REFUSED = st.just((kv.INCR, b"text", 1, 0, 0))
 ENTRIES = st.builds(
     lambda step_ms, session, number, floor, command: (1, step_ms, session, number, floor, command),
     st.sampled_from([0, 0, 1, 10]),
@@ -98,8 +99,8 @@ QUEUE_LOGS = st.lists(QUEUE_COMMANDS, min_size=1, max_size=30).map(
 
 def stamped(log: list[Entry]) -> list[Entry]:
     """The log with times that only rise; the first entries open two sessions and write a text."""
-    openings: list[Entry] = [(1, 0, 0, 0, 0, (commands.OPEN_SESSION, session)) for session in (1, 2)]
-    text: Entry = (1, 0, 0, 0, 0, (commands.SET, b"text", b"\xa4text", 0, 0, None))
+    openings: list[Entry] = [(1, 0, 0, 0, 0, (OPEN_SESSION, session)) for session in (1, 2)]
+    text: Entry = (1, 0, 0, 0, 0, (kv.SET, b"text", b"\xa4text", 0, 0, None))
     entries: list[Entry] = []
     now_ms = 1_000
     for epoch, step_ms, session, number, floor, command in (*openings, text, *log):
@@ -142,7 +143,7 @@ def test_two_replicas_stay_equal_though_one_is_restored(log: list[Entry], points
         assert type(again) is type(result)
         assert copied.digest() == engine.digest()
         for position in (0, 1, 2, 5):
-            scan = (commands.SCAN, b"", position, max(0, engine.keys.removals - position))
+            scan = (kv.SCAN, b"", position, max(0, engine.keys.removals - position))
             assert copied.read(entry[1], scan) == engine.read(entry[1], scan)
     assert copied.keys.expires_at_ms == engine.keys.expires_at_ms
     engine.deleted.free()
@@ -214,7 +215,7 @@ def test_damaged_chunks_are_refused_or_are_another_state(log: list[Entry], bytes
     except (ValueError, TypeError):
         assert footprint == Footprint()
     else:
-        restored.apply(1_000, (1, 1_000, 1, 5, 1, (commands.SET_MANY, (b"a", b"\x01", b"b", b"\x01"), 0)))
+        restored.apply(1_000, (1, 1_000, 1, 5, 1, (kv.SET_MANY, (b"a", b"\x01", b"b", b"\x01"), 0)))
         copy = copy_of(restored, bytes_max, footprint)
         assert copy.digest() == restored.digest()
         for each in (restored, copy):

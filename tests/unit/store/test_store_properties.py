@@ -13,6 +13,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Footprint
 from gimmal.store.keys import Refused
@@ -60,11 +61,11 @@ FLAGS = st.sampled_from(
     [
         0,
         0,
-        commands.NX,
-        commands.XX,
-        commands.KEEP_TTL,
-        commands.XX | commands.KEEP_TTL,
-        commands.NX | commands.XX,
+        kv.NX,
+        kv.XX,
+        kv.KEEP_TTL,
+        kv.XX | kv.KEEP_TTL,
+        kv.NX | kv.XX,
     ]
 )
 STALENESS = st.sampled_from([0, 0, 0, -1, 1])
@@ -109,7 +110,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         for key in commands.keys_of(command):
             item = self.model.get(key)
             if item is not None and self.is_dead(item):
-                assert self.apply(commands.EXPIRE, key, item.version) is True
+                assert self.apply(kv.EXPIRE, key, item.version) is True
                 self.forget(key)
         return self.engine.read(self.now_ms, command)
 
@@ -137,7 +138,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @initialize(keys=st.sets(KEYS, min_size=4))
     def fill(self, keys: set[bytes]) -> None:
         for key in sorted(keys):
-            assert self.apply(commands.SET, key, b"\x01", 0, 0, None) is True
+            assert self.apply(kv.SET, key, b"\x01", 0, 0, None) is True
             self.write(key, (b"\x01", 1), None)
 
     @rule(ms=SPANS_MS)
@@ -155,21 +156,21 @@ class StoreAgainstModel(RuleBasedStateMachine):
         old = self.living(key)
         version = 0 if old is None else old.version
         if_version = None if stale is None else max(0, version + stale)
-        result = self.apply(commands.SET, key, value[0], ttl_ms, flags, if_version)
+        result = self.apply(kv.SET, key, value[0], ttl_ms, flags, if_version)
         may = not (
-            (flags & commands.NX and old is not None)
-            or (flags & commands.XX and old is None)
+            (flags & kv.NX and old is not None)
+            or (flags & kv.XX and old is None)
             or (if_version is not None and if_version != version)
         )
         assert result is may
         if may:
-            kept = old.dies_at_ms if old is not None and flags & commands.KEEP_TTL else None
+            kept = old.dies_at_ms if old is not None and flags & kv.KEEP_TTL else None
             self.write(key, value, self.now_ms + ttl_ms if ttl_ms else kept)
 
     @rule(pairs=st.lists(st.tuples(KEYS, VALUES), min_size=1, max_size=5), ttl_ms=TTLS_MS)
     def set_many(self, pairs: list[tuple[bytes, tuple[bytes, int | None]]], ttl_ms: int) -> None:
         flat = tuple(part for key, (value, _) in pairs for part in (key, value))
-        assert self.apply(commands.SET_MANY, flat, ttl_ms) == len(pairs)
+        assert self.apply(kv.SET_MANY, flat, ttl_ms) == len(pairs)
         for key, value in pairs:
             self.living(key)
             self.write(key, value, self.now_ms + ttl_ms if ttl_ms else None)
@@ -184,14 +185,14 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @rule(key=KEYS, stale=st.none() | STALENESS)
     def delete(self, key: bytes, stale: int | None) -> None:
         if_version, expected = self.condition(key, stale)
-        assert self.apply(commands.DELETE, key, if_version) is expected
+        assert self.apply(kv.DELETE, key, if_version) is expected
         if expected:
             self.forget(key)
 
     @rule(keys=st.lists(KEYS, min_size=1, max_size=4))
     def delete_many(self, keys: list[bytes]) -> None:
         living = {key for key in keys if self.living(key) is not None}
-        assert self.apply(commands.DELETE_MANY, tuple(keys)) == len(living)
+        assert self.apply(kv.DELETE_MANY, tuple(keys)) == len(living)
         for key in living:
             self.forget(key)
 
@@ -200,8 +201,8 @@ class StoreAgainstModel(RuleBasedStateMachine):
         living = {key for key in self.model if key.startswith(prefix) and not self.is_dead(self.model[key])}
         position = removals = deleted = 0
         while position >= 0:
-            found = self.engine.read(self.now_ms, (commands.SCAN, prefix, position, removals))
-            position, removals, count = self.apply(commands.DELETE_FOUND, found[2], *found[:2])
+            found = self.engine.read(self.now_ms, (kv.SCAN, prefix, position, removals))
+            position, removals, count = self.apply(kv.DELETE_FOUND, found[2], *found[:2])
             deleted += count
         assert deleted == len(living)
         for key in living:
@@ -210,21 +211,21 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @rule(key=KEYS, ttl_ms=SPANS_MS, stale=st.none() | STALENESS)
     def expire_in(self, key: bytes, ttl_ms: int, stale: int | None) -> None:
         if_version, expected = self.condition(key, stale)
-        assert self.apply(commands.SET_TTL, key, ttl_ms, if_version) is expected
+        assert self.apply(kv.SET_TTL, key, ttl_ms, if_version) is expected
         if expected:
             self.model[key].dies_at_ms = self.now_ms + ttl_ms
 
     @rule(key=KEYS)
     def persist(self, key: bytes) -> None:
         item = self.living(key)
-        assert self.apply(commands.PERSIST, key) is (item is not None and item.dies_at_ms is not None)
+        assert self.apply(kv.PERSIST, key) is (item is not None and item.dies_at_ms is not None)
         if item is not None:
             item.dies_at_ms = None
 
-    @rule(key=KEYS, amount=NUMBERS, ttl_ms=TTLS_MS, flags=st.sampled_from([0, 0, commands.XX]))
+    @rule(key=KEYS, amount=NUMBERS, ttl_ms=TTLS_MS, flags=st.sampled_from([0, 0, kv.XX]))
     def incr(self, key: bytes, amount: int, ttl_ms: int, flags: int) -> None:
         old = self.living(key)
-        result = self.apply(commands.INCR, key, amount, ttl_ms, flags)
+        result = self.apply(kv.INCR, key, amount, ttl_ms, flags)
         if old is None and flags:
             assert result is None
             return
@@ -247,7 +248,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         item = self.model.get(key)
         version = (1 if item is None else item.version) + stale
         expected = item is not None and stale == 0 and self.is_dead(item)
-        assert self.apply(commands.EXPIRE, key, version) is expected
+        assert self.apply(kv.EXPIRE, key, version) is expected
         if expected:
             self.forget(key)
 
@@ -256,20 +257,20 @@ class StoreAgainstModel(RuleBasedStateMachine):
         item = self.model.get(key)
         version = (1 if item is None else item.version) + stale
         expected = item is not None and stale == 0
-        assert self.apply(commands.EVICT, key, version) is expected
+        assert self.apply(kv.EVICT, key, version) is expected
         if expected:
             self.forget(key)
 
     @rule(keys=st.lists(KEYS, min_size=1, max_size=4))
     def look(self, keys: list[bytes]) -> None:
-        records = self.read(commands.GET_MANY, tuple(keys))
+        records = self.read(kv.GET_MANY, tuple(keys))
         for key, record in zip(keys, records, strict=True):
             item = self.model.get(key)
             assert record == (None if item is None else item.version.to_bytes(8, "big") + item.value)
-            assert self.read(commands.GET, key) == record
-            assert self.read(commands.EXISTS, key) is (item is not None)
+            assert self.read(kv.GET, key) == record
+            assert self.read(kv.EXISTS, key) is (item is not None)
             left_ms = -2 if item is None else -1 if item.dies_at_ms is None else item.dies_at_ms - self.now_ms
-            assert self.read(commands.TTL, key) == left_ms
+            assert self.read(kv.TTL, key) == left_ms
 
     @precondition(lambda self: len(self.scans) < 3)
     @rule(prefix=st.sampled_from([b"", b"", b"a", b"ab", b"nothing"]))
@@ -281,10 +282,10 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @rule(which=st.integers(0, 2))
     def next_page(self, which: int) -> None:
         scan = self.scans[which % len(self.scans)]
-        page = self.engine.read(self.now_ms, (commands.SCAN, scan.prefix, scan.position, scan.removals))
+        page = self.engine.read(self.now_ms, (kv.SCAN, scan.prefix, scan.position, scan.removals))
         if not scan.position:
             living = sum(not self.is_dead(item) for item in self.model.values())
-            assert self.engine.read(self.now_ms, (commands.COUNT, b"", 0, 0))[2] == living
+            assert self.engine.read(self.now_ms, (kv.COUNT, b"", 0, 0))[2] == living
         scan.position, scan.removals, found = page
         assert len(found) <= PAGE
         for key in found:

@@ -1,8 +1,9 @@
 """One well-formed command of queues of each kind."""
 
+from gimmal.store.queues import commands as codes
+from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_QUEUE
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as codes
 
 Q, G, CLIENT = b"{tasks/0}", b"default", bytes(range(16))
 WHO = (CLIENT, b"Ada")
@@ -34,9 +35,9 @@ EXAMPLES: tuple[Command, ...] = (
     (codes.UPDATE, Q, (3, None, 500, None, 1, 0, 60_000, None, None)),
     (codes.DELETE_QUEUE, Q),
     (codes.PURGE, Q, G),
-    (codes.LOAD_QUEUE, Q, (3, 1, 500, 0, 1, 0, 0, 9, 5), 4, ((G, True, (0, 0, 0)),)),
-    (codes.LOAD_MESSAGES, Q, (G,), LOADED),
-    (codes.LOAD_DEDUP_IDS, Q, (b"id", 6, 1_000)),
+    (LOAD_QUEUE, Q, (3, 1, 500, 0, 1, 0, 0, 9, 5), 4, ((G, True, (0, 0, 0)),)),
+    (LOAD_MESSAGES, Q, (G,), LOADED),
+    (LOAD_DEDUP_IDS, Q, (b"id", 6, 1_000)),
     (codes.CANCEL_MESSAGE, Q, 5),
     (codes.GRANT, Q, G, WHO, 1, (1, 0)),
     (codes.CANCEL_GRANT, Q, G, CLIENT, 1),

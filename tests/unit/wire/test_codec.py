@@ -9,8 +9,11 @@ from typing import Any
 import pytest
 
 from gimmal.errors import LocalProtocolError, RemoteProtocolError
+from gimmal.store import keys as kv
+from gimmal.store.channels import PUBLISH
+from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.types import Command
-from gimmal.wire import checks, commands, limits
+from gimmal.wire import checks, limits
 from gimmal.wire.codec import VERSION, decode, encode, frames, integer_of, pack_integer, pack_value, unpack_value
 from gimmal.wire.messages import (
     FROM_CLIENTS,
@@ -42,20 +45,20 @@ from tests.unit.wire.malformed_frames import JUNK, check_flips, check_truncation
 CLUSTER = bytes(range(16))
 K, V = b"key", pack_value("v")
 COMMANDS: tuple[Command, ...] = (
-    (commands.GET, K),
-    (commands.GET_MANY, (K, b"l")),
-    (commands.EXISTS, K),
-    (commands.TTL, K),
-    (commands.SCAN, b"", 7, 9),
-    (commands.SET, K, V, 1_500, commands.NX, None),
-    (commands.SET, K, V, 0, 0, 300),
-    (commands.SET_MANY, (K, V, b"l", V), 0),
-    (commands.DELETE, K, None),
-    (commands.DELETE_MANY, (K, b"l")),
-    (commands.SET_TTL, K, 60_000, None),
-    (commands.PERSIST, K),
-    (commands.INCR, K, -(2**63), 0, 0),
-    (commands.PUBLISH, K, (V, V)),
+    (kv.GET, K),
+    (kv.GET_MANY, (K, b"l")),
+    (kv.EXISTS, K),
+    (kv.TTL, K),
+    (kv.SCAN, b"", 7, 9),
+    (kv.SET, K, V, 1_500, kv.NX, None),
+    (kv.SET, K, V, 0, 0, 300),
+    (kv.SET_MANY, (K, V, b"l", V), 0),
+    (kv.DELETE, K, None),
+    (kv.DELETE_MANY, (K, b"l")),
+    (kv.SET_TTL, K, 60_000, None),
+    (kv.PERSIST, K),
+    (kv.INCR, K, -(2**63), 0, 0),
+    (PUBLISH, K, (V, V)),
 )
 OPERATIONS = tuple((number, 5, 1, 0, 0, command) for number, command in enumerate(COMMANDS, start=1))
 GOLDEN: dict[str, tuple[Message, str]] = {
@@ -236,7 +239,7 @@ def request_of(command: Any) -> bytes:
     return request_with(((1, 0, 0, 0, 0, command),))
 
 
-SET, GET = commands.SET, commands.GET
+SET, GET = kv.SET, kv.GET
 LONG_KEY = b"k" * (limits.KEY_BYTES_MAX + 1)
 
 
@@ -246,32 +249,32 @@ LONG_KEY = b"k" * (limits.KEY_BYTES_MAX + 1)
         None, (), 7, b"", b"\x01\x02", "get", {}, (None,), (GET,), (GET, K, K), (0, K), (99, K), (-1, K),
         ("1", K),
         ((), K), ({}, K), (1.5, K), (float("nan"), K), (GET, "key"), (GET, 5), (GET, None), (GET, (K,)),
-        (GET, b""), (GET, LONG_KEY), (commands.DELETE, LONG_KEY, None), (commands.TTL, b""),
-        (commands.PERSIST, b""),
-        (commands.EXPIRE, K, 1), (commands.EVICT, K, 1),
-        (commands.GET_MANY, ()), (commands.GET_MANY, K), (commands.GET_MANY, (K, "l")),
-        (commands.GET_MANY, {}),
-        (commands.DELETE_MANY, (K, b"")), (commands.DELETE_MANY, (LONG_KEY,)),
-        (commands.GET_MANY, (K,) * (limits.OPERATIONS_MAX + 1)),
-        (commands.SCAN, LONG_KEY, 0, 0), (commands.SCAN, "", 0, 0), (commands.SCAN, b"", -1, 0),
-        (commands.SCAN, b"", 0, 2**63), (commands.SCAN, b"", 0.0, 0), (commands.SCAN, b"", 0, False),
+        (GET, b""), (GET, LONG_KEY), (kv.DELETE, LONG_KEY, None), (kv.TTL, b""),
+        (kv.PERSIST, b""),
+        (kv.EXPIRE, K, 1), (kv.EVICT, K, 1),
+        (kv.GET_MANY, ()), (kv.GET_MANY, K), (kv.GET_MANY, (K, "l")),
+        (kv.GET_MANY, {}),
+        (kv.DELETE_MANY, (K, b"")), (kv.DELETE_MANY, (LONG_KEY,)),
+        (kv.GET_MANY, (K,) * (limits.OPERATIONS_MAX + 1)),
+        (kv.SCAN, LONG_KEY, 0, 0), (kv.SCAN, "", 0, 0), (kv.SCAN, b"", -1, 0),
+        (kv.SCAN, b"", 0, 2**63), (kv.SCAN, b"", 0.0, 0), (kv.SCAN, b"", 0, False),
         (SET, b"", V, 0, 0, None), (SET, LONG_KEY, V, 0, 0, None), (SET, K, b"", 0, 0, None),
         (SET, K, "v", 0, 0, None), (SET, K, 5, 0, 0, None), (SET, K, None, 0, 0, None),
         (SET, K, V, -1, 0, None), (SET, K, V, limits.TTL_MS_MAX + 1, 0, None), (SET, K, V, 1.5, 0, None),
         (SET, K, V, True, 0, None), (SET, K, V, float("nan"), 0, None), (SET, K, V, None, 0, None),
         (SET, K, V, 0, 16, None), (SET, K, V, 0, -1, None), (SET, K, V, 0, True, None), (SET, K, V, 0, 0, -1),
         (SET, K, V, 0, 0, 1.0), (SET, K, V, 0, 0, False), (SET, K, V, 0, 0, 2**63), (SET, K, V, 0, 0),
-        (commands.SET_MANY, (), 0), (commands.SET_MANY, (K,), 0), (commands.SET_MANY, (K, V, K), 0),
-        (commands.SET_MANY, (K, V), -1), (commands.SET_MANY, (K, V), None), (commands.SET_MANY, (K, b""), 0),
-        (commands.SET_MANY, (b"", V), 0), (commands.SET_MANY, ("k", V), 0), (commands.SET_MANY, (K, "v"), 0),
-        (commands.SET_MANY, (K, V) * (limits.OPERATIONS_MAX + 1), 0),
-        (commands.SET_TTL, K, 0, None), (commands.SET_TTL, K, -1, None), (commands.SET_TTL, K, True, None),
-        (commands.SET_TTL, K, limits.TTL_MS_MAX + 1, None), (commands.SET_TTL, b"", 1, None),
-        (commands.INCR, K, 2**63, 0, 0), (commands.INCR, K, 1.0, 0, 0),
-        (commands.INCR, K, True, 0, 0), (commands.INCR, K, None, 0, 0), (commands.INCR, K, "1", 0, 0),
-        (commands.INCR, b"", 1, 0, 0), (commands.INCR, K, 1, -1, 0), (commands.INCR, K, 1, 0, commands.NX),
-        (commands.DELETE, K, -1), (commands.DELETE, K, True), (commands.SET_TTL, K, 5, -1),
-        (commands.DELETE_FOUND, (K,), -1, 0), (commands.DELETE_PREFIX, LONG_KEY, 0, 0),
+        (kv.SET_MANY, (), 0), (kv.SET_MANY, (K,), 0), (kv.SET_MANY, (K, V, K), 0),
+        (kv.SET_MANY, (K, V), -1), (kv.SET_MANY, (K, V), None), (kv.SET_MANY, (K, b""), 0),
+        (kv.SET_MANY, (b"", V), 0), (kv.SET_MANY, ("k", V), 0), (kv.SET_MANY, (K, "v"), 0),
+        (kv.SET_MANY, (K, V) * (limits.OPERATIONS_MAX + 1), 0),
+        (kv.SET_TTL, K, 0, None), (kv.SET_TTL, K, -1, None), (kv.SET_TTL, K, True, None),
+        (kv.SET_TTL, K, limits.TTL_MS_MAX + 1, None), (kv.SET_TTL, b"", 1, None),
+        (kv.INCR, K, 2**63, 0, 0), (kv.INCR, K, 1.0, 0, 0),
+        (kv.INCR, K, True, 0, 0), (kv.INCR, K, None, 0, 0), (kv.INCR, K, "1", 0, 0),
+        (kv.INCR, b"", 1, 0, 0), (kv.INCR, K, 1, -1, 0), (kv.INCR, K, 1, 0, kv.NX),
+        (kv.DELETE, K, -1), (kv.DELETE, K, True), (kv.SET_TTL, K, 5, -1),
+        (kv.DELETE_FOUND, (K,), -1, 0), (kv.DELETE_PREFIX, LONG_KEY, 0, 0),
     ],
     ids=lambda command: repr(command)[:40],
 )  # fmt: skip
@@ -280,7 +283,7 @@ def test_a_bad_command_is_refused(command: Any) -> None:
 
 
 def test_a_command_is_an_array_and_not_a_string_of_bytes() -> None:
-    command = commands.SKIP_NUMBERS, 100
+    command = SKIP_NUMBERS, 100
     assert checks.are_operations(((1, 0, 0, 0, 0, command),))
     assert not checks.are_operations(((1, 0, 0, 0, 0, bytes(command)),))
     assert checks.are_sections(((0, 1, 0, 0, 0, ((1, 0, 0, 0, 0, command),)),))
@@ -430,20 +433,20 @@ def test_the_largest_key_and_value_are_accepted() -> None:
     assert message.operations[0][5] == command
     assert list(frames(message)) == [(message, frame)]  # one large value is one frame
     refusal_of(request_of((SET, K, value + b"\0", 0, 0, None)))
-    refusal_of(request_of((commands.SET_MANY, (K, value + b"\0"), 0)))
+    refusal_of(request_of((kv.SET_MANY, (K, value + b"\0"), 0)))
 
 
 def test_the_number_of_operations_is_limited() -> None:
     operation = (1, 0, 0, 0, 0, (GET, b"k"))
     assert isinstance(decode(request_with((operation,) * limits.OPERATIONS_MAX)), Request)
     refusal_of(request_with((operation,) * (limits.OPERATIONS_MAX + 1)))
-    many = (commands.SET_MANY, (b"k", b"v") * limits.OPERATIONS_MAX, 0)
+    many = (kv.SET_MANY, (b"k", b"v") * limits.OPERATIONS_MAX, 0)
     assert isinstance(decode(request_of(many)), Request)
 
 
 def test_a_message_that_is_too_long_and_cannot_be_split_is_not_sent() -> None:
     half = bytes(limits.VALUE_BYTES_MAX)
-    request = Request(b"", 0, 0, 0, 0, 0, ((1, 0, 0, 0, 0, (commands.SET_MANY, (K, half, b"l", half), 0)),))
+    request = Request(b"", 0, 0, 0, 0, 0, ((1, 0, 0, 0, 0, (kv.SET_MANY, (K, half, b"l", half), 0)),))
     with pytest.raises(LocalProtocolError, match="cannot be split"):
         list(frames(request))
 

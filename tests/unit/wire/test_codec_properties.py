@@ -9,9 +9,15 @@ from hypothesis import strategies as st
 from hypothesis.strategies import SearchStrategy
 
 from gimmal.errors import RemoteProtocolError
+from gimmal.store import keys as kv
+from gimmal.store.channels import PUBLISH
+from gimmal.store.engine import READ_STATE
+from gimmal.store.numbers import SKIP_NUMBERS
+from gimmal.store.queues import commands as queue
+from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_QUEUE
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command
 from gimmal.wire import commands, limits
-from gimmal.wire import queue_commands as queue
 from gimmal.wire.codec import (
     VERSION,
     decode,
@@ -49,41 +55,37 @@ MANY_PAIRS = st.lists(st.tuples(KEYS, VALUES), min_size=1, max_size=5).map(
 )
 
 SHAPES: dict[int, SearchStrategy[Command]] = {
-    commands.GET: st.tuples(st.just(commands.GET), KEYS),
-    commands.GET_MANY: st.tuples(st.just(commands.GET_MANY), MANY_KEYS),
-    commands.EXISTS: st.tuples(st.just(commands.EXISTS), KEYS),
-    commands.TTL: st.tuples(st.just(commands.TTL), KEYS),
+    kv.GET: st.tuples(st.just(kv.GET), KEYS),
+    kv.GET_MANY: st.tuples(st.just(kv.GET_MANY), MANY_KEYS),
+    kv.EXISTS: st.tuples(st.just(kv.EXISTS), KEYS),
+    kv.TTL: st.tuples(st.just(kv.TTL), KEYS),
     **{
         code: st.tuples(st.just(code), st.binary(max_size=20), NATURALS, NATURALS)
-        for code in (commands.SCAN, commands.COUNT, commands.DELETE_PREFIX)
+        for code in (kv.SCAN, kv.COUNT, kv.DELETE_PREFIX)
     },
-    commands.SET: st.tuples(
-        st.just(commands.SET), KEYS, VALUES, TTLS, st.integers(0, 15), st.one_of(st.none(), NATURALS)
-    ),
-    commands.SET_MANY: st.tuples(st.just(commands.SET_MANY), MANY_PAIRS, TTLS),
-    commands.DELETE: st.tuples(st.just(commands.DELETE), KEYS, st.none() | NATURALS),
-    commands.DELETE_MANY: st.tuples(st.just(commands.DELETE_MANY), MANY_KEYS),
-    commands.SET_TTL: st.tuples(
-        st.just(commands.SET_TTL), KEYS, st.integers(1, limits.TTL_MS_MAX), st.none() | NATURALS
-    ),
-    commands.PERSIST: st.tuples(st.just(commands.PERSIST), KEYS),
-    commands.OPEN_SESSION: st.tuples(st.just(commands.OPEN_SESSION)),
-    commands.INCR: st.tuples(
-        st.just(commands.INCR),
+    kv.SET: st.tuples(st.just(kv.SET), KEYS, VALUES, TTLS, st.integers(0, 15), st.one_of(st.none(), NATURALS)),
+    kv.SET_MANY: st.tuples(st.just(kv.SET_MANY), MANY_PAIRS, TTLS),
+    kv.DELETE: st.tuples(st.just(kv.DELETE), KEYS, st.none() | NATURALS),
+    kv.DELETE_MANY: st.tuples(st.just(kv.DELETE_MANY), MANY_KEYS),
+    kv.SET_TTL: st.tuples(st.just(kv.SET_TTL), KEYS, st.integers(1, limits.TTL_MS_MAX), st.none() | NATURALS),
+    kv.PERSIST: st.tuples(st.just(kv.PERSIST), KEYS),
+    OPEN_SESSION: st.tuples(st.just(OPEN_SESSION)),
+    kv.INCR: st.tuples(
+        st.just(kv.INCR),
         KEYS,
         st.integers(limits.INTEGER_MIN, limits.INTEGER_MAX),
         TTLS,
-        st.sampled_from([0, commands.XX]),
+        st.sampled_from([0, kv.XX]),
     ),
-    commands.READ_STATE: st.tuples(st.just(commands.READ_STATE), st.integers(1, limits.INTEGER_MAX), NATURALS),
-    commands.LOAD: st.tuples(
-        st.just(commands.LOAD),
+    READ_STATE: st.tuples(st.just(READ_STATE), st.integers(1, limits.INTEGER_MAX), NATURALS),
+    kv.LOAD: st.tuples(
+        st.just(kv.LOAD),
         st.lists(st.tuples(KEYS, VALUES.map(bytes(8).__add__), NATURALS), min_size=1, max_size=4).map(
             lambda rows: tuple(part for row in rows for part in row)
         ),
     ),
-    commands.SKIP_NUMBERS: st.tuples(st.just(commands.SKIP_NUMBERS), st.integers(0, limits.SKIPPED_NUMBER_MAX)),
-    commands.PUBLISH: st.tuples(st.just(commands.PUBLISH), KEYS, st.lists(VALUES, min_size=1, max_size=4).map(tuple)),
+    SKIP_NUMBERS: st.tuples(st.just(SKIP_NUMBERS), st.integers(0, limits.SKIPPED_NUMBER_MAX)),
+    PUBLISH: st.tuples(st.just(PUBLISH), KEYS, st.lists(VALUES, min_size=1, max_size=4).map(tuple)),
 }
 
 POSITIVE = st.integers(1, limits.INTEGER_MAX)
@@ -120,20 +122,20 @@ SHAPES |= {
         st.tuples(TTLS, TTLS, st.integers(0, limits.PRIORITY_MAX)),
         st.lists(st.tuples(VALUES, st.binary(max_size=9), st.binary(max_size=9)), min_size=1, max_size=4).map(tuple),
     ),
-    queue.LOAD_QUEUE: st.tuples(
-        st.just(queue.LOAD_QUEUE),
+    LOAD_QUEUE: st.tuples(
+        st.just(LOAD_QUEUE),
         KEYS,
         st.tuples(*[st.integers(1, limits.SHARDS_MAX)] * 9),
         NATURALS,
         st.lists(KEYS, unique=True, max_size=3).map(lambda names: tuple((name, True, (0, 5, 0)) for name in names)),
     ),
-    queue.LOAD_MESSAGES: st.tuples(
-        st.just(queue.LOAD_MESSAGES),
+    LOAD_MESSAGES: st.tuples(
+        st.just(LOAD_MESSAGES),
         KEYS,
         st.just((b"default", b"g")),
         st.lists(st.sampled_from(LOADED), min_size=1, max_size=4).map(tuple),
     ),
-    queue.LOAD_DEDUP_IDS: st.tuples(st.just(queue.LOAD_DEDUP_IDS), KEYS, st.tuples(KEYS, POSITIVE, NATURALS)),
+    LOAD_DEDUP_IDS: st.tuples(st.just(LOAD_DEDUP_IDS), KEYS, st.tuples(KEYS, POSITIVE, NATURALS)),
     queue.CANCEL_MESSAGE: st.tuples(st.just(queue.CANCEL_MESSAGE), KEYS, POSITIVE),
     queue.ACK: st.tuples(st.just(queue.ACK), KEYS, KEYS, CLIENTS, DELIVERIES),
     queue.NACK: st.tuples(
@@ -250,28 +252,28 @@ def check_command(command: Command) -> None:
     code, *arguments = command
     assert code in SHAPES, "not for clients"
     assert all(0 < len(key) <= limits.KEY_BYTES_MAX for key in commands.keys_of(command))
-    if code == commands.SET:
+    if code == kv.SET:
         _, value, ttl_ms, flags, if_version = arguments
         assert 0 < len(value) <= limits.VALUE_BYTES_MAX
         assert type(ttl_ms) is type(flags) is int
         assert ttl_ms >= 0
         assert flags in range(16)
         assert if_version is None or (type(if_version) is int and if_version >= 0)
-    elif code == commands.SET_MANY:
+    elif code == kv.SET_MANY:
         assert len(arguments[0]) % 2 == 0
         assert type(arguments[1]) is int
         assert arguments[1] >= 0
-    elif code == commands.SET_TTL:
+    elif code == kv.SET_TTL:
         assert type(arguments[1]) is int
         assert arguments[1] > 0
-    elif code == commands.INCR:
+    elif code == kv.INCR:
         assert type(arguments[1]) is int
         assert -(2**63) <= arguments[1] < 2**63
-    elif code in (commands.SCAN, commands.COUNT, commands.DELETE_PREFIX):
+    elif code in (kv.SCAN, kv.COUNT, kv.DELETE_PREFIX):
         assert all(type(number) is int and number >= 0 for number in arguments[1:])
-    elif code in queue.SETTLING:
+    elif code in (queue.ACK, queue.NACK, queue.RELEASE, queue.EXTEND):
         assert all(0 < part < 2**63 for delivery in arguments[3] for part in delivery)
-    elif code == commands.PUBLISH:
+    elif code == PUBLISH:
         assert all(0 < len(payload) <= limits.VALUE_BYTES_MAX for payload in arguments[1])
     elif code == queue.PRODUCE:
         assert all(payload for payload, _, _ in arguments[2])
@@ -289,11 +291,6 @@ def decode_or_refuse(frame: bytes) -> None:
     check_well_formed(message)
 
 
-def test_every_code_of_a_client_has_a_shape_here() -> None:
-    assert set(SHAPES) == set(commands.IS_WELL_FORMED)
-    assert set(commands.NAMES) == {*SHAPES, *(code for code in commands.NAMES if code >= commands.FIRST_OWN)}
-
-
 @given(ANY_MESSAGE)
 def test_what_is_encoded_is_decoded(message: Message) -> None:
     received = decode(encode(message))
@@ -308,7 +305,7 @@ def test_what_is_encoded_is_decoded(message: Message) -> None:
 def test_every_command_survives(data: st.DataObject) -> None:
     for shape in SHAPES.values():
         command = data.draw(shape)
-        assert commands.IS_WELL_FORMED[command[0]](command)
+        assert commands.is_request(command)
         request = Request(b"", 0, 0, 0, 0, 0, ((1, 0, 0, 0, 0, command),))
         assert decode(encode(request)) == request
 
@@ -361,7 +358,7 @@ BIG_VALUES = st.one_of(
 @given(st.lists(BIG_VALUES, max_size=12))
 def test_a_request_is_cut_without_loss(values: list[bytes]) -> None:
     operations = tuple(
-        (number, 0, 1, 0, 0, (commands.SET, b"k", value, 0, 0, None)) for number, value in enumerate(values, start=1)
+        (number, 0, 1, 0, 0, (kv.SET, b"k", value, 0, 0, None)) for number, value in enumerate(values, start=1)
     )
     whole = Request(bytes(16), 1, 2, 3, 4, 5, operations)
     sent: list[Any] = []

@@ -1,46 +1,53 @@
-"""The codes of commands: reads, keys of a command, and commands that clients may not send.
+"""The table of commands: codes, and what is derived from the shapes of a row."""
 
-Those of queues have tests of their own (`test_queue_commands.py`).
-"""
+from random import Random
 
 import pytest
 
+from gimmal.store import keys as kv
+from gimmal.store.channels import PUBLISH
+from gimmal.store.engine import READ_STATE
+from gimmal.store.numbers import NOOP, SKIP_NUMBERS
+from gimmal.store.queues.commands import Outcome
+from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Command
-from gimmal.wire import commands, limits, queue_commands
+from gimmal.wire import commands, limits
+from gimmal.wire.schema import Many, Maybe, Row
+from tests.examples import command_of, entry_of, name_of, specs, spoiled
 
 K, L = b"k", b"l"
 RECORD = bytes(8) + b"v"
 KEYS_OF: tuple[tuple[Command, tuple[bytes, ...]], ...] = (
-    ((commands.GET, K), (K,)),
-    ((commands.GET_MANY, (K, L)), (K, L)),
-    ((commands.EXISTS, K), (K,)),
-    ((commands.TTL, K), (K,)),
-    ((commands.SCAN, b"prefix", 0, 0), ()),
-    ((commands.COUNT, b"prefix", 0, 0), ()),
-    ((commands.READ_STATE, 7, 0), ()),
-    ((commands.PUBLISH, K, (L,)), (K,)),
-    ((commands.SET, K, L, 0, 0, None), (K,)),
-    ((commands.SET_MANY, (K, b"v", L, b"w"), 0), (K, L)),
-    ((commands.DELETE, K, None), (K,)),
-    ((commands.DELETE_MANY, (L, K)), (L, K)),
-    ((commands.SET_TTL, K, 5, None), (K,)),
-    ((commands.PERSIST, K), (K,)),
-    ((commands.INCR, K, 5, 0, 0), (K,)),
-    ((commands.DELETE_PREFIX, b"prefix", 0, 0), ()),
-    ((commands.LOAD, (K, RECORD, 0, L, RECORD, 5)), (K, L)),
-    ((commands.SKIP_NUMBERS, 5), ()),
-    ((commands.OPEN_SESSION,), ()),
-    ((commands.EXPIRE, K, 5), (K,)),
-    ((commands.EVICT, K, 5), (K,)),
-    ((commands.NOOP,), ()),
-    ((commands.CLOSE_SESSION, 7, 5), ()),
-    ((commands.DELETE_FOUND, (K, L), -1, 0), (K, L)),
+    ((kv.GET, K), (K,)),
+    ((kv.GET_MANY, (K, L)), (K, L)),
+    ((kv.EXISTS, K), (K,)),
+    ((kv.TTL, K), (K,)),
+    ((kv.SCAN, b"prefix", 0, 0), ()),
+    ((kv.COUNT, b"prefix", 0, 0), ()),
+    ((READ_STATE, 7, 0), ()),
+    ((PUBLISH, K, (L,)), (K,)),
+    ((kv.SET, K, L, 0, 0, None), (K,)),
+    ((kv.SET_MANY, (K, b"v", L, b"w"), 0), (K, L)),
+    ((kv.DELETE, K, None), (K,)),
+    ((kv.DELETE_MANY, (L, K)), (L, K)),
+    ((kv.SET_TTL, K, 5, None), (K,)),
+    ((kv.PERSIST, K), (K,)),
+    ((kv.INCR, K, 5, 0, 0), (K,)),
+    ((kv.DELETE_PREFIX, b"prefix", 0, 0), ()),
+    ((kv.LOAD, (K, RECORD, 0, L, RECORD, 5)), (K, L)),
+    ((SKIP_NUMBERS, 5), ()),
+    ((OPEN_SESSION,), ()),
+    ((kv.EXPIRE, K, 5), (K,)),
+    ((kv.EVICT, K, 5), (K,)),
+    ((NOOP,), ()),
+    ((CLOSE_SESSION, 7, 5), ()),
+    ((kv.DELETE_FOUND, (K, L), -1, 0), (K, L)),
 )
 
 
 def test_codes_are_part_of_the_protocol() -> None:
-    """They are part of messages and logs: new ones are appended, and existing ones never change."""
-    assert {name: code for code, name in commands.NAMES.items() if code not in queue_commands.CODES} == {
+    """They are in messages and logs: rows may be added, and existing ones never change."""
+    known = {
         "get": 1,
         "get_many": 2,
         "exists": 3,
@@ -65,8 +72,43 @@ def test_codes_are_part_of_the_protocol() -> None:
         "no-op": 66,
         "close session (timer)": 67,
         "delete_prefix (leader)": 80,
+        "queue stats": 6,
+        "dead letters": 7,
+        "describe queue": 8,
+        "consume": 9,
+        "cancel consume": 10,
+        "list queues": 12,
+        "declare": 40,
+        "produce": 41,
+        "ack": 42,
+        "nack": 43,
+        "release": 44,
+        "extend": 45,
+        "redrive": 46,
+        "purge dead letters": 47,
+        "create group": 48,
+        "delete group": 49,
+        "update queue": 50,
+        "delete queue": 51,
+        "purge": 52,
+        "load queue": 53,
+        "load messages": 54,
+        "load dedup ids": 55,
+        "cancel": 56,
+        "grant (leader)": 68,
+        "cancel grant (leader)": 69,
+        "lease expired (timer)": 70,
+        "consumer lost (timer)": 71,
+        "delete idle queue (timer)": 72,
+        "messages expired (timer)": 76,
     }
-    assert (commands.NX, commands.XX, commands.KEEP_TTL, commands.VERSION) == (1, 2, 4, 8)
+    assert known.items() <= {spec.name: spec.code for spec in specs()}.items()
+    assert (kv.NX, kv.XX, kv.KEEP_TTL, kv.VERSION) == (1, 2, 4, 8)
+    assert [(outcome.name, int(outcome)) for outcome in Outcome] == [("DONE", 0), ("STALE", 1)]
+
+
+def test_no_name_is_used_twice() -> None:
+    assert len({spec.name for spec in specs()}) == len(commands.COMMANDS)
 
 
 @pytest.mark.parametrize(("command", "keys"), KEYS_OF)
@@ -74,56 +116,42 @@ def test_keys_of(command: Command, keys: tuple[bytes, ...]) -> None:
     assert commands.keys_of(command) == keys
 
 
-def test_the_examples_contain_each_command() -> None:
-    assert [command[0] for command, _ in KEYS_OF] == [
-        code for code in commands.NAMES if code not in queue_commands.CODES
-    ]
+@pytest.mark.parametrize("spec", specs(), ids=name_of)
+def test_a_command_with_one_spoiled_place_is_refused(spec: commands.Spec) -> None:
+    for seed in range(3):
+        code, *arguments = command = command_of(spec, Random(seed))
+        assert commands.is_request(command) is not spec.is_internal
+        assert not spec.accepts((*command, 0))
+        assert not arguments or not spec.accepts(command[:-1])
+        for index, shape in enumerate(spec.shapes):
+            for other in spoiled(shape, arguments[index]):
+                changed = (code, *arguments[:index], other, *arguments[index + 1 :])
+                assert not spec.accepts(changed), repr(changed)[:200]
 
 
-def test_no_code_is_used_twice() -> None:
-    assert len(set(commands.NAMES.values())) == len(commands.NAMES)
-    assert commands.NAMES.keys() == (commands.IS_WELL_FORMED | commands.MAY_BE_LOGGED).keys()
+@pytest.mark.parametrize("spec", specs(), ids=name_of)
+def test_a_log_has_only_commands_with_a_handler(spec: commands.Spec) -> None:
+    is_logged = (spec.is_write or spec.is_internal) and spec.code != kv.DELETE_PREFIX
+    assert commands.is_entry(entry_of(spec)) is is_logged
 
 
-def test_the_commands_with_one_key_are_listed() -> None:
-    """A node looks only at the second element of these, and it has to be the key."""
-    for command, keys in KEYS_OF:
-        if command[0] in commands.ONE_KEY:
-            assert (command[1],) == keys
-        else:
-            assert command[0] not in commands.IS_WELL_FORMED or keys == () or type(command[1]) is tuple
+def test_only_the_leader_chooses_the_id_of_a_session() -> None:
+    assert not commands.is_request((OPEN_SESSION, 7))
+    assert not commands.is_entry((OPEN_SESSION,))
 
 
-def test_clients_may_not_send_commands_of_the_leader() -> None:
-    own = {commands.EXPIRE, commands.EVICT, commands.NOOP, commands.CLOSE_SESSION, commands.DELETE_FOUND}
-    assert set(commands.MAY_BE_LOGGED) - set(commands.IS_WELL_FORMED) == own | queue_commands.OWN
-    reads = {code for code in commands.IS_WELL_FORMED if code < commands.FIRST_WRITE}
-    assert set(commands.IS_WELL_FORMED) - set(commands.MAY_BE_LOGGED) == reads | {commands.DELETE_PREFIX}
-
-
-def test_every_example_is_well_formed_and_its_bounds_hold() -> None:
-    for command, _ in KEYS_OF:
-        code = command[0]
-        is_well_formed = (commands.MAY_BE_LOGGED | commands.IS_WELL_FORMED)[code]
-        assert is_well_formed(command)
-        if code in commands.ONE_KEY:
-            most = limits.CHANNEL_BYTES_MAX if code == commands.PUBLISH else limits.KEY_BYTES_MAX
-            assert is_well_formed((code, b"k" * most, *command[2:]))
-            for key in (b"", b"k" * (most + 1), "k", None, 5, (K,), bytearray(K)):
-                assert not is_well_formed((code, key, *command[2:])), key
-        if len(command) == 1:
-            assert not is_well_formed((*command, 0))
-            continue
-        with pytest.raises(ValueError, match="unpack"):
-            is_well_formed((*command, 0))
-        with pytest.raises(ValueError, match="unpack"):
-            is_well_formed(command[:-1])
+def test_a_row_cannot_reuse_a_code_or_hide_a_key_from_the_rights() -> None:
+    with pytest.raises(AssertionError, match="code of another command"):
+        kv.PART.on_leader(kv.GET, "again", right="read")
+    for hidden in (Row(commands.KEY), Maybe(commands.KEY), Many(Row(commands.KEY), high=1)):
+        with pytest.raises(AssertionError, match="neither an argument nor"):
+            kv.PART.on_leader(commands.CODES - 1, "hidden", hidden, right="read")
 
 
 def test_loaded_keys_are_limited() -> None:
     row = K, RECORD, 5
     longest = b"k" * limits.KEY_BYTES_MAX
-    assert commands.MAY_BE_LOGGED[commands.LOAD]((commands.LOAD, (longest, RECORD, 0) * limits.LOAD_MAX))
+    assert commands.is_entry((kv.LOAD, (longest, RECORD, 0) * limits.LOAD_MAX))
     for rows in (
         (),
         row * (limits.LOAD_MAX + 1),
@@ -136,10 +164,10 @@ def test_loaded_keys_are_limited() -> None:
         (K, RECORD, None),
         [*row],
     ):
-        assert not commands.MAY_BE_LOGGED[commands.LOAD]((commands.LOAD, rows)), rows[:3]
+        assert not commands.is_entry((kv.LOAD, rows)), rows[:3]
 
 
 @pytest.mark.parametrize("session", [0, -1, True, None, b"7", 2**63])
 def test_closing_an_impossible_session_is_malformed(session: object) -> None:
-    assert not commands.MAY_BE_LOGGED[commands.CLOSE_SESSION]((commands.CLOSE_SESSION, session, 5))
-    assert commands.MAY_BE_LOGGED[commands.CLOSE_SESSION]((commands.CLOSE_SESSION, 7, 0))
+    assert not commands.is_entry((CLOSE_SESSION, session, 5))
+    assert commands.is_entry((CLOSE_SESSION, 7, 0))

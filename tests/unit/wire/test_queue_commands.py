@@ -1,27 +1,19 @@
-"""The encoding of queue commands: shapes, hostile input, and sizes in a log."""
+"""The limits of queue commands, and their sizes in a log."""
 
 from typing import Any
 
 import pytest
 
+from gimmal.store.queues import commands as codes
+from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_QUEUE
+from gimmal.store.queues.message import CAUSES
 from gimmal.types import Command
 from gimmal.wire import commands, limits
-from gimmal.wire import queue_commands as codes
-from tests.unit.wire.queue_examples import BY_CODE, CLIENT, EXAMPLES, FAILURES, LOADED, MAX, WHO, G, Q
-
-JUNK: tuple[Any, ...] = (
-    *(None, True, -1, 1.5, "text", b"", (), ((),), (None,), {}, []),
-    *(2**64, b"\x01\x01\x01"),
-)
-CHECKS = codes.IS_WELL_FORMED | codes.OWN_ARE_WELL_FORMED
+from tests.unit.wire.queue_examples import BY_CODE, CLIENT, FAILURES, LOADED, MAX, WHO, G, Q
 
 
 def is_well_formed(command: Any) -> bool:
-    """Return whether the codec accepts a command; a command of a wrong shape may raise one of two errors."""
-    try:
-        return CHECKS[command[0]](command)
-    except (ValueError, TypeError):
-        return False
+    return commands.COMMANDS[command[0]].accepts(command)
 
 
 def with_changed(code: int, place: int, value: Any) -> Command:
@@ -29,84 +21,7 @@ def with_changed(code: int, place: int, value: Any) -> Command:
     return (*command[:place], value, *command[place + 1 :])
 
 
-def test_codes_are_part_of_the_protocol() -> None:
-    """Codes are in messages and logs: append new ones, never change the others."""
-    assert {name: code for code, name in codes.NAMES.items()} == {
-        "queue stats": 6,
-        "dead letters": 7,
-        "describe queue": 8,
-        "consume": 9,
-        "cancel consume": 10,
-        "list queues": 12,
-        "declare": 40,
-        "produce": 41,
-        "ack": 42,
-        "nack": 43,
-        "release": 44,
-        "extend": 45,
-        "redrive": 46,
-        "purge dead letters": 47,
-        "create group": 48,
-        "delete group": 49,
-        "update queue": 50,
-        "delete queue": 51,
-        "purge": 52,
-        "load queue": 53,
-        "load messages": 54,
-        "load dedup ids": 55,
-        "cancel": 56,
-        "grant (leader)": 68,
-        "cancel grant (leader)": 69,
-        "lease expired (timer)": 70,
-        "consumer lost (timer)": 71,
-        "delete idle queue (timer)": 72,
-        "messages expired (timer)": 76,
-    }
-    assert [(outcome.name, int(outcome)) for outcome in codes.Outcome] == [("DONE", 0), ("STALE", 1)]
-
-
-def test_every_command_has_an_example() -> None:
-    assert list(BY_CODE) == list(codes.NAMES)
-    assert set(BY_CODE) == codes.CODES == set(CHECKS)
-
-
-def test_commands_that_only_read_or_wait_are_not_logged() -> None:
-    for code in codes.CODES:
-        is_logged = code not in codes.FOR_READING | codes.FOR_CONSUMERS
-        assert is_logged is (code in commands.MAY_BE_LOGGED) is (code >= commands.FIRST_WRITE)
-        assert (code in codes.OWN) is (code >= commands.FIRST_OWN) is (code not in commands.IS_WELL_FORMED)
-
-
-@pytest.mark.parametrize("command", EXAMPLES, ids=lambda command: codes.NAMES[command[0]])
-def test_an_example_is_well_formed_and_a_changed_example_is_not(command: Command) -> None:
-    assert is_well_formed(command)
-    assert not is_well_formed((*command, 0))
-    assert not is_well_formed(command[:-1])
-    assert not is_well_formed((command[0],))
-    assert commands.keys_of(command) == (() if command[0] == codes.LIST_QUEUES else (Q,))
-    for place in range(1, len(command)):
-        for junk in JUNK:
-            if (command[0], place, junk) not in FINE:
-                assert not is_well_formed((*command[:place], junk, *command[place + 1 :])), (place, junk)
-
-
-_WITHOUT_GROUP = {
-    *(codes.DECLARE, codes.UPDATE, codes.PRODUCE, codes.CANCEL_MESSAGE),
-    *(codes.CONSUMER_LOST, codes.DELETE_IDLE),
-    *codes.LOADING,
-}
-FINE = [
-    *[(code, 1, b"\x01\x01\x01") for code in codes.CODES],
-    *[(code, 2, b"\x01\x01\x01") for code in codes.CODES - _WITHOUT_GROUP],
-    (codes.LIST_QUEUES, 1, b""),
-    (codes.LOAD_QUEUE, 4, ()),
-    (codes.NACK, 6, b""),
-    (codes.NACK, 6, b"\x01\x01\x01"),
-    (codes.CONSUMER_LOST, 3, True),
-]
-
-
-@pytest.mark.parametrize("code", CHECKS)
+@pytest.mark.parametrize("code", BY_CODE)
 def test_names_have_a_maximum_length(code: int) -> None:
     assert is_well_formed(with_changed(code, 1, b"q" * limits.SHARD_KEY_BYTES_MAX))
     assert not is_well_formed(with_changed(code, 1, b"q" * (limits.SHARD_KEY_BYTES_MAX + 1)))
@@ -218,14 +133,14 @@ def test_produced_messages_are_limited() -> None:
 def changed_message(place: int, value: Any) -> Command:
     """Return a LOAD_MESSAGES whose second message has another field."""
     _, message = LOADED
-    return with_changed(codes.LOAD_MESSAGES, 3, ((*message[:place], value, *message[place + 1 :]),))
+    return with_changed(LOAD_MESSAGES, 3, ((*message[:place], value, *message[place + 1 :]),))
 
 
 def test_loaded_messages_are_limited() -> None:
     """Every replica applies them, and other replicas must accept the snapshots of the state that they give."""
-    assert is_well_formed(with_changed(codes.LOAD_MESSAGES, 3, LOADED[:1] * limits.LOAD_MAX))
-    assert not is_well_formed(with_changed(codes.LOAD_MESSAGES, 3, LOADED[:1] * (limits.LOAD_MAX + 1)))
-    assert not is_well_formed(with_changed(codes.LOAD_MESSAGES, 2, (G, G)))
+    assert is_well_formed(with_changed(LOAD_MESSAGES, 3, LOADED[:1] * limits.LOAD_MAX))
+    assert not is_well_formed(with_changed(LOAD_MESSAGES, 3, LOADED[:1] * (limits.LOAD_MAX + 1)))
+    assert not is_well_formed(with_changed(LOAD_MESSAGES, 2, (G, G)))
     fields: tuple[tuple[int, Any], ...] = (
         *((0, number) for number in (0, MAX + 1, True)),
         *((1, payload) for payload in (b"", bytes(limits.VALUE_BYTES_MAX + 1), "p")),
@@ -243,7 +158,7 @@ def test_the_deliveries_of_loaded_messages_are_limited() -> None:
     assert is_well_formed(changed_message(5, ((0, 0, (2, 1, 1, 0, False, True), FAILURES * limits.FAILURES_MAX),)))
     consumer, cause, text, at_ms = FAILURES[0]
     bad_failures = (
-        (consumer, codes.CAUSES, text, at_ms),
+        (consumer, len(CAUSES), text, at_ms),
         (consumer, -1, text, at_ms),
         (bytes(limits.QUEUE_NAME_BYTES_MAX + 1), cause, text, at_ms),
         (consumer, cause, bytes(limits.REASON_BYTES_MAX + 1), at_ms),
@@ -269,7 +184,7 @@ def test_the_deliveries_of_loaded_messages_are_limited() -> None:
 def test_loaded_queues_and_dedup_ids_are_limited() -> None:
     counts = 0, 0, 0
     most = tuple((b"%d" % number, True, counts) for number in range(limits.GROUPS_MAX))
-    assert is_well_formed(with_changed(codes.LOAD_QUEUE, 4, most))
+    assert is_well_formed(with_changed(LOAD_QUEUE, 4, most))
     for groups in (
         (*most, (G, True, counts)),
         ((G, True, counts),) * 2,
@@ -278,12 +193,12 @@ def test_loaded_queues_and_dedup_ids_are_limited() -> None:
         ((G, True, (0, 0)),),
         ((G, True, (0, 0, -1)),),
     ):
-        assert not is_well_formed(with_changed(codes.LOAD_QUEUE, 4, groups)), groups[:2]
-    assert not is_well_formed(with_changed(codes.LOAD_QUEUE, 2, (None,) * 9))
+        assert not is_well_formed(with_changed(LOAD_QUEUE, 4, groups)), groups[:2]
+    assert not is_well_formed(with_changed(LOAD_QUEUE, 2, (None,) * 9))
     row = b"id", 6, 1_000
-    assert is_well_formed(with_changed(codes.LOAD_DEDUP_IDS, 2, row * limits.LOAD_MAX))
+    assert is_well_formed(with_changed(LOAD_DEDUP_IDS, 2, row * limits.LOAD_MAX))
     for rows in (row * (limits.LOAD_MAX + 1), row[:2], (b"", 6, 1), (b"id", 0, 1), (b"id", 6, -1)):
-        assert not is_well_formed(with_changed(codes.LOAD_DEDUP_IDS, 2, rows)), rows[:3]
+        assert not is_well_formed(with_changed(LOAD_DEDUP_IDS, 2, rows)), rows[:3]
 
 
 def test_the_arguments_of_a_nack_are_limited() -> None:

@@ -4,12 +4,16 @@ from typing import Any
 
 import pytest
 
+from gimmal.store import keys as kv
+from gimmal.store import numbers
+from gimmal.store.engine import READ_STATE
+from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.peer_messages import FROM_NODES, Append, AppendAck, Histories, SnapshotChunk
+from tests.examples import entry_of, name_of, specs
 from tests.unit.wire.malformed_frames import refusal_of
-from tests.unit.wire.queue_examples import BY_CODE
 from tests.unit.wire.replication_entries import ENTRIES, HEADER, SET
 from tests.unit.wire.test_peer_codec import bad, passes, spoiled
 
@@ -18,7 +22,7 @@ ODD: tuple[Any, ...] = (-1, HUGE + 1, 1.0, True, None, "1", b"1", (1,))
 """Values that are no natural numbers."""
 
 SECTION = (3, 5, 41, 4, 40, ENTRIES)
-NOOP: Entry = (5, 0, 0, 0, 0, (commands.NOOP,))
+NOOP: Entry = (5, 0, 0, 0, 0, (numbers.NOOP,))
 
 
 def section_with(place: int, value: Any) -> tuple[Any, ...]:
@@ -34,28 +38,28 @@ def section_of(*entries: Any) -> tuple[Any, ...]:
 
 
 CLIENTS_ONLY = (
-    (commands.GET, b"k"),
-    (commands.GET_MANY, (b"k",)),
-    (commands.EXISTS, b"k"),
-    (commands.TTL, b"k"),
-    (commands.SCAN, b"", 0, 0),
-    (commands.COUNT, b"", 0, 0),
-    (commands.READ_STATE, 1, 0),
-    (commands.DELETE_PREFIX, b"", 0, 0),
+    (kv.GET, b"k"),
+    (kv.GET_MANY, (b"k",)),
+    (kv.EXISTS, b"k"),
+    (kv.TTL, b"k"),
+    (kv.SCAN, b"", 0, 0),
+    (kv.COUNT, b"", 0, 0),
+    (READ_STATE, 1, 0),
+    (kv.DELETE_PREFIX, b"", 0, 0),
 )
 BAD_COMMANDS: tuple[Any, ...] = (
     *CLIENTS_ONLY,
-    *((), (0,), (999,), (None,), ("SET",), (True,), None, 5, "B", b"B", bytes([commands.NOOP]), ((commands.NOOP,),)),
+    *((), (0,), (999,), (None,), ("SET",), (True,), None, 5, "B", b"B", bytes([numbers.NOOP]), ((numbers.NOOP,),)),
     *(
-        (commands.NOOP, 1),
-        (commands.OPEN_SESSION,),
-        (commands.OPEN_SESSION, 0),
-        (commands.SET,),
-        (commands.SET, b"k", b"\x01", 0, 0),
+        (numbers.NOOP, 1),
+        (OPEN_SESSION,),
+        (OPEN_SESSION, 0),
+        (kv.SET,),
+        (kv.SET, b"k", b"\x01", 0, 0),
     ),
-    *((commands.SET, b"", b"\x01", 0, 0, None), (commands.SET, b"k", b"", 0, 0, None)),
-    *((commands.EXPIRE, b"k"), (commands.EXPIRE, b"k", -1), (commands.EVICT, "k", 1), (commands.CLOSE_SESSION, 0, 1)),
-    (commands.SET, b"k", b"\x01", 0, 0, HUGE + 1),
+    *((kv.SET, b"", b"\x01", 0, 0, None), (kv.SET, b"k", b"", 0, 0, None)),
+    *((kv.EXPIRE, b"k"), (kv.EXPIRE, b"k", -1), (kv.EVICT, "k", 1), (CLOSE_SESSION, 0, 1)),
+    (kv.SET, b"k", b"\x01", 0, 0, HUGE + 1),
 )
 
 
@@ -120,25 +124,9 @@ def test_a_bad_field_is_refused(name: str, field: str, value: Any) -> None:
     assert "malformed" in refusal_of(spoiled(name, **{field: value}))
 
 
-@pytest.mark.parametrize("code", commands.MAY_BE_LOGGED)
-def test_each_command_of_a_log_can_be_encoded(code: int) -> None:
-    examples = {
-        commands.SET: (b"k", b"\x01", 0, 0, None),
-        commands.SET_MANY: ((b"k", b"\x01"), 0),
-        commands.DELETE_MANY: ((b"k",),),
-        commands.DELETE: (b"k", None),
-        commands.PERSIST: (b"k",),
-        commands.SET_TTL: (b"k", 5, 7),
-        commands.INCR: (b"k", 5, 0, 0),
-        commands.DELETE_FOUND: ((b"k", b"l"), -1, 5),
-        commands.LOAD: ((b"k", bytes(8) + b"\x01", 0),),
-        commands.SKIP_NUMBERS: (5,),
-        commands.OPEN_SESSION: (44,),
-        commands.NOOP: (),
-        commands.CLOSE_SESSION: (44, 0),
-        **{code: command[1:] for code, command in BY_CODE.items()},
-    }
-    command = (code, *examples.get(code, (b"k", 5)))
+@pytest.mark.parametrize("spec", [spec for spec in specs() if spec.write], ids=name_of)
+def test_each_command_of_a_log_can_be_encoded(spec: commands.Spec) -> None:
+    command = entry_of(spec)
     message = Append(*HEADER, 1, (), (section_of((5, 0, 0, 0, 0, command)),))
     assert decode(encode(message), FROM_NODES) == message
 
@@ -153,15 +141,15 @@ def test_natural_numbers_have_the_full_range() -> None:
 
 def test_a_batch_and_the_largest_write_fit_into_a_message() -> None:
     half = b"v" * (limits.SET_MANY_BYTES_MAX // 2 - 1)
-    largest = (commands.SET_MANY, (b"k", half, b"l", half), 0)
-    small = tuple((5, 0, 0, 0, 0, (commands.INCR, b"k" * limits.KEY_BYTES_MAX, 1, 0, 0)) for _ in range(400))
+    largest = (kv.SET_MANY, (b"k", half, b"l", half), 0)
+    small = tuple((5, 0, 0, 0, 0, (kv.INCR, b"k" * limits.KEY_BYTES_MAX, 1, 0, 0)) for _ in range(400))
     sections = (section_of(*small), section_of((5, HUGE, HUGE, HUGE, HUGE, largest)))
     passes(Append(*HEADER, HUGE, (), sections))
 
 
 def test_a_write_of_many_keys_fits_into_a_message() -> None:
     pairs = tuple(part for number in range(limits.OPERATIONS_MAX) for part in (b"k%d" % number, b"v" * 1_000))
-    passes(Append(*HEADER, 1, (), (section_of((5, 0, 0, 0, 0, (commands.SET_MANY, pairs, 0))),)))
+    passes(Append(*HEADER, 1, (), (section_of((5, 0, 0, 0, 0, (kv.SET_MANY, pairs, 0))),)))
 
 
 def test_sections_of_all_partitions_fit_into_a_message() -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from gimmal.hashing import key_slot, partition_of
-from gimmal.wire.commands import GET
+from gimmal.store.keys import GET
 from gimmal.wire.messages import Reply, Request
 from tests.harness.cluster.meta_states import CLUSTER
 from tests.sim.cluster.leases.host import PARTITIONS, Host

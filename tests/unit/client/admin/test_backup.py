@@ -15,7 +15,9 @@ from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow
 from gimmal.errors import CommandError, DataLost
 from gimmal.node.data import scans as state_readers
-from gimmal.wire import commands, queue_commands
+from gimmal.store import keys as kv
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.loading import LOAD_QUEUE
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.fake_network import CLUSTER, FakeClient, World, three_nodes
@@ -188,7 +190,7 @@ def test_keys_that_were_written_during_a_restore_are_kept(source: FakeClient) ->
     other = client_of(4)
     plan = load_states(Backup(backup_of(source)), other.core, deliveries_of(other), replace=False)
     call = next(plan)
-    while isinstance(call, Call) and call.parts[0][1][0] != commands.LOAD:
+    while isinstance(call, Call) and call.parts[0][1][0] != kv.LOAD:
         call = plan.send(run(other, call))
     run(other, other.world.commands.set("key7", "new", None, (False, False, False), None))
     assert isinstance(call, Call)
@@ -200,7 +202,7 @@ def test_a_queue_that_was_created_during_a_restore_is_an_error(source: FakeClien
     other = client_of(4)
     plan = load_states(Backup(backup_of(source)), other.core, deliveries_of(other), replace=False)
     call = next(plan)
-    while isinstance(call, Call) and call.parts[0][1][0] != queue_commands.LOAD_QUEUE:
+    while isinstance(call, Call) and call.parts[0][1][0] != LOAD_QUEUE:
         call = plan.send(run(other, call))
     one(other, SHARD, queue_commands.DECLARE, SETTINGS)
     assert isinstance(call, Call)

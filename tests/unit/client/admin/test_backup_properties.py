@@ -4,8 +4,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.client.admin.backup import key_commands
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine, backup_chunks, highest_number
 from gimmal.store.footprint import Footprint
+from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Queues
 from gimmal.store.queues.loading import content_commands, queue_command
 from gimmal.store.snapshot import Assembly, Frozen
@@ -46,8 +48,8 @@ def test_a_loaded_state_is_as_it_was(log: list[Entry], queue_log: list[Entry], b
     footprint = Footprint()
     loaded = Engine(footprint)
     to_load = [command for _, command in key_commands(frozen, lambda key: 0)] + contents(queues)
-    for seq, command in enumerate([(commands.SKIP_NUMBERS, highest), *to_load], 1):
-        assert commands.MAY_BE_LOGGED[command[0]](command)
+    for seq, command in enumerate([(SKIP_NUMBERS, highest), *to_load], 1):
+        assert commands.is_entry(command)
         loaded.apply(seq, (1, now_ms, 0, 0, 0, command))
 
     expires_at_ms = {key: at_ms for key, at_ms in engine.keys.expires_at_ms.items() if at_ms > now_ms}
@@ -61,7 +63,7 @@ def test_a_loaded_state_is_as_it_was(log: list[Entry], queue_log: list[Entry], b
     assert follower.digest() == loaded.digest()
     assert other_footprint == footprint
 
-    write = commands.SET, b"new", b"\x01", 0, commands.VERSION, None
+    write = kv.SET, b"new", b"\x01", 0, kv.VERSION, None
     number = loaded.apply(len(to_load) + 2, (1, now_ms, 0, 0, 0, write))
     assert number > highest
     assert follower.apply(len(to_load) + 2, (1, now_ms, 0, 0, 0, write)) == number

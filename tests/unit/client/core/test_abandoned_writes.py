@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from gimmal.client.commands import Commands
-from gimmal.wire import commands
+from gimmal.store import keys as kv
 from gimmal.wire.messages import Message, Refusal, Reply, Request
 from tests.harness.cluster.fake_network import DROP, FakeClient, Outcome
 from tests.harness.cluster.replicated_network import Trio
@@ -29,7 +29,7 @@ def give_up(client: FakeClient, outcome: Outcome) -> None:
 
 
 def values_sent(client: FakeClient, key: str = KEY) -> list[bytes]:
-    return [operation[5][2] for _, operation in client.operations(commands.SET) if operation[5][1] == key.encode()]
+    return [operation[5][2] for _, operation in client.operations(kv.SET) if operation[5][1] == key.encode()]
 
 
 def fates(trio: Trio, *seconds: float | None) -> None:

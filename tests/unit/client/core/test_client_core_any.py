@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from gimmal.client.commands import Commands
-from gimmal.wire import commands
+from gimmal.store import keys as kv
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import Message, Refusal, Reply, Request
 from tests.harness.cluster.fake_network import CLUSTER, DROP
@@ -24,9 +24,9 @@ def test_reads_from_any_replica_are_distributed_over_connected_nodes(trio: Trio)
     outcomes = [client.get_any("key") for _ in range(300)]
     trio.run(0.1)
     assert {outcome.result() for outcome in outcomes} == {1}
-    reads = Counter(address for address, _ in client.operations(commands.GET))
+    reads = Counter(address for address, _ in client.operations(kv.GET))
     assert set(reads.values()) == {100}
-    assert {operation[2] for _, operation in client.operations(commands.GET)} == {0}
+    assert {operation[2] for _, operation in client.operations(kv.GET)} == {0}
     client.requests.clear()
     trio.disconnected = {"h2:1"}
     client.core.on_unready("h2:1")
@@ -58,8 +58,8 @@ def test_a_read_that_replicas_refuse_goes_to_the_leader(trio: Trio) -> None:
     trio.run(1.0)
     assert outcome.result() == 1
     assert sorted(refused) == SEEDS
-    assert client.operations(commands.GET)[-1][0] == trio.leader_address("key")
-    assert client.operations(commands.GET)[-1][1][2] == 1
+    assert client.operations(kv.GET)[-1][0] == trio.leader_address("key")
+    assert client.operations(kv.GET)[-1][1][2] == 1
 
 
 def test_a_read_skips_a_replica_that_hangs(trio: Trio) -> None:

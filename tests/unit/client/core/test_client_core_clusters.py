@@ -7,7 +7,7 @@ import pytest
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import GatherCall
 from gimmal.errors import OperationTimeout, RemoteProtocolError, Unavailable
-from gimmal.wire import queue_commands as wire
+from gimmal.store.queues import commands as wire
 from gimmal.wire.messages import Request
 from tests.harness.cluster.fake_network import CLUSTER, DROP, PARTITIONS, World, only_towards, three_nodes
 

@@ -8,7 +8,8 @@ import pytest
 from gimmal.client.core.retry import ATTEMPTS_MAX
 from gimmal.cluster.table import ALIVE
 from gimmal.errors import NotEnoughReplicas, OperationTimeout, Overloaded, Unavailable
-from gimmal.wire import commands
+from gimmal.store import keys as kv
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.wire.messages import FetchTable, Refusal, Reply, Request, TableRows
 from tests.harness.cluster.fake_network import CLUSTER, DROP, FakeClient, Outcome, only_towards
 from tests.harness.cluster.replicated_network import Trio, client_with_counters
@@ -45,7 +46,7 @@ def test_all_write_sessions_are_opened_once_in_one_round_trip(trio: Trio) -> Non
     outcomes = [client.incr(key) for key in keys] + [client.get("other")]
     trio.run(0.5)
     assert [outcome.result() for outcome in outcomes] == [1] * 200 + [None]
-    opened = client.operations(commands.OPEN_SESSION)
+    opened = client.operations(OPEN_SESSION)
     assert {operation[1] for _, operation in opened} == partitions
     assert len(opened) == len(partitions) == client.core.counters["sessions_opened"]
     assert len(client.sent(Request)) == 3 + 3
@@ -53,15 +54,15 @@ def test_all_write_sessions_are_opened_once_in_one_round_trip(trio: Trio) -> Non
     outcomes = [client.incr(key) for key in keys]
     trio.run(0.5)
     assert [outcome.result() for outcome in outcomes] == [2] * 200
-    assert client.operations(commands.OPEN_SESSION) == []
+    assert client.operations(OPEN_SESSION) == []
 
 
 def test_reads_need_no_write_session(trio: Trio) -> None:
     client = trio.connect()
     client.get("key"), client.get_any("key")
     trio.run(0.5)
-    assert [operation[3:5] for _, operation in client.operations(commands.GET)] == [(0, 0)] * 2
-    assert client.operations(commands.OPEN_SESSION) == []
+    assert [operation[3:5] for _, operation in client.operations(kv.GET)] == [(0, 0)] * 2
+    assert client.operations(OPEN_SESSION) == []
 
 
 def test_a_session_request_is_retried_and_its_first_reply_counts(trio: Trio) -> None:
@@ -72,14 +73,14 @@ def test_a_session_request_is_retried_and_its_first_reply_counts(trio: Trio) -> 
     trio.fate = lambda address, message: 0.001
     trio.run(1.0)
     assert outcome.result() == 1
-    assert len({operation[0] for _, operation in client.operations(commands.OPEN_SESSION)}) == 1
+    assert len({operation[0] for _, operation in client.operations(OPEN_SESSION)}) == 1
     client = trio.connect()
     trio.fate = only_towards(Reply, 2.0)
     outcome = client.incr("key")
     trio.run(10.0)
     assert outcome.result() == 2
     assert outcome.ended_at == [pytest.approx(outcome.started_at + 4.0, abs=0.1)]
-    (sent,) = {operation[3] for _, operation in client.operations(commands.INCR)}  # from the first reply
+    (sent,) = {operation[3] for _, operation in client.operations(kv.INCR)}  # from the first reply
     assert sent == min(
         trio.cores[trio.leader_address("key")]
         .serving.replica_manager.replicas[trio.partition("key")]
@@ -99,7 +100,7 @@ def test_a_session_request_goes_to_the_new_leader(trio: Trio) -> None:
     client.look()
     trio.run(0.2)
     assert outcome.result() == 1
-    assert len({address for address, _ in client.operations(commands.OPEN_SESSION)}) == 2
+    assert len({address for address, _ in client.operations(OPEN_SESSION)}) == 2
 
 
 def test_a_write_that_waits_for_a_session_fails_as_not_applied(trio: Trio) -> None:
@@ -130,12 +131,12 @@ def test_writes_fail_with_the_error_of_their_session(trio: Trio) -> None:
         assert type(outcome.error()) is kind
         assert "incr 'key' (partition" in str(outcome.error())
         assert outcome.ended_at == [pytest.approx(outcome.started_at + 3.0)]
-    assert len(client.operations(commands.OPEN_SESSION)) < 40
+    assert len(client.operations(OPEN_SESSION)) < 40
     trio.refuse = lambda number: None
     trio.run(100.0)
-    count = len(client.operations(commands.OPEN_SESSION))
+    count = len(client.operations(OPEN_SESSION))
     trio.run(100.0)
-    assert len(client.operations(commands.OPEN_SESSION)) == count  # no write waits for a session
+    assert len(client.operations(OPEN_SESSION)) == count  # no write waits for a session
 
 
 def test_an_expired_session_is_replaced(trio: Trio) -> None:
@@ -226,7 +227,7 @@ def test_at_most_256_writes_of_a_partition_are_in_flight(trio: Trio) -> None:
     trio.fate = only_towards(Reply, DROP)
     outcomes = [client.incr("key") for _ in range(1_000)]
     trio.run(0.5)
-    assert len(client.operations(commands.INCR)) == 256
+    assert len(client.operations(kv.INCR)) == 256
     other = client.incr("elsewhere")
     trio.fate = lambda address, message: 0.001
     trio.run(3.0)
@@ -259,7 +260,7 @@ def test_the_floor_rises_and_stays_below_pending_numbers(seed: int) -> None:
         for request in client.sent(Request, since):
             is_open = [outcome.call.first for outcome in outcomes if not outcome.is_done]
             for number, _, _, session, floor, command in request.operations:
-                if command[0] == commands.INCR:
+                if command[0] == kv.INCR:
                     assert session > 0
                     assert 0 < floor <= number
                     assert floor <= min(is_open, default=floor)
@@ -268,7 +269,7 @@ def test_the_floor_rises_and_stays_below_pending_numbers(seed: int) -> None:
     last = client.incr("key")
     trio.run(1.0)
     assert last.is_done
-    (_, operation) = client.operations(commands.INCR)[-1]
+    (_, operation) = client.operations(kv.INCR)[-1]
     assert operation[4] == operation[0]
 
 
@@ -285,7 +286,7 @@ def test_a_retried_write_gets_its_first_result(trio: Trio) -> None:
     trio.run(0.6)
     assert outcome.result() == 2
     assert trio.value("key") == 2
-    first, second = (operation for _, operation in client.operations(commands.INCR))
+    first, second = (operation for _, operation in client.operations(kv.INCR))
     assert first == second
     assert client.core.counters["resent_writes"] == 1
 
@@ -315,7 +316,7 @@ def test_a_write_goes_to_the_new_leader_with_the_same_number(trio: Trio) -> None
     trio.run(0.1)
     assert outcome.result() == 2
     assert trio.value("key") == 2
-    (first_to, first), (second_to, second) = client.operations(commands.INCR)
+    (first_to, first), (second_to, second) = client.operations(kv.INCR)
     assert (first_to, second_to) == (old, trio.leader_address("key"))
     assert first_to != second_to
     assert first[0] == second[0]
@@ -374,8 +375,8 @@ def test_a_write_is_sent_at_most_ten_times(trio: Trio) -> None:
     assert isinstance(error, OperationTimeout)
     assert error.maybe_applied
     assert outcome.ended_at == [pytest.approx(outcome.started_at + 60.0)]
-    assert 5 < len(client.operations(commands.INCR)) <= ATTEMPTS_MAX
-    assert f"in {len(client.operations(commands.INCR))} attempts; it was sent and may have been applied" in str(error)
+    assert 5 < len(client.operations(kv.INCR)) <= ATTEMPTS_MAX
+    assert f"in {len(client.operations(kv.INCR))} attempts; it was sent and may have been applied" in str(error)
     assert trio.value("key") == 2
 
 
@@ -389,7 +390,7 @@ def test_a_write_with_ever_new_leaders_is_sent_at_most_ten_times(trio: Trio) -> 
         client.core.receive("h1:1", TableRows(CLUSTER, 1, 0, trio.table.version, trio.table.to_wire()), trio.now)
     trio.run(60.0)
     assert isinstance(outcome.error(), OperationTimeout)
-    assert len(client.operations(commands.INCR)) == ATTEMPTS_MAX
+    assert len(client.operations(kv.INCR)) == ATTEMPTS_MAX
     assert trio.value("key") == 2
 
 

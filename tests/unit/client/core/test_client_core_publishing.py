@@ -4,7 +4,7 @@ import pytest
 
 from gimmal.client.commands import Commands
 from gimmal.errors import OperationTimeout
-from gimmal.wire import commands
+from gimmal.store.channels import PUBLISH
 from gimmal.wire.messages import Refusal, Reply
 from tests.harness.cluster.fake_network import CLUSTER, DROP, FakeClient, Outcome, only_towards
 from tests.harness.cluster.replicated_network import Trio
@@ -27,7 +27,7 @@ def other_leader(trio: Trio) -> dict[int, str]:
 
 
 def attempts(client: FakeClient) -> int:
-    return len(client.operations(commands.PUBLISH))
+    return len(client.operations(PUBLISH))
 
 
 def test_a_publish_needs_no_session_and_returns_the_number_of_subscribers(trio: Trio) -> None:
@@ -35,7 +35,7 @@ def test_a_publish_needs_no_session_and_returns_the_number_of_subscribers(trio: 
     outcome = publish(client)
     trio.run(0.5)
     assert outcome.result() == 0
-    assert [operation[3:5] for _, operation in client.operations(commands.PUBLISH)] == [(0, 0)]
+    assert [operation[3:5] for _, operation in client.operations(PUBLISH)] == [(0, 0)]
 
 
 def test_a_refused_publish_goes_to_the_new_leader(trio: Trio) -> None:

@@ -11,7 +11,7 @@ from gimmal.client.core.pending import LateReplies
 from gimmal.client.queues import admin
 from gimmal.client.queues.consume import Consume
 from gimmal.errors import ClientClosed, NoRoute, OperationTimeout
-from gimmal.wire import queue_commands as wire
+from gimmal.store.queues import commands as wire
 from gimmal.wire.codec import unpack_value
 from gimmal.wire.messages import Message, Reply
 from tests.harness.cluster.fake_network import DROP, only_towards

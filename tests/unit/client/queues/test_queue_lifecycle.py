@@ -8,7 +8,7 @@ import pytest
 from gimmal.client.flows import Flow
 from gimmal.client.queues import admin, settle
 from gimmal.errors import GroupNotFound, InvalidArgument, QueueNotFound, QueueSettingsMismatch, StaleLease
-from gimmal.wire import queue_commands as wire
+from gimmal.store.queues import commands as wire
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueClient, QueueWorld
 
 

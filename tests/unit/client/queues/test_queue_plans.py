@@ -17,7 +17,7 @@ from gimmal.errors import (
     QueueSettingsMismatch,
     StaleLease,
 )
-from gimmal.wire import queue_commands as wire
+from gimmal.store.queues import commands as wire
 from gimmal.wire.messages import Reply
 from tests.harness.cluster.fake_network import DROP, only_towards
 from tests.harness.cluster.queue_world import VALUES, QueueClient, QueueWorld, fill

@@ -8,7 +8,7 @@ import pytest
 from gimmal.client.queues import settle
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
 from gimmal.errors import StaleLease
-from gimmal.wire import queue_commands as wire
+from gimmal.store.queues import commands as wire
 from tests.harness.cluster.queue_world import VALUES, QueueClient, QueueWorld
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition
 

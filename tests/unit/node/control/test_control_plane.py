@@ -13,9 +13,9 @@ from gimmal.cluster.raft import COMMAND, CONFIGURATION, Configuration, Entry, Id
 from gimmal.cluster.table import Addresses, Table
 from gimmal.node.config import NodeSettings
 from gimmal.node.core import NodeCore
+from gimmal.store.keys import GET
 from gimmal.types import Instant
 from gimmal.wire import peer_messages as messages
-from gimmal.wire.commands import GET
 from gimmal.wire.messages import (
     ErrorCode,
     ErrorReply,

@@ -11,6 +11,7 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
+from gimmal.store import keys as kv
 from gimmal.store.keys import record_bytes
 from gimmal.types import Command, Instant
 from gimmal.wire import commands, limits
@@ -97,39 +98,39 @@ def facts(core: DataPlane, now: Instant = START) -> dict[str, Any]:
 
 
 def set_(key: bytes, value: bytes = ONE, ttl_ms: int = 0) -> Command:
-    return (commands.SET, key, value, ttl_ms, 0, None)
+    return (kv.SET, key, value, ttl_ms, 0, None)
 
 
 def get(key: bytes) -> Command:
-    return (commands.GET, key)
+    return (kv.GET, key)
 
 
 def incr(key: bytes) -> Command:
-    return (commands.INCR, key, 1, 0, 0)
+    return (kv.INCR, key, 1, 0, 0)
 
 
 # -- requests ----------------------------------------------------------------------------
 
 
 def test_operations_are_executed_in_order(core: DataPlane) -> None:
-    assert execute(core, incr(b"k"), get(b"k"), incr(b"k"), (commands.DELETE, b"k", None), get(b"k")) == [
+    assert execute(core, incr(b"k"), get(b"k"), incr(b"k"), (kv.DELETE, b"k", None), get(b"k")) == [
         *(1, NEW + ONE, 2, True, None)
     ]
 
 
 def test_each_command_has_a_result(core: DataPlane) -> None:
     many = (b"{t}a", b"{t}b")
-    scanned = (commands.SCAN, b"", 0, 0)
+    scanned = (kv.SCAN, b"", 0, 0)
     assert execute(
         core,
-        (commands.SET_MANY, (many[0], ONE, many[1], ONE), 0),
-        (commands.GET_MANY, (*many, b"{t}c")),
-        (commands.EXISTS, many[0]),
-        (commands.TTL, many[0]),
-        (commands.SET_TTL, many[0], 5_000, None),
-        (commands.TTL, many[0]),
-        (commands.PERSIST, many[0]),
-        (commands.DELETE_MANY, many),
+        (kv.SET_MANY, (many[0], ONE, many[1], ONE), 0),
+        (kv.GET_MANY, (*many, b"{t}c")),
+        (kv.EXISTS, many[0]),
+        (kv.TTL, many[0]),
+        (kv.SET_TTL, many[0], 5_000, None),
+        (kv.TTL, many[0]),
+        (kv.PERSIST, many[0]),
+        (kv.DELETE_MANY, many),
         scanned,
     ) == [2, (NEW + ONE, NEW + ONE, None), True, -1, True, 5_000, True, 2, (tuple(range(PARTITIONS)), ())]
 
@@ -186,11 +187,11 @@ def test_a_partition_of_another_node_is_moved() -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        *(get(b"k"), set_(b"k"), incr(b"k"), (commands.GET_MANY, (b"k",)), (commands.DELETE_MANY, (b"k",))),
-        *((commands.SET_MANY, (b"k", ONE), 0), (commands.TTL, b"k"), (commands.SET_TTL, b"k", 5, None)),
-        *((commands.EXISTS, b"k"), (commands.DELETE, b"k", None), (commands.PERSIST, b"k")),
+        *(get(b"k"), set_(b"k"), incr(b"k"), (kv.GET_MANY, (b"k",)), (kv.DELETE_MANY, (b"k",))),
+        *((kv.SET_MANY, (b"k", ONE), 0), (kv.TTL, b"k"), (kv.SET_TTL, b"k", 5, None)),
+        *((kv.EXISTS, b"k"), (kv.DELETE, b"k", None), (kv.PERSIST, b"k")),
     ],
-    ids=lambda command: commands.NAMES[command[0]],
+    ids=lambda command: commands.COMMANDS[command[0]].name,
 )
 def test_a_key_of_another_partition_is_invalid(core: DataPlane, command: Command) -> None:
     elsewhere = (home(command) + 1) % PARTITIONS
@@ -202,9 +203,9 @@ def test_one_key_of_many_in_another_partition_makes_all_invalid(core: DataPlane)
     others = [b"x%d" % number for number in range(50)]
     stray = next(key for key in others if home(get(key)) != home(get(b"k")))
     for command in (
-        (commands.SET_MANY, (b"k", ONE, stray, ONE), 0),
-        (commands.GET_MANY, (b"k", stray)),
-        (commands.DELETE_MANY, (b"k", stray)),
+        (kv.SET_MANY, (b"k", ONE, stray, ONE), 0),
+        (kv.GET_MANY, (b"k", stray)),
+        (kv.DELETE_MANY, (b"k", stray)),
     ):
         assert execute(core, command) == [Refusal.INVALID]
     assert facts(core)["entries"] == 0
@@ -326,8 +327,8 @@ def test_an_overloaded_client_gets_no_table(core: DataPlane) -> None:
 
 def test_a_result_that_exceeds_a_message_is_refused_as_too_large(core: DataPlane) -> None:
     execute(core, set_(b"{t}a", bytes(BIG)), set_(b"{t}b", bytes(BIG)))
-    assert execute(core, (commands.GET_MANY, (b"{t}a", b"{t}b"))) == [Refusal.TOO_LARGE]
-    assert len(execute(core, (commands.GET_MANY, (b"{t}a",)))[0][0]) == BIG + 8
+    assert execute(core, (kv.GET_MANY, (b"{t}a", b"{t}b"))) == [Refusal.TOO_LARGE]
+    assert len(execute(core, (kv.GET_MANY, (b"{t}a",)))[0][0]) == BIG + 8
 
 
 def test_one_request_cannot_exceed_the_limit_of_unread_replies(core: DataPlane) -> None:
@@ -360,8 +361,8 @@ def test_the_table_is_sent_to_clients_with_an_older_one(
 
 
 def test_each_key_of_a_get_is_a_hit_or_a_miss(core: DataPlane) -> None:
-    many = (commands.GET_MANY, (b"{k}1", b"{k}2", b"{k}3"))
-    execute(core, set_(b"{k}1"), get(b"{k}1"), get(b"{k}2"), many, (commands.EXISTS, b"{k}1"))
+    many = (kv.GET_MANY, (b"{k}1", b"{k}2", b"{k}3"))
+    execute(core, set_(b"{k}1"), get(b"{k}1"), get(b"{k}2"), many, (kv.EXISTS, b"{k}1"))
     assert (facts(core)["hits"], facts(core)["misses"]) == (2, 3)
 
 
@@ -404,9 +405,9 @@ def test_keys_expire_without_being_read(core: DataPlane) -> None:
     ("command", "result"),
     [
         (get(b"k"), None),
-        ((commands.EXISTS, b"k"), False),
-        ((commands.TTL, b"k"), -2),
-        ((commands.GET_MANY, (b"k", b"k")), (None, None)),
+        ((kv.EXISTS, b"k"), False),
+        ((kv.TTL, b"k"), -2),
+        ((kv.GET_MANY, (b"k", b"k")), (None, None)),
     ],
     ids=lambda value: str(value)[:20],
 )
@@ -422,7 +423,7 @@ def test_reading_an_expired_key_expires_it_first(core: DataPlane, command: Comma
 
 def test_a_scan_omits_expired_keys(core: DataPlane) -> None:
     execute(core, set_(b"k", ttl_ms=100))
-    scan = operation_with((commands.SCAN, b"", 0, 0), home(get(b"k")))
+    scan = operation_with((kv.SCAN, b"", 0, 0), home(get(b"k")))
     assert execute(core, get(b"k"), now=later(0.099), **scan)[0][1][0][3] == (b"k",)
     assert execute(core, get(b"k"), now=later(0.1), **scan)[0][1] == ()
 
@@ -455,7 +456,7 @@ def test_reads_and_writes_expire_the_same_keys_if_the_clock_goes_back(core: Data
     execute(core, set_(b"{t}k", ttl_ms=100))
     execute(core, set_(b"{t}other"), now=later(1))
     back = Instant(START.seconds + 2, START.unix_ms)
-    seen, created = execute(core, get(b"{t}k"), (commands.SET, b"{t}k", ONE, 0, commands.NX, None), now=back)
+    seen, created = execute(core, get(b"{t}k"), (kv.SET, b"{t}k", ONE, 0, kv.NX, None), now=back)
     assert (seen is None) is created
 
 
@@ -469,7 +470,7 @@ def test_lru_evicts_the_oldest_key_of_all_partitions() -> None:
     execute(core, *map(set_, names[:4]))
     execute(core, get(names[0]))
     assert execute(core, set_(names[4])) == [True]
-    assert [name for name in names if execute(core, (commands.EXISTS, name)) == [True]] == [
+    assert [name for name in names if execute(core, (kv.EXISTS, name)) == [True]] == [
         *(names[0], names[2], names[3], names[4])
     ]
     status = facts(core)
@@ -485,5 +486,5 @@ def test_a_write_refused_for_memory_changes_nothing() -> None:
     ]
     after = facts(core)
     assert (after["entries"], after["memory_bytes"], after["evicted"]) == (2, before["memory_bytes"], 0)
-    execute(core, (commands.DELETE, b"a", None))
+    execute(core, (kv.DELETE, b"a", None))
     assert execute(core, set_(b"c")) == [True]

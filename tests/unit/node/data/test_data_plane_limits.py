@@ -9,8 +9,11 @@ import pytest
 from gimmal.node.clients import Clients
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
+from gimmal.store import keys as kv
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command, Instant
-from gimmal.wire import commands, limits, queue_commands
+from gimmal.wire import limits
 from gimmal.wire.messages import (
     Digests,
     ErrorCode,
@@ -63,12 +66,12 @@ def test_wrong_clusters_and_unexpected_kinds_are_logged_too(core: DataPlane) -> 
     assert peers == [b"peer".hex(), b"other".hex()]
 
 
-@pytest.mark.parametrize("code", [commands.SCAN, commands.COUNT, commands.DELETE_PREFIX])
+@pytest.mark.parametrize("code", [kv.SCAN, kv.COUNT, kv.DELETE_PREFIX])
 def test_scans_of_one_turn_have_a_budget(core: DataPlane, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     execute(core, *(set_(b"{t}%d" % number) for number in range(500)))
     monkeypatch.setattr(limits, "SCAN_TURN_MAX", 2_000)
     core.drain()
-    prefix = b"{t}" if code == commands.DELETE_PREFIX else b"{t}x"
+    prefix = b"{t}" if code == kv.DELETE_PREFIX else b"{t}x"
     scan = (1, home(set_(b"{t}")), 0, 0, 0, (code, prefix, 0, 0))
     core.receive(b"peer", request(operations=tuple((number, *scan[1:]) for number in range(1, 101))), START)
     refusals = [refusal for _, reply in core.drain() if isinstance(reply, Reply) for refusal in reply.refusals]
@@ -156,9 +159,7 @@ def test_expired_keys_free_memory_for_writes() -> None:
 def test_a_full_node_returns_the_result_of_an_earlier_write() -> None:
     core = new_core(MemoryLimits(max_entries=1))
     write, other = set_(b"a"), set_(b"b")
-    (session,) = execute(
-        core, (commands.OPEN_SESSION,), operations=((1, home(write), 0, 0, 0, (commands.OPEN_SESSION,)),)
-    )
+    (session,) = execute(core, (OPEN_SESSION,), operations=((1, home(write), 0, 0, 0, (OPEN_SESSION,)),))
 
     def tried(number: int, floor: int, command: Command) -> Any:
         operation = (number, home(write), 0, session, floor, command)
@@ -168,17 +169,17 @@ def test_a_full_node_returns_the_result_of_an_earlier_write() -> None:
         return reply.results[0] if reply.results else Refusal(reply.refusals[0][1])
 
     assert tried(2, 2, write) is True
-    assert execute(core, (commands.DELETE, b"a", None), other) == [True, True], "another client uses the free memory"
+    assert execute(core, (kv.DELETE, b"a", None), other) == [True, True], "another client uses the free memory"
     assert tried(2, 2, write) is True, "the write was applied before"
-    assert execute(core, (commands.EXISTS, b"a")) == [False], "once"
+    assert execute(core, (kv.EXISTS, b"a")) == [False], "once"
     assert tried(3, 3, write) == Refusal.OUT_OF_MEMORY, "this write was not applied before"
-    assert tried(4, 4, (commands.DELETE, b"a", None)) is False
+    assert tried(4, 4, (kv.DELETE, b"a", None)) is False
     assert tried(3, 3, write) == Refusal.TOO_OLD
 
 
 def test_a_client_opens_a_session_by_a_command_like_any_other() -> None:
     core = new_core(MemoryLimits(max_entries=1, policy="lru"))
-    done, first, second = execute(core, set_(b"a"), (commands.OPEN_SESSION,), (commands.OPEN_SESSION,))
+    done, first, second = execute(core, set_(b"a"), (OPEN_SESSION,), (OPEN_SESSION,))
     assert done is True
     assert 2**40 < min(first, second) < max(first, second) <= 2**62, "random, so that no other client guesses it"
-    assert execute(core, (commands.EXISTS, b"a")) == [True], "a session evicts no key"
+    assert execute(core, (kv.EXISTS, b"a")) == [True], "a session evicts no key"

@@ -4,6 +4,8 @@ import pytest
 
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.purgatory import OPERATION_BYTES_MIN
+from gimmal.store import keys as kv
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.wire import commands, limits
 from gimmal.wire.messages import Refusal, Request
 from tests.harness.cluster.data_planes import CLUSTER, PARTITIONS, DataPlanes, home
@@ -222,7 +224,7 @@ def test_any_replica_serves_reads_with_epoch_0(planes: DataPlanes) -> None:
     planes.call("n1", set_(b"k"))
     planes.run(0.1)
     for name in ("n2", "n3"):
-        assert planes.call(name, get(b"k"), (commands.EXISTS, b"k")) == [TWO + ONE, True]
+        assert planes.call(name, get(b"k"), (kv.EXISTS, b"k")) == [TWO + ONE, True]
         assert planes.call(name, get(b"k"), epoch=1) == [Refusal.MOVED]
         assert planes.call(name, incr(b"k")) == [Refusal.MOVED]
 
@@ -235,7 +237,7 @@ def test_a_replica_without_data_of_its_leader_refuses_reads() -> None:
 def test_a_replica_refuses_keys_of_other_partitions(planes: DataPlanes) -> None:
     elsewhere = (home(get(b"k")) + 1) % 4
     for name in ("n1", "n2"):
-        operations = ((1, elsewhere, 0, 0, 0, get(b"k")), (2, elsewhere, 0, 0, 0, (commands.GET_MANY, (b"k",))))
+        operations = ((1, elsewhere, 0, 0, 0, get(b"k")), (2, elsewhere, 0, 0, 0, (kv.GET_MANY, (b"k",))))
         planes[name].receive(b"peer", Request(CLUSTER, 0, 0, 1, 0, 5_000, operations), planes.instant())
         planes._collect(name)
         assert planes.replies == dict.fromkeys((1, 2), Refusal.INVALID)
@@ -244,7 +246,7 @@ def test_a_replica_refuses_keys_of_other_partitions(planes: DataPlanes) -> None:
 
 def test_scans_of_followers_have_a_budget(planes: DataPlanes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SCAN_TURN_MAX", 500)
-    scan = (commands.SCAN, b"", 0, 0)
+    scan = (kv.SCAN, b"", 0, 0)
     planes.call("n2", scan)  # the next turn has the new limit
     results = planes.call("n2", *[scan] * 100)
     assert 0 < results.count(Refusal.OVERLOADED) < 100
@@ -271,7 +273,7 @@ def test_an_isolated_leader_does_not_expire_sessions() -> None:
     """Otherwise its log would grow every ten seconds until followers are back."""
     planes = DataPlanes()
     planes.run(0.1)
-    assert planes.call("n1", *[(commands.OPEN_SESSION,)] * 50)[0]
+    assert planes.call("n1", *[(OPEN_SESSION,)] * 50)[0]
     for name in ("n2", "n3"):
         planes.fence(name)
     planes.change(in_sync=planes.in_sync("n1"), eligible=planes.in_sync("n2", "n3"))

@@ -9,8 +9,8 @@ import pytest
 from gimmal.cluster.table import FENCED, Table
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
+from gimmal.store import keys as kv
 from gimmal.types import Incarnation
-from gimmal.wire import commands
 from gimmal.wire.messages import FetchTable, Refusal, TableRows
 from tests.unit.node.data.test_data_plane import (
     NEW,
@@ -84,7 +84,7 @@ def test_keys_of_a_partition_that_is_led_again_can_be_evicted() -> None:
     plane.adopt(BACK_TABLE, 1, START)
     execute(plane, set_(b"{t}c"))
     assert plane.facts()["evicted"] == 1
-    assert execute(plane, (commands.EXISTS, b"{t}a")) == [False], "the oldest key is evicted"
+    assert execute(plane, (kv.EXISTS, b"{t}a")) == [False], "the oldest key is evicted"
 
 
 def test_eviction_skips_keys_of_partitions_without_a_leader() -> None:

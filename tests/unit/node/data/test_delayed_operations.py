@@ -2,14 +2,15 @@
 
 from gimmal.node.clients import Caller, PeerMemory
 from gimmal.node.data.purgatory import _CHECK_EVERY_S, FREE_MEMORY, NEXT_TURN, OPERATION_BYTES_MIN, Purgatory
+from gimmal.store import keys as kv
 from gimmal.types import Operation
-from gimmal.wire import commands, limits
+from gimmal.wire import limits
 
 MOST = limits.DELAYED_BYTES_MAX // OPERATION_BYTES_MIN + 1  # short operations of one client
 
 
 def operation(number: int) -> Operation:
-    return (number, 0, 0, 0, 0, (commands.GET, b"k"))
+    return (number, 0, 0, 0, 0, (kv.GET, b"k"))
 
 
 def add(purgatory: Purgatory, condition: int | str, peer: bytes, waiting: Operation, deadline_s: float = 60.0) -> bool:
@@ -42,7 +43,7 @@ def test_the_size_of_delayed_operations_is_limited() -> None:
     """Values may have any size."""
     purgatory = Purgatory(PeerMemory().delayed)
     value = bytes(limits.VALUE_BYTES_MAX)
-    commands_ = [(commands.SET, b"k", value, 0, 0, None), (commands.SET_MANY, (b"k", value), 0)]
+    commands_ = [(kv.SET, b"k", value, 0, 0, None), (kv.SET_MANY, (b"k", value), 0)]
     count = 0
     while add(purgatory, count % 2, b"a", (1, 0, 0, 0, 0, commands_[count % 2]), 5.0):
         count += 1

@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.node.data.expiry import Expiry, expire_if_due
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import version_of
-from gimmal.wire import commands
 
 ONE = b"\x01"
 
@@ -31,7 +31,7 @@ class Leader:
         return result
 
     def set(self, key: bytes, ttl: int, partition: int = 0, flags: int = 0) -> None:
-        self.write(partition, commands.SET, key, ONE, ttl, flags, None)
+        self.write(partition, kv.SET, key, ONE, ttl, flags, None)
 
     def expire(self, now_ms: int, count_max: int = 1_000) -> list[bytes]:
         """Run a tick. Every proposal has to succeed: the leader checks the state first."""
@@ -58,8 +58,8 @@ def test_keys_of_all_partitions_expire_in_the_order_of_their_times() -> None:
 def test_keys_without_a_time_do_not_expire() -> None:
     leader = Leader()
     leader.set(b"k", 0)
-    leader.write(0, commands.INCR, b"n", 1, 0, 0)
-    leader.write(0, commands.SET_MANY, (b"a", ONE), 0)
+    leader.write(0, kv.INCR, b"n", 1, 0, 0)
+    leader.write(0, kv.SET_MANY, (b"a", ONE), 0)
     assert leader.expiry.next_ms() == inf
     assert leader.expire(10**15) == []
     assert len(leader.expiry) == 0
@@ -68,10 +68,10 @@ def test_keys_without_a_time_do_not_expire() -> None:
 def test_every_command_that_sets_a_time_is_recorded() -> None:
     leader = Leader()
     leader.set(b"set", 10)
-    leader.write(0, commands.SET_MANY, (b"many1", ONE, b"many2", ONE), 11)
+    leader.write(0, kv.SET_MANY, (b"many1", ONE, b"many2", ONE), 11)
     leader.set(b"later", 0)
-    leader.write(0, commands.SET_TTL, b"later", 12, None)
-    leader.write(0, commands.LOAD, (b"loaded", bytes(8) + ONE, 1_013))
+    leader.write(0, kv.SET_TTL, b"later", 12, None)
+    leader.write(0, kv.LOAD, (b"loaded", bytes(8) + ONE, 1_013))
     assert leader.expire(2_000) == [b"set", b"many1", b"many2", b"later", b"loaded"]
 
 
@@ -79,12 +79,12 @@ def test_an_outdated_time_is_dropped() -> None:
     leader = Leader()
     for key in (b"deleted", b"persisted", b"extended", b"rewritten", b"counted", b"kept", b"stays"):
         leader.set(key, 10)
-    leader.write(0, commands.DELETE, b"deleted", None)
-    leader.write(0, commands.PERSIST, b"persisted")
-    leader.write(0, commands.SET_TTL, b"extended", 500, None)
+    leader.write(0, kv.DELETE, b"deleted", None)
+    leader.write(0, kv.PERSIST, b"persisted")
+    leader.write(0, kv.SET_TTL, b"extended", 500, None)
     leader.set(b"rewritten", 0)
-    leader.write(0, commands.INCR, b"counted", 1, 0, 0)
-    leader.set(b"kept", 0, flags=commands.KEEP_TTL)
+    leader.write(0, kv.INCR, b"counted", 1, 0, 0)
+    leader.set(b"kept", 0, flags=kv.KEEP_TTL)
     assert sorted(leader.expire(1_100)) == [b"counted", b"kept", b"stays"]
     assert leader.expire(1_499) == []
     assert leader.expire(1_500) == [b"extended"]
@@ -94,7 +94,7 @@ def test_an_outdated_time_is_dropped() -> None:
 def test_a_shorter_time_applies_at_once() -> None:
     leader = Leader()
     leader.set(b"k", 10_000)
-    leader.write(0, commands.SET_TTL, b"k", 5, None)
+    leader.write(0, kv.SET_TTL, b"k", 5, None)
     assert leader.expire(1_005) == [b"k"]
     assert leader.expire(20_000) == []
 
@@ -102,8 +102,8 @@ def test_a_shorter_time_applies_at_once() -> None:
 def test_a_refused_write_sets_no_time() -> None:
     leader = Leader()
     leader.set(b"k", 10)
-    leader.set(b"k", 99_999, flags=commands.NX)
-    leader.write(0, commands.SET_TTL, b"missing", 5, None)
+    leader.set(b"k", 99_999, flags=kv.NX)
+    leader.write(0, kv.SET_TTL, b"missing", 5, None)
     assert leader.expire(1_010) == [b"k"]
     assert leader.expire(200_000) == []
 
@@ -123,7 +123,7 @@ def test_outdated_times_count_towards_the_limit_of_a_turn() -> None:
     leader = Leader()
     for number in range(10):
         leader.set(b"%d" % number, 10)
-        leader.write(0, commands.DELETE, b"%d" % number, None)
+        leader.write(0, kv.DELETE, b"%d" % number, None)
     leader.set(b"k", 20)
     assert leader.expire(2_000, count_max=5) == []
     assert len(leader.expiry) == 6
@@ -146,7 +146,7 @@ def test_a_partition_with_another_leader_is_skipped() -> None:
     engine = Engine(Footprint())
     led = {0: engine.keys}
     expiry = Expiry(led)
-    command = (commands.SET, b"k", ONE, 10, 0, None)
+    command = (kv.SET, b"k", ONE, 10, 0, None)
     engine.apply(1, (1, 0, 0, 0, 0, command))
     expiry.on_committed(0, command)
     del led[0]
@@ -160,8 +160,8 @@ def test_an_expiry_names_the_version_of_the_key() -> None:
     keys = leader.engines[0].keys
     assert expire_if_due(keys, b"k", 1_009) is None
     assert expire_if_due(keys, b"missing", 10**15) is None
-    assert expire_if_due(keys, b"k", 1_010) == (commands.EXPIRE, b"k", version_of(keys.records[b"k"]))
-    leader.write(0, commands.PERSIST, b"k")
+    assert expire_if_due(keys, b"k", 1_010) == (kv.EXPIRE, b"k", version_of(keys.records[b"k"]))
+    leader.write(0, kv.PERSIST, b"k")
     assert expire_if_due(keys, b"k", 10**15) is None
 
 
@@ -186,11 +186,11 @@ def test_after_a_tick_no_due_key_is_left(steps: list[tuple[str, bytes, int]]) ->
         if what == "set":
             leader.set(key, number, partition)
         elif what == "ttl":
-            leader.write(partition, commands.SET_TTL, key, number, None)
+            leader.write(partition, kv.SET_TTL, key, number, None)
         elif what == "delete":
-            leader.write(partition, commands.DELETE, key, None)
+            leader.write(partition, kv.DELETE, key, None)
         elif what == "persist":
-            leader.write(partition, commands.PERSIST, key)
+            leader.write(partition, kv.PERSIST, key)
         else:
             times = {
                 key: at_ms for engine in leader.engines.values() for key, at_ms in engine.keys.expires_at_ms.items()

@@ -9,12 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits, Policy
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Footprint
 from gimmal.store.keys import Refused, record_bytes
 from gimmal.store.memory import MemoryUsage, growth
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, dedup_bytes, message_bytes
-from gimmal.wire import commands, queue_commands
+from gimmal.wire import commands
 from gimmal.wire.codec import pack_integer
 
 ONE = b"\x01"
@@ -60,7 +62,7 @@ class Leader:
         return result
 
     def set(self, key: bytes, value: bytes = ONE, ttl: int = 0) -> Any:
-        return self.write(commands.SET, key, value, ttl, 0, None)
+        return self.write(kv.SET, key, value, ttl, 0, None)
 
     def produce(self, queue: bytes, *payloads: bytes, dedup_id: bytes = b"") -> Any:
         self.commit(self.home(queue), (queue_commands.DECLARE, queue, (None,) * 9))
@@ -68,7 +70,7 @@ class Leader:
         return self.write(queue_commands.PRODUCE, queue, (0, 0, 0), messages)
 
     def get(self, *keys: bytes) -> None:
-        self.memory.on_read((commands.GET_MANY, keys) if len(keys) > 1 else (commands.GET, keys[0]))
+        self.memory.on_read((kv.GET_MANY, keys) if len(keys) > 1 else (kv.GET, keys[0]))
 
     def held(self) -> list[bytes]:
         return sorted(key for engine in self.engines.values() for key in engine.keys.records)
@@ -94,13 +96,13 @@ def test_refuse_counts_entries() -> None:
     before = leader.state()
     refused = leader.set(b"c")
     assert "2 of 2 keys" in refused
-    assert isinstance(leader.write(commands.INCR, b"c", 1, 0, 0), str)
-    assert isinstance(leader.write(commands.SET_MANY, (b"a", ONE, b"d", ONE), 0), str)
+    assert isinstance(leader.write(kv.INCR, b"c", 1, 0, 0), str)
+    assert isinstance(leader.write(kv.SET_MANY, (b"a", ONE, b"d", ONE), 0), str)
     assert leader.state() == before
     assert leader.set(b"a", b"\x02") is True, "an existing key needs no new entry"
-    assert leader.write(commands.INCR, b"b", 1, 0, 0) == 2
-    assert leader.write(commands.SET_TTL, b"a", 50, None) is True
-    assert leader.write(commands.DELETE, b"a", None) is True
+    assert leader.write(kv.INCR, b"b", 1, 0, 0) == 2
+    assert leader.write(kv.SET_TTL, b"a", 50, None) is True
+    assert leader.write(kv.DELETE, b"a", None) is True
     assert leader.set(b"c") is True
 
 
@@ -112,30 +114,30 @@ def test_refuse_counts_bytes_to_the_last() -> None:
     assert leader.set(b"a", b"\xa3abc") is True
     assert leader.footprint.size_bytes == 2 * EACH + 3
     assert isinstance(leader.set(b"b", b"\xa1a"), str)
-    assert isinstance(leader.write(commands.SET_TTL, b"a", 5, None), str)
+    assert isinstance(leader.write(kv.SET_TTL, b"a", 5, None), str)
     assert isinstance(leader.set(b"b", ttl=5), str)
     assert leader.set(b"b", b"\x02") is True, "a write that does not grow is never refused"
 
 
 def test_refuse_counts_the_growth_of_a_counter() -> None:
     leader = refuse(size_bytes=EACH)
-    assert leader.write(commands.SET, b"n", pack_integer(100), 0, 0, None) is True
-    assert leader.write(commands.INCR, b"n", 27, 0, 0) == 127
-    assert isinstance(leader.write(commands.INCR, b"n", 1, 0, 0), str), "128 takes one more byte"
-    assert leader.write(commands.INCR, b"n", -100, 0, 0) == 27
-    assert isinstance(leader.write(commands.INCR, b"n", 2**63 - 1, 0, 0), Refused), "out of range, not out of memory"
+    assert leader.write(kv.SET, b"n", pack_integer(100), 0, 0, None) is True
+    assert leader.write(kv.INCR, b"n", 27, 0, 0) == 127
+    assert isinstance(leader.write(kv.INCR, b"n", 1, 0, 0), str), "128 takes one more byte"
+    assert leader.write(kv.INCR, b"n", -100, 0, 0) == 27
+    assert isinstance(leader.write(kv.INCR, b"n", 2**63 - 1, 0, 0), Refused), "out of range, not out of memory"
 
 
 def test_set_many_counts_each_key_once() -> None:
     leader = refuse(entries=2)
-    assert leader.write(commands.SET_MANY, (b"a", ONE, b"d", ONE, b"a", ONE), 0) == 3
+    assert leader.write(kv.SET_MANY, (b"a", ONE, b"d", ONE, b"a", ONE), 0) == 3
     leader = refuse(size_bytes=2 * EACH)
-    assert leader.write(commands.SET_MANY, (b"a", ONE, b"d", ONE, b"a", ONE), 0) == 3
+    assert leader.write(kv.SET_MANY, (b"a", ONE, b"d", ONE, b"a", ONE), 0) == 3
 
 
 COMMANDS = st.one_of(
     st.tuples(
-        st.just(commands.SET),
+        st.just(kv.SET),
         st.sampled_from([b"a", b"b", b"d"]),
         st.binary(min_size=1, max_size=90),
         st.sampled_from([0, 0, 9]),
@@ -143,22 +145,22 @@ COMMANDS = st.one_of(
         st.none(),
     ),
     st.tuples(
-        st.just(commands.SET_MANY),
+        st.just(kv.SET_MANY),
         st.lists(st.tuples(st.sampled_from([b"a", b"d"]), st.binary(min_size=1, max_size=60)), min_size=1).map(
             lambda pairs: tuple(part for pair in pairs for part in pair)
         ),
         st.sampled_from([0, 9]),
     ),
     st.tuples(
-        st.just(commands.INCR),
+        st.just(kv.INCR),
         st.sampled_from([b"a", b"b", b"n"]),
         st.integers(-(2**40), 2**40),
         st.sampled_from([0, 9]),
         st.just(0),
     ),
-    st.tuples(st.just(commands.SET_TTL), st.sampled_from([b"a", b"b", b"n"]), st.just(9), st.none()),
-    st.tuples(st.just(commands.DELETE), st.sampled_from([b"a", b"b", b"d"]), st.none()),
-    st.tuples(st.just(commands.PERSIST), st.sampled_from([b"a", b"b", b"d"])),
+    st.tuples(st.just(kv.SET_TTL), st.sampled_from([b"a", b"b", b"n"]), st.just(9), st.none()),
+    st.tuples(st.just(kv.DELETE), st.sampled_from([b"a", b"b", b"d"]), st.none()),
+    st.tuples(st.just(kv.PERSIST), st.sampled_from([b"a", b"b", b"d"])),
 )
 
 
@@ -281,13 +283,13 @@ def test_lru_evicts_the_least_recently_used_keys_of_all_partitions() -> None:
     assert leader.held() == [b"a", b"c", b"e"]
 
 
-@pytest.mark.parametrize("code", [commands.GET, commands.EXISTS, commands.TTL])
+@pytest.mark.parametrize("code", [kv.GET, kv.EXISTS, kv.TTL])
 def test_every_read_is_a_use(code: int) -> None:
     leader = lru(entries=2)
     leader.set(b"a")
     leader.set(b"b")
     leader.memory.on_read((code, b"a"))
-    leader.memory.on_read((commands.SCAN, b"", 0, 0))
+    leader.memory.on_read((kv.SCAN, b"", 0, 0))
     leader.set(b"c")
     assert leader.evicted == [b"b"]
 
@@ -306,7 +308,7 @@ def test_lru_counts_expiry() -> None:
     leader = lru(size_bytes=3 * EACH)
     for key in (b"a", b"b", b"c"):
         leader.set(key)
-    leader.write(commands.SET_TTL, b"c", 10, None)
+    leader.write(kv.SET_TTL, b"c", 10, None)
     assert leader.evicted == [b"a"]
     assert leader.footprint.size_bytes == 2 * EACH + EXPIRY_OVERHEAD_BYTES
 
@@ -329,13 +331,13 @@ def test_a_write_is_a_use() -> None:
 def test_a_deleted_key_leaves_the_order_of_use() -> None:
     leader = lru(entries=5)
     leader.set(b"first")
-    leader.write(commands.DELETE, b"first", None)
+    leader.write(kv.DELETE, b"first", None)
     gc.collect()
     tracemalloc.start()
     try:
         for number in range(2_000):
             leader.set(b"k%d" % number)
-            leader.write(commands.DELETE, b"k%d" % number, None)
+            leader.write(kv.DELETE, b"k%d" % number, None)
         assert tracemalloc.get_traced_memory()[0] < 50_000
     finally:
         tracemalloc.stop()
@@ -350,7 +352,7 @@ def test_lru_refuses_a_write_that_would_not_fit_into_an_empty_node(there: bool) 
     before = leader.state()
     refused = leader.set(b"a", b"\xc4\xff" + bytes(1_000))
     assert isinstance(refused, str), "it would be evicted at once, whatever it replaces"
-    assert isinstance(leader.write(commands.SET_MANY, (b"a", bytes(600), b"d", bytes(600)), 0), str)
+    assert isinstance(leader.write(kv.SET_MANY, (b"a", bytes(600), b"d", bytes(600)), 0), str)
     assert leader.state() == before
     assert leader.evicted == []
 
@@ -369,8 +371,8 @@ def test_lru_refuses_a_write_of_more_entries_than_the_limit() -> None:
     leader = lru(entries=2)
     leader.set(b"b")
     many = (b"a", ONE, b"d", ONE, b"g", ONE)
-    assert isinstance(leader.write(commands.SET_MANY, many, 0), str)
-    assert leader.write(commands.SET_MANY, many[:4], 0) == 2
+    assert isinstance(leader.write(kv.SET_MANY, many, 0), str)
+    assert leader.write(kv.SET_MANY, many[:4], 0) == 2
     assert leader.held() == [b"a", b"d"]
 
 
@@ -411,16 +413,16 @@ def test_lru_matches_a_simple_model(
         if what == "set":
             used = [key] if leader.set(key, bytes(size)) is True else []
         elif what == "incr":
-            used = [] if isinstance(leader.write(commands.INCR, key, 1, 0, 0), str) else [key]
+            used = [] if isinstance(leader.write(kv.INCR, key, 1, 0, 0), str) else [key]
         elif what == "ttl":
-            leader.write(commands.SET_TTL, key, 9, None)
+            leader.write(kv.SET_TTL, key, 9, None)
         elif what == "get":
             leader.get(key)
         elif what == "get many":
             used += order[:1]
             leader.get(key, b"ghost", *order[:1])
         else:
-            assert leader.write(commands.DELETE, key, None) is bool(used)
+            assert leader.write(kv.DELETE, key, None) is bool(used)
             order = [other for other in order if other != key]
             used = []
         for other in used:

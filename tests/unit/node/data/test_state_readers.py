@@ -7,11 +7,11 @@ import pytest
 from gimmal.node.data import scans as state_readers
 from gimmal.node.data.scans import KEPT_S, READERS_MAX, StateReaders
 from gimmal.replication.replica import Replica
-from gimmal.store.engine import Engine
+from gimmal.store import keys as kv
+from gimmal.store.engine import READ_STATE, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.types import Incarnation
-from gimmal.wire import commands
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.data_planes import DataPlanes
 
@@ -24,19 +24,19 @@ def _small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 def replica_of(keys: int) -> Replica:
     replica = Replica(0, Incarnation("n1", 1), Engine(Footprint()))
     for seq in range(1, keys + 1):
-        replica.engine.apply(seq, (1, 5, 0, 0, 0, (commands.SET, b"%d" % seq, b"\1", 0, 0, None)))
+        replica.engine.apply(seq, (1, 5, 0, 0, 0, (kv.SET, b"%d" % seq, b"\1", 0, 0, None)))
     replica.commit = keys
     return replica
 
 
 def read(readers: StateReaders, replica: Replica, index: int, reader: int = 1, now_s: float = 0.0) -> Any:
-    return readers.read(replica, (commands.READ_STATE, reader, index), now_s)
+    return readers.read(replica, (READ_STATE, reader, index), now_s)
 
 
 def test_a_state_is_read_as_it_was_at_the_first_chunk() -> None:
     readers, replica = StateReaders(), replica_of(2)
     first = read(readers, replica, 0)
-    replica.engine.apply(3, (1, 5, 0, 0, 0, (commands.DELETE, b"1", None)))
+    replica.engine.apply(3, (1, 5, 0, 0, 0, (kv.DELETE, b"1", None)))
     replica.commit = 3
     assert read(readers, replica, 0) == first, "a request is repeated if its reply was lost"
     second = read(readers, replica, 1)
@@ -74,8 +74,8 @@ def test_states_are_limited_and_expire() -> None:
 
 def test_only_a_leader_that_knows_that_it_leads_sends_its_state() -> None:
     planes = DataPlanes()
-    planes.call("n1", (commands.SET, b"key", b"\1", 0, 0, None))
-    request = commands.READ_STATE, 1, 0
+    planes.call("n1", (kv.SET, b"key", b"\1", 0, 0, None))
+    request = READ_STATE, 1, 0
     assert planes.call("n2", request) == [Refusal.MOVED]
     ((number, is_last, _),) = planes.call("n1", request, epoch=1)
     assert number > 0

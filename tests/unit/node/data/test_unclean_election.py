@@ -1,16 +1,17 @@
 """Unclean leader elections: a partition that lost writes uses no index, session or version again."""
 
 from gimmal.cluster.meta import rows
+from gimmal.store import keys as kv
 from gimmal.store.keys import version_of
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Incarnation
-from gimmal.wire import commands
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import SnapshotAck
 from tests.harness.replicas.replica_group import ReplicaGroup
 
-OPEN = (commands.OPEN_SESSION,)
-INCR = (commands.INCR, b"hits", 1, 0, 0)
+OPEN = (OPEN_SESSION,)
+INCR = (kv.INCR, b"hits", 1, 0, 0)
 
 
 def increment_in_session(group: ReplicaGroup, name: str, ticket: str, session: int, number: int = 1) -> None:
@@ -72,7 +73,7 @@ def test_a_lost_version_is_not_used_again() -> None:
     lost = version_of(group.replica("n1").engine.keys.records[b"lost"])
     elect_unclean_and_sync(group)
     group.write("n3", "lost")
-    group.propose("n3", "by version", (commands.SET, b"lost", pack_value(2), 0, 0, lost))
+    group.propose("n3", "by version", (kv.SET, b"lost", pack_value(2), 0, 0, lost))
     group.settle()
     assert group.results["by version"] is False
 

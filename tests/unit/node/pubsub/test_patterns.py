@@ -12,8 +12,9 @@ from hypothesis import strategies as st
 
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.pubsub.patterns import Patterns
+from gimmal.store.channels import PUBLISH
 from gimmal.types import Instant
-from gimmal.wire import commands, limits, topics
+from gimmal.wire import limits, topics
 from gimmal.wire.messages import Publication, Reply
 from tests.unit.node.data.test_data_plane import START, home, later, new_core, request
 
@@ -132,8 +133,8 @@ def test_messages_wait_in_order_when_a_turn_has_compared_enough(monkeypatch: pyt
     turn(core, START)
     names = [b"{t}a%d" % number for number in range(4)]
     order = [*names, names[0], names[3]]  # known channels wait behind new ones
-    core.receive(b"peer", request(*[(commands.PUBLISH, name, (b"%d" % at,)) for at, name in enumerate(order)]), START)
-    assert len({home((commands.PUBLISH, name, ())) for name in names}) == 1
+    core.receive(b"peer", request(*[(PUBLISH, name, (b"%d" % at,)) for at, name in enumerate(order)]), START)
+    assert len({home((PUBLISH, name, ())) for name in names}) == 1
     results, published = turn(core, START)
     assert len(published) == 1
     turns = 0

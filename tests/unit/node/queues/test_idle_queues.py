@@ -6,7 +6,7 @@ import pytest
 
 from gimmal.store import footprint as deleted
 from gimmal.store.queues import Settings
-from gimmal.wire import queue_commands as q
+from gimmal.store.queues import commands as q
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.replicated_queue import ANNA, NOTHING, SHARD, ReplicatedQueue
 

@@ -3,8 +3,9 @@
 import pytest
 
 from gimmal.node.queues import wait_queue as rules
+from gimmal.store.queues import commands as q
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as q
+from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Disconnect, KeepAlive, Refusal
 from tests.harness.cluster.data_planes import CLUSTER
 from tests.harness.cluster.replicated_queue import ANNA, BEN, NOTHING, SHARD, ReplicatedQueue
@@ -47,10 +48,10 @@ def test_a_consume_without_a_wait_gets_its_reply_at_once(queue: ReplicatedQueue)
 def test_waiting_consumers_are_served_in_order_and_no_others_are_woken(names: tuple[str, ...]) -> None:
     queue = ReplicatedQueue(*names)
     first, second, third = queue.consume(), queue.consume(BEN), queue.consume()
-    grants = queue.planes[queue.leader].counters[q.NAMES[q.GRANT]]
+    grants = queue.planes[queue.leader].counters[COMMANDS[q.GRANT].name]
     queue.produce(b"one", b"two")
     assert [queue.got(number) for number in (first, second, third)] == [[b"one"], [b"two"], NOTHING]
-    assert queue.planes[queue.leader].counters[q.NAMES[q.GRANT]] == grants + 2
+    assert queue.planes[queue.leader].counters[COMMANDS[q.GRANT].name] == grants + 2
 
 
 def test_messages_are_divided_among_waiting_consumers(queue: ReplicatedQueue) -> None:

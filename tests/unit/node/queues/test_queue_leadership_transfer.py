@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.wire import queue_commands as q
+from gimmal.store.queues import commands as q
 from gimmal.wire.messages import KeepAlive, Refusal
 from gimmal.wire.peer_messages import ConsumersLastSeen
 from tests.harness.cluster.data_planes import CLUSTER, home

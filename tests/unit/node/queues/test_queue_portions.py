@@ -7,8 +7,9 @@ import pytest
 from gimmal.client.queues import admin
 from gimmal.node.queues import timers as message_leases
 from gimmal.node.queues import wait_queue
+from gimmal.store.queues import commands as q
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as q
+from gimmal.wire.commands import COMMANDS
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueClient, QueueWorld
 from tests.harness.cluster.replicated_queue import ANNA, BEN, ReplicatedQueue
 from tests.unit.store.queues.queue_partition import ADA, BOB, QueuePartition
@@ -88,7 +89,7 @@ def test_messages_of_a_lost_client_are_requeued_in_steps(
     queue.consume(BEN, wait_ms=0)
     queue.wait(7.0, BEN)
     assert (queue.stats()["pending"], queue.stats()["in_progress"]) == (10, 0)
-    assert queue.planes[queue.leader].counters[q.NAMES[q.CONSUMER_LOST]] == 4
+    assert queue.planes[queue.leader].counters[COMMANDS[q.CONSUMER_LOST].name] == 4
 
 
 def test_many_leases_expire_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:

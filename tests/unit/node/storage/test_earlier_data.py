@@ -5,16 +5,17 @@ from pathlib import Path
 import pytest
 
 from gimmal.client.admin.backup import Backup
-from gimmal.wire import commands, queue_commands
+from gimmal.store import keys as kv
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire.codec import pack_integer
 from tests.data import CLIENT, GROUP, QUEUE, directories, started, write
 
 
 def check(directory: Path) -> None:
     node = started(directory)
-    assert node.ask((commands.GET, b"key")).endswith(pack_integer(7))
-    assert node.ask((commands.TTL, b"short")) > 0
-    assert node.ask((commands.INCR, b"count", 1, 0, 0)) == 2
+    assert node.ask((kv.GET, b"key")).endswith(pack_integer(7))
+    assert node.ask((kv.TTL, b"short")) > 0
+    assert node.ask((kv.INCR, b"count", 1, 0, 0)) == 2
     (dead,) = node.ask((queue_commands.DEAD_LETTERS, QUEUE, GROUP, 0, 100))
     assert b"fails" in dead
     ((_, _, *delivery),) = node.ask((queue_commands.CONSUME, QUEUE, GROUP, (CLIENT, b"Ada"), 2, (1, 0, 0)))

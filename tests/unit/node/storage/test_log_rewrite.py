@@ -12,8 +12,9 @@ from gimmal.replication.replica import Replica
 from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
+from gimmal.store.keys import SET
+from gimmal.store.numbers import NOOP
 from gimmal.types import Incarnation
-from gimmal.wire.commands import NOOP, SET
 
 KEYS = 20
 

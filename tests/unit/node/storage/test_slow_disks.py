@@ -6,7 +6,7 @@ from gimmal.replication import disk_stream as log_rewrite
 from gimmal.replication.append_pipeline import SLOW_AFTER_S
 from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.replica_manager import ReplicaManager
-from gimmal.wire import commands
+from gimmal.store import keys as kv
 from gimmal.wire.limits import PARTITIONS_MAX
 from tests.harness.cluster.stored_node import StoredNode
 from tests.harness.replicas.replica_group import ReplicaGroup
@@ -66,7 +66,7 @@ def test_a_node_with_a_slow_or_nearly_full_disk_has_no_room_for_replicas() -> No
     node = StoredNode()
     assert node.core.data.replicas_max == PARTITIONS_MAX
     node.disk_s = 1.5
-    node.ask((commands.INCR, b"count", 1, 0, 0))
+    node.ask((kv.INCR, b"count", 1, 0, 0))
     node.disk_s = 0.0
     assert node.core.data.replicas_max == 0
     node.wait(11.0)
@@ -75,14 +75,14 @@ def test_a_node_with_a_slow_or_nearly_full_disk_has_no_room_for_replicas() -> No
     node.segments.disk_bytes = (node.segments.size_bytes() + live_bytes) * 1_000 // 925  # 5 % more is refused
     node.wait(2.0)
     assert node.core.data.replicas_max == 0
-    assert node.ask((commands.INCR, b"count", 1, 0, 0)) == 2
+    assert node.ask((kv.INCR, b"count", 1, 0, 0)) == 2
 
 
 def test_the_log_grows_only_by_a_part_of_the_data_while_it_is_rewritten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 6_000_000)
     node, value, sizes = StoredNode(), bytes(200_000), list[int]()
     for number in range(100):
-        node.ask((commands.SET, b"%d" % (number % 10), value, 0, 0, None))
+        node.ask((kv.SET, b"%d" % (number % 10), value, 0, 0, None))
         sizes.append(node.segments.size_bytes())
     live_bytes = 10 * len(value)
     assert max(sizes) <= 6_000_000 + 2.5 * live_bytes

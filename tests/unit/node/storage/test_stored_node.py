@@ -16,11 +16,14 @@ from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication import disk_stream as log_rewrite
 from gimmal.replication.disk_stream import DiskWrite, state_parts
 from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
+from gimmal.store.numbers import NOOP
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.snapshot import Assembly
 from gimmal.types import Incarnation
-from gimmal.wire import commands, queue_commands
 from gimmal.wire import segments as log_writer
 from gimmal.wire.codec import encode, pack_integer
 from gimmal.wire.messages import Refusal
@@ -34,15 +37,15 @@ SETTINGS = (2, 1_000, 0, None, None, None, None, None, None)
 
 
 def incr(key: bytes = b"count") -> tuple[object, ...]:
-    return (commands.INCR, key, 1, 0, 0)
+    return (kv.INCR, key, 1, 0, 0)
 
 
 def set_(key: bytes, ttl_ms: int = 0) -> tuple[object, ...]:
-    return (commands.SET, key, pack_integer(1), ttl_ms, 0, None)
+    return (kv.SET, key, pack_integer(1), ttl_ms, 0, None)
 
 
 def set_large(number: int) -> tuple[object, ...]:
-    return (commands.SET, b"%d" % number, bytes(1_000), 0, 0, None)
+    return (kv.SET, b"%d" % number, bytes(1_000), 0, 0, None)
 
 
 def consume(request: int) -> tuple[object, ...]:
@@ -54,17 +57,17 @@ def test_keys_their_times_to_live_and_counters_outlive_the_process() -> None:
     assert node.ask(set_(b"a")) is True
     assert node.ask(set_(b"b", ttl_ms=60_000)) is True
     assert [node.ask(incr()) for _ in range(3)] == [1, 2, 3]
-    assert node.ask((commands.DELETE, b"a", None)) is True
+    assert node.ask((kv.DELETE, b"a", None)) is True
     before = node.digests()
     for _ in range(3):
         node.kill(loses_power=True)
         node.start()
         assert node.digests() == before
-    assert node.ask((commands.EXISTS, b"a")) is False
-    assert 0 < node.ask((commands.TTL, b"b")) < 60_000
+    assert node.ask((kv.EXISTS, b"a")) is False
+    assert 0 < node.ask((kv.TTL, b"b")) < 60_000
     assert node.ask(incr()) == 4
     node.wait(60)
-    assert node.ask((commands.EXISTS, b"b")) is False
+    assert node.ask((kv.EXISTS, b"b")) is False
 
 
 def test_queues_keep_attempts_and_dead_letters() -> None:
@@ -89,7 +92,7 @@ def test_queues_keep_attempts_and_dead_letters() -> None:
 def test_an_increment_that_is_sent_again_to_the_next_process_counts_once() -> None:
     node = StoredNode()
     home = partition_of(key_slot(b"count"), PARTITIONS)
-    session = node.ask((commands.OPEN_SESSION,), partition=home)
+    session = node.ask((OPEN_SESSION,), partition=home)
     assert node.ask(incr(), session, number=100) == 1
     node.kill()
     node.start()
@@ -166,7 +169,7 @@ def test_a_slow_disk_stops_the_event_loop_once(syncs_writes: bool) -> None:
     node.disk_s = 0.5
     for number in range(1_000, 1_050):
         node.ask(incr(), number=number)
-        assert node.ask((commands.EXISTS, b"count")) is True
+        assert node.ask((kv.EXISTS, b"count")) is True
         node.wait(0.1)
     assert node.blocked_s == 0.5
     node.wait(3.0)
@@ -178,7 +181,7 @@ def test_nothing_is_confirmed_or_read_before_it_is_on_the_disk() -> None:
     assert node.ask(incr()) == 1
     node.is_stalled = True
     assert node.ask(incr(), number=100) == "nothing"
-    assert node.ask((commands.GET, b"count")).endswith(pack_integer(1))
+    assert node.ask((kv.GET, b"count")).endswith(pack_integer(1))
     node.is_stalled = False
     node.wait(1.0)
     assert node.answers[100] == 2
@@ -360,13 +363,13 @@ def test_a_slow_disk_gets_one_part_of_a_rewrite_at_a_time(monkeypatch: pytest.Mo
 
 
 def test_entries_of_a_replica_that_was_deleted_are_skipped() -> None:
-    stored, section = StoredReplicas(), (3, 1, 5, 1, 5, ((1, 0, 0, 0, 0, (commands.NOOP,)),))
+    stored, section = StoredReplicas(), (3, 1, 5, 1, 5, ((1, 0, 0, 0, 0, (NOOP,)),))
     stored.receive(encode(Append(*BLANK, 0, (), (section,))))
     assert not stored.replicas
 
 
 def test_entries_that_do_not_continue_a_replica_are_noticed() -> None:
-    stored, entry = StoredReplicas(), (1, 0, 0, 0, 0, (commands.NOOP,))
+    stored, entry = StoredReplicas(), (1, 0, 0, 0, 0, (NOOP,))
     for (frame,) in state_parts(3, StoredReplica(Engine(Footprint()), commit=4, commit_epoch=1), is_repeated=True):
         stored.receive(frame)
     stored.receive(encode(Append(*BLANK, 0, (), ((3, 1, 4, 1, 4, (entry, entry)),))))
@@ -424,20 +427,20 @@ def test_a_full_disk_refuses_new_data_until_there_is_space(monkeypatch: pytest.M
     assert count > 20
     node.kill()
     node.start()  # this needs space for all data
-    assert node.ask((commands.EXISTS, b"0")) is True
-    assert node.ask((commands.OPEN_SESSION,)) > 0
+    assert node.ask((kv.EXISTS, b"0")) is True
+    assert node.ask((OPEN_SESSION,)) > 0
     for number in range(count):
-        assert node.ask((commands.DELETE, b"%d" % number, None)) is True
+        assert node.ask((kv.DELETE, b"%d" % number, None)) is True
     node.wait(1.0)
     assert node.ask(set_large(0)) is True
-    assert node.ask((commands.DELETE, b"0", None)) is True
+    assert node.ask((kv.DELETE, b"0", None)) is True
     node.segments.disk_bytes = node.segments.size_bytes() + 1_500
     node.wait(3.0)  # no write is needed to shorten the log
     assert node.segments.space()[0] > 30_000
     assert node.ask(set_large(0)) is True
     node.kill()
     node.start()
-    assert node.ask((commands.EXISTS, b"0")) is True
+    assert node.ask((kv.EXISTS, b"0")) is True
 
 
 def test_a_node_starts_without_space_for_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -457,7 +460,7 @@ def test_writes_wait_while_another_program_fills_the_disk(seed: int, monkeypatch
         numbers = range(10_000 + count, 10_000 + count + node.rng.randrange(1, 20))
         for number in numbers:
             node.ask(incr(), number=number)
-        assert node.ask((commands.GET, b"other")) is None
+        assert node.ask((kv.GET, b"other")) is None
         node.segments.disk_bytes = NEVER
         node.wait(0.1)
         assert [node.answers[number] for number in numbers] == [number - 9_999 for number in numbers]
@@ -494,13 +497,13 @@ def test_a_deleted_prefix_as_the_last_write_of_a_session_outlives_two_restarts()
     node = StoredNode()
     node.ask(set_(b"other"))
     home = partition_of(key_slot(b"other"), PARTITIONS)
-    session = node.ask((commands.OPEN_SESSION,), partition=home)
-    delete = (commands.DELETE_PREFIX, b"page:", 0, 0)
+    session = node.ask((OPEN_SESSION,), partition=home)
+    delete = (kv.DELETE_PREFIX, b"page:", 0, 0)
     assert node.ask(delete, session, number=100, partition=home) == (-1, 0, 0)
     for _ in range(2):  # the first start writes a snapshot, and the second one reads it
         node.kill()
         node.start()
-    assert node.ask((commands.EXISTS, b"other")) is True
+    assert node.ask((kv.EXISTS, b"other")) is True
     assert node.ask(delete, session, number=100, partition=home) == (-1, 0, 0)
 
 
@@ -508,7 +511,7 @@ def test_a_number_that_is_used_for_another_command_only_gets_the_stored_reply() 
     node = StoredNode()
     node.ask((queue_commands.DECLARE, QUEUE, SETTINGS))
     home = partition_of(key_slot(QUEUE), PARTITIONS)
-    session = node.ask((commands.OPEN_SESSION,), partition=home)
+    session = node.ask((OPEN_SESSION,), partition=home)
     assert node.ask((queue_commands.CREATE_GROUP, QUEUE, b"audit"), session, number=100) is True
     extend = (queue_commands.EXTEND, QUEUE, b"audit", CLIENT, ((1, 1),), 1_000)
     assert node.ask(extend, session, number=100) is True

@@ -6,10 +6,11 @@ from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
+from gimmal.store.queues import commands as codes
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Shard
-from gimmal.wire import queue_commands as codes
 from gimmal.wire.codec import pack_tree, unpack_tree
+from gimmal.wire.commands import is_entry
 from gimmal.wire.messages import Refusal
 
 QUEUE, DEFAULT = b"tasks", b"default"
@@ -51,7 +52,7 @@ class QueuePartition:
         return self.footprint.pinned_bytes - SHARD_BYTES - GROUP_BYTES * len(self.shard.groups)
 
     def apply(self, *command: Any) -> Any:
-        assert (codes.IS_WELL_FORMED | codes.OWN_ARE_WELL_FORMED)[command[0]](command)
+        assert is_entry(command)
         self.seq += 1
         return self.engine.apply(self.seq, (1, self.now_ms, 0, 0, 0, command))
 

@@ -2,10 +2,10 @@
 
 import pytest
 
+from gimmal.store.queues import commands as codes
 from gimmal.store.queues import group as group_module
 from gimmal.store.queues.group import backoff_ms
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as codes
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition
 
 

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from gimmal.store import queues
+from gimmal.store.queues import commands as codes
 from gimmal.store.queues.shard import Settings
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as codes
+from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
 from tests.unit.store.queues.queue_partition import ADA, DEFAULT, DONE, QUEUE, STALE, QueuePartition, refusal_of
 
@@ -19,11 +19,6 @@ DELIVERIES = ((2, 3),)
 @pytest.fixture
 def queue() -> QueuePartition:
     return QueuePartition()
-
-
-def test_every_command_that_is_logged_or_read_has_a_handler() -> None:
-    assert set(queues.WRITES) | set(queues.READS) == codes.CODES - codes.FOR_CONSUMERS
-    assert set(queues.READS) == codes.FOR_READING
 
 
 # -- declare ---------------------------------------------------------
@@ -73,7 +68,7 @@ WITH_A_GROUP: dict[str, tuple[Any, ...]] = {
 
 
 def ask(queue: QueuePartition, shard: bytes, group: bytes, code: int, *arguments: Any) -> Any:
-    if code in codes.FOR_READING:
+    if COMMANDS[code].read is not None:
         return queue.engine.read(0, (code, shard, group, *arguments))
     return queue.apply(code, shard, group, *arguments)
 

@@ -4,15 +4,19 @@ from typing import Any
 
 import pytest
 
+from gimmal.store import keys as kv
 from gimmal.store.engine import Engine, backup_chunks, highest_number
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.memory import growth
+from gimmal.store.numbers import SKIP_NUMBERS
+from gimmal.store.queues import commands as codes
 from gimmal.store.queues import loading
+from gimmal.store.queues.loading import LOAD_MESSAGES, LOAD_QUEUE
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.snapshot import Assembly
 from gimmal.types import Command
-from gimmal.wire import commands, limits
-from gimmal.wire import queue_commands as codes
+from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Refusal
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition, refusal_of
@@ -30,18 +34,12 @@ def loaded(queue: QueuePartition) -> QueuePartition:
     other = QueuePartition()
     other.engine = Engine(other.footprint)
     other.now_ms, other.base, other.request = queue.now_ms, queue.base, queue.request
-    other.apply(commands.SKIP_NUMBERS, START)
+    other.apply(SKIP_NUMBERS, START)
     for command in load_commands(queue):
         result = other.apply(*command)
         assert result
         assert not isinstance(result, Refused)
     return other
-
-
-@pytest.fixture(autouse=True)
-def _accept_all_commands(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`QueuePartition.apply` checks queue commands only."""
-    monkeypatch.setattr(codes, "IS_WELL_FORMED", commands.MAY_BE_LOGGED)
 
 
 @pytest.mark.parametrize("most", [1, 3, 1_000])
@@ -73,7 +71,7 @@ def test_a_cancelled_message_frees_its_dedup_id() -> None:
 
 def test_a_backup_has_no_secrets_and_the_highest_number() -> None:
     queue = lived_in()
-    queue.apply(commands.OPEN_SESSION, 7)
+    queue.apply(OPEN_SESSION, 7)
     assert queue.engine.sessions.write_sessions
     packed = b"".join(pack_tree(chunk) for chunk in backup_chunks(queue.engine, 1_000, 5))
     assert b"Ada" in packed
@@ -123,9 +121,9 @@ def test_a_redriven_message_does_not_overtake_the_first_one() -> None:
 def test_the_estimated_growth_is_an_upper_bound() -> None:
     partition = QueuePartition()
     engine = partition.engine = Engine(partition.footprint)
-    partition.apply(commands.SKIP_NUMBERS, START)
+    partition.apply(SKIP_NUMBERS, START)
     keys: Any = (b"a", bytes(8) + b"1", 0, b"b", bytes(8) + b"1", 10**9, b"a", bytes(8) + b"1", 0)
-    for command in [(commands.LOAD, keys), *load_commands(lived_in())]:
+    for command in [(kv.LOAD, keys), *load_commands(lived_in())]:
         before = partition.footprint.entries, partition.footprint.size_bytes
         entries, size_bytes = growth(engine.keys, engine.queues, command)
         partition.apply(*command)
@@ -136,10 +134,10 @@ def test_the_estimated_growth_is_an_upper_bound() -> None:
 def test_loaded_numbers_are_not_above_those_of_the_partition() -> None:
     """A later write would use them again."""
     queue = QueuePartition()
-    queue.apply(commands.SET, b"key", b"\1", 0, 0, None)
+    queue.apply(kv.SET, b"key", b"\1", 0, 0, None)
     high = (queue.seq + 5).to_bytes(8, "big") + b"\1"
-    assert refusal_of(queue.apply(commands.LOAD, (b"new", high, 0))) == Refusal.INVALID
+    assert refusal_of(queue.apply(kv.LOAD, (b"new", high, 0))) == Refusal.INVALID
     settings = tuple(queue.shard.settings)
-    assert refusal_of(queue.apply(codes.LOAD_QUEUE, b"new", settings, queue.seq + 5, ())) == Refusal.INVALID
+    assert refusal_of(queue.apply(LOAD_QUEUE, b"new", settings, queue.seq + 5, ())) == Refusal.INVALID
     row = queue.shard.last + 1, b"payload", b"", 1, (0, 0, 0), ((0, 0, (), ()),)
-    assert queue.apply(codes.LOAD_MESSAGES, QUEUE, (DEFAULT,), (row,)) == 0
+    assert queue.apply(LOAD_MESSAGES, QUEUE, (DEFAULT,), (row,)) == 0

@@ -6,9 +6,9 @@ import tracemalloc
 import pytest
 
 from gimmal.store.footprint import Footprint
+from gimmal.store.queues import commands as codes
 from gimmal.store.queues.shard import Settings, dedup_bytes, message_bytes
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as codes
 from gimmal.wire.messages import Refusal
 from tests.slow import slow_after
 from tests.unit.store.queues.queue_partition import ADA, DEFAULT, DONE, QUEUE, QueuePartition, refusal_of

@@ -7,9 +7,9 @@ import pytest
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
+from gimmal.store.queues import commands as codes
 from gimmal.store.queues import snapshot as queue_snapshot
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as codes
 from gimmal.wire.codec import pack_tree
 from tests.snapshots import engine_of
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition

@@ -2,8 +2,8 @@
 
 import pytest
 
+from gimmal.store.queues import commands as codes
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as codes
 from tests.unit.store.queues.queue_partition import BOB, DEFAULT, DONE, QUEUE, QueuePartition
 
 

@@ -18,9 +18,10 @@ from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
+from gimmal.store.queues import commands as codes
 from gimmal.wire import limits
-from gimmal.wire import queue_commands as codes
 from gimmal.wire.codec import pack_tree, unpack_tree
+from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
 from tests.snapshots import engine_of
 from tests.unit.store.queues import queue_model
@@ -122,7 +123,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     # what both sides do
 
     def apply(self, *command: Any) -> Any:
-        assert (codes.IS_WELL_FORMED | codes.OWN_ARE_WELL_FORMED)[command[0]](command)
+        assert COMMANDS[command[0]].accepts(command)
         self.seq += 1
         result = self.engine.apply(self.seq, (1, self.now_ms, 0, 0, 0, command))
         self.log.append((self.seq, self.now_ms, command, result))
@@ -134,7 +135,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
         shard = self.model.get(name)
         if shard is not None and group in shard.groups:
             return result, shard
-        if code in codes.OWN:
+        if COMMANDS[code].is_internal:
             assert result in (0, ())
         else:
             assert isinstance(result, Refused)

@@ -1,0 +1,14 @@
+"""The command of channels. They have no state in a partition: `gimmal.node.pubsub` sends their messages."""
+
+from typing import Final
+
+from gimmal.wire import limits, rights
+from gimmal.wire.commands import VALUE, Key, Part
+from gimmal.wire.schema import Many
+
+PART: Final = Part("channels")
+
+_CHANNEL: Final = Key(1, limits.CHANNEL_BYTES_MAX)
+
+PUBLISH: Final = PART.on_leader(11, "publish", _CHANNEL, Many(VALUE, high=limits.PUBLISH_MAX), right=rights.PUBLISH)
+"""The result is the number of receivers."""

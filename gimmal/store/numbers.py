@@ -1,0 +1,43 @@
+"""The numbers of a partition's entries, and the commands that only use up numbers."""
+
+from typing import Final
+
+from gimmal.types import Command
+from gimmal.wire import limits
+from gimmal.wire.commands import Part
+from gimmal.wire.rights import ADMIN
+from gimmal.wire.schema import Int
+
+PART: Final = Part("numbers")
+
+
+class Numbers:
+    """The numbers of a partition's entries as its state has them: versions, message numbers and tokens.
+
+    They are the sequence numbers of the log, increased by `offset`. After a backup is loaded they are higher than all
+    numbers in it, since clients keep them: a fencing token, for example, must never decrease.
+    """
+
+    __slots__ = ("offset",)
+
+    def __init__(self) -> None:
+        self.offset = 0
+
+
+def _skip_numbers(numbers: Numbers, seq: int, now_ms: int, command: Command) -> bool:
+    """Let the next entry have a higher number than the given one. Return whether that is a change."""
+    missing = max(0, command[1] - seq)
+    numbers.offset += missing
+    return missing > 0
+
+
+SKIP_NUMBERS: Final = PART.write(
+    25, "skip numbers", _skip_numbers, Int(0, limits.SKIPPED_NUMBER_MAX), right=ADMIN, growth=None
+)
+
+
+def _do_nothing(numbers: Numbers, seq: int, now_ms: int, command: Command) -> None:
+    """Change nothing. This is the first entry of each epoch: its commit shows that all earlier ones have committed."""
+
+
+NOOP: Final = PART.internal(66, "no-op", _do_nothing, may_free=False)

@@ -1,0 +1,604 @@
+"""The commands of a queue shard. Each has its row below its handler (`gimmal.wire.commands`).
+
+The first argument is the key of the shard, which determines its partition. A result is a plain value, or a `Refused`,
+which leaves the state unchanged. Names are bytes, times integer milliseconds.
+
+- A message has a number within its shard. To PRODUCE, it is `(payload, group key, dedup id)`; the last two may be
+  empty.
+- A delivery is `(number, token)`. The token is the sequence number of the GRANT, so later deliveries have higher ones.
+- A lease is `(number, sequence number of the GRANT or EXTEND that started it)`.
+- `client` is 16 random bytes that identify a client. Only with them a delivery can be settled, or a consume cancelled.
+  They are a secret: no log line, error or reply contains them.
+- `identity` is `(client, consumer)`: the same 16 bytes, and the name of the consumer.
+- `request` is a number that the client gives to each CONSUME. A retry has the same number and gets the same messages.
+"""
+
+from collections.abc import Callable
+from enum import IntEnum
+from typing import Any, Final
+
+from gimmal.store.keys import Refused
+from gimmal.store.queues import message as causes
+from gimmal.store.queues.group import GrantRequest, Group
+from gimmal.store.queues.message import NACKED, REJECTED, Failure, Terms
+from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Settings, Shard, dedup_bytes, message_bytes
+from gimmal.types import Command
+from gimmal.wire import limits, rights
+from gimmal.wire.commands import VALUE, Key, Name, Part
+from gimmal.wire.messages import Refusal
+from gimmal.wire.rights import ADMIN
+from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Maybe, Row
+
+CLIENT_BYTES: Final = 16
+
+MESSAGE_BYTES: Final = 240
+"""Approximate size of a message in a log besides its payload, group key and dedup id. A delivery takes half."""
+
+
+class Outcome(IntEnum):
+    """The result of settling one delivery."""
+
+    DONE = 0
+    STALE = 1  # the client does not hold this delivery: the message was redelivered or is a dead letter
+
+
+def queue_of(shard: bytes) -> bytes:
+    """Return the name of the queue that a shard belongs to, by the key of the shard."""
+    return shard[1:-1].rpartition(b"/")[0] if shard.endswith(b"}") else shard[:-1]
+
+
+def shard_number(shard: bytes) -> bytes:
+    """Return the digits of a shard's number, by its key. A queue with a hash tag has only shard 0."""
+    return shard[:-1].rpartition(b"/")[2] if shard.endswith(b"}") else b"0"
+
+
+class ShardKey(Key):
+    """The key of a shard. Rights are granted for the name of its queue."""
+
+    def name_of(self, key: bytes) -> bytes:
+        return queue_of(key)
+
+
+class _Messages(Many):
+    """The messages of a PRODUCE. Every replica checks each of them, and the general check takes ten times as long."""
+
+    def accepts(self, value: object) -> bool:
+        if type(value) is not tuple or not self.low <= len(value) <= self.high:
+            return False
+        size_bytes, payload_max, key_max = 0, limits.VALUE_BYTES_MAX, limits.KEY_BYTES_MAX
+        for message in value:
+            if type(message) is not tuple or len(message) != 3:
+                return False
+            payload, group_key, dedup_id = message
+            if not (
+                type(payload) is type(group_key) is type(dedup_id) is bytes
+                and 0 < len(payload) <= payload_max
+                and len(group_key) <= key_max
+                and len(dedup_id) <= key_max
+            ):
+                return False
+            size_bytes += len(payload) + len(group_key) + len(dedup_id)
+        return size_bytes <= limits.SET_MANY_BYTES_MAX  # a larger entry could not be replicated
+
+    def size_bytes(self, value: Any) -> int:
+        size_bytes = MESSAGE_BYTES * len(value)
+        for payload, group_key, dedup_id in value:
+            size_bytes += len(payload) + len(group_key) + len(dedup_id)
+        return size_bytes
+
+
+class _Deliveries(Many):
+    """Deliveries or leases, with an inlined check like that of messages."""
+
+    def accepts(self, value: object) -> bool:
+        if type(value) is not tuple or not self.low <= len(value) <= self.high:
+            return False
+        highest = limits.INTEGER_MAX
+        for delivery in value:
+            if type(delivery) is not tuple or len(delivery) != 2:
+                return False
+            number, token = delivery
+            if not (type(number) is type(token) is int and 0 < number <= highest and 0 < token <= highest):
+                return False
+        return True
+
+    def size_bytes(self, value: Any) -> int:
+        return MESSAGE_BYTES // 2 * len(value)
+
+
+PART: Final = Part("queues")
+
+SHARD: Final = ShardKey(1, limits.SHARD_KEY_BYTES_MAX)
+GROUP: Final = Name(1, limits.QUEUE_NAME_BYTES_MAX)
+CONSUMER: Final = Name(0, limits.QUEUE_NAME_BYTES_MAX)
+PRIORITY: Final = Int(0, limits.PRIORITY_MAX)
+REASON: Final = Bytes(0, limits.REASON_BYTES_MAX)
+SETTING_RANGES: Final = (
+    Int(0, limits.RETRIES_MAX),
+    Int(1, limits.LEASE_MS_MAX),
+    Int(0, limits.BACKOFF_MS_MAX),
+    Int(0, limits.BACKOFF_MS_MAX),
+    Int(1, limits.SHARDS_MAX),
+    NATURAL,
+    Int(0, limits.TTL_MS_MAX),
+    Int(0, limits.RETRIES_MAX),
+    POSITIVE,
+)
+"""The range of each field of `Settings`."""
+
+_SETTINGS: Final = Row(*[Maybe(shape) for shape in SETTING_RANGES])  # None keeps a setting
+_CLIENT: Final = Name(CLIENT_BYTES, CLIENT_BYTES)
+_IDENTITY: Final = Row(_CLIENT, CONSUMER)
+_DELIVERIES: Final = _Deliveries(Row(POSITIVE, POSITIVE), high=limits.DELIVERIES_MAX)
+_HELD: Final = SHARD, GROUP, _CLIENT, _DELIVERIES
+_DURATION_MS: Final = Int(0, limits.TTL_MS_MAX)
+_LEASE_MS: Final = Int(0, limits.LEASE_MS_MAX)  # 0: that of the queue
+_COUNT: Final = Int(1, limits.CONSUME_MAX)
+_LIMIT: Final = Int(1, limits.DELIVERIES_MAX)
+_QUEUE_USER: Final = rights.PRODUCE, rights.CONSUME
+
+_DONE: Final = int(Outcome.DONE)
+_STALE: Final = int(Outcome.STALE)
+_NO_QUEUE: Final = Refused(Refusal.NO_QUEUE, "the queue does not exist: declare it first")
+_NO_GROUP: Final = Refused(Refusal.NO_GROUP, "the consumer group does not exist: create it first")
+_PLAIN: Final = Terms()
+_FULL: Final = "the queue has reached max_length"
+_LEASE_EXPIRED: Final = b"the lease expired"
+_CONSUMER_LOST: Final = b"the consumer was lost: its client has ended or is not reachable"
+
+
+def _group_of(queues: Queues, command: Command) -> tuple[Shard, Group] | Refused:
+    shard = queues.shards.get(command[1])
+    if shard is None:
+        return _NO_QUEUE
+    group = shard.groups.get(command[2])
+    return _NO_GROUP if group is None else (shard, group)
+
+
+# -- writes -------------------------------------------------------------------------------------------------------
+
+
+def _declare(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    """Create a shard, or compare its settings. With a version they are those of shard 0, and replace older ones."""
+    _, key, given = command
+    shard, version = queues.shards.get(key), given[-1]
+    if shard is None:
+        settings = Settings().updated(given, seq)
+        problem = settings.problem()
+        if problem:
+            return Refused(Refusal.INVALID, problem)
+        shard = queues.create(key, settings, seq)
+    elif version is None:
+        mismatch = shard.settings.mismatch(given)
+        if mismatch:
+            return Refused(Refusal.SETTINGS_MISMATCH, mismatch)
+    elif version > shard.settings.version:
+        shard.settings = shard.settings.updated(given, seq)
+    return tuple(shard.settings)
+
+
+def _declare_growth(queues: Queues, command: Command) -> tuple[int, int]:
+    return 0, 0 if command[1] in queues.shards else SHARD_BYTES + GROUP_BYTES
+
+
+def _without_update(command: Command) -> Command:
+    """Return a DECLARE that can only create a shard. Settings with a higher version would replace the stored ones."""
+    code, key, (*settings, version) = command
+    return command if version is None else (code, key, (*settings, 1))
+
+
+DECLARE: Final = PART.write(
+    40, "declare", _declare, SHARD, _SETTINGS, right=_QUEUE_USER, growth=_declare_growth, restricted=_without_update
+)
+
+
+def _update(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    """Return all settings. Only shard 0 gets this command; DECLARE brings its settings to the others."""
+    _, key, given = command
+    shard = queues.shards.get(key)
+    if shard is None:
+        return _NO_QUEUE
+    settings = shard.settings.updated(given, seq)
+    if settings.shards != shard.settings.shards:
+        text = f"shards is {shard.settings.shards} and cannot be changed: delete the queue and create it again"
+        return Refused(Refusal.INVALID, text)
+    problem = settings.problem()
+    if problem:
+        return Refused(Refusal.INVALID, problem)
+    if settings[:-1] != shard.settings[:-1]:
+        shard.settings = settings
+    return tuple(shard.settings)
+
+
+UPDATE: Final = PART.write(50, "update queue", _update, SHARD, _SETTINGS, right=ADMIN, growth=None)
+
+
+def _delete_queue(queues: Queues, seq: int, now_ms: int, command: Command) -> bool:
+    """Return whether the shard existed."""
+    return queues.delete(command[1])
+
+
+DELETE_QUEUE: Final = PART.write(51, "delete queue", _delete_queue, SHARD, right=ADMIN, growth=None)
+
+
+def _delete_idle(queues: Queues, seq: int, now_ms: int, command: Command) -> bool:
+    """Return whether the shard was deleted. It is not if it has messages that the leader had not seen."""
+    _, key, last = command
+    shard = queues.shards.get(key)
+    return shard is not None and shard.last == last and queues.delete(key)
+
+
+DELETE_IDLE: Final = PART.internal(72, "delete idle queue (timer)", _delete_idle, SHARD, POSITIVE)
+
+
+def _produce(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    """Return the numbers of the messages. Their terms are (delay_ms, expires_ms, priority)."""
+    _, key, given, messages = command
+    shard = queues.shards.get(key)
+    if shard is None:
+        return _NO_QUEUE
+    shard.forget_old(now_ms)
+    if shard.is_full_for(messages, now_ms):
+        count, group = shard.longest()
+        text = f"group {group.decode(errors='backslashreplace')!r} has {count} unsettled messages in this shard"
+        return Refused(Refusal.QUEUE_FULL, f"{_FULL}: {text}, which takes {shard.settings.shard_length_max}")
+    terms = _terms_at(now_ms, *given) if any(given) else _PLAIN
+    return shard.produce(messages, terms, now_ms)
+
+
+def _terms_at(now_ms: int, delay_ms: int, expires_ms: int, priority: int) -> Terms:
+    return Terms(now_ms + delay_ms if delay_ms else 0, now_ms + expires_ms if expires_ms else 0, priority)
+
+
+def _produce_growth(queues: Queues, command: Command) -> tuple[int, int]:
+    _, _, _, messages = command
+    size_bytes = 0
+    for payload, group_key, dedup_id in messages:
+        size_bytes += message_bytes(payload, group_key) + (dedup_bytes(dedup_id) if dedup_id else 0)
+    return 0, size_bytes
+
+
+_TERMS: Final = Row(_DURATION_MS, _DURATION_MS, PRIORITY)
+_LABEL: Final = Bytes(0, limits.KEY_BYTES_MAX)
+_MESSAGES: Final = _Messages(Row(VALUE, _LABEL, _LABEL), high=limits.PRODUCE_MAX)
+PRODUCE: Final = PART.write(
+    41, "produce", _produce, SHARD, _TERMS, _MESSAGES, right=rights.PRODUCE, growth=_produce_growth
+)
+
+
+def _cancel_message(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
+    """Return whether the message was dropped. It is not if a consumer has it."""
+    shard = queues.shards.get(command[1])
+    return _NO_QUEUE if shard is None else shard.cancel(command[2], now_ms)
+
+
+CANCEL_MESSAGE: Final = PART.write(56, "cancel", _cancel_message, SHARD, POSITIVE, right=rights.PRODUCE, growth=None)
+
+
+def _messages_expired(queues: Queues, seq: int, now_ms: int, command: Command) -> int:
+    """Return the number of dropped messages, at most `DELIVERIES_MAX`."""
+    found = _group_of(queues, command)
+    return 0 if isinstance(found, Refused) else found[0].expire(found[1], now_ms)
+
+
+MESSAGES_EXPIRED: Final = PART.internal(76, "messages expired (timer)", _messages_expired, SHARD, GROUP)
+
+
+def _grant(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[tuple[int, int], ...]:
+    """Return the deliveries for a CONSUME."""
+    found = _group_of(queues, command)
+    if isinstance(found, Refused):
+        return ()
+    shard, group = found
+    group.is_claimed = True
+    if group.expiring:
+        shard.expire(group, now_ms)
+        next_ms = group.expiring.next_ms
+        if next_ms is not None and next_ms <= now_ms:
+            return ()  # the leader tries again: no expired message is delivered
+    _, _, _, (client, consumer), request, (count, lease_ms) = command
+    numbers = group.grant(GrantRequest(client, consumer, request, count, lease_ms), seq, now_ms)
+    held = group.held
+    return tuple([(number, held[number].token) for number in numbers])
+
+
+# The leader holds back a CONSUME until messages are ready, or for `wait_ms`, and then logs a GRANT. The result of the
+# CONSUME has a row for each message: number, token, attempts, retries, created_ms, payload.
+_WANTED: Final = Row(_COUNT, Int(0, limits.WAIT_MS_MAX), _LEASE_MS)
+CONSUME: Final = PART.on_leader(9, "consume", SHARD, GROUP, _IDENTITY, POSITIVE, _WANTED, right=rights.CONSUME)
+GRANT: Final = PART.internal(
+    68, "grant (leader)", _grant, SHARD, GROUP, _IDENTITY, POSITIVE, Row(_COUNT, _LEASE_MS), may_free=False
+)
+
+
+def _ack(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    """Return an `Outcome` for each delivery, as NACK, RELEASE and EXTEND do."""
+    found = _group_of(queues, command)
+    if isinstance(found, Refused):
+        return found
+    shard, group = found
+    outcomes: list[int] = []
+    settled: list[int] = []
+    _, _, _, client, deliveries = command
+    for number, token in deliveries:
+        if number <= shard.base:  # of a deleted queue with the same name
+            outcomes.append(_STALE)
+            continue
+        counts, is_settled = group.ack(number, token, client, now_ms)
+        if is_settled:
+            settled.append(number)
+        outcomes.append(_DONE if counts else _STALE)
+    shard.settled(settled)
+    return tuple(outcomes)
+
+
+ACK: Final = PART.write(42, "ack", _ack, *_HELD, right=rights.CONSUME, growth=None)
+
+
+def _for_each_held(
+    queues: Queues, command: Command, settle: Callable[[Shard, Group, int], None]
+) -> tuple[int, ...] | Refused:
+    found = _group_of(queues, command)
+    if isinstance(found, Refused):
+        return found
+    shard, group = found
+    client, deliveries = command[3:5]
+    outcomes = []
+    for number, token in deliveries:
+        is_held = group.holds(number, token, client)
+        if is_held:
+            settle(shard, group, number)
+        outcomes.append(_DONE if is_held else _STALE)
+    return tuple(outcomes)
+
+
+def _nack(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    (requeue, delay_ms), reason = command[5:]
+
+    def settle(shard: Shard, group: Group, number: int) -> None:
+        cause = NACKED if requeue else REJECTED
+        shard.fail(group, number, Failure(group.held[number].consumer, cause, reason, now_ms), delay_ms)
+
+    return _for_each_held(queues, command, settle)
+
+
+_RETRY: Final = Row(BOOL, Maybe(_DURATION_MS))  # requeue, delay_ms; None: the backoff of the queue
+NACK: Final = PART.write(43, "nack", _nack, *_HELD, _RETRY, REASON, right=rights.CONSUME, growth=None)
+
+
+def _release(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    return _for_each_held(queues, command, lambda shard, group, number: group.release(number))
+
+
+RELEASE: Final = PART.write(44, "release", _release, *_HELD, right=rights.CONSUME, growth=None)
+
+
+def _extend(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    lease_ms = command[5]
+
+    def settle(shard: Shard, group: Group, number: int) -> None:
+        delivery = group.held[number]
+        delivery.lease, delivery.lease_ms = seq, lease_ms
+
+    return _for_each_held(queues, command, settle)
+
+
+EXTEND: Final = PART.write(
+    45, "extend", _extend, *_HELD, Int(1, limits.LEASE_MS_MAX), right=rights.CONSUME, growth=None
+)
+
+
+def _lease_expired(queues: Queues, seq: int, now_ms: int, command: Command) -> int:
+    """Return the number of ended deliveries. A lease that was extended since the leader saw it stays."""
+    found = _group_of(queues, command)
+    if isinstance(found, Refused):
+        return 0
+    shard, group = found
+    ended = 0
+    for number, lease in command[3]:
+        delivery = group.held.get(number)
+        if delivery is not None and delivery.lease == lease:
+            shard.fail(group, number, Failure(delivery.consumer, causes.LEASE_EXPIRED, _LEASE_EXPIRED, now_ms), None)
+            ended += 1
+    return ended
+
+
+LEASE_EXPIRED: Final = PART.internal(70, "lease expired (timer)", _lease_expired, SHARD, GROUP, _DELIVERIES)
+
+
+def _cancel_grant(queues: Queues, seq: int, now_ms: int, command: Command) -> int:
+    """Return the number of messages that are ready again."""
+    found = _group_of(queues, command)
+    if isinstance(found, Refused):
+        return 0
+    _, group = found
+    numbers = tuple(group.got(command[3], command[4]))
+    for number in numbers:
+        group.cancel_grant(number)
+    return len(numbers)
+
+
+# The leader answers a CANCEL itself if the request has no messages, and else logs CANCEL_GRANT.
+CANCEL: Final = PART.on_leader(10, "cancel consume", SHARD, GROUP, _CLIENT, POSITIVE, right=rights.CONSUME)
+CANCEL_GRANT: Final = PART.internal(69, "cancel grant (leader)", _cancel_grant, SHARD, GROUP, _CLIENT, POSITIVE)
+
+
+def _consumer_lost(queues: Queues, seq: int, now_ms: int, command: Command) -> int:
+    """Return the number of ended deliveries, at most `DELIVERIES_MAX`. With `is_counted` they are failures."""
+    _, key, client, is_counted = command
+    shard = queues.shards.get(key)
+    ended = 0
+    for group in shard.groups.values() if shard is not None else ():
+        for number in group.held_by(client, limits.DELIVERIES_MAX - ended):
+            ended += 1
+            if is_counted:
+                assert shard is not None
+                failure = Failure(group.held[number].consumer, causes.CONSUMER_LOST, _CONSUMER_LOST, now_ms)
+                shard.fail(group, number, failure, None)
+            else:
+                group.release(number)
+    return ended
+
+
+CONSUMER_LOST: Final = PART.internal(71, "consumer lost (timer)", _consumer_lost, SHARD, _CLIENT, BOOL)
+
+
+def _redrive(queues: Queues, seq: int, now_ms: int, command: Command) -> int | Refused:
+    """Return the number of dead letters that are ready again."""
+    found = _group_of(queues, command)
+    return found if isinstance(found, Refused) else len(found[1].redrive(command[3]))
+
+
+REDRIVE: Final = PART.write(46, "redrive", _redrive, SHARD, GROUP, _LIMIT, right=ADMIN, growth=None)
+
+
+def _purge_dead_letters(queues: Queues, seq: int, now_ms: int, command: Command) -> int | Refused:
+    """Return the number of dropped dead letters."""
+    found = _group_of(queues, command)
+    return found if isinstance(found, Refused) else found[0].purge_dead_letters(found[1], command[3])
+
+
+PURGE_DEAD_LETTERS: Final = PART.write(
+    47, "purge dead letters", _purge_dead_letters, SHARD, GROUP, _LIMIT, right=ADMIN, growth=None
+)
+
+
+def _purge(queues: Queues, seq: int, now_ms: int, command: Command) -> int | Refused:
+    """Return the number of dropped messages: all but those in flight and dead letters."""
+    found = _group_of(queues, command)
+    return found if isinstance(found, Refused) else found[0].purge(command[2], queues.deleted)
+
+
+PURGE: Final = PART.write(52, "purge", _purge, SHARD, GROUP, right=ADMIN, growth=None)
+
+
+def _create_group(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
+    """Return whether the group is new."""
+    shard = queues.shards.get(command[1])
+    if shard is None:
+        return _NO_QUEUE
+    group = shard.groups.get(command[2])
+    if group is not None:
+        group.is_claimed = True
+        return False
+    if len(shard.groups) >= limits.GROUPS_MAX:
+        return Refused(
+            Refusal.INVALID, f"the queue has {limits.GROUPS_MAX} consumer groups, which is the limit: delete one first"
+        )
+    shard.add_group(command[2])
+    return True
+
+
+def _create_group_growth(queues: Queues, command: Command) -> tuple[int, int]:
+    _, key, name = command
+    shard = queues.shards.get(key)
+    return 0, GROUP_BYTES if shard is not None and name not in shard.groups else 0
+
+
+CREATE_GROUP: Final = PART.write(
+    48, "create group", _create_group, SHARD, GROUP, right=rights.CONSUME, growth=_create_group_growth
+)
+
+
+def _delete_group(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
+    """Return whether the group existed."""
+    shard = queues.shards.get(command[1])
+    return _NO_QUEUE if shard is None else shard.delete_group(command[2], queues.deleted)
+
+
+DELETE_GROUP: Final = PART.write(49, "delete group", _delete_group, SHARD, GROUP, right=ADMIN, growth=None)
+
+DELETING: Final = frozenset([DELETE_GROUP, DELETE_QUEUE, DELETE_IDLE])
+"""After these commands, consume requests may wait for a group that does not exist."""
+
+
+# -- reads --------------------------------------------------------------------------------------------------------
+
+
+def _stats(queues: Queues, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    """Return `Group.counts`."""
+    found = _group_of(queues, command)
+    return found if isinstance(found, Refused) else found[1].counts(now_ms)
+
+
+def _stats_steps(queues: Queues, command: Command) -> int:
+    found = _group_of(queues, command)
+    return 0 if isinstance(found, Refused) else found[1].lanes.waiting
+
+
+QUEUE_STATS: Final = PART.scan(6, "queue stats", _stats, SHARD, GROUP, right=_QUEUE_USER, steps=_stats_steps)
+
+
+def _dead_letters(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Refused:
+    """Return (number, payload, created_ms, attempts, retries, failures) of dead letters, the oldest first.
+
+    The page starts after the dead letter named in the command, or with the first if that is none any more.
+    """
+    found = _group_of(queues, command)
+    if isinstance(found, Refused):
+        return found
+    shard, group = found
+    letters: list[Any] = []
+    size_bytes = 0
+    _, _, _, after, limit = command
+    dead = iter(group.dead.items())
+    if after in group.dead:
+        next(number for number, _ in dead if number == after)
+    for number, delivery in dead:
+        if len(letters) >= limit or size_bytes >= limits.GRANT_BYTES_MAX:
+            break
+        message = shard.messages[number]
+        failures = tuple(
+            (failure.consumer, failure.cause, failure.text, failure.at_ms) for failure in delivery.failures
+        )
+        letters.append((number, message.payload, message.created_ms, delivery.attempts, delivery.retries, failures))
+        size_bytes += len(message.payload) + sum(len(failure[2]) for failure in failures)
+    return tuple(letters)
+
+
+def _dead_letters_steps(queues: Queues, command: Command) -> int:
+    _, _, _, after, limit = command
+    found = _group_of(queues, command)
+    if isinstance(found, Refused):
+        return 0
+    return len(found[1].dead) if after else int(limit)
+
+
+DEAD_LETTERS: Final = PART.scan(
+    7, "dead letters", _dead_letters, SHARD, GROUP, NATURAL, _LIMIT, right=rights.CONSUME, steps=_dead_letters_steps
+)
+
+
+def _describe(queues: Queues, now_ms: int, command: Command) -> tuple[tuple[int, ...], tuple[bytes, ...]] | Refused:
+    """Return the settings, and the names of the consumer groups."""
+    shard = queues.shards.get(command[1])
+    return _NO_QUEUE if shard is None else (tuple(shard.settings), tuple(shard.groups))
+
+
+def _describe_steps(queues: Queues, command: Command) -> int:
+    return 0
+
+
+DESCRIBE: Final = PART.scan(8, "describe queue", _describe, SHARD, right=_QUEUE_USER, steps=_describe_steps)
+
+
+def _list(queues: Queues, now_ms: int, command: Command) -> tuple[bytes, tuple[Any, ...]]:
+    """Return (`after` of the next page, rows) by shard. A row is (shard, settings, ((group, *counts), ...))."""
+    rows: list[Any] = []
+    groups = 0
+    for key in sorted(key for key in queues.shards if key > command[1]):
+        shard = queues.shards[key]
+        groups += len(shard.groups)
+        if rows and groups > limits.LISTED_GROUPS_MAX:
+            return rows[-1][0], tuple(rows)
+        counts = tuple((name, *group.counts(now_ms)) for name, group in shard.groups.items())
+        rows.append((key, tuple(shard.settings), counts))
+    return b"", tuple(rows)
+
+
+def _list_steps(queues: Queues, command: Command) -> int:
+    return 2 * len(queues.shards)
+
+
+_AFTER: Final = Bytes(0, limits.SHARD_KEY_BYTES_MAX)
+LIST_QUEUES: Final = PART.scan(12, "list queues", _list, _AFTER, right=_QUEUE_USER, steps=_list_steps)
