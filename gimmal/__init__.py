@@ -12,158 +12,82 @@ Errors are in `gimmal.errors` and here. A name is imported when it is first used
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-if TYPE_CHECKING:
-    from gimmal import errors
-    from gimmal.client.aio.client import AsyncClient, connect_async, shared_async
-    from gimmal.client.aio.consumer import AsyncConsumer
-    from gimmal.client.aio.lock import AsyncLock
-    from gimmal.client.aio.queue import AsyncQueue
-    from gimmal.client.aio.subscription import AsyncSubscription
-    from gimmal.client.deliveries import DeadLetter, Message, MessageStatus
-    from gimmal.client.hooks import FinishedCall, add_call_hook, remove_call_hook
-    from gimmal.client.pubsub.inbox import ChannelMessage, Gap
-    from gimmal.client.sync.client import Client, connect, shared
-    from gimmal.client.sync.consumer import Consumer
-    from gimmal.client.sync.lock import Lock
-    from gimmal.client.sync.queue import Queue
-    from gimmal.client.sync.subscription import Subscription
-    from gimmal.errors import (
-        AuthenticationFailed,
-        ClientClosed,
-        CommandError,
-        ConfigError,
-        DataLost,
-        GimmalError,
-        GroupNotFound,
-        IntegerOverflow,
-        InvalidArgument,
-        LocalProtocolError,
-        LockNotAvailable,
-        NoRoute,
-        NotAnInteger,
-        NotEnoughReplicas,
-        OperationTimeout,
-        OutOfDisk,
-        OutOfMemory,
-        Overloaded,
-        PermissionDenied,
-        ProtocolError,
-        QueueFull,
-        QueueNotFound,
-        QueueSettingsMismatch,
-        RemoteProtocolError,
-        StaleLease,
-        TooLarge,
-        Unavailable,
-    )
-
 __version__ = "0.1.0"
 
-__all__ = [
-    "AsyncClient",
-    "AsyncConsumer",
-    "AsyncLock",
-    "AsyncQueue",
-    "AsyncSubscription",
-    "AuthenticationFailed",
-    "ChannelMessage",
-    "Client",
-    "ClientClosed",
-    "CommandError",
-    "ConfigError",
-    "Consumer",
-    "DataLost",
-    "DeadLetter",
-    "FinishedCall",
-    "Gap",
-    "GimmalError",
-    "GroupNotFound",
-    "IntegerOverflow",
-    "InvalidArgument",
-    "LocalProtocolError",
-    "Lock",
-    "LockNotAvailable",
-    "Message",
-    "MessageStatus",
-    "NoRoute",
-    "NotAnInteger",
-    "NotEnoughReplicas",
-    "OperationTimeout",
-    "OutOfDisk",
-    "OutOfMemory",
-    "Overloaded",
-    "PermissionDenied",
-    "ProtocolError",
-    "Queue",
-    "QueueFull",
-    "QueueNotFound",
-    "QueueSettingsMismatch",
-    "RemoteProtocolError",
-    "StaleLease",
-    "Subscription",
-    "TooLarge",
-    "Unavailable",
-    "__version__",
-    "add_call_hook",
-    "connect",
-    "connect_async",
-    "errors",
-    "remove_call_hook",
-    "shared",
-    "shared_async",
-]
-
-_MODULE_BY_NAME = {
-    "AsyncClient": "gimmal.client.aio.client",
-    "connect_async": "gimmal.client.aio.client",
-    "AsyncLock": "gimmal.client.aio.lock",
-    "Lock": "gimmal.client.sync.lock",
-    "Client": "gimmal.client.sync.client",
-    "connect": "gimmal.client.sync.client",
-    "shared": "gimmal.client.sync.client",
-    "shared_async": "gimmal.client.aio.client",
-    "FinishedCall": "gimmal.client.hooks",
-    "add_call_hook": "gimmal.client.hooks",
-    "remove_call_hook": "gimmal.client.hooks",
-    "AsyncConsumer": "gimmal.client.aio.consumer",
-    "AsyncQueue": "gimmal.client.aio.queue",
-    "Consumer": "gimmal.client.sync.consumer",
-    "DeadLetter": "gimmal.client.deliveries",
-    "Message": "gimmal.client.deliveries",
-    "MessageStatus": "gimmal.client.deliveries",
-    "Queue": "gimmal.client.sync.queue",
-    "AsyncSubscription": "gimmal.client.aio.subscription",
-    "ChannelMessage": "gimmal.client.pubsub.inbox",
-    "Gap": "gimmal.client.pubsub.inbox",
-    "Subscription": "gimmal.client.sync.subscription",
-    "AuthenticationFailed": "gimmal.errors",
-    "ClientClosed": "gimmal.errors",
-    "CommandError": "gimmal.errors",
-    "ConfigError": "gimmal.errors",
-    "DataLost": "gimmal.errors",
-    "GimmalError": "gimmal.errors",
-    "GroupNotFound": "gimmal.errors",
-    "IntegerOverflow": "gimmal.errors",
-    "InvalidArgument": "gimmal.errors",
-    "LocalProtocolError": "gimmal.errors",
-    "LockNotAvailable": "gimmal.errors",
-    "NoRoute": "gimmal.errors",
-    "NotAnInteger": "gimmal.errors",
-    "NotEnoughReplicas": "gimmal.errors",
-    "OperationTimeout": "gimmal.errors",
-    "OutOfDisk": "gimmal.errors",
-    "OutOfMemory": "gimmal.errors",
-    "Overloaded": "gimmal.errors",
-    "PermissionDenied": "gimmal.errors",
-    "ProtocolError": "gimmal.errors",
-    "QueueFull": "gimmal.errors",
-    "QueueNotFound": "gimmal.errors",
-    "QueueSettingsMismatch": "gimmal.errors",
-    "RemoteProtocolError": "gimmal.errors",
-    "StaleLease": "gimmal.errors",
-    "TooLarge": "gimmal.errors",
-    "Unavailable": "gimmal.errors",
+_NAMES_BY_MODULE = {
+    "client.aio.client": ("AsyncClient", "connect_async", "shared_async"),
+    "client.aio.consumer": ("AsyncConsumer",),
+    "client.aio.lock": ("AsyncLock",),
+    "client.aio.queue": ("AsyncQueue",),
+    "client.aio.subscription": ("AsyncSubscription",),
+    "client.deliveries": ("DeadLetter", "Message", "MessageStatus"),
+    "client.hooks": ("FinishedCall", "add_call_hook", "remove_call_hook"),
+    "client.pubsub.inbox": ("ChannelMessage", "Gap"),
+    "client.sync.client": ("Client", "connect", "shared"),
+    "client.sync.consumer": ("Consumer",),
+    "client.sync.lock": ("Lock",),
+    "client.sync.queue": ("Queue",),
+    "client.sync.subscription": ("Subscription",),
+    "errors": (
+        "AuthenticationFailed",
+        "ClientClosed",
+        "CommandError",
+        "ConfigError",
+        "DataLost",
+        "GimmalError",
+        "GroupNotFound",
+        "IntegerOverflow",
+        "InvalidArgument",
+        "LocalProtocolError",
+        "LockNotAvailable",
+        "NoRoute",
+        "NotAnInteger",
+        "NotEnoughReplicas",
+        "OperationTimeout",
+        "OutOfDisk",
+        "OutOfMemory",
+        "Overloaded",
+        "PermissionDenied",
+        "ProtocolError",
+        "QueueFull",
+        "QueueNotFound",
+        "QueueSettingsMismatch",
+        "RemoteProtocolError",
+        "StaleLease",
+        "TooLarge",
+        "Unavailable",
+    ),
 }
+_MODULE_BY_NAME = {name: f"gimmal.{module}" for module, names in _NAMES_BY_MODULE.items() for name in names}
+
+# Type checkers cannot read the table. For them `as` exports a name, provided that they see no `__all__`.
+if TYPE_CHECKING:
+    from gimmal import errors as errors
+    from gimmal.client.aio.client import AsyncClient as AsyncClient
+    from gimmal.client.aio.client import connect_async as connect_async
+    from gimmal.client.aio.client import shared_async as shared_async
+    from gimmal.client.aio.consumer import AsyncConsumer as AsyncConsumer
+    from gimmal.client.aio.lock import AsyncLock as AsyncLock
+    from gimmal.client.aio.queue import AsyncQueue as AsyncQueue
+    from gimmal.client.aio.subscription import AsyncSubscription as AsyncSubscription
+    from gimmal.client.deliveries import DeadLetter as DeadLetter
+    from gimmal.client.deliveries import Message as Message
+    from gimmal.client.deliveries import MessageStatus as MessageStatus
+    from gimmal.client.hooks import FinishedCall as FinishedCall
+    from gimmal.client.hooks import add_call_hook as add_call_hook
+    from gimmal.client.hooks import remove_call_hook as remove_call_hook
+    from gimmal.client.pubsub.inbox import ChannelMessage as ChannelMessage
+    from gimmal.client.pubsub.inbox import Gap as Gap
+    from gimmal.client.sync.client import Client as Client
+    from gimmal.client.sync.client import connect as connect
+    from gimmal.client.sync.client import shared as shared
+    from gimmal.client.sync.consumer import Consumer as Consumer
+    from gimmal.client.sync.lock import Lock as Lock
+    from gimmal.client.sync.queue import Queue as Queue
+    from gimmal.client.sync.subscription import Subscription as Subscription
+    from gimmal.errors import *  # noqa: F403
+else:
+    __all__ = [*_MODULE_BY_NAME, "__version__", "errors"]  # noqa: PLE0604 - the keys are str
 
 
 def __getattr__(name: str) -> Any:
@@ -180,4 +104,4 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted({*__all__, *(name for name in globals() if name.startswith("__"))})
+    return sorted({*_MODULE_BY_NAME, "errors", *(name for name in globals() if name.startswith("__"))})

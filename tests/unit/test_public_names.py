@@ -1,5 +1,6 @@
 """The names that `gimmal` exports."""
 
+import ast
 import inspect
 import subprocess
 import sys
@@ -43,3 +44,15 @@ def test_import_gimmal_and_its_errors_loads_neither_the_client_nor_zeromq() -> N
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
     assert {name for name in loaded if name.startswith("gimmal")} == {"gimmal", "gimmal.errors"}
     assert "zmq" not in loaded
+
+
+def test_type_checkers_see_the_names_that_are_exported() -> None:
+    imported = {
+        alias.asname: node.module
+        for node in ast.walk(ast.parse(inspect.getsource(gimmal)))
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+        if alias.asname
+    }
+    assert imported.pop("errors") == "gimmal"
+    assert imported | dict.fromkeys(ERRORS, "gimmal.errors") == gimmal._MODULE_BY_NAME
