@@ -32,7 +32,7 @@ RESEND_AFTER_MAX_S: Final = 1.2
 RETRY_AFTER_S: Final = 0.05
 SLOW_AFTER_S: Final = 0.3
 SLOW_AFTER_MAX_S: Final = 1.0
-_SECTION_BYTES: Final = 40
+_SECTION_BYTES: Final = 40  # counted for each section, so that those without entries use credit too
 _SECTIONS_MAX: Final = 2_048
 _LATENCIES_KEPT: Final = 256
 
@@ -78,16 +78,22 @@ class AppendPipeline:
         self.heard_at_s = -inf
         self.unacked_since_s = inf
         self._snapshot_needed: dict[Progress, Replica] = {}  # the log no longer has the follower's next entry
+        # Refused partitions wait for `_retry_at_s`. The follower lacks the newest table or is not aligned, so an
+        # immediate retry would fail too.
         self._refused: dict[Progress, Replica] = {}
         self._retry_at_s = inf
-        self._queued: dict[Progress, Replica] = {}
-        self._in_flight: dict[int, _InFlight] = {}
-        self._in_flight_bytes = 0
+        self._queued: dict[Progress, Replica] = {}  # an ordered set; entries are read only when they are sent
+        self._in_flight: dict[int, _InFlight] = {}  # by number, so the oldest is the first
+        self._in_flight_bytes = 0  # this and `_lagging_bytes` are sums over `_in_flight`
         self._lagging_bytes = 0
+        # All pipelines of a node share the numbers. So a late acknowledgement cannot count for an Append of a later
+        # pipeline to the same follower.
         self._numbers = numbers
+        # Set from a timeout until the next acknowledgement. Only one Append is in flight then, so that repeated
+        # messages do not pile up on the link to a node that has stopped.
         self._is_silent = False
         self._resend_after_s = RESEND_AFTER_S
-        self._latencies: deque[float] = deque(maxlen=_LATENCIES_KEPT)
+        self._latencies: deque[float] = deque(maxlen=_LATENCIES_KEPT)  # round trips, in seconds
 
     @property
     def is_idle(self) -> bool:
@@ -150,20 +156,18 @@ class AppendPipeline:
                 continue
             if progress.aligns_at is not None and progress.aligns_at < replica.log.base:
                 progress.align(replica.log.base)  # a replica that has been aligned in this epoch needs no snapshot
-            batch = batches.get(replica)
-            if batch is None or batch[1] != progress.next or batch[3] > room_bytes:
-                batch = replica.read_batch(progress.next, room_bytes)
-                if batch is None:
-                    self._snapshot_needed[progress] = replica
-                    continue
-                batches[replica] = batch
-            section, _, last, batch_bytes = batch
+            batch = _batch_from(replica, progress.next, room_bytes, batches)
+            if batch is None:
+                self._snapshot_needed[progress] = replica
+                continue
+            section, _first, last, batch_bytes = batch
             if progress.aligns_at is not None:
                 aligned_epoch = replica.log.epoch_at(progress.aligns_at)
                 assert aligned_epoch is not None, "the alignment point is in the log"
                 alignments.append((replica.partition, replica.epoch, progress.aligns_at, aligned_epoch))
             sections.append(section)
-            progress.sent_commit = section[4]
+            _partition, _epoch, _prev, _prev_epoch, commit, _entries = section
+            progress.sent_commit = commit
             progress.next = last + 1
             items.append((replica, progress, last))
             room_bytes -= batch_bytes + _SECTION_BYTES
@@ -192,10 +196,12 @@ class AppendPipeline:
         """
         acked = self._in_flight.get(ack.number)
         if acked is None:
-            return []
+            return []  # a duplicate, or the Append was given up and its entries are sent again
         self.heard_at_s = now
         self._is_silent = False
         self._latencies.append(now - acked.sent_at_s)
+        # The timeout follows the round trip. With a fixed one, a follower that always replies late would never make
+        # progress.
         self._resend_after_s = min(max(RESEND_AFTER_S, 2 * (now - acked.sent_at_s)), RESEND_AFTER_MAX_S)
         earlier = [number for number in self._in_flight if number < ack.number]
         for number in (*earlier, ack.number):
@@ -215,7 +221,9 @@ class AppendPipeline:
                 self._queued.pop(progress, None)
                 self._refused[progress] = replica
         self._retry_at_s = min(self._retry_at_s, now + RETRY_AFTER_S)
-        return [item for item in acked.items if item[0].partition not in refused]
+        return [
+            (replica, progress, last) for replica, progress, last in acked.items if replica.partition not in refused
+        ]
 
     def _resend(self, items: list[tuple[Replica, Progress, int]]) -> None:
         for replica, progress, _ in items:
@@ -233,8 +241,10 @@ class AppendPipeline:
     def slow_after_s(self) -> float:
         """Return how long an Append may stay unacknowledged, in seconds, before the follower counts as slow."""
         if len(self._latencies) < _LATENCIES_KEPT // 4:
-            return SLOW_AFTER_S
+            return SLOW_AFTER_S  # too few round trips for a percentile
         ordered = sorted(self._latencies)
+        # Four times the 99th percentile. Without the upper limit, a follower with a slow disk would stay in the ISR and
+        # delay all writes.
         return min(max(SLOW_AFTER_S, 4 * ordered[len(ordered) * 99 // 100]), SLOW_AFTER_MAX_S)
 
     def tick(self, now: float) -> None:
@@ -244,6 +254,7 @@ class AppendPipeline:
             self._queued |= self._refused
             self._refused = {}
         if self._oldest_sent_at_s + self._resend_after_s <= now:
+            # `unacked_since_s` stays: sending again must not hide for how long the follower has been silent.
             self._is_silent = True
             self._resend_after_s = backoff_s(1, self._resend_after_s, RESEND_AFTER_MAX_S)
             in_flight, self._in_flight = self._in_flight, {}
@@ -254,3 +265,16 @@ class AppendPipeline:
     def next_deadline(self) -> float:
         """Return when to call `tick` next."""
         return min(self._oldest_sent_at_s + self._resend_after_s, self._retry_at_s)
+
+
+def _batch_from(replica: Replica, first: int, room_bytes: int, batches: dict[Replica, Batch]) -> Batch | None:
+    """Return the entries from `first` on; None if they are compacted. Followers that are equally far share a batch."""
+    batch = batches.get(replica)
+    if batch is not None:
+        _section, cached_first, _last, size_bytes = batch
+        if cached_first == first and size_bytes <= room_bytes:
+            return batch
+    batch = replica.read_batch(first, room_bytes)
+    if batch is not None:
+        batches[replica] = batch
+    return batch

@@ -7,8 +7,16 @@
 Unlike other followers, the disk loses and refuses nothing. A replica whose log does not continue the one on the disk is
 sent as a snapshot first, also a new one: the disk may have an earlier replica of the same partition.
 
-`gimmal.replication.disk_stream` shortens the log. That takes space for all data, so `refusal` refuses new data if there
-is less.
+The messages are frames of the wire protocol. `gimmal.replication.stored_replicas` reads them at the next start.
+
+**Rewrites** shorten the log: `LogRewrite` writes the state of all replicas again, after which earlier messages are not
+needed. That takes space for all data, so `DiskStream.refusal` refuses new data if there is less.
+
+- A rewrite begins when more has been written than `REWRITE_BYTES` and than twice the memory of the replicas. So each
+  byte is written again once at most.
+- Each write of the node has a part of it, with `_PACE` times the size of the new entries. So the log grows only by a
+  part of the data before the earlier messages are deleted.
+- A write has no part while the disk has not acknowledged the last one: a slow disk would fill the memory.
 """
 
 from collections import deque
@@ -29,9 +37,6 @@ from gimmal.wire import limits
 from gimmal.wire.codec import encode
 from gimmal.wire.peer_messages import BLANK, Append, SnapshotChunk
 
-# The messages that a disk gets for its replicas, as frames of the wire protocol: `gimmal.replication.disk_stream`.
-
-
 _CHUNK_BYTES: Final = 128 * 1024
 _CHUNK_ITEMS: Final = 1_000
 
@@ -48,9 +53,10 @@ def state_parts(partition: int, replica: StoredReplica, *, is_repeated: bool) ->
     """
     kind = REPEATED if is_repeated else REPLACED
     tag = partition, kind, replica.commit, replica.commit_epoch, replica.now_ms
+    # Entries and state are both taken before the first yield, because the replica changes between two parts.
     entries = tuple(replica.entries)
     pieces = chunks(replica.engine.freeze(), _CHUNK_BYTES, _CHUNK_ITEMS)
-    piece, following = next(pieces), next(pieces, None)
+    piece, following = next(pieces), next(pieces, None)  # one ahead, to mark the last chunk
     for index in count():
         # The checksum is 0: each frame of the log has one.
         part = [encode(SnapshotChunk(*BLANK, *tag, index, following is None, 0, piece))]
@@ -72,18 +78,10 @@ def copy_of(replica: Replica) -> StoredReplica:
     return copy
 
 
-# Shortens the log on a disk: writes the state of all replicas again, after which earlier messages are not needed.
-#
-# A rewrite begins when more has been written than `REWRITE_BYTES` and than twice the memory of the replicas. So each
-# byte is written again once at most. Each write of the node has a part of it, with `_PACE` times the size of the new
-# entries: so the log grows only by a part of the data before the earlier messages are deleted. A write has no part
-# while the disk has not acknowledged the last one: a slow disk would fill the memory.
-
-
 REWRITE_BYTES: Final = 256 * 1024 * 1024
 _PACE: Final = 3
 _REPAIR_BYTES: Final = 1024 * 1024
-"""The least size of a part after damage: a node without clients writes one each second."""
+"""The minimum size of a part after damage: a node without clients writes one each second."""
 
 
 class RewritePart(NamedTuple):
@@ -151,11 +149,12 @@ class LogRewrite:
         if not (is_long or self.is_repairing):
             return False
         live_bytes = sum(replica.engine.keys.footprint.size_bytes for replica in replicas.values())
+        # The old log is deleted only after the rewrite, so the disk needs room for a second copy of the data.
         return (self.is_repairing or self._written_bytes > 2 * live_bytes) and free_bytes > live_bytes
 
 
 def _parts_of(replicas: Mapping[int, Replica]) -> Iterator[list[bytes]]:
-    for partition in list(replicas):
+    for partition in list(replicas):  # a copy: replicas are added and deleted between two parts
         replica = replicas.get(partition)
         if replica is not None:  # else it was deleted meanwhile
             yield from state_parts(partition, copy_of(replica), is_repeated=True)
@@ -204,12 +203,12 @@ class DiskStream:
         self._stored = stored
         self._last_number = self._stored_number = 0  # of the last write, and of the last one that is stored
         self._changed: dict[Replica, Section | None] = {}  # with its new entries, or None to read them from its log
-        self._in_flight: deque[_InFlight] = deque()
+        self._in_flight: deque[_InFlight] = deque()  # in ascending order; the disk completes writes in this order
         self._write_s = 0.0  # the time of the last write
         self._slow_until_s = -inf
-        self._replies: deque[tuple[int, Any]] = deque()  # with the write that they wait for
+        self._replies: deque[tuple[int, Any]] = deque()  # with the write that they wait for, in ascending order
         self.rewrite = LogRewrite(sum(replica.engine.keys.footprint.size_bytes for replica in stored.values()))
-        self._free_bytes = limits.INTEGER_MAX
+        self._free_bytes = limits.INTEGER_MAX  # until `on_space` is called
         self.is_short = False
         self.refusal = ""
 
@@ -217,6 +216,7 @@ class DiskStream:
         """Return a new replica with the state on the disk, or an empty one."""
         stored = self._stored.pop(partition, None)
         replica = Replica(partition, me, stored.engine if stored is not None else Engine(Footprint()), memory)
+        # No log has an entry before entry 0, which is the next one here. So a new replica is written as a snapshot.
         replica.disk = Progress(me, -1)
         if stored is not None:
             replica.log, replica.commit = stored.log(memory), stored.commit
@@ -254,8 +254,12 @@ class DiskStream:
         disk, last = replica.disk, replica.log.last
         if disk is None or disk.next > last:
             return
-        has_all = section is not None and section[2] == disk.next - 1 and section[2] + len(section[5]) == last
-        self._changed[replica] = section if has_all and replica not in self._changed else None
+        is_exact = False
+        if section is not None and replica not in self._changed:
+            _partition, _epoch, prev, _prev_epoch, _commit, entries = section
+            # If the leader sent exactly what the disk lacks, write that section instead of reading the log again.
+            is_exact = prev == disk.next - 1 and prev + len(entries) == last
+        self._changed[replica] = section if is_exact else None
 
     def write_s(self, now_s: float) -> float:
         """Return how long the last write took, or the oldest one in flight if that is longer, in seconds."""
@@ -279,7 +283,10 @@ class DiskStream:
             return None
         self._last_number = number
         self._in_flight.append(_InFlight(number, now_s, []))
-        frames = self._frames_of([item for item in changed.items() if replicas.get(item[0].partition) is item[0]])
+        # A replica may have been deleted, or replaced by a new one of its partition, since it has changed.
+        frames = self._frames_of(
+            [(replica, section) for replica, section in changed.items() if replicas.get(replica.partition) is replica]
+        )
         self.rewrite.on_write(frames)
         return DiskWrite(number, frames + part.frames, part.begins, part.ends)
 
@@ -308,19 +315,26 @@ class DiskStream:
             if self._write_s >= _SLOW_WRITE_S:
                 self._slow_until_s = now_s + _SLOW_FOR_S
             for replica, progress, last in write.items:
+                # After a truncation or a snapshot, the replica has a new `Progress`. This write then says nothing about
+                # its log.
                 if progress is replica.disk and progress.on_acknowledged(last):
                     yield replica
 
     def delay(self, replies: Iterable[_Reply]) -> list[_Reply]:
         """Add replies to leaders, which confirm the state of this turn; return those that may leave now, in order."""
+        # A reply may confirm entries that `take` has not returned yet. These will be in the next write.
         number = self._last_number + 1 if self._changed else self._last_number
         self._replies.extend((number, reply) for reply in replies)
         ready = []
         while self.has_ready_replies:
-            ready.append(self._replies.popleft()[1])
+            _number, reply = self._replies.popleft()
+            ready.append(reply)
         return ready
 
     @property
     def has_ready_replies(self) -> bool:
         """Whether the disk has what a delayed reply confirms."""
-        return bool(self._replies) and self._replies[0][0] <= self._stored_number
+        if not self._replies:
+            return False
+        number, _reply = self._replies[0]
+        return number <= self._stored_number

@@ -41,8 +41,10 @@ class FollowerHandler:
         self._on_changed = on_changed
         self.snapshots_taken = 0
         self._outbox = outbox
-        self._incoming: dict[int, IncomingSnapshot] = {}
-        self._unaligned: dict[Replica, bool] = {}  # value: whether the leader has sent a guess since it leads
+        self._incoming: dict[int, IncomingSnapshot] = {}  # by partition; dropped when its leader epoch ends
+        # The replicas whose history is sent every `RESEND_AFTER_S`. The value says whether the leader has guessed wrong
+        # in this epoch: only its first wrong guess sends the history at once.
+        self._unaligned: dict[Replica, bool] = {}
         self._send_at_s = inf
 
     # -- the table --------------------------------------------------------------------------------------------------
@@ -66,6 +68,7 @@ class FollowerHandler:
         """Append a leader's entries, and acknowledge the message with the partitions that this node refuses."""
         refused: list[int] = []
         replicas = self._replicas
+        # Alignments come first: the sections of the same message continue the truncated logs.
         for partition, epoch, seq, seq_epoch in message.alignments:
             replica = replicas.get(partition)
             if replica is not None and replica.follows(sender, epoch):
@@ -81,6 +84,8 @@ class FollowerHandler:
                 refused.append(partition)
             else:
                 self._on_changed(replica, section)
+        # The leader knows what it has sent under this number, so accepted partitions are not listed. On a node with a
+        # disk, `ReplicaManager` delays the reply until the entries are stored.
         ack = AppendAck(*BLANK, message.number, tuple(refused))
         ack.destination = sender.number
         self._outbox.append((sender, ack))
@@ -140,14 +145,16 @@ class FollowerHandler:
         replica = self._replicas.get(message.partition)
         if replica is None or not replica.follows(sender, message.epoch):
             return
+        # An aligned log that reaches the base needs no snapshot. This also repeats the last acknowledgement if that was
+        # lost.
         is_complete = replica.aligned_epoch == message.epoch and replica.log.last >= message.base
         if replica.commit > message.base and not is_complete:
-            return
+            return  # installing it would undo committed entries
         incoming = self._incoming.get(message.partition)
         if not is_complete and (incoming is None or incoming.is_before(message)):
             incoming = self._incoming[message.partition] = IncomingSnapshot(message)
         if not is_complete and incoming is not None and not incoming.is_of(message):
-            return
+            return  # a late chunk of an earlier snapshot
         if not is_complete and incoming is not None and self._take(replica, incoming, message):
             is_complete = True
         received = incoming.count if incoming is not None else 0
@@ -166,7 +173,7 @@ class FollowerHandler:
         except (ValueError, TypeError) as reason:
             raise RemoteProtocolError(f"malformed snapshot of partition {replica.partition}: {reason}") from None
         replica.reset(engine, message.base, message.base_epoch, message.now_ms)
-        replica.aligned_epoch = message.epoch
+        replica.aligned_epoch = message.epoch  # a snapshot is a prefix of the leader's log
         self._on_changed(replica, None)
         self.snapshots_taken += 1
         self._unaligned.pop(replica, None)
@@ -177,10 +184,11 @@ def _split(histories: list[tuple[int, int, History]]) -> Iterator[list[tuple[int
     """Yield parts with at most `_EPOCHS_MAX` epochs each, for one message each. Each change of leader adds an epoch."""
     part, count = list[tuple[int, int, History]](), 0
     for row in histories:
-        if part and count + len(row[2]) > _EPOCHS_MAX:
+        _, _, history = row
+        if part and count + len(history) > _EPOCHS_MAX:
             yield part
             part, count = [], 0
         part.append(row)
-        count += len(row[2])
+        count += len(history)
     if part:
         yield part

@@ -14,38 +14,35 @@ from typing import NamedTuple
 
 from gimmal.types import Incarnation
 
-# The leader's view of one follower's log in one leader epoch, like `Progress` in etcd's Raft.
-#
-#     ALIGNING    the leader searches the last common entry; the follower truncates its log there
-#     STREAMING   the logs agree up to `match`; the leader sends entries without waiting for acknowledgements
-#     INSTALLING  the log no longer has the next entry; the leader sends a snapshot and no entries
-#
-#         ALIGNING --acknowledged--> STREAMING
-#         ALIGNING, STREAMING --next entry compacted--> INSTALLING --complete--> STREAMING
-#
-# The leader also sends entries in ALIGNING: its first guess, the end of the log when the epoch began, is mostly right.
-# Invariants: `match < next`, and `match` never decreases. A new epoch starts with a new `Progress`.
-
 
 class Progress:
-    """The progress of `member`, a follower of one partition.
+    """The leader's view of the log of follower `member` in one leader epoch, like `Progress` in etcd's Raft.
 
-    - `match`: the follower's log equals the leader's up to this sequence number; -1 if unknown.
-    - `next`: the next sequence number to send.
-    - `aligns_at`: where the follower has to truncate its log; None once it has acknowledged that.
-    - `sent_commit`: the highest commit position sent to the follower.
-    - `is_installing`: whether a snapshot is in progress.
+        aligning    `aligns_at` is set: the leader searches the last common entry, where the follower truncates its log
+        streaming   the logs agree up to `match`: the leader sends entries without waiting for acknowledgements
+        installing  `is_installing`: the log no longer has the next entry, so the leader sends a snapshot and no entries
+
+            aligning --acknowledged--> streaming
+            aligning, streaming --next entry compacted--> installing --complete--> streaming
+
+    The leader also sends entries while it aligns: its first guess, the end of the log when the epoch began, is mostly
+    right. A new epoch starts with a new `Progress`.
     """
 
     __slots__ = ("aligns_at", "is_installing", "match", "member", "next", "sent_commit")
 
     def __init__(self, member: Incarnation, guess: int) -> None:
         self.member = member
+        # The follower's log equals the leader's up to here; -1 if unknown. It never decreases: a follower does not
+        # truncate an aligned log, and a restarted one is another `member`.
         self.match = -1
+        # Where the follower has to truncate its log. Each Append repeats it until one is accepted; then it is None.
         self.aligns_at: int | None = guess
+        # The next entry to send. `match < next`, and the entries between the two are not acknowledged yet.
         self.next = guess + 1
+        # The commit position in the last Append. It is reset when that may be lost, so that it is sent again.
         self.sent_commit = 0
-        self.is_installing = False
+        self.is_installing = False  # from when a snapshot is queued until the follower has installed it
 
     def align(self, common: int) -> None:
         """Truncate the follower's log to the entry `common`, and send the entries after it."""
@@ -59,6 +56,7 @@ class Progress:
         if seq <= self.match:
             return False
         self.match = seq
+        # A `rewind` may have moved `next` back while this entry was in flight.
         if seq >= self.next:
             self.next = seq + 1
         return True
@@ -77,9 +75,6 @@ class Progress:
         self.aligns_at = None
         self.match = max(self.match, seq)
         self.next = self.match + 1
-
-
-# The state of one partition in the cluster table, in the form that its replicas need.
 
 
 class PartitionState(NamedTuple):
@@ -113,12 +108,7 @@ class PendingIsr(NamedTuple):
 
 
 class LeaderState:
-    """The state of leader `me` in the leader epoch of `view`.
-
-    `epoch_start` is the last entry before this epoch, and `first_version` the first version of the row in it that this
-    node has seen. `required_acks` are the followers that a commit needs. `disk` is the progress of the leader's disk;
-    None if it does not store its replicas.
-    """
+    """The state of leader `me` in the leader epoch of `view`."""
 
     __slots__ = (
         "_me",
@@ -136,19 +126,24 @@ class LeaderState:
 
     def __init__(self, me: Incarnation, view: PartitionState, epoch_start: int, disk: Progress | None = None) -> None:
         self._me = me
-        self.disk = disk
-        self.epoch_start = epoch_start
-        self.first_version = view.version
+        self.disk = disk  # the progress of the leader's disk; None if it does not store its replicas
+        self.epoch_start = epoch_start  # the last entry before this epoch; the no-op is the next one
+        self.first_version = view.version  # the first version of the row in this epoch that this node has seen
         self.view = view
+        # At most one ISR change is undecided. It ends with a newer row or a final refusal, never with a timeout: the
+        # meta group may have accepted it, and may elect a replica that it adds.
         self.pending_isr: PendingIsr | None = None
-        self.transferee = ""
+        self.transferee = ""  # the name of the next leader during a transfer, else empty
+        # All other replicas: assigned, in sync or proposed. `followers` has the same objects.
         self.followers_by_member: dict[Incarnation, Progress] = {}
         self.followers: tuple[Progress, ...] = ()
-        self.required_acks: tuple[Progress, ...] = ()
-        self.can_commit = False
+        self.required_acks: tuple[Progress, ...] = ()  # the followers in the maximal ISR
+        self.can_commit = False  # whether the ISR of the table has `min_in_sync` replicas
 
     def apply_partition_state(self, view: PartitionState) -> None:
         """Apply a newer row of the same leader epoch."""
+        # The meta group raises the version also if it refuses a transfer. A request under the old version cannot
+        # succeed any more, so this leader may serve again.
         if self.transferee and view.version > self.view.version:
             self.transferee = ""
         self.view = view
@@ -156,6 +151,7 @@ class LeaderState:
             self.pending_isr = None
         known = self.followers_by_member
         proposed = self.pending_isr.in_sync if self.pending_isr is not None else ()
+        # A dict, not a set: the order of the followers is the order of messages, and must be reproducible.
         members = dict.fromkeys((*view.assigned, *view.in_sync, *proposed))
         self.followers_by_member = {
             member: known.get(member) or Progress(member, self.epoch_start) for member in members if member != self._me
@@ -168,6 +164,8 @@ class LeaderState:
         proposed = self.pending_isr.in_sync if self.pending_isr is not None else ()
         max_isr = dict.fromkeys((*self.view.in_sync, *proposed))
         self.required_acks = tuple(self.followers_by_member[member] for member in max_isr if member != self._me)
+        # Proposed replicas do not count here. While the ISR of the table is too small, the meta group may elect an
+        # eligible replica, and that must not miss a commit.
         self.can_commit = len(self.view.in_sync) >= self.view.min_in_sync
 
     def committed(self, last: int) -> int:
@@ -179,6 +177,7 @@ class LeaderState:
                 last = progress.match
         if self.disk is not None and self.disk.match < last:
             last = self.disk.match
+        # Entries of earlier epochs commit only together with the no-op of this one (Raft, section 5.4.2).
         return last if last > self.epoch_start else 0
 
     def is_replicated(self, last: int) -> bool:
@@ -193,8 +192,8 @@ class LeaderState:
             progress.member not in self.view.in_sync
             and self.pending_isr is None
             and progress.member in self.view.assigned
-            and progress.match >= commit
-            and progress.match > self.epoch_start
+            and progress.match >= commit  # an in-sync replica may be elected, so it needs all commits
+            and progress.match > self.epoch_start  # before the no-op, `commit` may lack earlier commits
         )
 
     def may_drop(self, member: Incarnation) -> bool:

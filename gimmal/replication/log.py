@@ -26,7 +26,7 @@ Batch: TypeAlias = tuple[Section, int, int, int]
 """(section, sequence numbers of its first and last entry, approximate memory of its entries in bytes)."""
 
 
-_NUMBER_BYTES: Final = 40
+_NUMBER_BYTES: Final = 40  # the memory of each number in a floor that is a tuple
 
 
 class LogMemory:
@@ -39,12 +39,7 @@ class LogMemory:
 
 
 class Log:
-    """Entries `base + 1` to `last`. Other modules only read the attributes.
-
-    - `last_epoch`: the epoch of the last entry.
-    - `size_bytes`: the approximate memory of the entries. `memory` counts it too, for all logs of the node.
-    - `now_ms`: the highest timestamp of any entry, compacted ones included.
-    """
+    """Entries `base + 1` to `last`. Other modules only read the attributes."""
 
     __slots__ = (
         "_ends",
@@ -59,13 +54,16 @@ class Log:
     )
 
     def __init__(self, base: int = 0, base_epoch: int = 0, now_ms: int = 0, memory: LogMemory | None = None) -> None:
-        self.base = self.last = base
-        self.base_epoch = self.last_epoch = base_epoch
-        self.entries: list[Entry] = []
+        self.base = self.last = base  # `last == base + len(entries)`
+        self.base_epoch = self.last_epoch = base_epoch  # the epochs of these two entries
+        self.entries: list[Entry] = []  # entry `seq` is at index `seq - base - 1`
+        # The approximate memory of `entries`. Each change is also made to `memory`, which all logs of a node share.
         self.size_bytes = 0
         self.memory = memory if memory is not None else LogMemory()
+        # The highest time of any entry that the log has had. Compaction and truncation do not lower it.
         self.now_ms = now_ms
-        self._ends: dict[int, int] = {}  # last entry of each epoch, except for the current one
+        # The last entry of each epoch before `last_epoch`, in ascending order, on which `last_common` relies.
+        self._ends: dict[int, int] = {}
 
     def epoch_at(self, seq: int) -> int | None:
         """Return the epoch of an entry or of the base; None if it is compacted or not in the log yet."""
@@ -73,19 +71,20 @@ class Log:
             return self.last_epoch
         if seq == self.base:
             return self.base_epoch
-        return self.entries[seq - self.base - 1][0] if self.base < seq < self.last else None
+        return epoch_of(self.entries[seq - self.base - 1]) if self.base < seq < self.last else None
 
     def append(self, entry: Entry) -> int:
         """Append an entry; return its sequence number."""
-        size_bytes = size_of(entry[5]) if type(entry[4]) is int else _size_of(entry)
+        epoch, now_ms, _session, _number, floor, command = entry
+        size_bytes = size_of(command) if type(floor) is int else _size_of(entry)  # saves a call for most entries
         self.entries.append(entry)
         self.size_bytes += size_bytes
         self.memory.size_bytes += size_bytes
-        if entry[0] != self.last_epoch:
+        if epoch != self.last_epoch:
             self._ends[self.last_epoch] = self.last
-            self.last_epoch = entry[0]
-        if entry[1] > self.now_ms:
-            self.now_ms = entry[1]
+            self.last_epoch = epoch
+        if now_ms > self.now_ms:
+            self.now_ms = now_ms
         self.last += 1
         return self.last
 
@@ -97,7 +96,8 @@ class Log:
         start, total = first - self.base - 1, 0
         for end in range(start, len(self.entries)):
             entry = self.entries[end]
-            size_bytes = size_of(entry[5]) if type(entry[4]) is int else _size_of(entry)
+            _epoch, _now_ms, _session, _number, floor, command = entry
+            size_bytes = size_of(command) if type(floor) is int else _size_of(entry)
             if total + size_bytes > bytes_max and end > start:
                 return tuple(self.entries[start:end]), total
             total += size_bytes
@@ -121,6 +121,8 @@ class Log:
         for epoch, end in reversed(history):
             own_end = own_ends.get(epoch)
             if own_end is not None:
+                # This is the latest epoch that both logs have. One leader has written its entries, so the shorter run
+                # is a prefix of the longer one.
                 common = min(end, own_end)
                 return common if common >= self.base else None
         return None
@@ -132,7 +134,7 @@ class Log:
         self._uncount(self.entries[count:])
         del self.entries[count:]
         self.last = last
-        self.last_epoch = self.entries[-1][0] if self.entries else self.base_epoch
+        self.last_epoch = epoch_of(self.entries[-1]) if self.entries else self.base_epoch
         self._ends = {epoch: end for epoch, end in self._ends.items() if epoch < self.last_epoch}
 
     def compact(self, upto: int) -> None:
@@ -140,22 +142,28 @@ class Log:
         count = upto - self.base
         if count <= 0:
             return
-        self.base_epoch = self.entries[count - 1][0]
+        self.base_epoch = epoch_of(self.entries[count - 1])
         self.base = upto
         self._uncount(self.entries[:count])
         del self.entries[:count]
         self._ends = {epoch: end for epoch, end in self._ends.items() if epoch >= self.base_epoch}
 
     def _uncount(self, entries: list[Entry]) -> None:
+        # If all entries are removed, their size is known without a loop.
         size_bytes = _bytes_of(entries) if len(entries) < len(self.entries) else self.size_bytes
         self.size_bytes -= size_bytes
         self.memory.size_bytes -= size_bytes
 
 
+def epoch_of(entry: Entry) -> int:
+    """Return the epoch of the leader that has appended an entry."""
+    return entry[0]
+
+
 def _size_of(entry: Entry) -> int:
     """Return the approximate size of an entry in bytes. Nearly all have a single number as their floor."""
-    floor = entry[4]
-    return size_of(entry[5]) + (_NUMBER_BYTES * len(floor) if isinstance(floor, tuple) else 0)
+    _epoch, _now_ms, _session, _number, floor, command = entry
+    return size_of(command) + (_NUMBER_BYTES * len(floor) if isinstance(floor, tuple) else 0)
 
 
 def _bytes_of(entries: list[Entry]) -> int:

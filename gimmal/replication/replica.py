@@ -22,7 +22,9 @@ from gimmal.store.memory import MemoryUsage
 from gimmal.store.numbers import NOOP
 from gimmal.types import Command, Entry, Incarnation, Origin
 
+# A log without followers is kept for nobody. Compacting it only from this size on spreads the cost over many entries.
 _UNFOLLOWED_BYTES: Final = 32 * 1024
+# After accepted data loss, sequence numbers continue at `reset_epoch` times this, above all that were used before.
 _NUMBERS_PER_EPOCH: Final = 2**40
 
 Committed: TypeAlias = tuple["Replica", Any, Command | None, Any]
@@ -36,15 +38,7 @@ then, and the result is the stored reply, which may be that of another command.
 
 
 class Replica:
-    """The replica of `partition` on node `me`. Other modules only read the attributes.
-
-    - `commit`: the last committed entry, Kafka's high watermark.
-    - `view`: the latest state of the partition in the table; `epoch` is its leader epoch.
-    - `source`: the leader that this replica accepts entries from; None if it is not assigned to this node.
-    - `aligned_epoch`: the last leader epoch in which this log was aligned with the leader's.
-    - `disk`: the part of the log that this node's disk has; None if it does not store its replicas. It is replaced when
-      the disk has entries that the log has lost.
-    """
+    """The replica of `partition` on node `me`."""
 
     __slots__ = (
         "_tickets",
@@ -65,17 +59,25 @@ class Replica:
     def __init__(self, partition: int, me: Incarnation, engine: Engine, memory: LogMemory | None = None) -> None:
         self.partition = partition
         self.me = me
+        # The state after exactly the entries up to `commit`. Committing and applying are one step.
         self.engine = engine
         self.log = Log(memory=memory)
+        # The last entry that is known to be committed, Kafka's high watermark. `log.base <= commit <= log.last`.
         self.commit = 0
-        self.view: PartitionState | None = None
-        self.epoch = 0
+        self.view: PartitionState | None = None  # the latest row of the table; None before the first
+        self.epoch = 0  # `view.epoch`, copied because each message is checked against it
+        # The only node whose entries this replica accepts. None without a leader, or if `view` does not assign the
+        # partition to this incarnation.
         self.source: Incarnation | None = None
-        self.leader_state: LeaderState | None = None
+        self.leader_state: LeaderState | None = None  # set while this replica leads; never outlives its epoch
+        # The last epoch in which the log was aligned with the leader's. While it equals `epoch`, the log is a prefix of
+        # the leader's and is not truncated. 0 for a new, restored or void log.
         self.aligned_epoch = 0
+        # The part of the log that the disk has; None if the node does not store its replicas. It is replaced when the
+        # disk has entries that the log has lost, so that writes in flight acknowledge only the old object.
         self.disk: Progress | None = None
-        self.is_dirty = False
-        self._tickets: dict[int, Any] = {}
+        self.is_dirty = False  # whether `ReplicaManager` has listed it for the end of this turn
+        self._tickets: dict[int, Any] = {}  # by sequence number; only for uncommitted proposals of this epoch
 
     @property
     def is_ready(self) -> bool:
@@ -112,7 +114,8 @@ class Replica:
         if log.last > commit:
             is_own = self.leader_state is not None
             for seq in range(max(commit + 1, memory_usage.first_uncounted(partition)), log.last + 1):
-                memory_usage.expect(partition, seq, self.engine, log.entries[seq - log.base - 1][5], is_own=is_own)
+                _epoch, _now_ms, _session, _number, _floor, command = log.entries[seq - log.base - 1]
+                memory_usage.expect(partition, seq, self.engine, command, is_own=is_own)
 
     # -- the table --------------------------------------------------------------------------------------------------
 
@@ -127,12 +130,16 @@ class Replica:
         self.epoch = view.epoch
         self.source = view.leader if self.me in view.assigned else None
         self._discard_void_entries(view)
+        # A leader that is elected again also starts anew. Another node may have led in between and truncated the
+        # followers' logs, so their progress is void.
         abandoned = self.depose() if is_new_epoch or view.leader != self.me else []
         if view.leader == self.me:
             if self.leader_state is None:
                 if view.reset_epoch > self.log.last_epoch and view.survivor == self.me.name:
                     self._commit_whole_log(view.reset_epoch)
                 self.leader_state = LeaderState(self.me, view, self.log.last, self.disk)
+                # Entries of earlier epochs commit together with this no-op. Its time is never before that of the log:
+                # the clock of the previous leader may have been ahead, and expired keys must not return.
                 self.log.append((view.epoch, max(self.log.now_ms, now_ms), 0, 0, 0, (NOOP,)))
                 self.aligned_epoch = view.epoch
             self.leader_state.apply_partition_state(view)
@@ -146,6 +153,8 @@ class Replica:
         if view.reset_epoch <= self.log.last_epoch or view.survivor == self.me.name:
             return
         base = view.reset_epoch * _NUMBERS_PER_EPOCH
+        # With a survivor, the log only has to be aligned again. Without one, all replicas start empty at the same base,
+        # so they match without a snapshot.
         if view.survivor:
             self.aligned_epoch = 0
         elif (self.log.base, self.log.last) != (base, base):
@@ -183,6 +192,7 @@ class Replica:
         seq = log.append((self.epoch, max(now_ms, log.now_ms), *origin, command))
         if ticket is not None:
             self._tickets[seq] = ticket
+        # If no follower has to acknowledge the entry, it may commit at once.
         return () if leader_state.required_acks else self.advance()
 
     def advance(self) -> list[Committed]:
@@ -199,7 +209,9 @@ class Replica:
         for seq in range(self.commit + 1, commit + 1):
             entry, duplicates = entries[seq - base - 1], sessions.duplicates
             result = apply(seq, entry)
-            executed = entry[5] if sessions.duplicates == duplicates else None
+            _epoch, _now_ms, _session, _number, _floor, command = entry
+            # A stored reply looks like any other result. Only the counter shows that nothing was executed.
+            executed = command if sessions.duplicates == duplicates else None
             committed.append((self, tickets.pop(seq, None), executed, result))
         self.commit = commit
         return committed
@@ -249,6 +261,7 @@ class Replica:
             return seq <= self.log.last
         if self.log.epoch_at(seq) != epoch:
             return False
+        # Each leader has all committed entries. If this one lacks some, stopping is safer than losing them here too.
         assert seq >= self.commit, (
             f"cannot truncate partition {self.partition} to entry {seq}: entries up to {self.commit} are committed"
         )
@@ -267,6 +280,8 @@ class Replica:
         last = log.last
         if self.aligned_epoch != self.epoch or prev > last:
             return False
+        # The usual case comes first: the entries continue the log. Else the leader has sent some again. If their
+        # predecessor is compacted, it is committed and so equal to the leader's.
         if prev == last:
             if prev_epoch != log.last_epoch:
                 return False
@@ -277,6 +292,7 @@ class Replica:
         for entry in entries:
             log.append(entry)
         if commit > self.commit:
+            # A batch is limited in size, so the leader's commit position may be beyond its end.
             self._apply_up_to(min(commit, log.last))
         return True
 
@@ -295,6 +311,7 @@ class Replica:
     def reset(self, engine: Engine, base: int, base_epoch: int, now_ms: int) -> None:
         """Replace state and log by a snapshot taken after entry `base`."""
         self.discard()
+        # The old state is freed in portions, over several turns. The new engine continues that.
         engine.deleted.take_over(self.engine.deleted)
         self.engine = engine
         self.log = Log(base, base_epoch, now_ms, self.log.memory)

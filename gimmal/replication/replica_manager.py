@@ -39,14 +39,13 @@ from gimmal.wire.peer_messages import (
     VerifyLeader,
 )
 
-# Transfers leaderships to in-sync replicas.
-#
-# The leader stops serving, and requests the next leader when its log has committed. So clients need not repeat writes.
-# A slow disk of the leader does not delay that: then it is enough that the followers have the log.
-
 
 class LeadershipTransfers:
-    """The transfers of one incarnation of a node that wait for their logs. Requests go to `alter_queue`."""
+    """The leadership transfers of one incarnation of a node that wait for their logs. Requests go to `alter_queue`.
+
+    The leader stops serving, and requests the next leader when its log has committed. So clients need not repeat
+    writes. A slow disk of the leader does not delay that: then it is enough that the followers have the log.
+    """
 
     def __init__(self, alter_queue: AlterPartitionQueue) -> None:
         self._alter_queue = alter_queue
@@ -72,19 +71,17 @@ class LeadershipTransfers:
                 self._alter_queue.request_leader(replica.partition, view.epoch, view.version, leader_state.transferee)
 
 
-# Log retention: how many committed entries the replicas of a node keep for slow followers.
-#
-# The logs of a node keep up to `bytes_max` of committed entries in total. Above that limit, one replica after the other
-# compacts the older half of its applied entries. A follower that is further behind needs a snapshot.
-#
-# After a snapshot, a follower needs all entries written since it was taken. These are kept until the follower has
-# caught up, and may take another `bytes_max` in total. Without this, a busy partition could outgrow the log during each
-# snapshot, and the follower would never catch up. Above both limits, the longest of these logs is compacted, and its
-# snapshot starts again.
-
-
 class Retention:
-    """Limits the logs of a node, which count their entries in `memory`. Uncommitted entries are always kept."""
+    """Limits the committed entries that the logs of a node keep for slow followers. Others are always kept.
+
+    The logs count their entries in `memory`, and keep up to `bytes_max` in total. Above that limit, one replica after
+    the other compacts the older half of its applied entries. A follower that is further behind needs a snapshot.
+
+    After a snapshot, a follower needs all entries written since it was taken. These are kept until the follower has
+    caught up, and may take another `bytes_max` in total. Without this, a busy partition could outgrow the log during
+    each snapshot, and the follower would never catch up. Above both limits, the longest of these logs is compacted, and
+    its snapshot starts again.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self.memory = LogMemory()
@@ -112,7 +109,8 @@ class Retention:
         """Compact logs until they are within the limits."""
         self._release()
         while not self._compact(replicas, uncommitted_bytes) and self._kept:
-            longest = max(self._kept, key=lambda progress: self._kept[progress][0].log.size_bytes)
+            sizes = {progress: replica.log.size_bytes for progress, (replica, _) in self._kept.items()}
+            longest = max(sizes, key=lambda progress: sizes[progress])
             del self._kept[longest]
 
     def _compact(self, replicas: Collection[Replica], uncommitted_bytes: int) -> bool:
@@ -184,21 +182,22 @@ class ReplicaManager:
         self.freeing: dict[Replica, None] = {}
         self.uncommitted_bytes = 0
         self._retention = Retention(log_bytes)
-        self._pipelines: dict[Incarnation, AppendPipeline] = {}
+        self._pipelines: dict[Incarnation, AppendPipeline] = {}  # one for each follower node, not each partition
         self._numbers = count(1)
         self._snapshots = SnapshotSender(copy_rate)
-        self._dirty: list[Replica] = []
+        self._dirty: list[Replica] = []  # exactly the replicas with `is_dirty`
         self._unsent_commits: dict[Replica, None] = {}  # not all followers know the commit position
         self._send_commits_at_s = inf
         self._check_isr_at_s = 0.0
         self._is_touched = True  # whether there may be work before the next deadline
-        self._wakes_at_s = inf
+        self._wakes_at_s = inf  # the next deadline; valid unless `_is_touched`
         self._table_version = 0
         self.unassigned: dict[int, float] = {}
         self._transfers = LeadershipTransfers(self.alter_queue)
         self._committed: list[Committed] = []
         self._outbox: list[tuple[Incarnation, PeerMessage]] = []
         self._to_leaders: list[tuple[Incarnation, PeerMessage]] = []  # confirm what the replicas have stored
+        # The handler keeps references to `replicas` and `_to_leaders`, so both are only changed in place.
         self._follower = FollowerHandler(me, self.replicas, self._on_logged, self._to_leaders)
         self._handlers: dict[type[PeerMessage], Callable[[Any, Incarnation, Instant], None]] = {
             Append: lambda message, sender, now: self._follower.on_append(message, sender),
@@ -220,6 +219,7 @@ class ReplicaManager:
         if replica is None:
             replica = self.replicas[partition] = self._new_replica(partition, self._retention.memory)
         epoch = replica.view.epoch if replica.view is not None else -1
+        # Only the entries of leaders count, and the row may change the role of the replica.
         self.uncommitted_bytes -= replica.tail_bytes
         abandoned = replica.apply_partition_state(view, now.unix_ms)
         self.uncommitted_bytes += replica.tail_bytes
@@ -286,6 +286,7 @@ class ReplicaManager:
         for partition, row_version in self.alter_queue.settled(self._table_version):
             replica = self.replicas.get(partition)
             if replica is not None and replica.leader_state is not None:
+                # If the change was accepted, the row has a later version by now, and this does nothing.
                 replica.leader_state.on_refused(row_version)
                 self._advance(replica, now)
                 self._touch(replica)
@@ -570,6 +571,7 @@ class ReplicaManager:
                         self._pipelines[progress.member].enqueue(replica, progress)
                     if progress not in leader_state.required_acks and leader_state.may_join(progress, replica.commit):
                         self._propose_isr(replica, (*leader_state.view.in_sync, progress.member))
+        # Logs are shortened before batches are read, so that this turn finds the followers that need a snapshot.
         if self._retention.is_exceeded(self.uncommitted_bytes):
             self._retention.shorten(self.replicas.values(), self.uncommitted_bytes)
         self._transfers.request(has_slow_disk=self.disk is not None and self.disk.is_slow(now.seconds))
@@ -583,6 +585,7 @@ class ReplicaManager:
                 self._snapshots.add(replica, progress)
         self._outbox += self.leader_verifier.messages(now.seconds)
         self._outbox += self._snapshots.messages(now.seconds)
+        # This happens in the turn in which a snapshot starts, before its log can be shortened again.
         for replica, progress, base in self._snapshots.take_started():
             self._retention.keep(replica, progress, base)
         self._is_touched = False

@@ -1,7 +1,7 @@
 """Snapshots for followers whose next log entry has been compacted, like Raft's InstallSnapshot.
 
 The leader freezes the state after entry `base` and sends it in numbered chunks with checksums, while it keeps serving;
-`retention` keeps the entries written meanwhile. The follower assembles the chunks, and replaces its state when it has
+`Retention` keeps the entries written meanwhile. The follower assembles the chunks, and replaces its state when it has
 all of them.
 
 Invariant: a follower never mixes chunks of two snapshots. A chunk of a later epoch or base starts a new snapshot, and
@@ -32,7 +32,7 @@ CHUNK_ITEMS: Final = 1_000
 CHUNKS_AHEAD: Final = 2
 """The number of unacknowledged chunks to one node."""
 
-TRANSFERS_MAX: Final = 4
+TRANSFERS_MAX: Final = 4  # for each, a log has to keep all entries that are written meanwhile
 COPY_RATE: Final = 32 * 1024 * 1024
 RESEND_AFTER_S: Final = 0.3
 
@@ -59,9 +59,9 @@ class OutgoingSnapshot:
         self.sent_bytes = 0
         self._destination = progress.member.number
         self._chunks: Iterator[Wire] = chunks(engine.freeze(), CHUNK_BYTES, CHUNK_ITEMS)
-        self._upcoming: Wire | None = next(self._chunks)
+        self._upcoming: Wire | None = next(self._chunks)  # read one ahead, to mark the last chunk
         self._next_index = 0
-        self._ahead: dict[int, SnapshotChunk] = {}
+        self._ahead: dict[int, SnapshotChunk] = {}  # sent and not acknowledged, by index; kept for `resend`
         self._moved_at_s = inf  # when a chunk was acknowledged, or sent while none was ahead
 
     @property
@@ -101,6 +101,7 @@ class OutgoingSnapshot:
 
     def on_ack(self, ack: SnapshotAck, now: float) -> None:
         """Record how many chunks the follower has."""
+        # Acknowledgements are cumulative, so a later one replaces one that was lost.
         for index in [index for index in self._ahead if index < ack.index]:
             del self._ahead[index]
             self._moved_at_s = now
@@ -136,6 +137,8 @@ class SnapshotSender:
         self._paced_until_s = -inf  # when the snapshots sent so far comply with `copy_rate`
         self._continues_at_s = inf  # when there may be another chunk to send, without an acknowledgement
         self._numbers = count()
+        # A follower with `is_installing` is in exactly one of `_waiting` and `_outgoing`, as long as it follows this
+        # leader. `_waiting` has no empty values.
         self._waiting: dict[Incarnation, dict[Progress, _Waiting]] = {}
         self._outgoing: dict[Progress, tuple[Replica, OutgoingSnapshot]] = {}
         self._started: list[tuple[Replica, Progress, int]] = []
@@ -165,14 +168,15 @@ class SnapshotSender:
             self.sent_bytes += chunk_bytes
             if not outgoing.is_repair:
                 self._paced_until_s = max(now, self._paced_until_s) + chunk_bytes / self._copy_rate
-            self._continues_at_s = -inf
+            self._continues_at_s = -inf  # the next turn may have another chunk
         return found
 
     def _cancel_useless(self) -> None:
         """Cancel snapshots whose follower has left, or whose following log entries have been compacted."""
         for progress, (replica, outgoing) in list(self._outgoing.items()):
             leader_state = replica.leader_state
-            if leader_state is None or progress not in leader_state.followers or replica.log.base > outgoing.tag[2]:
+            _partition, _epoch, base, _base_epoch, _now_ms = outgoing.tag
+            if leader_state is None or progress not in leader_state.followers or replica.log.base > base:
                 del self._outgoing[progress]
                 self.add(replica, progress)  # `_next_to_start` drops it if the follower has left
 
@@ -201,6 +205,7 @@ class SnapshotSender:
         assert leader_state is not None, "only a leader sends snapshots"
         assert epoch is not None, "the log keeps the epoch of the last applied entry"
         state = leader_state.view
+        # The state is frozen only now, not when it was queued. So the log keeps no entries for snapshots that wait.
         tag = (replica.partition, state.epoch, replica.commit, epoch, replica.log.now_ms)
         outgoing = OutgoingSnapshot(tag, replica.engine, progress, is_repair=state.is_under_replicated)
         self._outgoing[progress] = replica, outgoing
@@ -221,6 +226,7 @@ class SnapshotSender:
                 elif now < self._paced_until_s and not leader_state.view.is_under_replicated:
                     self._continues_at_s = self._paced_until_s
                 else:
+                    # The smallest ISR comes first, because that partition is nearest to data loss.
                     found[len(leader_state.view.in_sync), number] = progress
         return found[min(found)] if found else None
 
@@ -244,7 +250,7 @@ class SnapshotSender:
         _, outgoing = transfer
         partition, epoch, base, *_ = outgoing.tag
         if (partition, epoch, base) != (message.partition, message.epoch, message.base):
-            return False
+            return False  # it belongs to a snapshot that was cancelled
         outgoing.on_ack(message, now)
         if message.is_complete:
             self.sent += 1
@@ -303,6 +309,8 @@ class IncomingSnapshot:
         Raises:
             ValueError, TypeError: the chunk is malformed. This snapshot cannot be completed then.
         """
+        # Other chunks are dropped, not buffered. The acknowledgement repeats `count`, and the leader sends them again
+        # after its timeout.
         if chunk.index == self.count and checksum(chunk.chunk) == chunk.checksum:
             self._assembly.take(chunk.chunk)
             self.count += 1

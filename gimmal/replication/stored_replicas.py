@@ -13,7 +13,7 @@ a later snapshot.
 from typing import Final
 
 from gimmal.errors import ConfigError
-from gimmal.replication.log import Log, LogMemory, Section
+from gimmal.replication.log import Log, LogMemory, Section, epoch_of
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.snapshot import Assembly
@@ -49,7 +49,7 @@ class StoredReplica:
     @property
     def last_epoch(self) -> int:
         """The epoch of the last entry."""
-        return self.entries[-1][0] if self.entries else self.commit_epoch
+        return epoch_of(self.entries[-1]) if self.entries else self.commit_epoch
 
     def log(self, memory: LogMemory) -> Log:
         """Return the log with the entries after `commit`."""
@@ -75,17 +75,19 @@ class StoredReplica:
         """Return the epoch of an entry; None if it was applied, or is not in the log."""
         if seq == self.commit:
             return self.commit_epoch
-        return self.entries[seq - self.commit - 1][0] if self.commit < seq <= self.last else None
+        return epoch_of(self.entries[seq - self.commit - 1]) if self.commit < seq <= self.last else None
 
     def _apply(self, count: int) -> None:
         apply, now_ms = self.engine.apply, self.now_ms
         committed = self.entries[:count]
         for seq, entry in enumerate(committed, self.commit + 1):
             apply(seq, entry)
-            now_ms = max(now_ms, entry[1])
+            _, entry_ms, _, _, _, _ = entry
+            now_ms = max(now_ms, entry_ms)
         if committed:
             del self.entries[:count]
-            self.commit, self.commit_epoch, self.now_ms = self.commit + len(committed), committed[-1][0], now_ms
+            self.commit += len(committed)
+            self.commit_epoch, self.now_ms = epoch_of(committed[-1]), now_ms
 
 
 class StoredReplicas:
@@ -122,7 +124,8 @@ class StoredReplicas:
         partition, _, prev, prev_epoch, commit, entries = section
         replica = self.replicas.get(partition)
         if partition in self._incoming:  # the entries follow this snapshot, not an earlier replica
-            replica, commit = self._incoming[partition][1], 0  # there is no state yet to apply entries to
+            _, replica = self._incoming[partition]
+            commit = 0  # there is no state yet to apply entries to
         if replica is not None and not replica.append(prev, prev_epoch, entries, commit):
             self.lacks_messages = True
 
