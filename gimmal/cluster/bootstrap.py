@@ -8,6 +8,14 @@ without a cluster, itself included, becomes the coordinator of an attempt, as in
 A node is locked by one coordinator at a time, so two clusters cannot share a node. Of two coordinators, the one with
 the smaller name continues. A node that finds a cluster joins it. `expect` must be more than half of the started nodes,
 and should be their number. Reasons and limits: `docs/consensus.md`, decision 0008.
+
+`Bootstrapper` is the side of a node without a cluster. `JoinResponder` is the side of a member:
+
+- **Hello** of a new node: the reply is ClusterInfo, with the cluster id and peer addresses. If the node belongs to the
+  bootstrap of this cluster, the reply is the Genesis, which it may have missed, as long as this member has it.
+- **Invitations**: the leader of the meta group sends ClusterInfo to fenced nodes every `_INVITE_EVERY_S`, so that a
+  node that has restarted without seeds finds its cluster. It also invites removed voters that request votes.
+- Nodes of other clusters also get ClusterInfo. Each address gets at most one per `_INFO_EVERY_S`.
 """
 
 from collections import Counter
@@ -19,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from gimmal.cluster.meta.commands import BOOTSTRAP, START_SINGLE_EMPTY, Registration, addresses_of, read_registration
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.meta.voters import voters_wanted
-from gimmal.cluster.raft import Configuration
+from gimmal.cluster.raft import Configuration, Snapshot
 from gimmal.cluster.table import FENCED, Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import Member, plan
@@ -27,18 +35,7 @@ from gimmal.wire import limits
 from gimmal.wire.peer_messages import BLANK, ClusterInfo, Genesis, Hello, Lock, Locked, PeerMessage, Release
 
 if TYPE_CHECKING:
-    from gimmal.cluster.raft import Snapshot
-if TYPE_CHECKING:
-    from collections.abc import Sequence
     from random import Random
-
-# Replies of a cluster member to nodes that are not members.
-#
-# - **Hello** of a new node: the reply is ClusterInfo, with the cluster id and peer addresses. If the node belongs to
-#   the bootstrap of this cluster, the reply is the Genesis, which it may have missed, as long as this member has it.
-# - **Invitations**: the leader of the meta group sends ClusterInfo to fenced nodes every `_INVITE_EVERY_S`, so that a
-#   node that has restarted without seeds finds its cluster. It also invites removed voters that request votes.
-# - Nodes of other clusters also get ClusterInfo. Each address gets at most one per `_INFO_EVERY_S`.
 
 
 _INVITE_EVERY_S: Final = 2.0
@@ -50,7 +47,7 @@ _PEERS_MAX: Final = 8
 class JoinResponder:
     """Replies for one cluster. `origin` is the initial snapshot of the cluster, if this node still has it."""
 
-    def __init__(self, cluster: bytes, origin: "Snapshot | None") -> None:
+    def __init__(self, cluster: bytes, origin: Snapshot | None) -> None:
         self._cluster = cluster
         self._origin = origin
         table = MetaState.from_wire(origin.state).table if origin is not None else None
@@ -88,7 +85,7 @@ class JoinResponder:
         if not address or now - self._sent_at.get(address, -inf) < pause_s:
             return False
         if len(self._sent_at) >= limits.NODES_MAX:
-            self._sent_at.clear()
+            self._sent_at.clear()  # senders choose the addresses, so their number needs a limit
         self._sent_at[address] = now
         return True
 
@@ -144,9 +141,6 @@ def _peers(table: Table | None) -> tuple[str, ...]:
     return tuple(row.peer for row in rows[:_PEERS_MAX])
 
 
-# Plans a new cluster: the placement of replicas and the first voters, from the nodes that bootstrap it.
-
-
 def bootstrap_command(
     cluster: bytes, members: Sequence[Registration], partitions: int, replication_factor: int, on_total_loss: str = ""
 ) -> tuple[Any, ...]:
@@ -158,6 +152,7 @@ def bootstrap_command(
     Raises:
         ValueError: a number is out of range.
     """
+    # The command does not depend on the order in which the nodes were found.
     members = sorted(members)
     assignment = plan([Member(node.name, node.weight, node.zone) for node in members], partitions, replication_factor)
     number_by_name = {node.name: number for number, node in enumerate(members)}
@@ -264,16 +259,18 @@ class _Attempt:
 class Bootstrapper:
     """The bootstrap of one node. `seeds` are peer addresses; `expect` is 0 for a node that is never a coordinator."""
 
-    def __init__(self, me: Registration, seeds: "Sequence[str]", expect: int, rng: "Random", now: float) -> None:
+    def __init__(self, me: Registration, seeds: Sequence[str], expect: int, rng: "Random", now: float) -> None:
         self._me = me
         self._seeds = tuple(address for address in seeds if address != me.peer)
         self._expect = expect
         self._rng = rng
         self._others: dict[str, _Candidate] = {}
+        # At most one of `_locked_by` and `_attempt` is set: a coordinator counts as locked by itself. So no node is
+        # part of two attempts of different coordinators.
         self._locked_by: _LockOwner | None = None
         self._attempt: _Attempt | None = None
         self._conflicts: dict[str, tuple[str, float]] = {}  # by name: (text, when it was last detected)
-        self._unanswered = dict.fromkeys(self._seeds)
+        self._unanswered = dict.fromkeys(self._seeds)  # seeds that have not sent a Hello yet
         self._seeds_until = now + _SEEDS_TIMEOUT_S
         self._hello_at = now
         self._now = now
@@ -338,6 +335,7 @@ class Bootstrapper:
         self._unanswered.pop(other.peer, None)
         addresses = addresses_of(other)
         conflict = self._conflict_with(other, addresses)
+        # Replies get no reply, or two nodes would exchange Hellos without end.
         if not message.is_answer:
             self._outbox.append((other.peer, self._hello(is_answer=True, reason=self._conflict_of(other.name))))
         if message.trouble:
@@ -402,7 +400,7 @@ class Bootstrapper:
     def _on_lock(self, message: Lock) -> None:
         coordinator = self._others.get(message.sender)
         if coordinator is None or coordinator.registration.uuid != message.uuid:
-            return
+            return  # no Hello of this process has arrived yet; it repeats the Lock
         coordinator.seen_at = self._now
         if self._attempt is not None:
             if coordinator.registration.name > self._me.name:
@@ -410,8 +408,9 @@ class Bootstrapper:
             self._cancel()
         if self._locked_by is None or self._locked_by.coordinator.uuid != coordinator.registration.uuid:
             if self._locked_by is not None:
-                return
+                return  # the other coordinator may have created its cluster already, so its lock stays
             self._locked_by = _LockOwner(coordinator.registration, set())
+        # The same coordinator may lock again before its Release has arrived. The lock ends with the last attempt.
         self._locked_by.attempts.add(message.founding)
         self._outbox.append((coordinator.registration.peer, Locked(*BLANK, message.founding, self._me.uuid)))
 
@@ -443,6 +442,7 @@ class Bootstrapper:
     def _complete_if_locked(self) -> list[Event]:
         attempt = self._attempt
         assert attempt is not None
+        # All nodes are needed, not a majority: so two attempts with a common node cannot both succeed.
         if attempt.is_complete or len(attempt.locked) < len(attempt.members) - 1:
             return []
         attempt.is_complete = True
@@ -486,6 +486,7 @@ class Bootstrapper:
 
     def _send_hello(self) -> None:
         coordinator = self._locked_by.coordinator.name if self._locked_by is not None else ""
+        # The coordinator is never forgotten: the end of its lock depends on when it was last seen.
         self._others = {
             name: candidate
             for name, candidate in self._others.items()
@@ -510,7 +511,7 @@ class Bootstrapper:
         if self._unanswered and self._now < self._seeds_until:
             return []  # a seed may belong to a cluster
         if any(candidate.expect and candidate.registration.name < self._me.name for candidate in recent):
-            return []
+            return []  # the node with the smallest name coordinates
         if not self._has_enough(1 + len(recent)):
             return []
         members = {node.name: node for node in (self._me, *(candidate.registration for candidate in recent))}

@@ -20,6 +20,7 @@ DRIFT_MAX: Final = 0.02
 MARGIN_S: Final = 0.05
 """How much longer than `LEASE_S` the meta group waits, because its clock may be fast."""
 
+# A fast clock shortens the wait of the meta group by about this product. The margin must cover that.
 assert MARGIN_S >= DRIFT_MAX * LEASE_S
 
 _USABLE_S: Final = LEASE_S * (1 - DRIFT_MAX)
@@ -35,8 +36,10 @@ class Lease:
     """The lease of one incarnation of a node. Times are seconds of the node's own clock."""
 
     def __init__(self) -> None:
-        self._sent_at_by_number: dict[int, float] = {}
-        self.grants: list[_Grant] = []  # in the order in which they expire; a later one has a later table
+        self._sent_at_by_number: dict[int, float] = {}  # heartbeats without a grant yet, oldest first
+        # In the order in which they expire. Several are kept: the newest may name a table that the node does not have
+        # yet, and an earlier one is valid in the meantime.
+        self.grants: list[_Grant] = []
 
     def forget(self) -> None:
         """Drop the lease: the node has a new incarnation, or is not registered any more."""
@@ -56,7 +59,7 @@ class Lease:
         """Add the grant in the reply to heartbeat `number`, made at a version of the table."""
         sent_at = self._sent_at_by_number.pop(number, None)
         if sent_at is None:
-            return
+            return  # a duplicate, or too late: without the time of its heartbeat, the end of a grant is unknown
         grant = _Grant(sent_at + _USABLE_S, version)
         # Drop grants that do not last longer than this one and do not accept an older table.
         kept = [other for other in self.grants if other.until > grant.until or other.version < grant.version]

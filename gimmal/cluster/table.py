@@ -181,7 +181,7 @@ class Table:
 
     def to_wire(self, since: int = 0) -> tuple[Any, ...]:
         """Return the rows that have changed after version `since` (0: all), as a tree of tuples."""
-        since = since if since >= self.removed_at else 0
+        since = since if since >= self.removed_at else 0  # changes cannot show that a row was removed
         nodes = tuple(row for row in self.nodes if row.changed_at > since)
         partitions = tuple((number, *row) for number, row in enumerate(self.partitions) if row.changed_at > since)
         settings = (self.replication_factor, self.rebalancing, self.removed_at)
@@ -217,7 +217,7 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
         if before is not None and cluster != before.cluster:
             raise ValueError(f"it belongs to cluster {cluster.hex()}, not to {before.cluster.hex()}")
         if before is not None and version <= before.version:
-            return before
+            return before  # updates come from any node, so they may be late or duplicated
         if since > (before.version if before is not None else 0) or since >= version:
             raise ValueError(f"it has only the changes since version {since}, which this table has not reached")
         if type(voters) is not tuple or len(voters) > limits.VOTERS_MAX or not _are_names(voters):
@@ -282,12 +282,13 @@ def _check_continues(table: Table, before: Table) -> None:
         raise ValueError(f"it has {len(table.partitions)} partitions, not {len(before.partitions)}")
     for known in before.nodes:
         row = table.node(known.name)
-        if row is known:
+        if row is known:  # an update keeps the objects of unchanged rows
             continue
         if row is None:
             if table.removed_at > before.version:
                 continue
             raise ValueError(f"the row of node {known.name!r} is missing")
+        # A whole table repeats the rows that `before` has. These must be equal, and all others must be newer.
         is_later = row.changed_at > before.version and row.incarnation >= known.incarnation
         if not is_later and row != known:
             raise ValueError(f"the row of node {known.name!r} contradicts version {before.version}")
@@ -322,7 +323,7 @@ def _node_row(tree: tuple[Any, ...], span: range) -> NodeRow:
     ):
         raise ValueError(f"the row of node {row.name!r} has a field of the wrong type")
     if not (type(row.changed_at) is int and row.changed_at in span):
-        raise ValueError(f"the row of node {row.name!r} was not written in versions {span[0]} to {span[-1]}")
+        raise ValueError(f"the row of node {row.name!r} was not written in versions {span.start} to {span.stop - 1}")
     trees: Any = row.networks
     if type(trees) is not tuple or not 0 < len(trees) <= limits.NETWORKS_MAX:
         raise ValueError(f"node {row.name!r} has no addresses")
@@ -344,7 +345,7 @@ def _partition_row(tree: tuple[Any, ...], span: range) -> PartitionRow:
     if not _are_names((row.survivor,)):
         raise ValueError("the survivor of a partition is not a name")
     if not (type(row.changed_at) is int and row.changed_at in span):
-        raise ValueError(f"the row of a partition was not written in versions {span[0]} to {span[-1]}")
+        raise ValueError(f"the row of a partition was not written in versions {span.start} to {span.stop - 1}")
     for names in (row.replicas, row.adding, row.removing):
         if type(names) is not tuple or not _are_names(names):
             raise ValueError("replicas of a partition are not names")

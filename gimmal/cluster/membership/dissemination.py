@@ -6,6 +6,10 @@ they go to one node many times in a row.
 
 A newer rumor about a member replaces older ones. Only accusations by different members coexist, because each shortens
 the suspicion. Rumors per message are limited in bytes, but a single rumor may exceed the limit.
+
+Each message with rumors to a member that is believed suspected or dead says so first, so that the member can refute as
+early as possible ("buddy system" in Lifeguard). The two halves of a healed partition find each other in the same way. A
+node that receives such a rumor about itself in a ping or in gossip replies with its own state each time.
 """
 
 from operator import attrgetter
@@ -39,7 +43,7 @@ class Dissemination:
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._queued: dict[str, list[_Queued]] = {}
+        self._queued: dict[str, list[_Queued]] = {}  # by member; no list is empty
 
     def __bool__(self) -> bool:
         return bool(self._queued)
@@ -102,14 +106,9 @@ class Dissemination:
 
 
 def _stand_side_by_side(one: Rumor, other: Rumor) -> bool:
-    return one.state is other.state is State.SUSPECT and one[1:3] == other[1:3] and one.accuser != other.accuser
-
-
-# The outgoing messages of membership, with the rumors that they carry.
-#
-# Each message to a member that is believed suspected or dead says so first, so that the member can refute as early as
-# possible ("buddy system" in Lifeguard). The two halves of a healed partition find each other in the same way. A node
-# that receives such a rumor about itself replies with its own state each time.
+    """Return whether two rumors are accusations by different members in the same suspicion."""
+    is_same_version = (one.incarnation, one.refutation) == (other.incarnation, other.refutation)
+    return one.state is other.state is State.SUSPECT and is_same_version and one.accuser != other.accuser
 
 
 UNAWAITED = 0
@@ -133,7 +132,6 @@ class Outbox:
         return outbox
 
     def ping(self, name: str, number: int) -> None:
-        """Send a ping."""
         self._messages.append((name, Ping(*BLANK, number, name, self._rumors_for(name))))
 
     def ping_request(self, name: str, number: int, target: str) -> None:

@@ -21,15 +21,13 @@ from gimmal.cluster.membership.dissemination import UNAWAITED, Outbox
 from gimmal.cluster.membership.members import Member, Members
 from gimmal.cluster.membership.parameters import MembershipParameters
 from gimmal.cluster.membership.prober import LocalHealth, Prober
-from gimmal.cluster.membership.rumor import REFUTATION_MAX, Profile, Rumor, State, read_rumor
+from gimmal.cluster.membership.rumor import REFUTATION_MAX, Profile, Rumor, State, rank, read_rumor
 from gimmal.cluster.membership.suspicion import Suspicion, Terms
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import Ack, Gossip, Nack, PeerMessage, Ping, PingRequest, View, ViewDigest
 
 if TYPE_CHECKING:
     from random import Random
-
-# The events that membership reports to the node.
 
 
 class MemberJoined(NamedTuple):
@@ -102,11 +100,11 @@ class Membership:
         self._health = LocalHealth(parameters.health_max)
         self._outbox = Outbox(self._members, parameters)
         self._prober = Prober(self._members, self._health, self._outbox, parameters)
-        self._suspicions: dict[str, Suspicion] = {}
+        self._suspicions: dict[str, Suspicion] = {}  # exactly the members in state SUSPECT
         self._accusers_of_dead: dict[str, tuple[str, ...]] = {}
         self._registered: dict[str, int] = {}  # the incarnations in the cluster table
         self._table_version = 0
-        self._rumored_incarnation = incarnation
+        self._rumored_incarnation = incarnation  # the highest of this node in any rumor; each is reported once
         self._view_sent_at: dict[str, float] = {}
         self._events: list[Event] = []
         self._last_lag_at = -inf
@@ -201,13 +199,14 @@ class Membership:
         late_s = now - self.next_deadline()
         if late_s < 0:
             return []
+        # This node was paused, and replies may wait in its sockets. It must not accuse others for its own delay.
         if late_s > self._parameters.probe_timeout_s:
             self.on_lag(late_s, now)
         failed = self._prober.tick(now)
         if failed is not None:
             self.counters["failed probes"] += 1
             name, incarnation = failed
-            if self._members.all[name].incarnation == incarnation:
+            if self._members.all[name].incarnation == incarnation:  # else the member has restarted during the probe
                 self._accuse(name, now)
         if now >= self._suspicions_at:
             self._handle_suspicions(now)
@@ -319,11 +318,13 @@ class Membership:
         is_doubted = False
         known_by_name = self._members.all
         for tree in trees:
-            known = known_by_name.get(tree[0])
-            if tree[0] == self.name and tree[3] != _ALIVE:
+            name, incarnation, refutation, state, _, _, _ = tree
+            known = known_by_name.get(name)
+            if name == self.name and state != _ALIVE:
                 is_doubted = True
             if known is not None and known.profile is not None:  # fast path: most rumors are known already
-                rumored, present = tree[1:4], known[1:4]
+                rumored, present = (incarnation, refutation, state), rank(known)
+                # A suspicion of equal rank may still name a new accuser.
                 if rumored < present or (rumored == present and known.state is not _SUSPECT):
                     continue
             rumor = read_rumor(tree)
@@ -346,12 +347,12 @@ class Membership:
             self.counters["removed members"] += 1
         elif known is None and rumor.name not in self._registered and not self._has_room_for_unregistered():
             self.counters["members beyond the limit"] += 1
-        elif known is None or rumor[1:4] > known[1:4]:
+        elif known is None or rank(rumor) > rank(known):
             self._update_member(rumor, known, now, is_spread=True)
         elif rumor.incarnation == known.incarnation:
             if known.profile is None and rumor.profile is not None:
                 self._put(known._replace(profile=rumor.profile), now)
-            if rumor[1:4] == known[1:4] and rumor.state is _SUSPECT:
+            if rank(rumor) == rank(known) and rumor.state is _SUSPECT:
                 self._confirm(rumor, now)
 
     def _is_implausible(self, rumor: Rumor, known: Member) -> bool:
@@ -369,7 +370,9 @@ class Membership:
         if known is not None and known.profile is not None and not is_new_incarnation:
             profile = known.profile  # fixed for an incarnation
         self._put(Member(name, incarnation, refutation, state, health, profile), now)
-        accusers = self.accusers(name) if known is not None and known[1:3] == rumor[1:3] else ()  # else refuted
+        # A higher refutation or incarnation voids the accusations so far.
+        is_unrefuted = known is not None and (known.incarnation, known.refutation) == (incarnation, refutation)
+        accusers = self.accusers(name) if is_unrefuted else ()
         self._suspicions.pop(name, None)
         self._accusers_of_dead.pop(name, None)
         if state is _DEAD:
@@ -403,10 +406,11 @@ class Membership:
             self._events.append(NewerIncarnationSeen(rumor.incarnation))
         elif self._is_implausible(rumor, own):
             self.counters["implausible refutations"] += 1
-        elif rumor[1:4] > own[1:4] and rumor.incarnation == own.incarnation:
+        elif rank(rumor) > rank(own) and rumor.incarnation == own.incarnation:
             self.counters["refutations"] += 1
             if rumor.state is not _ALIVE:
                 self._health.worsen()
+            # Only a higher refutation outranks the rumor, and only this node raises it.
             self._refute(rumor.refutation + 1, now)
 
     def _refute(self, refutation: int, now: float) -> None:
@@ -446,12 +450,13 @@ class Membership:
         size = len(self._members.reachable) + 1
         min_s = parameters.min_suspicion_s(size)
         return Terms(
-            min_s,
-            min_s * parameters.suspicion_stretch,
-            max(0, min(parameters.confirmations, size - 2)),
-            parameters.accuser_pings,
-            parameters.observer_pings,
-            parameters.probe_interval_s,
+            min_s=min_s,
+            max_s=min_s * parameters.suspicion_stretch,
+            # The suspected member and its first accuser cannot confirm.
+            confirmations=max(0, min(parameters.confirmations, size - 2)),
+            accuser_pings=parameters.accuser_pings,
+            observer_pings=parameters.observer_pings,
+            interval_s=parameters.probe_interval_s,
         )
 
     def _handle_suspicions(self, now: float) -> None:
@@ -507,6 +512,7 @@ class Membership:
         if bool(self._health.score) is bool(self._members.own.health):
             self._send_health_at = inf
         elif now >= self._health_sent_at + self._parameters.health_interval_s:
+            # The score is fixed for a refutation: others would ignore a new score under the old one.
             self._refute(self._members.own.refutation + 1, now)
         else:
             self._send_health_at = self._health_sent_at + self._parameters.health_interval_s
@@ -520,4 +526,7 @@ class Membership:
 
 def _is_newer(member: Member, rumor: tuple[Any, ...] | None) -> bool:
     """Return whether a member's state is newer than a rumor of another node, or the rumor lacks the profile."""
-    return rumor is None or member[1:4] > rumor[1:4] or (member.profile is not None and rumor[6] is None)
+    if rumor is None:
+        return True
+    *_, profile = rumor
+    return rank(member) > rank(rumor) or (member.profile is not None and profile is None)

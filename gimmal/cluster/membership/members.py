@@ -53,8 +53,8 @@ class Members:
         self.all: Mapping[str, Member] = self._by_name
         self.reachable: list[str] = []
         self.dead: list[str] = []
-        self._cursor = 0
-        self._digest: bytes | None = None
+        self._cursor = 0  # the position in `reachable` of the next member to probe
+        self._digest: bytes | None = None  # cached until the view changes
 
     @property
     def own(self) -> Member:
@@ -96,6 +96,7 @@ class Members:
 
     def some(self, count: int, without: str = "") -> list[str]:
         """Return up to `count` random reachable members, except `without`."""
+        # One more is drawn, in case `without` is among them.
         names = self._rng.sample(self.reachable, min(count + 1, len(self.reachable)))
         if without in names:
             names.remove(without)

@@ -25,15 +25,14 @@ if TYPE_CHECKING:
     from gimmal.cluster.membership.members import Members
     from gimmal.cluster.membership.parameters import MembershipParameters
 
-# The local health of a node: how much it should distrust its own failure detector ("LHA-Probe" in Lifeguard, 2017).
-#
-# The score is 0 for a healthy node. It rises when helpers of a failed probe do not report, when the node has to refute
-# a suspicion, and when its own event loop was late. It falls with each successful probe. At score s, probe intervals
-# and timeouts are s + 1 times as long.
-
 
 class LocalHealth:
-    """The health score of one node, from 0 to `highest`."""
+    """How much a node should distrust its own failure detector ("LHA-Probe" in Lifeguard, 2017).
+
+    The score is 0 for a healthy node, and `highest` at most. It rises when helpers of a failed probe do not report,
+    when the node has to refute a suspicion, and when its own event loop was late. It falls with each successful probe.
+    At score s, probe intervals and timeouts are s + 1 times as long.
+    """
 
     __slots__ = ("_highest", "score")
 
@@ -103,11 +102,11 @@ class Prober:
         self._health = health
         self._outbox = outbox
         self._parameters = parameters
-        self._number = UNAWAITED
+        self._number = UNAWAITED  # the last number used; probes and relays share them, so an Ack matches only one
         self._probe: Probe | None = None
-        self._relays: dict[int, Relay] = {}
+        self._relays: dict[int, Relay] = {}  # by the number of the ping of this node, in the order of `nack_at`
         self.probe_at = inf
-        self.timeout_at = inf
+        self.timeout_at = inf  # finite only while there is a `_probe`
         self.relays_at = inf
 
     def begin(self, rng: "Random", now: float) -> None:
@@ -186,6 +185,7 @@ class Prober:
         self.timeout_at = now + self._health.scale_timeout(self._parameters.probe_timeout_s)
         probe = self._probe
         assert probe is not None
+        # The number stays the same, so that a late reply to the first ping still counts.
         self._outbox.ping(probe.target, probe.number)
         if probe.helpers:
             return
@@ -199,6 +199,7 @@ class Prober:
         self.timeout_at = inf
         if probe is None:
             return None
+        # If all helpers have sent a Nack, the network of this node works, and its score stays.
         self._health.worsen(len(probe.silent) if probe.helpers else 1)
         return probe.target, probe.incarnation
 

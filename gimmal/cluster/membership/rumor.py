@@ -63,6 +63,11 @@ class Rumor(NamedTuple):
     profile: Profile | None
 
 
+def rank(rumor: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return (incarnation, refutation, state) of a `Rumor`, its tuple on the wire, or a `Member`. The higher wins."""
+    return rumor[1:4]
+
+
 def read_rumor(tree: tuple[Any, ...]) -> Rumor | None:
     """Return the rumor in a tuple from the wire, or None if it is malformed.
 

@@ -84,9 +84,10 @@ class Suspicion:
         self._schedule()
 
     def _schedule(self) -> None:
-        """Set `due_at`."""
         terms = self._terms
         ends_at = self._began_at + timeout_s(len(self.accusers) - 1, terms)
         if not self._is_own:
             ends_at += terms.observer_pings * terms.interval_s
+        # The remaining pings lead up to the end. If a confirmation has moved the end closer, they still keep their
+        # interval, and the suspicion lasts longer.
         self.due_at = max(ends_at - self._pings_left * terms.interval_s, self._pinged_at + terms.interval_s)

@@ -1,8 +1,8 @@
 """Raft without I/O, for any kind of command (Ongaro and Ousterhout, 2014; Ongaro's thesis).
 
-Start with `machine`. `election` and `leadership` are the state of a candidate and of a leader, `progress` that of a
-follower as its leader sees it. `log`, `configuration` and `quorum` are the data and the arithmetic, `raft_log` and
-`durability` track what is committed and saved, and `journal` is the file format.
+Start with `machine`, which has elections and the follower. `leadership` is the state of a leader and its view of each
+follower. `log`, `configuration` and `quorum` are the data and the arithmetic, `raft_log` tracks what is committed and
+saved, and `journal` is the file format.
 """
 
 from gimmal.cluster.raft.configuration import NO_MEMBERS, Configuration, is_single_change, read_configuration

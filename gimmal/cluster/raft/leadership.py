@@ -14,23 +14,12 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from enum import Enum
 from math import inf
+from typing import NamedTuple
 
 from gimmal.cluster.raft.log import Entry, Log
 from gimmal.cluster.raft.parameters import RaftParameters
 from gimmal.cluster.raft.quorum import Value, reached_by_quorum
 from gimmal.wire.peer_messages import RAFT_BLANK, AppendEntries, AppendReply, InstallSnapshot, RaftMessage
-
-# The leader's view of one follower in one term, like `Progress` in etcd's Raft.
-#
-#     PROBING      the last matching entry is unknown: the leader sends one message and waits for the reply
-#     REPLICATING  the logs match up to `match`: the leader sends entries ahead of the replies, up to a window
-#     INSTALLING   the next entry is compacted: the leader sends a snapshot and no entries
-#
-#         PROBING --accepted--> REPLICATING --refused--> PROBING
-#         any --next entry compacted--> INSTALLING --snapshot acknowledged or lost--> PROBING
-#
-# Invariants: `match < next`, and `match` never decreases. Replies may be late, duplicated or reordered. A snapshot is
-# lost if the follower replies to a later round without having installed it.
 
 
 class Pace(Enum):
@@ -42,12 +31,16 @@ class Pace(Enum):
 
 
 class Progress:
-    """The progress of one follower. Times are seconds of a monotonic clock.
+    """The leader's view of one follower in one term, like `Progress` in etcd's Raft.
 
-    - `match`: the follower's log equals the leader's up to this index. `next`: the next index to send.
-    - `heard_at`: when it last replied. `acked_round`: the latest round that it has replied to.
-    - `sent_round`, `sent_commit`: the latest round and commit index that were sent to it.
-    - `is_waiting`: whether a probe has no reply yet.
+        PROBING      the last matching entry is unknown: the leader sends one message and waits for the reply
+        REPLICATING  the logs match up to `match`: the leader sends entries ahead of the replies, up to a window
+        INSTALLING   the next entry is compacted: the leader sends a snapshot and no entries
+
+            PROBING --accepted--> REPLICATING --refused--> PROBING
+            any --next entry compacted--> INSTALLING --snapshot acknowledged or lost--> PROBING
+
+    Replies may be late, duplicated or reordered. Times are seconds of a monotonic clock.
     """
 
     __slots__ = (
@@ -64,14 +57,18 @@ class Progress:
     )
 
     def __init__(self, next_index: int, now: float) -> None:
+        # The follower has saved the leader's log up to here. It never decreases, because commits rely on it.
         self.match = 0
+        # The next index to send; `match < next`. While probing, it is a guess that each refusal lowers.
         self.next = next_index
         self.pace = Pace.PROBING
+        # The time of the last reply. It starts at `now`, so that a new leader has an election timeout to reach a
+        # quorum.
         self.heard_at = now
-        self.acked_round = 0
-        self.sent_round = 0
-        self.sent_commit = 0
-        self.is_waiting = False
+        self.acked_round = 0  # the latest round that the follower has replied to
+        self.sent_round = 0  # if it is below the leader's round, a heartbeat is due
+        self.sent_commit = 0  # if it is below the commit index, a replicating follower gets a message
+        self.is_waiting = False  # whether a probe has no reply yet
         self._in_flight: deque[int] = deque()  # last index of each unacknowledged message with entries
         self._installing = (0, 0)  # index of the snapshot, and the round in which it was sent
 
@@ -103,6 +100,7 @@ class Progress:
             self._in_flight.popleft()
         if self.pace is Pace.INSTALLING:
             snapshot_index, sent_round = self._installing
+            # If the follower replies to a later round without having installed the snapshot, it counts as lost.
             if self.match >= snapshot_index or acked_round > sent_round:
                 self._probe_after(self.match)
         elif self.pace is Pace.PROBING and index == self.match:
@@ -113,6 +111,7 @@ class Progress:
 
     def on_refused(self, match_max: int) -> None:
         """Record that the logs differ before `next`, and match at most up to `match_max`."""
+        # A refusal is late if it contradicts `match`, or would not lower `next`.
         is_old = match_max < self.match or match_max >= self.next - 1
         if self.pace is not Pace.INSTALLING and not is_old:
             self._probe_after(match_max)
@@ -125,23 +124,27 @@ class Progress:
         self._in_flight.clear()
 
 
-class Leadership:
-    """The leadership of voter `me` in one term. Times are seconds of a monotonic clock.
+class _Round(NamedTuple):
+    number: int
+    started_at: float
 
-    `lost_at` is when this leader has to step down unless more followers reply, if its disk is fast.
-    """
+
+class Leadership:
+    """The leadership of voter `me` in one term. Times are seconds of a monotonic clock."""
 
     def __init__(self, me: str, term: int, log: Log, parameters: RaftParameters, now: float) -> None:
         self._me = me
         self._term = term
         self._log = log
         self._parameters = parameters
-        self.followers: dict[str, Progress] = {}
+        self.followers: dict[str, Progress] = {}  # all other members, learners included; only voters count for quorums
         self.round = 0
-        self.confirmed_round = 0
+        self.confirmed_round = 0  # never decreases, and never exceeds `round`
+        # When `confirmed_round` started. The time of the replies would prove nothing: they may have been delayed.
         self.confirmed_since = -inf
-        self._unconfirmed: deque[tuple[int, float]] = deque()  # (round, start time)
+        self._unconfirmed: deque[_Round] = deque()
         self._heartbeat_at = now
+        # When this leader has to step down unless more followers reply, if its disk is fast.
         self.lost_at = inf
         self.on_configuration(now)
 
@@ -160,9 +163,9 @@ class Leadership:
     def start_round(self, now: float) -> int:
         """Start a round, which sends a message to each follower; return its number. Replies of a quorum confirm it."""
         self.round += 1
-        self._unconfirmed.append((self.round, now))
+        self._unconfirmed.append(_Round(self.round, now))
         self._heartbeat_at = now + self._parameters.heartbeat_s
-        self._confirm()
+        self._confirm()  # a single voter is its own quorum
         return self.round
 
     def has_lost_quorum(self, now: float) -> bool:
@@ -188,7 +191,7 @@ class Leadership:
         return self.lost_at + self._parameters.disk_grace.seconds
 
     def _update_lost_at(self) -> None:
-        heard_at = self._reached(inf, lambda follower: follower.heard_at)
+        heard_at = self._reached(inf, lambda follower: follower.heard_at)  # the leader always hears itself
         self.lost_at = heard_at + self._parameters.election_timeout_s
 
     # -- replies
@@ -196,6 +199,7 @@ class Leadership:
     def on_reply(self, reply: AppendReply, now: float) -> None:
         """Handle a follower's reply of this term."""
         follower = self.followers[reply.voter]
+        # A faulty reply must not confirm a round that has not started, nor an entry that does not exist.
         acked_round = min(reply.round, self.round)
         follower.on_heard(acked_round, now)
         self._update_lost_at()
@@ -217,8 +221,8 @@ class Leadership:
     def _confirm(self) -> None:
         confirmed = self._reached(self.round, lambda follower: follower.acked_round)
         self.confirmed_round = max(self.confirmed_round, confirmed)
-        while self._unconfirmed and self._unconfirmed[0][0] <= self.confirmed_round:
-            _, self.confirmed_since = self._unconfirmed.popleft()
+        while self._unconfirmed and self._unconfirmed[0].number <= self.confirmed_round:
+            self.confirmed_since = self._unconfirmed.popleft().started_at
 
     def _reached(self, own: Value, of: Callable[[Progress], Value]) -> Value:
         followers = self.followers
@@ -256,6 +260,8 @@ class Leadership:
                 yield self._append(target, follower.next - 1, commit, entries)
                 follower.on_sent(len(entries))
                 has_sent = True
+            # A heartbeat names the last entry sent. If that was lost, the follower refuses it and probing begins. So
+            # entries need no timer of their own.
             if not has_sent and (is_round_due or follower.sent_commit < commit):
                 yield self._append(target, follower.next - 1, commit, ())
 

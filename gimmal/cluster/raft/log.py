@@ -78,6 +78,13 @@ def read_entries(trees: Sequence[tuple[int, int, Wire]], prev_term: int, term: i
     return entries
 
 
+class _Change(NamedTuple):
+    """A configuration, and the index from which it is in force."""
+
+    since: int
+    configuration: Configuration
+
+
 class Log:
     """A snapshot and the entries after the base."""
 
@@ -85,8 +92,9 @@ class Log:
         self.snapshot = snapshot
         self.base_index = snapshot.index
         self._base_term = snapshot.term
-        self._entries: list[Entry] = []
-        self._configurations = [(snapshot.index, snapshot.configuration)]  # the first is in force at the base
+        self._entries: list[Entry] = []  # the entry at `index` has position `index - base_index - 1`
+        # Never empty, in the order of the log. The first is in force at the base, and truncation never removes it.
+        self._configurations = [_Change(snapshot.index, snapshot.configuration)]
         for entry in entries:
             self.append(entry)
 
@@ -103,12 +111,12 @@ class Log:
     @property
     def configuration(self) -> Configuration:
         """The configuration in force."""
-        return self._configurations[-1][1]
+        return self._configurations[-1].configuration
 
     @property
     def configuration_index(self) -> int:
         """The index of the entry with the configuration in force."""
-        return self._configurations[-1][0]
+        return self._configurations[-1].since
 
     def configuration_at(self, index: int) -> Configuration:
         """Return the configuration that was in force at an entry, which must not be before the base."""
@@ -117,9 +125,9 @@ class Log:
     def configurations_from(self, index: int) -> list[Configuration]:
         """Return the configuration that was in force at an entry, and all later ones."""
         assert self.base_index <= index <= self.last_index, f"entry {index} is not in the log"
-        if self._configurations[-1][0] <= index:
-            return [self._configurations[-1][1]]  # fast path
-        first = bisect_right(self._configurations, index, key=lambda since: since[0]) - 1
+        if self._configurations[-1].since <= index:
+            return [self._configurations[-1].configuration]  # fast path
+        first = bisect_right(self._configurations, index, key=lambda change: change.since) - 1
         return [configuration for _, configuration in self._configurations[first:]]
 
     def term_at(self, index: int) -> int | None:
@@ -160,6 +168,7 @@ class Log:
         if index < self.base_index or self._base_term > term:
             return self.base_index - 1
         end = min(index, self.last_index) - self.base_index
+        # Terms never decrease along the log, so a binary search finds the place.
         return self.base_index + bisect_right(self._entries, term, hi=end, key=lambda entry: entry.term)
 
     def append(self, entry: Entry) -> int:
@@ -167,7 +176,7 @@ class Log:
         assert entry.term >= self.last_term, f"an entry of term {entry.term} after one of term {self.last_term}"
         self._entries.append(entry)
         if entry.kind == CONFIGURATION:
-            self._configurations.append((self.last_index, read_configuration(entry.payload)))
+            self._configurations.append(_Change(self.last_index, read_configuration(entry.payload)))
         return self.last_index
 
     def truncate_from(self, index: int) -> None:
@@ -185,7 +194,7 @@ class Log:
         base_index = max(self.base_index, index - kept)
         base_term = self.term_at(base_index)
         assert base_term is not None
-        at_base = (base_index, self.configuration_at(base_index))
-        self._configurations = [at_base, *(since for since in self._configurations if since[0] > base_index)]
+        at_base = _Change(base_index, self.configuration_at(base_index))
+        self._configurations = [at_base, *(change for change in self._configurations if change.since > base_index)]
         del self._entries[: base_index - self.base_index]
         self.base_index, self._base_term = base_index, base_term

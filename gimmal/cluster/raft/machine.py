@@ -40,18 +40,18 @@ from gimmal.wire.peer_messages import (
 if TYPE_CHECKING:
     from random import Random
 
-# The votes for one candidate, in an election or in a PreVote, and the timeouts between elections.
-#
-# A PreVote (Ongaro's thesis, section 9.6) asks the other voters whether they would vote for this node in the next term.
-# It changes no state, so a node that cannot win never raises the term, and does not disrupt the leader when it returns.
-
 
 _GROWS_AFTER: Final = 3
 _GROWTH_MAX: Final = 4
 
 
 class Campaign:
-    """The votes for this node in `term`. Only votes of the configuration's voters count."""
+    """The votes for this node in `term`, in an election or a PreVote. Only the configuration's voters count.
+
+    A PreVote (Ongaro's thesis, section 9.6) asks the other voters whether they would vote for this node in the next
+    term. It changes no state, so a node that cannot win never raises the term, and does not disrupt the leader when it
+    returns.
+    """
 
     def __init__(self, term: int, *, is_pre_vote: bool) -> None:
         self.term = term
@@ -91,19 +91,19 @@ class Role(StrEnum):
 
 
 class Raft:
-    """A present or future member of a group. Times are seconds of a monotonic clock. Callers only read the attributes.
-
-    `term` and `vote` are the hard state. `leader` is the voter id of the term's leader, or None if it is unknown.
-    """
+    """A present or future member of a group. Times are seconds of a monotonic clock. Callers only read attributes."""
 
     def __init__(self, me: str, stored: Stored, parameters: RaftParameters, rng: "Random", now: float) -> None:
         self.me = me
+        # The hard state. `term` never decreases, and `vote` is set once in a term. Both are saved before a message
+        # leaves: a member that forgets its vote could help to elect two leaders.
         self.term = stored.term
         self.vote = stored.vote
-        self.leader: str | None = None
+        self.leader: str | None = None  # the voter id of the leader of `term`; None if it is unknown or gone
         self._parameters = parameters
         self._rng = rng
         self._heard_leader_at = self._approached_at = -inf
+        # The role follows from `_campaign` and `_leadership`, of which at most one is set.
         self._campaign: Campaign | None = None
         self._campaigns = 0  # since this node last knew a leader
         self._leadership: Leadership | None = None
@@ -117,6 +117,7 @@ class Raft:
             AppendReply: self._on_append_reply,
             InstallSnapshot: self._on_install,
         }
+        # A single voter cannot disturb a leader or split a vote, so it need not wait.
         self._campaign_at = now if self._is_alone() else now + self._random_timeout()
 
     # -- state
@@ -289,6 +290,7 @@ class Raft:
         return self.me in self.configuration.voters
 
     def _may_campaign(self) -> bool:
+        # A voter whose removal may not be committed still campaigns: the others may need its log (thesis, 4.2.2).
         log = self._raft_log.log
         return self.me in log.configuration.voters or any(
             self.me in known.voters for known in log.configurations_from(self.commit_index)
@@ -325,8 +327,8 @@ class Raft:
         return is_up_to_date(request.last_term, request.last_index, self.log.last_term, self.log.last_index)
 
     def _start_campaign(self, now: float, *, is_pre_vote: bool) -> None:
-        """Start an election or a PreVote."""
         self.leader = None
+        # An election and its PreVote count as one campaign. The PreVote asks for the next term, and does not enter it.
         self._campaigns += is_pre_vote
         if not is_pre_vote:
             self.term += 1
@@ -345,7 +347,7 @@ class Raft:
         assert campaign is not None
         is_won = campaign.result(self.configuration)
         if is_won is False:
-            self._campaign = None
+            self._campaign = None  # the next attempt starts at `_campaign_at`
         elif is_won and campaign.is_pre_vote:
             self._start_campaign(now, is_pre_vote=False)
         elif is_won:
@@ -354,15 +356,20 @@ class Raft:
     def _on_vote_request(self, request: VoteRequest, now: float) -> None:
         if request.is_pre_vote:
             is_granted = request.term > self.term and not self._has_live_leader(now) and self._is_up_to_date(request)
+            # A grant repeats the term of the request, so that it matches the campaign. A refusal has this member's
+            # term, from which a candidate learns that it is behind.
             self._reply_to_candidate(request, request.term if is_granted else self.term, is_granted=is_granted)
             return
         if request.term > self.term:
             if self._has_live_leader(now):
+                # Not even the term changes. Else a removed voter, which gets no heartbeats, could depose each leader
+                # (thesis, 4.2.3).
                 return
             self._enter_term(request.term, now)
         is_granted = request.term == self.term and self._may_vote(request)
         if is_granted:
             self.vote = request.voter
+            # Only a granted vote restarts the timer. So a candidate with a short log cannot delay one that can win.
             self._campaign_at = now + self._random_timeout()
         self._reply_to_candidate(request, self.term, is_granted=is_granted)
 
@@ -373,6 +380,7 @@ class Raft:
         campaign = self._campaign
         if campaign is None or vote.voter not in self.configuration.voters:
             return
+        # A granted PreVote has the next term too, but its sender has not entered that term.
         if vote.term > self.term and not vote.is_granted:
             self._enter_term(vote.term, now)
         elif vote.is_pre_vote == campaign.is_pre_vote and vote.term == (
@@ -406,12 +414,14 @@ class Raft:
         self._leadership = Leadership(self.me, self.term, self.log, self._parameters, now)
         self._leadership.start_round(now)
         self._events.append(BecameLeader(self.term))
+        # Entries of earlier terms commit only with one of this term, and there may be no proposal for a long time.
         self._append_entry(NOOP, (), now)
 
     def _append_entry(self, kind: int, payload: Command, now: float) -> int:
         assert self._leadership is not None
         index = self.log.append(Entry(self.term, kind, payload))
         if kind == CONFIGURATION:
+            # A configuration is in force as soon as it is in the log, not when it commits (thesis, 4.1).
             self._leadership.on_configuration(now)
         return index
 
@@ -485,6 +495,7 @@ class Raft:
         elif self._follow(append.voter, append.term, now):
             result = self._raft_log.write_after(append.prev_index, append.prev_term, entries)
             if result.is_accepted:
+                # The log is known to match only up to `upto_index`. Entries after it may be those of an earlier leader.
                 self._events += self._raft_log.commit_up_to(min(append.commit, result.upto_index))
                 if self._removes_leader() and not self.is_change_pending:
                     self._succeed_leader(now)
@@ -506,6 +517,7 @@ class Raft:
             configuration = read_configuration(install.configuration)
         except (ValueError, TypeError):
             return
+        # Indexes only increase, so one corrupt snapshot could use them up.
         is_plausible = install.index <= self.log.last_index + limits.INDEX_STEP_MAX
         if not (is_plausible and 0 < install.index_term <= install.term):
             return

@@ -4,15 +4,6 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-# Extends the timeouts of the meta group while the disk of this node is slow.
-#
-# A voter sends nothing while it syncs its journal. With syncs that take longer than the election timeout, each entry
-# would cost the leader its quorum, and each election would end before its votes are saved. A node with a slow disk
-# assumes that the other disks are as slow. If they are not, the other voters elect a leader with their usual timeouts.
-#
-# Safety depends on none of these timeouts. Leases are not extended.
-
-
 SLOW_S: Final = 0.25
 LASTS_S: Final = 15.0
 _SYNCS: Final = 4
@@ -22,10 +13,18 @@ _GRACE_MAX_S: Final = 20.0
 
 
 class DiskGrace:
-    """`seconds` is the time to add to timeouts. It is 0 if no write has taken `SLOW_S` recently."""
+    """Extends the timeouts of the meta group while the disk of this node is slow.
+
+    A voter sends nothing while it syncs its journal. With syncs that take longer than the election timeout, each entry
+    would cost the leader its quorum, and each election would end before its votes are saved. A node with a slow disk
+    assumes that the other disks are as slow. If they are not, the other voters elect a leader with their usual
+    timeouts.
+
+    Safety depends on none of these timeouts. Leases are not extended.
+    """
 
     def __init__(self) -> None:
-        self.seconds = 0.0
+        self.seconds = 0.0  # added to timeouts; 0 if no write has taken `SLOW_S` recently
         self._ends_at_s = inf
 
     def on_written(self, took_s: float, now: float) -> None:

@@ -10,16 +10,12 @@ from gimmal.cluster.raft.events import Committed, Event, HardState, Installed, U
 from gimmal.cluster.raft.log import Entry, Log, Snapshot, Stored
 from gimmal.wire.messages import Wire
 
-# Tracks which part of a node's hard state and log is durable. The rest must be saved before messages are sent.
-
 
 class Durability:
-    """Compares the present hard state and log, which callers pass, with what is saved.
-
-    `index` is the last saved entry, as an entry or in a snapshot.
-    """
+    """Tracks which part of the hard state and the log is durable. The rest must be saved before messages are sent."""
 
     def __init__(self, stored: Stored) -> None:
+        # The last entry that is saved, itself or in a snapshot.
         self.index = stored.snapshot.index + len(stored.entries)
         self._hard_state = HardState(stored.term, stored.vote)
         self._snapshot_index = stored.snapshot.index
@@ -41,6 +37,7 @@ class Durability:
     def unsaved(self, hard_state: HardState, log: Log) -> Unsaved | None:
         """Return the unsaved data, or None."""
         if log.snapshot.index > self._snapshot_index:
+            # A snapshot replaces the whole journal, so the hard state and all later entries are written with it.
             first_index = log.snapshot.index + 1
             return Unsaved(hard_state, log.snapshot, first_index, log.entries_from(first_index))
         if self.is_saved(hard_state, log):
@@ -66,6 +63,8 @@ class RaftLog:
 
     def __init__(self, stored: Stored) -> None:
         self.log = Log(stored.snapshot, stored.entries)
+        # The commit index is not saved. After a restart it begins at the snapshot, and the member learns the rest
+        # again.
         self.commit_index = stored.snapshot.index
         self._durability = Durability(stored)
 
@@ -84,6 +83,7 @@ class RaftLog:
             agreed = max(self.log.find_conflict_by_term(prev_index, prev_term), self.commit_index)
             return self._agreed(agreed)._replace(is_accepted=False)
         for index, entry in enumerate(entries, prev_index + 1):
+            # Equal entries stay. A late message must not truncate later entries that this member has acknowledged.
             if self.log.term_at(index) != entry.term:
                 self._put(index, entry)
         return self._agreed(prev_index + len(entries))
@@ -100,6 +100,7 @@ class RaftLog:
         """Replace the log by a snapshot, unless the log has its last entry; return the reply and the events."""
         events: list[Event] = []
         if self.log.term_at(snapshot.index) == snapshot.term:
+            # The log matches up to there. It stays, because the leader may count on the entries after the snapshot.
             events += self.commit_up_to(snapshot.index)
         elif snapshot.index > self.commit_index:
             self.log = Log(snapshot)
