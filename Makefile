@@ -122,8 +122,8 @@ small: $(VENV)/.dev $(PACKAGE) ## simulate only replication (SEEDS=10000 or MINU
 leases: $(VENV)/.dev $(PACKAGE) ## simulate only leases (SEEDS=1000 or MINUTES=8, FIRST=1; SEED=7 replays one)
 	@$(RUN) -m tests.sim.cluster.leases $(call schedules,1000) $(ARGS)
 
-ablations: $(VENV)/.dev ## disable each rule of replication, and count the schedules until that is detected (ARGS=--write updates the page)
-	@$(BIN)/python -m tests.sim.replication --ablations $(ARGS)
+ablations: $(VENV)/.dev ## count the schedules until each mutant is detected (ARGS=--write updates the page)
+	@$(BIN)/python -m tests.sim.mutants $(ARGS)
 
 faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes, and check keys and queues (MINUTES=10 each; SEED=7 repeats a plan)
 	@$(RUN) -m pytest tests/integration/faults --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)

@@ -5,4 +5,4 @@ import sys
 from tests.sim.cluster.runner import SCHEDULES
 
 if __name__ == "__main__":
-    sys.exit(SCHEDULES.run(SCHEDULES.parser("Simulate whole clusters in virtual time.").parse_args()))
+    sys.exit(SCHEDULES.main("Simulate whole clusters in virtual time.", {}))

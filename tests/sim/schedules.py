@@ -1,8 +1,7 @@
 """Runs random schedules on all cores, and prints the command that replays a failed one.
 
-A schedule is determined by its seed. The simulator (`tests/sim`), the replication world (`tests/sim/replication`) and
-the lease world (`tests/sim/cluster/leases`) each have an instance of `Schedules`. Its `parser` and `run` implement
-their command lines.
+A schedule is determined by its seed. `tests/sim/cluster`, `tests/sim/cluster/leases` and `tests/sim/replication` each
+have an instance of `Schedules`, whose `main` is their command line.
 """
 
 import argparse
@@ -16,7 +15,7 @@ import textwrap
 import time
 import traceback
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ProcessPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -175,8 +174,8 @@ class Schedules(Generic[T]):
 
     # -- the command line -----------------------------------------------------------------------------------------
 
-    def parser(self, description: str) -> argparse.ArgumentParser:
-        """Return a parser of the options that every world has."""
+    def main(self, description: str, mutants: Mapping[str, tuple[Change, ...]]) -> int:
+        """Run the schedules that the command line asks for; return 1 if a check failed."""
         parser = argparse.ArgumentParser(prog=f"python -m {self.package}", description=description)
         parser.add_argument("--seeds", type=int, default=100, help="number of schedules to run")
         parser.add_argument("--minutes", type=float, help="run schedules for this long, instead of a number of them")
@@ -184,10 +183,12 @@ class Schedules(Generic[T]):
         parser.add_argument("--keep-going", action="store_true", help="do not stop at the first violation")
         parser.add_argument("--seed", type=int, help="replay this schedule, and print the end of its trace")
         parser.add_argument("--trace", action="store_true", help="with --seed: print the whole trace")
-        return parser
-
-    def run(self, arguments: argparse.Namespace, changes: tuple[Change, ...] = ()) -> int:
-        """Run the schedules that the arguments ask for; return 1 if a check failed."""
+        if mutants:
+            parser.add_argument("--without", choices=mutants, metavar="RULE", help=f"disable: {', '.join(mutants)}")
+        arguments = parser.parse_args()
+        changes = mutants[arguments.without] if mutants and arguments.without else ()
+        if changes and arguments.seed is None:
+            parser.error(f"--without needs --seed; to search one: python -m tests.sim.mutants {arguments.without!r}")
         if arguments.seed is None:
             return self._run_range(arguments)
         violation, trace = self.replay(arguments.seed, changes, print if arguments.trace else None)

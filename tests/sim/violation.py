@@ -1,5 +1,8 @@
 """The exception that checkers raise."""
 
+RECOVERY = "recovery"
+"""The check that the cluster recovers after all faults. Its violation is a loss of liveness, not of data."""
+
 
 class Violation(Exception):
     """A checked property does not hold. `check` is the name of the property; `text` describes the violation."""

@@ -74,7 +74,7 @@ def without_vote(encode: Any) -> Callable[[HardState], bytes]:
     return lambda hard_state: encode(hard_state._replace(vote=None))
 
 
-ABLATIONS: list[tuple[Change, tuple[type[Exception], ...]]] = [
+MUTANTS: list[tuple[Change, tuple[type[Exception], ...]]] = [
     ((journal_recovery, "recover_journal", only_if_incomplete), (Lost, JournalCorrupt)),
     ((journal_recovery, "recover_journal", by_another_sync), (Lost, JournalCorrupt)),
     ((journal, "_is_synced", by_any_record), (JournalCorrupt,)),
@@ -82,17 +82,17 @@ ABLATIONS: list[tuple[Change, tuple[type[Exception], ...]]] = [
 ]
 
 
-@pytest.mark.parametrize(("ablation", "error"), ABLATIONS)
-def test_each_rule_is_necessary(ablation: Change, error: tuple[type[Exception], ...]) -> None:
-    with changed((ablation,)), pytest.raises(error):
+@pytest.mark.parametrize(("mutation", "error"), MUTANTS)
+def test_each_rule_is_necessary(mutation: Change, error: tuple[type[Exception], ...]) -> None:
+    with changed((mutation,)), pytest.raises(error):
         run_simulated()
 
 
 @pytest.mark.parametrize(
-    ("ablation", "error"), [*ABLATIONS, ((JournalFile, "_sync_directory", lambda _: lambda _journal: None), (Lost,))]
+    ("mutation", "error"), [*MUTANTS, ((JournalFile, "_sync_directory", lambda _: lambda _journal: None), (Lost,))]
 )
 def test_each_rule_is_necessary_with_real_files(
-    ablation: Change, error: tuple[type[Exception], ...], tmp_path: Path
+    mutation: Change, error: tuple[type[Exception], ...], tmp_path: Path
 ) -> None:
-    with changed((ablation,)), pytest.raises(error):
+    with changed((mutation,)), pytest.raises(error):
         run_real(tmp_path)

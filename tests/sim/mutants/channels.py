@@ -72,28 +72,28 @@ def _subscriber_faults(plan: Plan) -> Plan:
 
 _UNREPORTED_LOSS: Final = ("missing messages are reported as a gap", "loss of the last message is reported")
 
-CHANNEL_MUTANTS: Final = (
+CHANNELS: Final = (
     Mutant(
         "leader without a lease confirms subscriptions",
-        (Broadcaster, "tick", _without_lease),
-        _subscriber_faults,
-        ("only the current leader confirms subscriptions",),
+        ((Broadcaster, "tick", _without_lease),),
+        seeds=[3],
+        detected_by=("only the current leader confirms subscriptions",),
+        workload=_subscriber_faults,
         has_recovery=False,
-        detected_at=3,
     ),
     Mutant(
         "last sequence number sent only once",
-        (Broadcaster, "_on_timer", _without_repetition),
-        _subscriber_faults,
-        _UNREPORTED_LOSS,
-        detected_at=4,
+        ((Broadcaster, "_on_timer", _without_repetition),),
+        seeds=[4],
+        detected_by=_UNREPORTED_LOSS,
+        workload=_subscriber_faults,
     ),
     Mutant(
         "leader change not reported as a gap",
-        (Feed, "receive", _without_gap),
-        _subscriber_faults,
-        (*_UNREPORTED_LOSS, "gaps are exact"),
+        ((Feed, "receive", _without_gap),),
+        seeds=[2],
+        detected_by=(*_UNREPORTED_LOSS, "gaps are exact"),
+        workload=_subscriber_faults,
         has_recovery=False,
-        detected_at=2,
     ),
 )

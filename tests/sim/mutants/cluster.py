@@ -1,8 +1,5 @@
 """Mutants of the cluster and of replication: necessary checks disabled, and detected by the simulator.
 
-`tests/sim/mutants/mutant.py` explains mutants. Those of queues and channels are in `tests/sim/mutants/queues.py` and
-`tests/sim/mutants/channels.py`. `python -m tests.sim.mutants` prints the first seed that detects each mutant.
-
 Some rules are tested without the simulator, which needs too many schedules to detect their absence: voters change only
 after an entry of the leader's term is committed (`tests/unit/cluster/raft/test_raft_safety.py`), a new leader of the
 meta group waits for the leases of the previous one (`tests/sim/mutants/leases.py`), and voters write their journals
@@ -25,16 +22,7 @@ from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.replica import Replica
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.plan import Plan
-from tests.sim.mutants.channels import CHANNEL_MUTANTS
-from tests.sim.mutants.mutant import Mutant, first_detection
-from tests.sim.mutants.queues import QUEUE_MUTANTS
-
-PASSING_SEEDS: Final = 3
-SEEDS_MAX: Final = 1_000
-"""Number of seeds that `python -m tests.sim.mutants` tries."""
-
-SEEDS_IN_TEST: Final = 400
-"""Number of seeds that a test tries to suggest another one, if the known seed no longer detects the mutant."""
+from tests.sim.mutants.mutant import Mutant
 
 
 def _always(reply: object) -> Callable[[Any], Any]:
@@ -215,110 +203,100 @@ _LOST_COMMITS: Final = (
 )
 """Properties that are violated when committed entries are lost. The product asserts some of them itself."""
 
-MUTANTS: Final = (
+CLUSTER: Final = (
     Mutant(
         "vote not durable",
-        (journal, "encode_hard_state", _without_vote),
-        _crashing_voters,
-        ("one vote per term", "election safety"),
-        detected_at=53,
+        ((journal, "encode_hard_state", _without_vote),),
+        seeds=[53],
+        detected_by=("one vote per term", "election safety"),
+        workload=_crashing_voters,
     ),
     Mutant(
         "no log up-to-date check in votes",
-        (Raft, "_is_up_to_date", _always(True)),
-        _diverging_logs,
-        _LOST_COMMITS,
-        detected_at=1,
+        ((Raft, "_is_up_to_date", _always(True)),),
+        seeds=[1],
+        detected_by=_LOST_COMMITS,
+        workload=_diverging_logs,
+        is_quick=True,
     ),
     Mutant(
         "entry of an older term committed by counting replicas",
-        (Leadership, "_may_commit", _always(True)),
-        _meta_leader_changes,
-        _LOST_COMMITS,
+        ((Leadership, "_may_commit", _always(True)),),
+        seeds=[143],
+        detected_by=_LOST_COMMITS,
+        workload=_meta_leader_changes,
         setup=((meta_member, "RaftParameters", _one_entry_per_append),),
         has_recovery=False,
-        detected_at=143,
     ),
     Mutant(
         "PreVote off under a one-way partition",
-        (Raft, "_needs_pre_vote", _always(False)),
-        _one_way_partition,
-        ("leader stability",),
+        ((Raft, "_needs_pre_vote", _always(False)),),
+        seeds=[1],
+        detected_by=("leader stability",),
+        workload=_one_way_partition,
     ),
     Mutant(
         "incarnation not raised on re-registration",
-        (MetaState, "_register", _with_old_incarnation),
-        _restarts_without_disk,
-        ("one incarnation per name",),
+        ((MetaState, "_register", _with_old_incarnation),),
+        seeds=[1],
+        detected_by=("one incarnation per name",),
+        workload=_restarts_without_disk,
     ),
     Mutant(
         "bootstrap with fewer nodes than expected",
-        (Bootstrapper, "_has_enough", _with_half_the_nodes),
-        _partitioned_bootstrap,
-        ("one cluster per bootstrap",),
-        detected_at=69,
+        ((Bootstrapper, "_has_enough", _with_half_the_nodes),),
+        seeds=[69],
+        detected_by=("one cluster per bootstrap",),
+        workload=_partitioned_bootstrap,
     ),
     Mutant(
         "commit without the acks of a replica that is joining the in-sync set",
-        (LeaderState, "_update_required_acks", _without_pending_isr),
-        _replica_faults,
-        _LOST_WRITES,
-        detected_at=8,
+        ((LeaderState, "_update_required_acks", _without_pending_isr),),
+        seeds=[8],
+        detected_by=_LOST_WRITES,
+        workload=_replica_faults,
     ),
     Mutant(
         "commit with fewer in-sync replicas than required",
-        (LeaderState, "_update_required_acks", _without_min_in_sync),
-        _replica_faults,
-        _LOST_WRITES,
-        detected_at=3,
+        ((LeaderState, "_update_required_acks", _without_min_in_sync),),
+        seeds=[3],
+        detected_by=_LOST_WRITES,
+        workload=_replica_faults,
     ),
     Mutant(
         "replica joins the in-sync set without all committed entries",
-        (LeaderState, "may_join", _joins_isr_early),
-        _replica_faults,
-        _LOST_WRITES,
+        ((LeaderState, "may_join", _joins_isr_early),),
+        seeds=[1],
+        detected_by=_LOST_WRITES,
+        workload=_replica_faults,
     ),
     Mutant(
         "replicas stay eligible after they fall behind",
-        (rows, "settled", lambda original: lambda row: row),
-        _replica_faults,
-        _LOST_WRITES,
-        detected_at=2,
+        ((rows, "settled", lambda original: lambda row: row),),
+        seeds=[2],
+        detected_by=_LOST_WRITES,
+        workload=_replica_faults,
     ),
     Mutant(
         "restarted replica stays eligible",
-        (rows, "with_restarted", _unchanged),
-        _replica_faults,
-        (*_LOST_WRITES, "recovery"),
-        detected_at=11,
+        ((rows, "with_restarted", _unchanged),),
+        seeds=[11],
+        detected_by=(*_LOST_WRITES, "recovery"),
+        workload=_replica_faults,
     ),
     Mutant(
         "follower accepts entries of another epoch",
-        (Replica, "follows", _of_any_epoch),
-        _replica_faults,
-        (*_LOST_WRITES, "partitions are available", "acknowledged writes last", "commit is final"),
-        detected_at=4,
+        ((Replica, "follows", _of_any_epoch),),
+        seeds=[4],
+        detected_by=(*_LOST_WRITES, "partitions are available", "acknowledged writes last", "commit is final"),
+        workload=_replica_faults,
     ),
     Mutant(
         "node fenced before its lease expires",
-        (Fencing, "_may_be_fenced", _always(True)),
-        _expiring_leases,
-        _LEASES,
+        ((Fencing, "_may_be_fenced", _always(True)),),
+        seeds=[1],
+        detected_by=_LEASES,
+        workload=_expiring_leases,
         setup=_EARLY_FENCING,
     ),
-    *QUEUE_MUTANTS,
-    *CHANNEL_MUTANTS,
 )
-
-
-def check_mutant(name: str) -> list[str]:
-    """Return the problems of a mutant: its seed does not detect it, or a schedule fails without the mutation."""
-    (mutant,) = [mutant for mutant in MUTANTS if mutant.name == name]
-    if first_detection(mutant, [mutant.detected_at]) is None:
-        another = first_detection(mutant, range(1, SEEDS_IN_TEST + 1))
-        advice = (
-            f"set detected_at={another[0]}" if another else f"no seed up to {SEEDS_IN_TEST} does: change its workload"
-        )
-        return [f"seed {mutant.detected_at} no longer detects the mutant; {advice}"]
-    seeds = sorted({mutant.detected_at, *range(1, PASSING_SEEDS + 1)})
-    return [f"seed {seed}: {found}" for seed in seeds if (found := mutant.run(seed, is_mutated=False))]

@@ -1,6 +1,6 @@
-"""Ablations of leases: each necessary rule, disabled, and detected by the schedules of `tests/sim/cluster/leases`.
+"""Mutants of leases: each necessary rule, disabled, and detected by the schedules of `tests/sim/cluster/leases`.
 
-An ablation replaces functions of the product. Some rules have two implementations, so both are disabled:
+A mutant replaces functions of the product. Some rules have two implementations, so both are disabled:
 
 - "no drift allowance": the product's margin is larger than necessary and would hide the defect, so it is reduced to
   `LEAST_MARGIN`.
@@ -32,7 +32,8 @@ from gimmal.replication.replica import Replica
 from gimmal.types import Incarnation
 from gimmal.wire.peer_messages import RAFT_BLANK, AppendEntries, AppendReply, Heartbeat, HeartbeatReply
 from tests.changes import Change
-from tests.sim.mutants.ablation import Ablation
+from tests.sim.cluster.leases.read_checks import CHECK
+from tests.sim.mutants.mutant import Mutant
 
 
 def _always(answer: object) -> Callable[[Any], Any]:
@@ -199,56 +200,120 @@ def _resumes(original: Any) -> Any:
 LEAST_MARGIN: Final[Change] = (fencing, "_LEASE_WAIT_S", _is(LEASE_S * (1 + DRIFT_MAX)))
 _UNVERSIONED: Final[Change] = (Lease, "on_granted", _without_version)
 
-ABLATIONS: Final = (
-    Ablation("fencing without waiting for the lease", ((Fencing, "_may_be_fenced", _always(True)),), "leases_no_wait"),
-    Ablation(
+LEASES: Final = (
+    Mutant(
+        "fencing without waiting for the lease",
+        ((Fencing, "_may_be_fenced", _always(True)),),
+        "leases_no_wait",
+        seeds=[1],
+        detected_by=(CHECK,),
+        is_quick=True,
+    ),
+    Mutant(
         "grant to a fenced node",
         ((MetaMember, "on_heartbeat", _heard_of_any), (MetaMember, "_grant", _granted_to_any), _UNVERSIONED),
         "leases_fenced",
+        seeds=[1],
+        detected_by=(CHECK,),
+        is_quick=True,
     ),
-    Ablation(
-        "new meta leader ignores granted leases", ((Fencing, "start", _not_after_the_election),), "leases_election"
+    Mutant(
+        "new meta leader ignores granted leases",
+        ((Fencing, "start", _not_after_the_election),),
+        "leases_election",
+        seeds=[10],
+        detected_by=(CHECK,),
+        is_quick=True,
     ),
-    Ablation(
+    Mutant(
         "leader moved without waiting for the lease",
         ((MetaMember, "_suggest_transfers", _decides_itself),),
         "leases_move",
+        seeds=[40],
+        detected_by=(CHECK,),
+        is_quick=True,
     ),
-    Ablation(
+    Mutant(
         "node reads its clock before the socket",
         ((clocks, "drained", _read_before(is_of_clients=True)),),
         "leases_node_drain",
+        seeds=[25],
+        detected_by=(CHECK,),
+        is_quick=True,
     ),
-    Ablation(
+    Mutant(
         "voter reads its clock before the socket",
         ((clocks, "drained", _read_before(is_of_clients=False)),),
         "leases_voter_drain",
+        seeds=[45],
+        detected_by=(CHECK,),
+        is_quick=True,
     ),
-    Ablation("lease granted without a table version", (_UNVERSIONED,), "leases_version"),
-    Ablation(
-        "lease counted from the receipt of the grant", ((MetaClient, "receive", _from_receipt),), "leases_receipt"
+    Mutant(
+        "lease granted without a table version",
+        (_UNVERSIONED,),
+        "leases_version",
+        seeds=[1],
+        detected_by=(CHECK,),
+        is_quick=True,
     ),
-    Ablation(
+    Mutant(
+        "lease counted from the receipt of the grant",
+        ((MetaClient, "receive", _from_receipt),),
+        "leases_receipt",
+        seeds=[40],
+        detected_by=(CHECK,),
+        is_quick=True,
+    ),
+    Mutant(
         "lease confirmed by an earlier quorum round",
         ((LeaseGrants, "on_heartbeat", _waits_for(rounds_less=1)),),
         "leases_round",
+        seeds=[30],
+        detected_by=(CHECK,),
     ),
-    Ablation(
+    Mutant(
         "lease granted without a quorum round",
         ((LeaseGrants, "on_heartbeat", _waits_for(rounds_less=1 << 40)),),
         "leases_round",
+        seeds=[12],
+        detected_by=(CHECK,),
     ),
-    Ablation("voters accept a lower term", ((Raft, "_on_append", _lower_term_accepted),), "leases_lower_term"),
-    Ablation("rounds of an older term count", ((Raft, "_reply_to_leader", _any_term_counts),), "leases_older_term"),
-    Ablation("no drift allowance", ((lease, "_USABLE_S", _is(LEASE_S)), LEAST_MARGIN), "leases_drift"),
-    Ablation("clock that stops while suspended", ((clocks, "CLOCK", _is(time.CLOCK_MONOTONIC)),), "leases_suspend"),
-    Ablation("no margin", ((fencing, "_LEASE_WAIT_S", _is(LEASE_S)),), "leases_drift"),
-    Ablation(
+    Mutant(
+        "voters accept a lower term",
+        ((Raft, "_on_append", _lower_term_accepted),),
+        "leases_lower_term",
+        seeds=[67],
+        detected_by=(CHECK,),
+    ),
+    Mutant("rounds of an older term count", ((Raft, "_reply_to_leader", _any_term_counts),), "leases_older_term"),
+    Mutant(
+        "no drift allowance",
+        ((lease, "_USABLE_S", _is(LEASE_S)), LEAST_MARGIN),
+        "leases_drift",
+        seeds=[74],
+        detected_by=(CHECK,),
+    ),
+    Mutant(
+        "clock that stops while suspended",
+        ((clocks, "CLOCK", _is(time.CLOCK_MONOTONIC)),),
+        "leases_suspend",
+        seeds=[36],
+        detected_by=(CHECK,),
+    ),
+    Mutant("no margin", ((fencing, "_LEASE_WAIT_S", _is(LEASE_S)),), "leases_drift", seeds=[79], detected_by=(CHECK,)),
+    Mutant(
         "reads served during a leadership transfer",
         ((OperationHandler, "transfer_leadership", _keeps_reading), (OperationHandler, "serve", _serves_while_leaving)),
         "leases_give",
+        seeds=[8],
+        detected_by=(CHECK,),
     ),
-    Ablation("leader resumes after a transfer timeout", ((OperationHandler, "tick", _resumes),), "leases_give"),
+    Mutant(
+        "leader resumes after a transfer timeout",
+        ((OperationHandler, "tick", _resumes),),
+        "leases_give",
+        seeds=[3],
+        detected_by=(CHECK,),
+    ),
 )
-
-BY_TITLE: Final = {ablation.title: ablation for ablation in ABLATIONS}

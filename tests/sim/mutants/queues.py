@@ -76,25 +76,26 @@ def _consumer_faults(plan: Plan) -> Plan:
     )
 
 
-QUEUE_MUTANTS: Final = (
+QUEUES: Final = (
     Mutant(
         "ack with a stale token accepted",
-        (Group, "ack", _without_fencing),
-        _consumer_faults,
-        _LEDGER,
-        detected_at=10,
+        ((Group, "ack", _without_fencing),),
+        seeds=[10],
+        detected_by=_LEDGER,
+        workload=_consumer_faults,
     ),
     Mutant(
         "deliveries forgotten when the leader changes",
-        (Engine, "apply", _without_memory),
-        _consumer_faults,
-        ("deliveries are exclusive",),
+        ((Engine, "apply", _without_memory),),
+        seeds=[1],
+        detected_by=("deliveries are exclusive",),
+        workload=_consumer_faults,
     ),
     Mutant(
         "retried produce executed twice",
-        (Sessions, "apply", _without_dedup),
-        _consumer_faults,
-        _LEDGER,
-        detected_at=3,
+        ((Sessions, "apply", _without_dedup),),
+        seeds=[3],
+        detected_by=_LEDGER,
+        workload=_consumer_faults,
     ),
 )

@@ -1,4 +1,4 @@
-"""Ablations of reassignments: each necessary rule for moving the replicas of a partition, disabled."""
+"""Mutants of reassignments: each necessary rule for moving the replicas of a partition, disabled."""
 
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -10,7 +10,7 @@ from gimmal.replication import replica_manager
 from gimmal.replication.replica_manager import AbandonedProposals, ReplicaManager
 from gimmal.types import Incarnation, Instant
 from tests.harness.replicas import replica_group_with_meta
-from tests.sim.mutants.ablation import Ablation
+from tests.sim.mutants.mutant import Mutant, up_to
 from tests.sim.replication import node, row_checks
 
 
@@ -76,30 +76,43 @@ def _kept(_: Any) -> Any:
 
 
 REASSIGNMENTS: Final = (
-    Ablation(
+    Mutant(
         "reassignment completed without a quorum",
         ((rows, "_may_complete", _completes_with(lambda row, count: count > 0)),),
         "replication_move_quorum",
+        seeds=up_to(100),
+        is_quick=True,
     ),
-    Ablation(
+    Mutant(
         "reassignment completed with fewer in-sync replicas",
         ((rows, "_may_complete", _completes_with(_least_of_target)),),
         "replication_move_fewer",
+        seeds=up_to(100),
+        is_quick=True,
     ),
-    Ablation("reassignment removes the leader", ((rows, "_may_complete", _whoever_leads),), "replication_move"),
-    Ablation(
+    Mutant(
+        "reassignment removes the leader",
+        ((rows, "_may_complete", _whoever_leads),),
+        "replication_move",
+        seeds=up_to(60),
+        is_quick=True,
+    ),
+    Mutant(
         "replica returns in the same epoch",
         ((rows, "reassigned", _without_departed), (row_checks, "check_returning", lambda _: lambda *_: None)),
         "replication_move_return",
+        seeds=up_to(600),
     ),
-    Ablation("ELR kept after a reassignment", ((rows, "completed", _not_settled),), "replication_move_settled"),
-    Ablation(
+    Mutant("ELR kept after a reassignment", ((rows, "completed", _not_settled),), "replication_move_settled"),
+    Mutant(
         "replica deleted before it is replaced",
         ((node, "partition_states", _dropped_early), (replica_group_with_meta, "partition_states", _dropped_early)),
         "replication_move",
+        seeds=up_to(60),
+        is_quick=True,
     ),
-    Ablation(
+    Mutant(
         "needed replica dropped", ((rows, "_may_drop", lambda _: lambda row, added: True),), "replication_move_needed"
     ),
-    Ablation("removed leader keeps its replica", ((ReplicaManager, "unassign", _kept),), "replication_move"),
+    Mutant("removed leader keeps its replica", ((ReplicaManager, "unassign", _kept),), "replication_move"),
 )

@@ -1,25 +1,76 @@
-"""All registries of ablations. A new simulator adds one line here."""
+"""The list of all mutants, in groups. Each group names the simulator whose schedules detect its mutants."""
 
-from typing import Final
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
 
+from tests.changes import changed
 from tests.sim.cluster.leases import runner as leases
-from tests.sim.mutants.ablation import Registry
-from tests.sim.mutants.leases import ABLATIONS as LEASES
+from tests.sim.cluster.node_subject import start_node
+from tests.sim.cluster.plan import draw_plan
+from tests.sim.cluster.simulation import Simulation
+from tests.sim.mutants.channels import CHANNELS
+from tests.sim.mutants.cluster import CLUSTER
+from tests.sim.mutants.leases import LEASES
+from tests.sim.mutants.mutant import Mutant
+from tests.sim.mutants.queues import QUEUES
 from tests.sim.mutants.reassignments import REASSIGNMENTS
 from tests.sim.mutants.replication import MISSING_ONCE, REPLICATION, SNAPSHOTS
 from tests.sim.mutants.sessions import SESSIONS
 from tests.sim.mutants.storage import STORAGE
-from tests.sim.replication import runner
+from tests.sim.replication import runner as replication
+from tests.sim.schedules import Outcome
+from tests.sim.violation import Violation
 
-REGISTRIES: Final = (
-    Registry("Replication", REPLICATION, runner.SCHEDULES.run_one),
-    Registry("Leases", LEASES, leases.SCHEDULES.run_one),
-    Registry("Sessions", SESSIONS, runner.SCHEDULES.run_one),
-    Registry("Snapshots", SNAPSHOTS, runner.SCHEDULES.run_one),
-    Registry("Reassignments", REASSIGNMENTS, runner.SCHEDULES.run_one),
-    Registry("Stored replicas", STORAGE, runner.SCHEDULES.run_one),
-    Registry("Past defects", MISSING_ONCE, runner.SCHEDULES.run_one),
+
+class Group(NamedTuple):
+    """Related mutants. `run` runs the schedule of a seed with one of them."""
+
+    title: str
+    mutants: tuple[Mutant, ...]
+    run: Callable[[Mutant, int], Outcome]
+
+
+def run_replication(mutant: Mutant, seed: int) -> Outcome:
+    return replication.SCHEDULES.run_one(seed, mutant.changes)
+
+
+def run_leases(mutant: Mutant, seed: int) -> Outcome:
+    return leases.SCHEDULES.run_one(seed, mutant.changes)
+
+
+def run_cluster(mutant: Mutant, seed: int) -> Outcome:
+    assert mutant.workload is not None
+    simulation = Simulation(mutant.workload(draw_plan(seed)), start_node)
+    with changed((*mutant.setup, *mutant.changes)):
+        try:
+            if mutant.has_recovery:
+                simulation.run()
+            else:
+                simulation.run_faults()
+        except Violation as violation:
+            return Outcome(seed, Counter(), 0.0, violation.check, str(violation))
+    return Outcome(seed, Counter(), 0.0)
+
+
+GROUPS: Final = (
+    Group("Replication", REPLICATION, run_replication),
+    Group("Leases", LEASES, run_leases),
+    Group("Sessions", SESSIONS, run_replication),
+    Group("Snapshots", SNAPSHOTS, run_replication),
+    Group("Reassignments", REASSIGNMENTS, run_replication),
+    Group("Stored replicas", STORAGE, run_replication),
+    Group("Past defects", MISSING_ONCE, run_replication),
+    Group("Cluster", CLUSTER, run_cluster),
+    Group("Queues", QUEUES, run_cluster),
+    Group("Channels", CHANNELS, run_cluster),
 )
-REGISTRY_BY_TITLE: Final = {registry.title: registry for registry in REGISTRIES}
-RULES: Final = {ablation.title: ablation for registry in REGISTRIES for ablation in registry.ablations}
-assert len(RULES) == sum(len(registry.ablations) for registry in REGISTRIES), "two rules have one title"
+MUTANTS: Final = {mutant.name: mutant for group in GROUPS for mutant in group.mutants}
+GROUP_OF: Final = {mutant.name: group for group in GROUPS for mutant in group.mutants}
+assert len(MUTANTS) == sum(len(group.mutants) for group in GROUPS), "two mutants have one name"
+
+
+def first_detection(mutant: Mutant, seeds: Iterable[int]) -> Outcome | None:
+    """Return the outcome of the first schedule that detects a mutant."""
+    outcomes = (GROUP_OF[mutant.name].run(mutant, seed) for seed in seeds)
+    return next((outcome for outcome in outcomes if mutant.is_detected_by(outcome.check)), None)

@@ -1,6 +1,6 @@
-"""Ablations of replication and snapshots: each necessary rule, disabled. `make ablations` searches schedules for them.
+"""Mutants of replication and snapshots: each necessary rule, disabled. `make ablations` searches schedules for them.
 
-An ablation replaces functions of the product. Each rule also has a transcript whose output differs without it. Some
+A mutant replaces functions of the product. Each rule also has a transcript whose output differs without it. Some
 rules are hardly ever needed in schedules:
 
 - A replica accepts no entries while it is not listed in the table. This matters only when replicas move.
@@ -31,7 +31,7 @@ from gimmal.replication.snapshot_transfer import IncomingSnapshot, SnapshotSende
 from gimmal.replication.verify_leader import LeaderVerifier
 from gimmal.types import Incarnation
 from tests.changes import Change
-from tests.sim.mutants.ablation import Ablation
+from tests.sim.mutants.mutant import Mutant, up_to
 
 
 def _always(answer: object) -> Callable[[Any], Any]:
@@ -265,55 +265,90 @@ def _chunks_lost_by_a_guess(original: Any) -> Any:
 
 
 REPLICATION: Final = (
-    Ablation(
+    Mutant(
         "commit below minISR",
         ((LeaderState, "_update_required_acks", _count_below_least),),
         "replication_commit_below_least",
+        seeds=up_to(60),
+        is_quick=True,
     ),
-    Ablation("restarted replica kept in the ELR", _reborn_in("eligible"), "replication_amnesia_eligible"),
-    Ablation("restarted replica kept in the ISR", _reborn_in("in_sync"), "replication_amnesia"),
-    Ablation("read before the no-op has committed", ((Replica, "is_ready", _ready),), "replication_read_before_noop"),
-    Ablation(
+    Mutant(
+        "restarted replica kept in the ELR",
+        _reborn_in("eligible"),
+        "replication_amnesia_eligible",
+        seeds=up_to(60),
+        is_quick=True,
+    ),
+    Mutant(
+        "restarted replica kept in the ISR",
+        _reborn_in("in_sync"),
+        "replication_amnesia",
+        seeds=up_to(60),
+        is_quick=True,
+    ),
+    Mutant(
+        "read before the no-op has committed",
+        ((Replica, "is_ready", _ready),),
+        "replication_read_before_noop",
+        seeds=up_to(300),
+    ),
+    Mutant(
         "pending ISR members not counted",
         ((LeaderState, "_update_required_acks", _count_in_sync_only),),
         "replication_max_isr",
+        seeds=up_to(300),
     ),
-    Ablation(
+    Mutant(
         "pending ISR dropped after any refusal",
         (
             (AlterPartitionQueue, "settled", _settled_by_any_answer),
             (LeaderState, "on_refused", _refused_whatever_the_row),
         ),
         "replication_max_isr_refused",
+        seeds=up_to(200),
     ),
-    Ablation("ELR never emptied", ((rows, "settled", _never_emptied),), "replication_eligible_emptied"),
-    Ablation("no epoch fence on append", ((Replica, "follows", _follows_any_epoch),), "replication_epoch_fence"),
-    Ablation(
+    Mutant(
+        "ELR never emptied",
+        ((rows, "settled", _never_emptied),),
+        "replication_eligible_emptied",
+        seeds=up_to(60),
+        is_quick=True,
+    ),
+    Mutant(
+        "no epoch fence on append",
+        ((Replica, "follows", _follows_any_epoch),),
+        "replication_epoch_fence",
+        seeds=up_to(60),
+        is_quick=True,
+    ),
+    Mutant(
         "read without a lease not confirmed",
         ((LeaderVerifier, "verify", _confirmed_at_once),),
         "replication_zombie_read",
+        seeds=up_to(1_000),
     ),
-    Ablation(
+    Mutant(
         "ISR joined before the epoch start offset",
         ((LeaderState, "may_join", _may_join_without_noop),),
         "replication_join_before_leso",
+        seeds=up_to(1_000),
     ),
-    Ablation(
+    Mutant(
         "match index kept in a new epoch",
         ((Replica, "apply_partition_state", _matches_kept),),
         "replication_match_over_epochs",
     ),
-    Ablation(
+    Mutant(
         "read confirmed by half of the ISR",
         ((LeaderVerifier, "on_confirmed", _confirmed_by_one),),
         "replication_confirm_by_half",
     ),
-    Ablation(
+    Mutant(
         "no incarnation check on ISR expansion",
         ((MetaState, "_is_alive", _alive_in_any_life),),
         "replication_join_of_last_life",
     ),
-    Ablation(
+    Mutant(
         "no deduplication of ISR requests",
         ((MetaState, "_alter_isr", _numbers_forgotten),),
         "replication_request_again",
@@ -321,20 +356,22 @@ REPLICATION: Final = (
 )
 
 SNAPSHOTS: Final = (
-    Ablation(
+    Mutant(
         "append accepted by an unlisted replica", ((Replica, "follows", _follows_unlisted),), "replication_not_listed"
     ),
-    Ablation(
+    Mutant(
         "log base without its epoch",
         ((Log, "last_common", _base_without_epoch), (Replica, "align", _align_any_base)),
         "replication_base_epoch",
+        seeds=up_to(200),
     ),
-    Ablation(
+    Mutant(
         "mixed snapshot chunks",
         ((IncomingSnapshot, "is_of", _always(True)), (IncomingSnapshot, "is_before", _always(False))),
         "replication_mixed_chunks",
+        seeds=up_to(600),
     ),
-    Ablation(
+    Mutant(
         "snapshot before the no-op has committed",
         ((snapshot_transfer, "_may_send_state", _always(True)),),
         "replication_snapshot_before_noop",
@@ -342,17 +379,17 @@ SNAPSHOTS: Final = (
 )
 
 MISSING_ONCE: Final = (
-    Ablation("logs aligned below the last common entry", ((Log, "last_common", _one_less),)),
-    Ablation("append numbers reused", ((ReplicaManager, "_pipeline_to", _numbered_anew),)),
-    Ablation(
+    Mutant("logs aligned below the last common entry", ((Log, "last_common", _one_less),), seeds=up_to(100)),
+    Mutant("append numbers reused", ((ReplicaManager, "_pipeline_to", _numbered_anew),)),
+    Mutant(
         "no snapshot from a leader without followers",
         ((snapshot_transfer, "_may_send_state", _copied_when_ready),),
         "replication_snapshot_of_the_lonely",
     ),
-    Ablation("late chunks restart a snapshot", ((IncomingSnapshot, "is_before", _any_other),)),
-    Ablation("late alignment discards snapshot chunks", ((FollowerHandler, "_align", _chunks_lost_by_a_guess),)),
-    Ablation("lagging follower sends no reply", ((Replica, "align", _aligned_is_enough),)),
-    Ablation(
+    Mutant("late chunks restart a snapshot", ((IncomingSnapshot, "is_before", _any_other),)),
+    Mutant("late alignment discards snapshot chunks", ((FollowerHandler, "_align", _chunks_lost_by_a_guess),)),
+    Mutant("lagging follower sends no reply", ((Replica, "align", _aligned_is_enough),)),
+    Mutant(
         "abandoned snapshot retried one turn later",
         ((SnapshotSender, "messages", _ended_when_sent), (SnapshotSender, "_cancel_useless", _always(None))),
     ),

@@ -1,4 +1,4 @@
-"""Ablations of sessions: each necessary rule, disabled. `request_hooks` has the hooks at the receipt of a request."""
+"""Mutants of sessions: each necessary rule, disabled. `request_hooks` has the hooks at the receipt of a request."""
 
 from collections.abc import Callable
 from random import Random
@@ -8,7 +8,7 @@ from gimmal.replication.replica import Replica
 from gimmal.store.engine import Engine
 from gimmal.store.sessions import OPEN_SESSION, Sessions, Window, window_of
 from tests.changes import Change
-from tests.sim.mutants.ablation import Ablation
+from tests.sim.mutants.mutant import Mutant, up_to
 from tests.sim.replication import request_hooks
 from tests.sim.replication.clients import Client, Request
 from tests.sim.replication.request_hooks import Attempt, Memory
@@ -113,23 +113,33 @@ def _numbers_go_on(original: Any) -> Any:
 _NO_DEDUP: Final[Change] = (Sessions, "apply", _apply_without(dedup=False, floor=True))
 
 SESSIONS: Final = (
-    Ablation(
-        "deduplication only at receipt", (_NO_DEDUP, (request_hooks, "known_reply", _window_asked)), "replication_retry"
+    Mutant(
+        "deduplication only at receipt",
+        (_NO_DEDUP, (request_hooks, "known_reply", _window_asked)),
+        "replication_retry",
+        seeds=up_to(60),
+        is_quick=True,
     ),
-    Ablation(
+    Mutant(
         "deduplication only in the leader's memory",
         (_NO_DEDUP, (request_hooks, "known_reply", _memory_asked), (request_hooks, "on_result", _memory_kept)),
         "replication_retry_elsewhere",
+        seeds=up_to(1_100),
     ),
-    Ablation(
-        "snapshot without session replies", ((Engine, "freeze", _without_windows),), "replication_retry_after_snapshot"
+    Mutant(
+        "snapshot without session replies",
+        ((Engine, "freeze", _without_windows),),
+        "replication_retry_after_snapshot",
+        seeds=up_to(100),
+        is_quick=True,
     ),
-    Ablation(
+    Mutant(
         "floor not enforced",
         ((Sessions, "apply", _apply_without(dedup=True, floor=True)),),
         "replication_retry_too_late",
+        seeds=up_to(600),
     ),
-    Ablation(
+    Mutant(
         "client-chosen session id",
         ((Engine, "apply", _called_as_chosen), (Client, "attempt", _chooses), (Client, "on_reply", _numbers_go_on)),
         "replication_session_again",

@@ -1,4 +1,4 @@
-"""Ablations of stored replicas: what the disk gets, and which replica leads after a failure of all nodes."""
+"""Mutants of stored replicas: what the disk gets, and which replica leads after a failure of all nodes."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -8,7 +8,7 @@ from gimmal.cluster.table import ReturnedReplica
 from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.replica import Replica
-from tests.sim.mutants.ablation import Ablation
+from tests.sim.mutants.mutant import Mutant
 
 
 def _replies_at_once(original: Any) -> Any:
@@ -77,13 +77,13 @@ def _stays_returned(original: Any) -> Any:
 
 
 STORAGE: Final = (
-    Ablation("reply before the disk has the entries", ((DiskStream, "delay", _replies_at_once),)),
-    Ablation("commit without the leader's disk", ((LeaderState, "committed", _commits_without_disk),)),
-    Ablation("new replica continues an earlier one on the disk", ((DiskStream, "open", _continues_unknown_replica),)),
-    Ablation("truncated entries stay on the disk", ((Replica, "_store_after", _keeps_truncated),)),
-    Ablation("longest restored log leads", ((rows, "most_complete", _elects(lambda replica: replica.last)),)),
-    Ablation("first restored replica leads", ((rows, "most_complete", _elects(lambda replica: -replica.number)),)),
-    Ablation("one restored replica is enough", ((rows, "_with_returned_leader", _one_is_enough),)),
-    Ablation("restored replica stays eligible", ((rows, "with_restarted", _keeps_its_place),)),
-    Ablation("restored replica counts after later commits", ((rows, "settled", _stays_returned),)),
+    Mutant("reply before the disk has the entries", ((DiskStream, "delay", _replies_at_once),)),
+    Mutant("commit without the leader's disk", ((LeaderState, "committed", _commits_without_disk),)),
+    Mutant("new replica continues an earlier one on the disk", ((DiskStream, "open", _continues_unknown_replica),)),
+    Mutant("truncated entries stay on the disk", ((Replica, "_store_after", _keeps_truncated),)),
+    Mutant("longest restored log leads", ((rows, "most_complete", _elects(lambda replica: replica.last)),)),
+    Mutant("first restored replica leads", ((rows, "most_complete", _elects(lambda replica: -replica.number)),)),
+    Mutant("one restored replica is enough", ((rows, "_with_returned_leader", _one_is_enough),)),
+    Mutant("restored replica stays eligible", ((rows, "with_restarted", _keeps_its_place),)),
+    Mutant("restored replica counts after later commits", ((rows, "settled", _stays_returned),)),
 )

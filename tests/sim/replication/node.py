@@ -13,7 +13,7 @@ from tests.sim.replication.request_hooks import Memory
 
 
 class Node:
-    """One process. `seen` are the checked commit indexes; `memory` is used only by ablations.
+    """One process. `seen` are the checked commit indexes; `memory` is used only by mutants.
 
     `log` is the log on its disk; None if it does not store its replicas.
     """

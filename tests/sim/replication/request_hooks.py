@@ -1,4 +1,4 @@
-"""Hooks at the receipt of a write. The product decides nothing there; ablations replace these functions to do so."""
+"""Hooks at the receipt of a write. The product decides nothing there; mutants replace these functions to do so."""
 
 from typing import Any, Final, Protocol
 

@@ -48,7 +48,7 @@ class RowChecks:
 
 
 def check_returning(names: list[str], text: str) -> None:
-    """Check that no node returns in the epoch in which it has lost its replica. An ablation disables this check."""
+    """Check that no node returns in the epoch in which it has lost its replica. A mutant disables this check."""
     require(not names, "one replica an epoch", f"{names} returned when {text}")
 
 

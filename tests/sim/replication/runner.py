@@ -1,7 +1,6 @@
 """Schedules of the replication simulator, and the seeds that have found defects."""
 
 from collections import Counter
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -10,13 +9,12 @@ from gimmal.replication import disk_stream as disk_frames
 from gimmal.replication import disk_stream as log_rewrite
 from gimmal.replication.log import Log
 from tests.changes import Change, changed
-from tests.sim.mutants.ablation import RECOVERY
 from tests.sim.replication.ledger import CompactedEntries
 from tests.sim.replication.plan import Plan, draw_plan
 from tests.sim.replication.recovery import recover
 from tests.sim.replication.trace import Trace
 from tests.sim.replication.world import World
-from tests.sim.schedules import Outcome, Schedules
+from tests.sim.schedules import Schedules
 
 FOUND_SEEDS: Final = Path(__file__).with_name("found_seeds.txt")
 
@@ -49,9 +47,3 @@ def run_schedule(seed: int, trace: Trace | None = None, without: tuple[Change, .
 
 
 SCHEDULES: Final = Schedules("tests.sim.replication", run_schedule, Trace)
-
-
-def first_detection(changes: tuple[Change, ...], seeds: Iterable[int]) -> Outcome | None:
-    """Return the first schedule in which a missing rule violates safety, not only liveness."""
-    outcomes = (SCHEDULES.run_one(seed, changes) for seed in seeds)
-    return next((outcome for outcome in outcomes if outcome.check not in ("", RECOVERY)), None)

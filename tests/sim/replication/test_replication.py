@@ -1,14 +1,12 @@
-"""Schedules of the replication simulator, and ablations that they must detect."""
+"""Schedules of the replication simulator."""
 
 from collections import Counter
 from collections.abc import Callable
 
 import pytest
 
-from tests.sim.mutants.page import page
-from tests.sim.mutants.registry import RULES
-from tests.sim.mutants.search import Found, Search, search_schedules
-from tests.sim.replication.runner import FOUND_SEEDS, SCHEDULES, first_detection
+from tests.sim.mutants.registry import MUTANTS, first_detection
+from tests.sim.replication.runner import FOUND_SEEDS, SCHEDULES
 from tests.sim.schedules import Outcome, read_seeds
 from tests.slow import slow_after
 
@@ -20,30 +18,6 @@ MUST_HAPPEN = (
     *("reassignments", "reassignments completed", "epochs for returning replicas"),
     *("leadership transfers", "replicas deleted"),
 )
-QUICK = {
-    "commit below minISR": 60,
-    "restarted replica kept in the ELR": 60,
-    "restarted replica kept in the ISR": 60,
-    "ELR never emptied": 60,
-    "no epoch fence on append": 60,
-    "deduplication only at receipt": 60,
-    "reassignment completed without a quorum": 100,
-    "reassignment completed with fewer in-sync replicas": 100,
-    "reassignment removes the leader": 60,
-    "replica deleted before it is replaced": 60,
-    "snapshot without session replies": 100,
-    "logs aligned below the last common entry": 100,
-    "pending ISR dropped after any refusal": 200,
-    "read before the no-op has committed": 300,
-    "read without a lease not confirmed": 1_000,
-    "deduplication only in the leader's memory": 1_100,
-    "floor not enforced": 600,
-    "mixed snapshot chunks": 600,
-    "replica returns in the same epoch": 600,
-    "pending ISR members not counted": 300,
-    "ISR joined before the epoch start offset": 1_000,
-    "log base without its epoch": 200,
-}
 
 
 @pytest.mark.parametrize("seed", [*read_seeds(FOUND_SEEDS), *slow_after(30, range(1, FEW + 1))])
@@ -61,12 +35,6 @@ def test_many_schedules_hold_and_cover_all_events(report: Callable[[str], None])
         assert totals.counts[name], f"{name} never occurred in {totals.seeds} schedules"
 
 
-@pytest.mark.parametrize("rule", slow_after(11, QUICK))
-@pytest.mark.source_only
-def test_a_missing_rule_is_detected(rule: str) -> None:
-    assert first_detection(RULES[rule].changes, range(1, QUICK[rule] + 1)) is not None
-
-
 @pytest.mark.slow
 def test_a_seed_gives_the_same_trace_for_any_hash_seed() -> None:
     assert len({SCHEDULES.digest_elsewhere(9, hash_seed) for hash_seed in ("1", "2")}) == 1
@@ -74,26 +42,12 @@ def test_a_seed_gives_the_same_trace_for_any_hash_seed() -> None:
 
 
 @pytest.mark.source_only
-def test_the_page_says_of_each_rule_how_it_is_noticed() -> None:
-    caught, stuck = (
-        search_schedules(Search("Sessions", "deduplication only at receipt", 1, 60.0)),
-        Found("no deduplication of ISR requests", 9, 1.0, 3, 3, "a|b", True),
-    )
-    text = page([caught, stuck, Found("pending ISR members not counted", 1_000)], 1, 60.0)
-    assert f"| deduplication only at receipt | {caught.text} | `replication_retry` | {caught.place} |" in text
-    assert "| no deduplication of ISR requests | no progress: a/b | `replication_request_again` | 3 |" in text
-    assert "| pending ISR members not counted | not detected | `replication_max_isr` | 1,000 |" in text
-    assert caught.line().split()[-1] in caught.text
-    assert "## Snapshots" not in text
-
-
-@pytest.mark.source_only
 def test_a_report_has_the_command_that_replays_the_schedule() -> None:
     rule = "deduplication only at receipt"
-    changes = RULES[rule].changes
-    detected = first_detection(changes, range(1, QUICK[rule] + 1))
+    mutant = MUTANTS[rule]
+    detected = first_detection(mutant, mutant.seeds)
     assert detected is not None
-    text = SCHEDULES.report(detected, changes, rule)
+    text = SCHEDULES.report(detected, mutant.changes, rule)
     assert detected.violation in text
     assert f"python -m tests.sim.replication --seed {detected.seed} --without {rule!r}" in text
 

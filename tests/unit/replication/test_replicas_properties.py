@@ -8,7 +8,7 @@ own time. After each step it is checked, over all that has ever happened:
 - no copy cuts off what it has committed (an assertion of the product).
 
 At the end the faults stop, and the copies must get on: all in sync, equal states. A rule that is taken away must be
-caught, else the walk proves nothing: `ABLATIONS`. Rules that chance needs too rarely have schedules of their own, in
+caught, else the walk proves nothing: `MUTANTS`. Rules that chance needs too rarely have schedules of their own, in
 `tests/unit/replication/test_replica_manager.py`.
 
     pytest tests/unit/replication/test_replicas_properties.py -k "walk and 17"     replays seed 17
@@ -303,9 +303,9 @@ def _aligns_without_epochs(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Replica, "align", aligned)
 
 
-Ablation = Callable[[pytest.MonkeyPatch], None]
+Mutation = Callable[[pytest.MonkeyPatch], None]
 
-ABLATIONS: dict[str, tuple[Ablation, int]] = {
+MUTANTS: dict[str, tuple[Mutation, int]] = {
     "commit below the least number of copies": (_commits_below_least, 0),
     "read before the no-op has committed": (_reads_before_noop, 0),
     "append under any epoch": (_appends_of_any_epoch, 0),
@@ -318,16 +318,16 @@ ABLATIONS: dict[str, tuple[Ablation, int]] = {
     "forget a proposal on any answer": (_forgets_a_proposal_on_any_answer, 0),
 }
 """What takes a rule away, and a seed near one that misses it."""
-SEEDS_PER_ABLATION = 200
+SEEDS_PER_MUTANT = 200
 
 
-@pytest.mark.parametrize("name", slow_after(6, ABLATIONS))
+@pytest.mark.parametrize("name", slow_after(6, MUTANTS))
 def test_a_rule_that_is_taken_away_is_missed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    take_away, first = ABLATIONS[name]
+    take_away, first = MUTANTS[name]
     take_away(monkeypatch)
-    for seed in range(first, first + SEEDS_PER_ABLATION):
+    for seed in range(first, first + SEEDS_PER_MUTANT):
         try:
             Walk(seed).run()
         except (AssertionError, RemoteProtocolError):
             return
-    raise AssertionError(f"{SEEDS_PER_ABLATION} walks are fine without it")
+    raise AssertionError(f"{SEEDS_PER_MUTANT} walks are fine without it")

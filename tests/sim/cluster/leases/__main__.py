@@ -3,19 +3,8 @@
 import sys
 
 from tests.sim.cluster.leases.runner import SCHEDULES
-from tests.sim.mutants.leases import BY_TITLE
-
-
-def main() -> int:
-    """Run the command of the arguments. Return 1 if a check failed."""
-    parser = SCHEDULES.parser("Simulate only leases.")
-    parser.add_argument("--without", choices=BY_TITLE, metavar="RULE", help=f"disable a rule: {', '.join(BY_TITLE)}")
-    arguments = parser.parse_args()
-    changes = BY_TITLE[arguments.without].changes if arguments.without else ()
-    if changes and arguments.seed is None:
-        parser.error("--without needs --seed; to search for a seed: make ablations ARGS='--registry Leases'")
-    return SCHEDULES.run(arguments, changes)
-
+from tests.sim.mutants.registry import GROUP_OF, MUTANTS, run_leases
 
 if __name__ == "__main__":
-    sys.exit(main())
+    mutants = {name: mutant.changes for name, mutant in MUTANTS.items() if GROUP_OF[name].run is run_leases}
+    sys.exit(SCHEDULES.main("Simulate only leases.", mutants))

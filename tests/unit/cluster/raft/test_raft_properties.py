@@ -9,7 +9,7 @@ over all that has ever happened, not over what is there at the moment:
 - state machine safety: what is committed under an index is the same everywhere, for ever.
 
 At the end the faults stop, and the group must get on: one leader, equal states. A rule of the protocol that is taken
-away must be caught, else the walk proves nothing: `ABLATIONS`. Two rules that chance needs too rarely have schedules of
+away must be caught, else the walk proves nothing: `MUTANTS`. Two rules that chance needs too rarely have schedules of
 their own, in `tests/unit/cluster/raft/test_raft_safety.py`.
 
     pytest tests/unit/cluster/raft/test_raft_properties.py -k "walk and 17"     replays seed 17
@@ -265,21 +265,21 @@ def two_votes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Raft, "_may_vote", lambda self, request: self._is_up_to_date(request))
 
 
-ABLATIONS: list[Callable[[pytest.MonkeyPatch], None]] = [
+MUTANTS: list[Callable[[pytest.MonkeyPatch], None]] = [
     no_durable_vote,
     no_look_at_the_log,
     two_votes,
 ]
 
 
-@pytest.mark.parametrize("ablate", ABLATIONS)
-def test_a_rule_that_is_taken_away_is_missed(ablate: Callable[[pytest.MonkeyPatch], None]) -> None:
+@pytest.mark.parametrize("mutate", MUTANTS)
+def test_a_rule_that_is_taken_away_is_missed(mutate: Callable[[pytest.MonkeyPatch], None]) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        ablate(patch)
+        mutate(patch)
         for seed in range(200):
             try:
                 Walk(seed).run()
             except (AssertionError, JournalCorrupt):
-                print(f"{ablate.__name__}: caught by seed {seed}")
+                print(f"{mutate.__name__}: caught by seed {seed}")
                 return
-    pytest.fail(f"{ablate.__name__} was not caught")
+    pytest.fail(f"{mutate.__name__} was not caught")
