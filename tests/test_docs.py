@@ -14,10 +14,12 @@ from pathlib import Path
 
 import pytest
 
+from gimmal.node.config import load_config
 from tests import doc_pages, doc_reader
 from tests.doc_pages import Block, Command, NotUnderstoodError
 from tests.integration.waiting import state_of, wait_until
 from tests.slow import slow_after
+from tools.settings_table import settings_table
 
 ROOT = doc_pages.ROOT
 
@@ -426,12 +428,11 @@ def test_the_reference_lists_the_limits() -> None:
 
 def test_the_reference_lists_the_settings_of_a_node(tmp_path: Path) -> None:
     section = section_of("Node settings")
-    config = importlib.import_module("gimmal.node.config")
-    assert sorted(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == sorted(config.NAMES)
+    assert settings_table() in section, "run: python -m tools.settings_table"
     (example,) = re.findall(r"```toml\n(.*?)```", section, re.DOTALL)
     file = tmp_path / "node.toml"
     file.write_text(example, encoding="utf-8")
-    assert config.load_config({}, {}, file).expect == 3
+    assert load_config({}, {}, file).expect == 3
 
 
 def test_what_a_source_distribution_includes_is_there() -> None:

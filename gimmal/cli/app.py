@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final, TextIO
 
 import typer
+from typer.core import TyperGroup
 
 import gimmal
 from gimmal.errors import ConfigError, GimmalError, InvalidArgument
@@ -22,7 +23,23 @@ from gimmal.escaping import escaped
 
 _HELP: Final = "Run nodes of a gimmal cluster, inspect the cluster, and use its keys, queues and channels."
 
+_HELP_ORDER: Final = (
+    *("backup", "restore", "get", "set", "del", "incr", "ttl", "count", "publish", "subscribe", "status", "health"),
+    *("doctor", "export", "import", "node", "drain", "forget", "weight", "queues", "replicas", "rebalance", "recover"),
+    *("unsafe-elect", "redis", "verify", "demo", "keys", "queue"),
+)
+
+
+class _OrderedGroup(TyperGroup):
+    """Lists commands in `_HELP_ORDER`, and others after them. typer would list them in the order of their import."""
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        names = super().list_commands(ctx)
+        return [name for name in dict.fromkeys((*_HELP_ORDER, *names)) if name in names]
+
+
 app = typer.Typer(
+    cls=_OrderedGroup,
     name="gimmal",
     help=_HELP,
     add_completion=False,

@@ -37,7 +37,7 @@ class Policy:
         assert config.http is not None, "the node serves HTTP"
         self._access = access
         self._password = _read_password(config.http_password_file) if config.http_password_file else b""
-        addresses = [config.http, config.advertise_client or config.client, *(one.client for _, one in config.networks)]
+        addresses = [config.http, *(client for _, (client, _) in config.advertised_networks)]
         self._hosts = {"localhost", *map(_host_of, addresses)}
         if not (self._password or access is not None or config.insecure or is_loopback(config.http)):
             raise ConfigError(

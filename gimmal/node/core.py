@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING, Final, Protocol
 from gimmal.cluster.raft import Save
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.cluster_clock import FAR_MS, TIMED, ClusterClock, describe_offset
-from gimmal.node.config import NodeSettings
+from gimmal.node.config import NodeConfig
 from gimmal.node.control.plane import ControlPlane
+from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.event_log import Level
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
+from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.types import Instant
 from gimmal.wire import limits
@@ -75,17 +77,31 @@ class NodeIo(Protocol):
 class NodeCore:
     """One node. `journal` is the content of its data directory, empty without one.
 
+    - `uuid`: 16 random bytes that identify this start of the process.
+    - `boot_id`: identifies the time since the machine was started; empty if that is unknown.
+    - `log_bytes`: the size of the logs kept for followers that are behind, and again for followers that get snapshots.
+
     `transport_facts` returns the figures of its sockets and its disk for the node's status.
 
     Raises:
         JournalCorrupt: synced data in the journal is damaged.
     """
 
-    def __init__(self, settings: NodeSettings, journal: bytes, rng: "Random", now: Instant) -> None:
-        self.name = settings.name
-        self.control = ControlPlane(settings, journal, rng, now.seconds)
-        replication = settings.log_bytes, settings.copy_rate
-        self.data = DataPlane(settings.name, settings.memory_limits, rng, now, *replication)
+    def __init__(
+        self,
+        config: NodeConfig,
+        journal: bytes,
+        rng: "Random",
+        now: Instant,
+        *,
+        uuid: bytes,
+        boot_id: str = "",
+        log_bytes: int = LOG_BYTES,
+    ) -> None:
+        self.name = config.name
+        self.control = ControlPlane(config, journal, rng, now.seconds, uuid=uuid, boot_id=boot_id)
+        memory_limits = MemoryLimits(config.max_entries, config.max_memory, config.policy)
+        self.data = DataPlane(config.name, memory_limits, rng, now, log_bytes, config.copy_rate)
         self.had_to_leave = False  # whether there were leaderships to transfer when `leave` was called
         self.transport_facts: Callable[[], dict[str, int | str]] = dict
         self._started_at_s = now.seconds

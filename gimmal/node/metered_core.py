@@ -10,7 +10,7 @@ from random import Random
 from typing import Final
 
 from gimmal.node.clocks import read_clocks
-from gimmal.node.config import NodeSettings
+from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.store.queues.commands import CONSUME, LIST_QUEUES
 from gimmal.types import Instant
@@ -42,8 +42,10 @@ class Histogram:
 class MeteredCore(NodeCore):
     """A core with `operations` and `durations` by the code of the command, and `refusals` by theirs."""
 
-    def __init__(self, settings: NodeSettings, journal: bytes, rng: Random, now: Instant) -> None:
-        super().__init__(settings, journal, rng, now)
+    def __init__(
+        self, config: NodeConfig, journal: bytes, rng: Random, now: Instant, *, uuid: bytes, boot_id: str = ""
+    ) -> None:
+        super().__init__(config, journal, rng, now, uuid=uuid, boot_id=boot_id)
         self.operations = [0] * CODES
         self.durations: defaultdict[int, Histogram] = defaultdict(Histogram)
         self.refusals: Counter[int] = Counter()

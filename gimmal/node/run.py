@@ -8,7 +8,6 @@ import resource
 import secrets
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
@@ -19,6 +18,7 @@ from gimmal.cluster.raft import read_journal
 from gimmal.errors import ConfigError
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
+from gimmal.node.control.lifecycle import check_registration
 from gimmal.node.core import NodeCore
 from gimmal.node.metered_core import MeteredCore
 from gimmal.node.net.authenticator import AccessControl, open_access
@@ -81,24 +81,25 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     faults = FaultFile(config.name, faults_file) if faults_file is not None else None
     journal = JournalFile(config.data_dir) if config.data_dir is not None else None
     content = recover_journal(journal, config.name) if journal is not None else b""
-    settings = config.settings(secrets.token_bytes(16))
+    uuid = secrets.token_bytes(16)
+    check_registration(config, uuid)
     log = _open_log(config, content)
-    if log is not None and not log.has_failed:  # after an error, the page cache may lack data
-        settings = replace(settings, boot_id=_read_boot_id())
+    # After an error, the page cache may lack data.
+    boot_id = _read_boot_id() if log is not None and not log.has_failed else ""
     services: list[_Service] = []
     if open_http is None:
-        core = NodeCore(settings, content, BufferedRandom(), read_clocks())
+        core = NodeCore(config, content, BufferedRandom(), read_clocks(), uuid=uuid, boot_id=boot_id)
     else:
-        core = MeteredCore(settings, content, BufferedRandom(), read_clocks())
+        core = MeteredCore(config, content, BufferedRandom(), read_clocks(), uuid=uuid, boot_id=boot_id)
         services.append(open_http(config, core, access))
     server = Server(core, config, journal, faults, log, access)
     limit_collections()
     if config.stores_replicas and config.data_dir is not None:
         services.append(partial(scrub, LogFiles(config.data_dir), core.on_log_damaged))
     asyncio.run(_serve(server, services))
-    if log is not None and config.data_dir is not None and not settings.syncs_writes:
+    if log is not None and config.data_dir is not None and not config.syncs_writes:
         with suppress(ConfigError), closing(JournalFile(config.data_dir)) as journal:  # the next process may have it
-            confirm_sync(journal, settings.uuid)
+            confirm_sync(journal, uuid)
 
 
 def _read_boot_id() -> str:

@@ -25,8 +25,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from gimmal.cluster.meta import commands
-from gimmal.cluster.table import Addresses
-from gimmal.node.config import NodeSettings
+from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.types import Instant
 from gimmal.wire import peer_messages
@@ -99,19 +98,21 @@ class Stage:
         (name,) = options.get("as", [label])
         (at,) = options.get("at", [label])
         (expect,) = options.get("expect", ["0"])
-        settings = NodeSettings(
+        config = NodeConfig(
             name=name,
-            uuid=label.encode().rjust(12, b"-") + self.count.to_bytes(4, "big"),
+            client=f"{at}:7700",
             peer=f"{at}:7701",
-            networks=(("default", Addresses(f"{at}:7700", f"{at}:7702")),),
-            seeds=tuple(f"{seed}:7701" for seed in options.get("join", ())),
-            expect=int(expect),
+            pubsub=f"{at}:7702",
+            join=tuple(f"{seed}:7701" for seed in options.get("join", ())),
+            bootstrap=int(expect) > 0,
+            expect=int(expect) or None,
             partitions=8,
-            copies=self.copies,
+            replicas=self.copies,
         )
-        core = NodeCore(settings, b"", random.Random(self.rng.random()), self.instant())
-        process = self.processes[label] = Process(label, core, settings.peer)
-        self.refusing.discard(settings.peer)
+        uuid = label.encode().rjust(12, b"-") + self.count.to_bytes(4, "big")
+        core = NodeCore(config, b"", random.Random(self.rng.random()), self.instant(), uuid=uuid)
+        process = self.processes[label] = Process(label, core, config.peer)
+        self.refusing.discard(config.peer)
         yield from self.turn(process)
 
     def run(self, seconds: str) -> Iterator[str]:

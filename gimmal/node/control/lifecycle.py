@@ -30,9 +30,9 @@ from gimmal.cluster.meta.client import MetaClient, RequestCompleted
 from gimmal.cluster.meta.commands import Outcome, Registration, Restored, read_registration
 from gimmal.cluster.meta.group import genesis, read_genesis
 from gimmal.cluster.raft import Snapshot
-from gimmal.cluster.table import FENCED, Table
-from gimmal.errors import RemoteProtocolError
-from gimmal.node.config import NodeSettings
+from gimmal.cluster.table import FENCED, Addresses, Table
+from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.node.config import NodeConfig
 from gimmal.node.control.meta_member import MetaMember
 from gimmal.node.event_log import EventLog
 from gimmal.replication.stored_replicas import StoredReplica
@@ -83,25 +83,34 @@ Event: TypeAlias = (
 """`RequestCompleted` is passed on for requests of operators only."""
 
 
+def registration_of(config: NodeConfig, uuid: bytes, voter: str) -> Registration:
+    """Return what a start of the node's process registers with the cluster."""
+    networks = tuple((name, Addresses(*addresses)) for name, addresses in config.advertised_networks)
+    return Registration(config.name, uuid, voter, config.zone, config.weight, config.advertised_peer, networks)
+
+
+def check_registration(config: NodeConfig, uuid: bytes) -> None:
+    """Raise ConfigError if the name and the addresses of a node are no valid registration."""
+    try:
+        read_registration(tuple(registration_of(config, uuid, f"{config.name}/{uuid.hex()}")))
+    except ValueError as reason:
+        raise ConfigError(f"no cluster would register this node: {reason}") from None
+
+
 class NodeLifecycle:
     """The cluster and the incarnation of one node. `meta` is its member of the meta group.
 
     `loaded_percent` is the part of the stored replicas that were read; None when they are restored, or not stored.
     """
 
-    def __init__(
-        self, settings: NodeSettings, meta: MetaMember, event_log: EventLog, rng: "Random", now: float
-    ) -> None:
+    def __init__(self, config: NodeConfig, meta: MetaMember, event_log: EventLog, rng: "Random", now: float) -> None:
         self.cluster = b""
         self.incarnation = 0
-        self.loaded_percent: int | None = 0 if settings.stores_replicas else None
-        self.me = Registration(
-            *(settings.name, settings.uuid, meta.voter, settings.zone, settings.weight, settings.peer),
-            settings.networks,
-        )
+        self.loaded_percent: int | None = 0 if config.stores_replicas else None
+        self.me = registration_of(config, meta.uuid, meta.voter)
         self.meta_client = MetaClient(self._contact_addresses, rng, now)
         self.join_responder: JoinResponder | None = None
-        self._settings = settings
+        self._config = config
         self._ends: tuple[tuple[int, int, int], ...] = ()  # of the restored replicas
         self._meta = meta
         self._event_log = event_log
@@ -117,7 +126,7 @@ class NodeLifecycle:
                 "info", f"node {self.me.name} restored from its journal: member of cluster {meta.cluster.hex()}"
             )
             self._enter(meta.cluster, now)
-            self._outbox = [(seed, self._hello()) for seed in settings.seeds]  # this reveals seeds of another cluster
+            self._outbox = [(seed, self._hello()) for seed in config.join]  # this reveals seeds of another cluster
         elif self.loaded_percent is None:
             self._start_bootstrap(now)
 
@@ -128,7 +137,7 @@ class NodeLifecycle:
         if self.loaded_percent is not None:
             return "loading"
         if not self.cluster:
-            return "founding" if self._settings.expect else "joining"
+            return "founding" if self._config.bootstrap_expect else "joining"
         row = self._table.node(self.me.name) if self._table is not None else None
         if not self.incarnation or row is None or row.incarnation != self.incarnation:
             return "joining"
@@ -167,7 +176,7 @@ class NodeLifecycle:
             for partition, replica in sorted(replicas.items())
             if replica.last
         )
-        self._meta.on_restored(self._settings, is_damaged=is_damaged)
+        self._meta.on_restored(is_damaged=is_damaged)
         self.loaded_percent = None
         if self.cluster:
             self._register(now)
@@ -305,10 +314,10 @@ class NodeLifecycle:
         return messages.Hello(*BLANK, tuple(self.me), 0, is_answer=False, trouble="")
 
     def _start_bootstrap(self, now: float) -> None:
-        settings = self._settings
+        config = self._config
         self.cluster, self.join_responder, self._known_peers, self._refusal = b"", None, (), ""
         self.meta_client.forget_requests()
-        self._bootstrapper = Bootstrapper(self.me, settings.seeds, settings.expect, self._rng, now)
+        self._bootstrapper = Bootstrapper(self.me, config.join, config.bootstrap_expect, self._rng, now)
 
     def _enter(self, cluster: bytes, now: float) -> None:
         """Become a member of a cluster, and register there."""
@@ -358,9 +367,9 @@ class NodeLifecycle:
 
     def _create_cluster(self, ready: Ready, now: float) -> list[Event]:
         """Create a cluster of the nodes that have all agreed to it."""
-        settings, members = self._settings, ready.members
+        config, members = self._config, ready.members
         command = bootstrap_command(
-            ready.cluster, members, settings.partitions, settings.copies, settings.on_total_loss
+            ready.cluster, members, config.partitions, config.replicas, config.on_total_loss or ""
         )
         names = ", ".join(sorted(node.name for node in members))
         self._event_log.log("info", f"node {self.me.name} bootstraps cluster {ready.cluster.hex()}: {names}")
@@ -419,7 +428,7 @@ class NodeLifecycle:
             return (self.me.peer,)  # so a single voter always reaches itself
         table = self._table
         voters = [row.peer for row in table.nodes if row.voter in table.voters] if table is not None else []
-        return [address for address in (*voters, *self._known_peers, *self._settings.seeds) if address != self.me.peer]
+        return [address for address in (*voters, *self._known_peers, *self._config.join) if address != self.me.peer]
 
 
 def peer_of(message: messages.MetaRequest | messages.Hello) -> str:

@@ -47,7 +47,7 @@ from gimmal.wire.schema import BOOL, NAME
 if TYPE_CHECKING:
     from random import Random
 
-    from gimmal.node.config import NodeSettings
+    from gimmal.node.config import NodeConfig
 
 # Knows how much of the acknowledged writes a restored log has, from the processes that have written it.
 #
@@ -112,23 +112,28 @@ class MetaMember:
     `replicas_max`, on the leader, says how many replicas each node has room for, as of its last heartbeat.
     """
 
-    def __init__(self, settings: "NodeSettings", journal: bytes, rng: "Random", now: float) -> None:
+    def __init__(
+        self, config: "NodeConfig", journal: bytes, rng: "Random", now: float, *, uuid: bytes, boot_id: str
+    ) -> None:
         found = read_journal(journal)
         self._journal_bytes = self._next_journal_bytes = found.length
         self._saved_identity = found.identity
-        identity = found.identity or Identity(_NO_CLUSTER, f"{settings.name}/{settings.uuid.hex()}")
+        identity = found.identity or Identity(_NO_CLUSTER, f"{config.name}/{uuid.hex()}")
         self.cluster = identity.cluster if identity.cluster != _NO_CLUSTER else b""
         self.voter = identity.voter
-        self.starts = ProcessStarts.from_wire(identity.starts) if settings.stores_replicas else None
+        self.uuid = uuid
+        self.starts = ProcessStarts.from_wire(identity.starts) if config.stores_replicas else None
         self.disk_grace = DiskGrace()
         self._parameters = RaftParameters(disk_grace=self.disk_grace)
         self.group = MetaGroup(self.voter, found.stored, self._parameters, rng, now)
-        self.autopilot = Autopilot(AutopilotParameters(lost_after_s=settings.lost_after_s, disk_grace=self.disk_grace))
+        self.autopilot = Autopilot(AutopilotParameters(lost_after_s=config.lost_after_s, disk_grace=self.disk_grace))
         self.replicas_max: dict[str, int] = {}
         self._grants = LeaseGrants()
-        self._name = settings.name
-        self._peer = settings.peer
-        self._is_durable = settings.is_durable
+        self._name = config.name
+        self._peer = config.advertised_peer
+        self._is_durable = config.data_dir is not None
+        self._syncs_writes = config.syncs_writes
+        self._boot_id = boot_id
         self._rng = rng
         self._has_new_log = False
         self._campaigns = False
@@ -196,11 +201,11 @@ class MetaMember:
         """Start an election with the next `tick`, without waiting for the election timeout."""
         self._campaigns = True
 
-    def on_restored(self, settings: "NodeSettings", *, is_damaged: bool) -> None:
+    def on_restored(self, *, is_damaged: bool) -> None:
         """Save that this process has restored the replicas. `is_damaged`: synced data of them is missing."""
         assert self.starts is not None, "the node stores its replicas"
         self.starts = self.starts.followed_by(
-            settings.uuid, settings.boot_id, syncs_writes=settings.syncs_writes, is_damaged=is_damaged
+            self.uuid, self._boot_id, syncs_writes=self._syncs_writes, is_damaged=is_damaged
         )
 
     def on_bound(self, cluster: bytes) -> None:

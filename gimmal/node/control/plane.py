@@ -26,7 +26,7 @@ from gimmal.cluster.raft import Save
 from gimmal.cluster.table import FENCED, Table
 from gimmal.cluster.table_sync import TableSync
 from gimmal.errors import RemoteProtocolError
-from gimmal.node.config import NodeSettings
+from gimmal.node.config import NodeConfig
 from gimmal.node.control.lifecycle import (
     ClusterAbandoned,
     ClusterCreated,
@@ -188,13 +188,15 @@ _Handler = Callable[[Any, float], None]
 class ControlPlane:
     """The cluster side of one node. `journal` is the content of its data directory, empty without one."""
 
-    def __init__(self, settings: NodeSettings, journal: bytes, rng: "Random", now: float) -> None:
+    def __init__(
+        self, config: NodeConfig, journal: bytes, rng: "Random", now: float, *, uuid: bytes, boot_id: str
+    ) -> None:
         self.has_work = True
         self._wakes_at_s = -math.inf  # as of the end of the last turn with work
         self.event_log = EventLog()
         self.tracking = TableSync(rng)
-        self.meta = MetaMember(settings, journal, rng, now)
-        self.lifecycle = NodeLifecycle(settings, self.meta, self.event_log, rng, now)
+        self.meta = MetaMember(config, journal, rng, now, uuid=uuid, boot_id=boot_id)
+        self.lifecycle = NodeLifecycle(config, self.meta, self.event_log, rng, now)
         self.membership: Membership | None = None
         self.addresses = PeerAddresses(self.lifecycle, self.meta, self.tracking)
         self._admin_requests = AdminRequests(self.lifecycle.meta_client)

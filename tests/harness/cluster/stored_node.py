@@ -6,13 +6,13 @@ node.kill()                        end the process; `start` starts the next one
 """
 
 import math
+from pathlib import Path
 from random import Random
 from typing import Any
 
 from gimmal.cluster.raft import Save, read_journal
-from gimmal.cluster.table import Addresses
 from gimmal.hashing import key_slot, partition_of
-from gimmal.node.config import NodeSettings
+from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.node.storage.files import DiskFull
 from gimmal.node.storage.flusher import LogCall, LogSchedule
@@ -90,16 +90,10 @@ class StoredNode:
         self.log = WriteAheadLog(self.segments, cluster)
         self.schedule, self.call = LogSchedule(syncs_writes=self.syncs_writes), None
         self.checks_space_at_s = math.inf
-        settings = NodeSettings(
-            name="n1",
-            uuid=self.rng.randbytes(16),
-            peer="n1:7701",
-            networks=(("default", Addresses("n1:7700", "n1:7702")),),
-            partitions=PARTITIONS,
-            is_durable=True,
-            stores_replicas=True,
+        config = NodeConfig(
+            name="n1", client="n1:7700", peer="n1:7701", pubsub="n1:7702", partitions=PARTITIONS, data_dir=Path("data")
         )
-        self.core = NodeCore(settings, content, self.rng, self.instant())
+        self.core = NodeCore(config, content, self.rng, self.instant(), uuid=self.rng.randbytes(16))
 
     def restore(self) -> None:
         """Read the log, and write it anew."""

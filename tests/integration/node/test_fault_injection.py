@@ -24,7 +24,7 @@ from gimmal.wire.codec import encode
 from gimmal.wire.messages import FetchStatus, Message, Status
 from gimmal.wire.peer_messages import Gossip, PeerMessage
 from tests.integration.node.test_peer_transport import Receiver, free_address, until
-from tests.unit.node.control.test_control_plane import settings
+from tests.unit.node.control.test_control_plane import config_of
 
 Context = zmq.Context[zmq.Socket[bytes]]
 
@@ -42,7 +42,7 @@ class Recorder(NodeCore):
     """A core that says what it is told to say, and keeps what it hears."""
 
     def __init__(self) -> None:
-        super().__init__(settings("a"), b"", random.Random(1), read_clocks())
+        super().__init__(config_of("a"), b"", random.Random(1), read_clocks(), uuid=bytes(16))
         self.heard: list[str] = []
         self.unreachable: list[str] = []
         self.refused: list[str] = []

@@ -4,7 +4,6 @@ import asyncio
 import logging
 import random
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -23,7 +22,7 @@ from gimmal.types import Instant
 from gimmal.wire import limits
 from gimmal.wire.messages import Message, Status
 from gimmal.wire.peer_messages import BLANK, PeerMessage, View
-from tests.unit.node.control.test_control_plane import settings
+from tests.unit.node.control.test_control_plane import config_of
 
 TOO_LONG = "x" * (limits.MESSAGE_BYTES_MAX + 1)
 
@@ -42,7 +41,7 @@ class Garrulous(NodeCore):
 def test_what_is_too_long_is_dropped_and_told_of_once_and_the_node_goes_on(caplog: pytest.LogCaptureFixture) -> None:
     (place,) = free_places(1)
     config = NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub)
-    core = Garrulous(settings("a"), b"", random.Random(1), read_clocks())
+    core = Garrulous(config_of("a"), b"", random.Random(1), read_clocks(), uuid=bytes(16))
     server = Server(core, config, None)
 
     async def run() -> None:
@@ -67,7 +66,7 @@ def test_the_free_space_of_the_disk_is_checked_periodically(
     monkeypatch.setattr(WriteAheadLog, "space", lambda _: next(spaces, (900, 1_000)))
     (place,) = free_places(1)
     config = NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub, data_dir=tmp_path, storage="disk")
-    core = NodeCore(replace(settings("a"), stores_replicas=True), b"", random.Random(1), read_clocks())
+    core = NodeCore(config_of("a", data_dir=tmp_path), b"", random.Random(1), read_clocks(), uuid=bytes(16))
     server = Server(core, config, None, log=WriteAheadLog(LogFiles(tmp_path), b""))
 
     async def run() -> None:
@@ -87,7 +86,7 @@ class Listening(NodeCore):
     """A core that records its clients, and the ends of their connections."""
 
     def __init__(self) -> None:
-        super().__init__(settings("a"), b"", random.Random(1), read_clocks())
+        super().__init__(config_of("a"), b"", random.Random(1), read_clocks(), uuid=bytes(16))
         self.peers: list[bytes] = []
         self.ended: list[bytes] = []
 
@@ -131,7 +130,7 @@ def test_a_node_answers_and_stops_while_it_reads_its_log(tmp_path: Path, monkeyp
     monkeypatch.setattr(WriteAheadLog, "restore", restore)
     (place,) = free_places(1)
     config = NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub, data_dir=tmp_path)
-    core = NodeCore(replace(settings("a"), stores_replicas=True), b"", random.Random(1), read_clocks())
+    core = NodeCore(config_of("a", data_dir=tmp_path), b"", random.Random(1), read_clocks(), uuid=bytes(16))
     server = Server(core, config, None, log=WriteAheadLog(LogFiles(tmp_path), b""))
 
     async def run() -> str:

@@ -3,12 +3,13 @@
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cluster.raft import Role
-from gimmal.cluster.table import Addresses, Table
-from gimmal.node.config import NodeSettings
+from gimmal.cluster.table import Table
+from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.node.storage.journal import recover_journal
 from gimmal.replication.log import Log
@@ -180,27 +181,22 @@ def start_node(host: "Host", journal: bytes, rng: Random, now: Instant) -> tuple
     settings = host.settings
     if host.disk is not None:
         journal = recover_journal(host.disk, settings.name)
-    client, pubsub = host.client_address, settings.address.replace(":7701", ":7702")
-    core = NodeCore(
-        NodeSettings(
-            name=settings.name,
-            uuid=host.uuid,
-            peer=settings.address,
-            networks=(("default", Addresses(client, pubsub)),),
-            zone=settings.zone,
-            seeds=settings.seeds,
-            expect=settings.expect,
-            partitions=PARTITIONS,
-            copies=COPIES,
-            is_durable=settings.is_durable,
-            log_bytes=settings.log_bytes,
-            lost_after_s=settings.lost_after_s,
-            stores_replicas=host.stored_log is not None,
-        ),
-        journal,
-        rng,
-        now,
+    config = NodeConfig(
+        name=settings.name,
+        client=host.client_address,
+        peer=settings.address,
+        pubsub=settings.address.replace(":7701", ":7702"),
+        zone=settings.zone,
+        join=settings.seeds,
+        bootstrap=settings.expect > 0,
+        expect=settings.expect or None,
+        partitions=PARTITIONS,
+        replicas=COPIES,
+        data_dir=Path("data") if settings.is_durable else None,
+        storage="memory" if host.stored_log is None else "disk",
+        lost_after_s=settings.lost_after_s,
     )
+    core = NodeCore(config, journal, rng, now, uuid=host.uuid, log_bytes=settings.log_bytes)
     if host.stored_log is not None:
         core.on_restored(host.stored_log.start(), now)
     return core, NodeInspector(core)

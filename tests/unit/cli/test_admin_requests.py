@@ -88,7 +88,7 @@ def test_an_admin_request_times_out_and_is_not_retried() -> None:
 
 
 def test_a_node_without_a_cluster_refuses_admin_requests_with_a_reason() -> None:
-    node = Node(expect=3)
+    node = Node(bootstrap=True, expect=3)
     ((_, outcome, _, text),) = send(node, RECOVER)
     assert outcome == Outcome.NOT_LEADER
     assert "belongs to no cluster yet" in text

@@ -14,7 +14,7 @@ from gimmal.cli.demo import command as demo
 from gimmal.cli.demo.report import CheckFailed, Report
 from gimmal.cli.keys import value_of
 from gimmal.errors import NoRoute
-from gimmal.node.config import NAMES, NodeConfig, load_config
+from gimmal.node.config import SETTINGS, NodeConfig, load_config
 
 COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "get", "set", "del", "incr", "ttl"]
 COMMANDS += ["count", "publish", "subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor"]
@@ -54,6 +54,12 @@ def test_the_help_of_gimmal_lists_the_commands(words: list[str], capsys: pytest.
     assert sorted(line.split()[0] for line in listed.splitlines()) == sorted([*COMMANDS, "queue", "keys"])
 
 
+def test_the_order_of_the_help_does_not_depend_on_imports(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--help"]) == 0
+    listed = capsys.readouterr().out.partition("Commands:\n")[2]
+    assert tuple(line.split()[0] for line in listed.splitlines()) == app._HELP_ORDER
+
+
 def test_the_help_of_queue_lists_its_commands(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["queue", "--help"]) == 0
     listed = capsys.readouterr().out.partition("Commands:\n")[2]
@@ -86,8 +92,9 @@ print(*sys.modules)
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     loaded = set(done.stdout.splitlines()[-1].split())
     assert "gimmal.cli.keys" in loaded
-    heavy = {"zmq", "msgpack", "rich", "asyncio", "pydantic", "gimmal.client", "gimmal.node", "gimmal.testing"}
+    heavy = {"zmq", "msgpack", "rich", "asyncio", "pydantic", "gimmal.client", "gimmal.store", "gimmal.testing"}
     assert heavy & loaded == set()
+    assert {name for name in loaded if name.startswith("gimmal.node.")} == {"gimmal.node.config"}  # has the flags
 
 
 @pytest.mark.parametrize(
@@ -179,7 +186,7 @@ def test_the_help_names_the_default_seeds(capsys: pytest.CaptureFixture[str]) ->
 def test_every_setting_of_a_node_is_a_flag(capsys: pytest.CaptureFixture[str]) -> None:
     main(["node", "--help"])
     text = capsys.readouterr().out
-    assert [name for name in NAMES if f"--{name.replace('_', '-')} " not in text] == []
+    assert [name for name in SETTINGS if f"--{name.replace('_', '-')} " not in text] == []
 
 
 def test_the_help_shows_the_defaults_of_a_node(capsys: pytest.CaptureFixture[str]) -> None:

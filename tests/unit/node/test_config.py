@@ -1,16 +1,23 @@
 """Settings: the precedence of their sources, and errors that name the source and valid values."""
 
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gimmal.cluster.meta.commands import REFUSE, START_EMPTY
+from gimmal.cluster.meta.parameters import LOST_AFTER_S
 from gimmal.cluster.table import Addresses
 from gimmal.errors import ConfigError
-from gimmal.node.config import NAMES, NodeConfig, NodeSettings, load_config, parse_address
+from gimmal.node.clocks import read_clocks
+from gimmal.node.config import SETTINGS, NodeConfig, load_config, parse_address
+from gimmal.node.control.lifecycle import check_registration, registration_of
+from gimmal.node.core import NodeCore
 from gimmal.node.data.memory import MemoryLimits
+from gimmal.replication.snapshot_transfer import COPY_RATE
 
 UUID = bytes(range(16))
 
@@ -31,7 +38,7 @@ def test_defaults() -> None:
     config = load_config({}, {})
     assert config == NodeConfig()
     assert (config.client, config.peer, config.pubsub) == ("127.0.0.1:7700", "127.0.0.1:7701", "127.0.0.1:7702")
-    assert config.memory_limits == MemoryLimits(None, None, "refuse")
+    assert (config.max_entries, config.max_memory, config.policy) == (None, None, "refuse")
 
 
 def test_flags_override_environment_file_and_defaults(tmp_path: Path) -> None:
@@ -89,7 +96,7 @@ GIVEN: dict[str, tuple[Any, str, Any]] = {  # setting -> value in a file, in the
 
 
 def test_each_setting_can_come_from_each_source(tmp_path: Path) -> None:
-    assert set(GIVEN) == set(NAMES)
+    assert set(GIVEN) == set(SETTINGS)
     for name, (in_file, in_environment, expected) in GIVEN.items():
         file = toml(tmp_path, f"{name} = {str(in_file).lower() if in_file is True else repr(in_file)}\n")
         needed = {"bootstrap": "true"} if name == "expect" else {}
@@ -111,7 +118,7 @@ def test_an_unknown_setting_is_reported_with_its_source_and_valid_names(tmp_path
     ):
         assert "unknown setting 'colour'" in said
         assert told in said
-        assert all(name in said for name in NAMES)
+        assert all(name in said for name in SETTINGS)
 
 
 KUBERNETES = {
@@ -191,7 +198,7 @@ BAD: dict[str, list[Any]] = {
 
 @pytest.mark.parametrize("name", BAD)
 def test_an_invalid_value_is_reported_with_its_source(name: str) -> None:
-    assert set(BAD) == set(NAMES)
+    assert set(BAD) == set(SETTINGS)
     for value in BAD[name]:
         said = complaint({name: value})
         assert f"setting {name!r} as --{name.replace('_', '-')} cannot be {value!r}: " in said
@@ -225,12 +232,13 @@ def test_an_empty_zone_overrides_the_environment() -> None:
     ],
 )
 def test_sizes(text: Any, size_bytes: int) -> None:
-    assert load_config({"max_memory": text}, {}).memory_limits.max_memory_bytes == size_bytes
+    assert load_config({"max_memory": text}, {}).max_memory == size_bytes
 
 
 def test_memory_limits_and_policy_are_passed_on() -> None:
     config = load_config({"max_entries": 5, "policy": "lru"}, {})
-    assert config.memory_limits == MemoryLimits(5, None, "lru")
+    core = NodeCore(config, b"", Random(1), read_clocks(), uuid=UUID)
+    assert core.data._memory_limits == MemoryLimits(5, None, "lru")
 
 
 def test_an_unreadable_or_malformed_file_is_an_error(tmp_path: Path) -> None:
@@ -246,14 +254,15 @@ def test_an_unreadable_or_malformed_file_is_an_error(tmp_path: Path) -> None:
 
 
 def test_a_node_without_seeds_bootstraps_its_own_cluster() -> None:
-    assert load_config({}, {}).settings(UUID) == NodeSettings(
-        name="node1",
-        uuid=UUID,
-        peer="127.0.0.1:7701",
-        networks=(("default", Addresses("127.0.0.1:7700", "127.0.0.1:7702")),),
-        seeds=(),
-        expect=1,
-    )
+    config = load_config({}, {})
+    assert (config.join, config.bootstrap_expect) == ((), 1)
+    networks = (("default", Addresses("127.0.0.1:7700", "127.0.0.1:7702")),)
+    assert registration_of(config, UUID, "voter") == ("node1", UUID, "voter", "", 1, "127.0.0.1:7701", networks)
+
+
+def test_the_settings_agree_with_the_layers_that_they_cannot_import() -> None:
+    assert (NodeConfig().lost_after_s, NodeConfig().copy_rate) == (LOST_AFTER_S, COPY_RATE)
+    assert SETTINGS["on_total_loss"].parser.metavar == f"{REFUSE}|{START_EMPTY}"
 
 
 @pytest.mark.parametrize(
@@ -268,7 +277,7 @@ def test_a_node_without_seeds_bootstraps_its_own_cluster() -> None:
     ],
 )
 def test_only_a_bootstrapping_node_expects_others(flags: dict[str, Any], expect: int) -> None:
-    assert load_config(flags, {}).settings(UUID).expect == expect
+    assert load_config(flags, {}).bootstrap_expect == expect
 
 
 def test_a_node_must_bootstrap_or_join() -> None:
@@ -291,7 +300,7 @@ def test_expect_requires_bootstrap(flags: dict[str, Any]) -> None:
 
 
 def test_duplicate_seeds_are_removed() -> None:
-    assert load_config({"join": "h:1,g:2,h:01"}, {}).settings(UUID).seeds == ("h:1", "g:2")
+    assert load_config({"join": "h:1,g:2,h:01"}, {}).join == ("h:1", "g:2")
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "*", "[::]"])
@@ -300,9 +309,10 @@ def test_a_wildcard_address_requires_an_advertised_address(setting: str, host: s
     said = complaint({setting: f"{host}:7"})
     assert f"setting {setting!r} is a wildcard address ({host}:7)" in said
     assert f"set 'advertise_{setting}' to an address that other machines can reach" in said
-    settings = load_config({setting: f"{host}:7", f"advertise_{setting}": "n1.example:8"}, {}).settings(UUID)
-    (_, default), *_ = settings.networks
-    assert "n1.example:8" in (default.client, settings.peer, default.pubsub)
+    config = load_config({setting: f"{host}:7", f"advertise_{setting}": "n1.example:8"}, {})
+    node = registration_of(config, UUID, "voter")
+    (_, default), *_ = node.networks
+    assert "n1.example:8" in (default.client, node.peer, default.pubsub)
 
 
 def test_each_socket_needs_its_own_address() -> None:
@@ -314,31 +324,25 @@ def test_names_and_addresses_that_exceed_a_registration_are_refused() -> None:
     networks = tuple((str(number) * 250, Addresses("c" * 250, "p" * 250)) for number in range(3))
     config = NodeConfig(name="n" * 200, networks=networks)
     with pytest.raises(ConfigError, match=r"no cluster would register this node: .* at most 2048 bytes"):
-        config.settings(UUID)
+        check_registration(config, UUID)
 
 
 def test_networks_of_a_file_follow_the_default_network(tmp_path: Path) -> None:
     file = toml(tmp_path, '[networks.host]\nclient = "127.0.0.1:17700"\npubsub = "127.0.0.1:17702"\n')
-    assert load_config({}, {}, file).settings(UUID).networks == (
+    assert load_config({}, {}, file).advertised_networks == (
         ("default", Addresses("127.0.0.1:7700", "127.0.0.1:7702")),
         ("host", Addresses("127.0.0.1:17700", "127.0.0.1:17702")),
     )
 
 
-def test_the_node_settings_contain_the_configuration(tmp_path: Path) -> None:
-    flags = {"name": "n1", "zone": "a", "weight": 2, "partitions": 16, "max_entries": 5, "data_dir": tmp_path}
-    assert load_config(flags, {}).settings(UUID) == NodeSettings(
-        name="n1",
-        uuid=UUID,
-        peer="127.0.0.1:7701",
-        networks=(("default", Addresses("127.0.0.1:7700", "127.0.0.1:7702")),),
-        zone="a",
-        weight=2,
-        partitions=16,
-        memory_limits=MemoryLimits(5, None, "refuse"),
-        is_durable=True,
-        stores_replicas=True,
-    )
+def test_the_registration_contains_the_settings() -> None:
+    node = registration_of(load_config({"name": "n1", "zone": "a", "weight": 2}, {}), UUID, "voter")
+    assert (node.name, node.uuid, node.zone, node.weight) == ("n1", UUID, "a", 2)
+
+
+def test_a_node_with_a_data_directory_stores_and_syncs_its_replicas(tmp_path: Path) -> None:
+    config = load_config({"data_dir": tmp_path}, {})
+    assert (config.stores_replicas, config.syncs_writes) == (True, True)
 
 
 # --- anything at all
@@ -350,10 +354,11 @@ def check_usable(config: NodeConfig) -> None:
     assert config.weight in range(1, 1_001)
     assert config.partitions in [1 << exponent for exponent in range(15)]
     assert config.policy in ("refuse", "lru")
-    settings = config.settings(UUID)
-    for address in (*settings.seeds, settings.peer, *(end for _, ends in settings.networks for end in ends)):
+    check_registration(config, UUID)
+    advertised = [address for _, addresses in config.advertised_networks for address in addresses]
+    for address in (*config.join, config.advertised_peer, *advertised):
         assert parse_address(address) == address
-    assert settings.expect or settings.seeds
+    assert config.bootstrap_expect or config.join
 
 
 VALUES: st.SearchStrategy[Any] = st.one_of(
@@ -362,7 +367,7 @@ VALUES: st.SearchStrategy[Any] = st.one_of(
 )
 
 
-@given(st.sampled_from(NAMES), VALUES)
+@given(st.sampled_from(list(SETTINGS)), VALUES)
 def test_any_value_is_accepted_or_refused_with_an_error(name: str, value: Any) -> None:
     try:
         config = load_config({name: value}, {})

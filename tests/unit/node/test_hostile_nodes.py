@@ -50,7 +50,7 @@ KEY: Final = b"key"
 
 
 def without_a_cluster() -> Node:
-    node = Node(expect=3, is_durable=True)
+    node = Node(bootstrap=True, expect=3, is_durable=True)
     node.wait(1)
     return node
 
@@ -63,7 +63,7 @@ def lone_leader() -> Node:
 
 
 def joined_member() -> Node:
-    node = Node("d", seeds=("b:7701",), expect=0, is_durable=True)
+    node = Node("d", join=("b:7701",), is_durable=True)
     meta = Meta()
     meta.register("d")
     node.take(messages.ClusterInfo(*messages.BLANK, "b:7701", ()), cluster=meta.table.cluster)

@@ -20,7 +20,7 @@ from tests.harness.cluster.meta_states import CLUSTER, genesis_without_moves, re
 from tests.memory_io import MemoryIo
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.leases.plan import NAMES
-from tests.unit.node.control.test_control_plane import settings
+from tests.unit.node.control.test_control_plane import config_of
 
 _START_MS: Final = 1_700_000_000_000
 _MEMBERS: Final = tuple(registration(name) for name in NAMES)
@@ -76,8 +76,8 @@ class Host:
         number = NAMES.index(name)
         stored = Stored(1, None, origin, ()) if number < len(_VOTERS) else Stored(0, None, EMPTY, ())
         journal = rewritten(Identity(CLUSTER, _MEMBERS[number].voter), stored).data
-        changes: dict[str, Any] = {"expect": 0, "partitions": PARTITIONS, "copies": 3, "seeds": ("a:7701", "b:7701")}
-        self.core = NodeCore(settings(name, **changes), journal, Random(f"{name} {seed}"), self.read())
+        config = config_of(name, partitions=PARTITIONS, replicas=3, join=("a:7701", "b:7701"))
+        self.core = NodeCore(config, journal, Random(f"{name} {seed}"), self.read(), uuid=_MEMBERS[number].uuid)
         self.sent: list[tuple[str, PeerMessage]] = []
         self.answers: list[tuple[bytes, Message]] = []
 

@@ -2,6 +2,7 @@
 
 import random
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.meta.group import genesis
 from gimmal.cluster.raft import COMMAND, CONFIGURATION, Configuration, Entry, Identity, Stored, rewritten
 from gimmal.cluster.table import Addresses, Table
-from gimmal.node.config import NodeSettings
+from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.store.keys import GET
 from gimmal.types import Instant
@@ -34,17 +35,13 @@ from tests.memory_io import MemoryIo
 OTHER_CLUSTER = b"o" * 16
 
 
-def settings(name: str, process: int = 1, **changes: Any) -> NodeSettings:
-    node = registration(name, process)
-    fields: dict[str, Any] = {
-        "name": name,
-        "uuid": node.uuid,
-        "peer": node.peer,
-        "networks": node.networks,
-        "expect": 1,
-        "partitions": 8,
-    }
-    return NodeSettings(**(fields | changes))
+def config_of(name: str, *, is_durable: bool = False, **changes: Any) -> NodeConfig:
+    """Return the settings of the node of `registration`. A durable node has a journal, but stores no replicas."""
+    fields: dict[str, Any] = {"client": f"{name}:7700", "peer": f"{name}:7701", "pubsub": f"{name}:7702"}
+    if is_durable:
+        fields |= {"data_dir": Path("data"), "storage": "memory"}
+    fields |= {"partitions": 8, **changes}
+    return NodeConfig(name=name, **fields)
 
 
 class Node:
@@ -56,7 +53,8 @@ class Node:
         self.sent: list[tuple[str, PeerMessage]] = []
         self.log: list[str] = []
         self.to_clients: list[tuple[bytes, Any]] = []
-        self.core = NodeCore(settings(name, process, **changes), journal, random.Random(process), self.instant)
+        uuid = registration(name, process).uuid
+        self.core = NodeCore(config_of(name, **changes), journal, random.Random(process), self.instant, uuid=uuid)
         self.turn()
 
     @property
@@ -128,7 +126,7 @@ def lone() -> Node:
 
 def joined() -> Node:
     """Return node d, registered as incarnation 2 in the cluster of a, b and c."""
-    node = Node("d", seeds=("b:7701",), expect=0)
+    node = Node("d", join=("b:7701",))
     meta = Meta()
     meta.register("d")
     node.take(messages.ClusterInfo(*messages.BLANK, "b:7701", ()), cluster=meta.table.cluster)
@@ -156,7 +154,7 @@ def test_a_single_node_serves_at_once() -> None:
 
 def test_a_turn_saves_and_writes_before_it_sends(monkeypatch: pytest.MonkeyPatch) -> None:
     """The turns of a node that stores its replicas, from its start until it serves."""
-    node = Node(is_durable=True, stores_replicas=True)
+    node = Node(is_durable=True, storage="disk")
     node.core.on_restored({}, node.instant)
     calls: list[str] = []
 
@@ -183,7 +181,7 @@ def test_a_turn_saves_and_writes_before_it_sends(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_node_without_a_cluster_refuses_clients_with_a_reason() -> None:
-    node = Node(expect=3)
+    node = Node(bootstrap=True, expect=3)
     node.wait(1)
     node.core.receive(b"client", FetchTable(b"", 0, 0, 0), node.instant)
     ((_, problem),) = node.core.drain()
@@ -260,7 +258,7 @@ def test_a_message_for_another_incarnation_is_dropped() -> None:
     ids=lambda message: type(message).__name__,
 )
 def test_a_node_without_a_cluster_accepts_only_bootstrap_messages(message: PeerMessage) -> None:
-    node = Node(expect=3)
+    node = Node(bootstrap=True, expect=3)
     assert kinds(node.take(message, cluster=b"")) == []
     assert kinds(node.take(message, cluster=OTHER_CLUSTER)) == []
 
@@ -288,7 +286,7 @@ def test_malformed_messages_are_counted_and_logged_once_a_minute() -> None:
 
 
 def test_a_new_node_registers_and_fetches_the_table_from_the_replying_node() -> None:
-    node = Node("d", seeds=("b:7701",), expect=0)
+    node = Node("d", join=("b:7701",))
     meta = Meta()
     assert node.facts()["state"] == "joining"
     node.take(messages.ClusterInfo(*messages.BLANK, "c:7701", ()), cluster=meta.table.cluster)
@@ -308,7 +306,7 @@ def test_a_new_node_registers_and_fetches_the_table_from_the_replying_node() -> 
 
 
 def test_a_lost_table_is_fetched_again_without_a_known_address() -> None:
-    node = Node("d", seeds=("b:7701",), expect=0)
+    node = Node("d", join=("b:7701",))
     node.take(messages.ClusterInfo(*messages.BLANK, "c:7701", ()), cluster=OTHER_CLUSTER)
     (_, request) = node.wait(0.5)[-1]
     assert isinstance(request, messages.MetaRequest)
@@ -322,7 +320,7 @@ def test_a_lost_table_is_fetched_again_without_a_known_address() -> None:
 
 
 def test_a_refused_node_keeps_registering_and_logs_the_reason() -> None:
-    node = Node("d", seeds=("b:7701",), expect=0)
+    node = Node("d", join=("b:7701",))
     node.take(messages.ClusterInfo(*messages.BLANK, "c:7701", ()), cluster=OTHER_CLUSTER)
     (_, request) = node.wait(0.5)[-1]
     assert isinstance(request, messages.MetaRequest)
@@ -335,7 +333,7 @@ def test_a_refused_node_keeps_registering_and_logs_the_reason() -> None:
 
 
 def test_a_node_abandons_a_cluster_that_never_replies() -> None:
-    node = Node("d", seeds=("b:7701",), expect=0)
+    node = Node("d", join=("b:7701",))
     node.take(messages.ClusterInfo(*messages.BLANK, "c:7701", ()), cluster=OTHER_CLUSTER)
     node.wait(9)
     assert node.facts()["cluster"] == OTHER_CLUSTER.hex()
@@ -344,12 +342,12 @@ def test_a_node_abandons_a_cluster_that_never_replies() -> None:
 
 
 def test_a_member_with_its_journal_never_abandons_its_cluster() -> None:
-    node = Node("d", seeds=("b:7701",), expect=0, is_durable=True)
+    node = Node("d", join=("b:7701",), is_durable=True)
     meta = Meta()
     meta.register("d")
     node.take(messages.ClusterInfo(*messages.BLANK, "b:7701", ()), cluster=meta.table.cluster)
     node.learn(meta.table)
-    again = Node("d", process=2, journal=node.journal, seeds=("b:7701",), expect=1, is_durable=True)
+    again = Node("d", process=2, journal=node.journal, join=("b:7701",), bootstrap=True, is_durable=True)
     again.wait(600)
     facts = again.facts()
     assert (facts["state"], facts["cluster"]) == ("joining", meta.table.cluster.hex())
@@ -358,21 +356,21 @@ def test_a_member_with_its_journal_never_abandons_its_cluster() -> None:
 
 
 def test_a_new_node_that_has_voted_stays_in_that_cluster() -> None:
-    node = Node("d", seeds=("b:7701",), expect=0, is_durable=True)
+    node = Node("d", join=("b:7701",), is_durable=True)
     node.take(messages.ClusterInfo(*messages.BLANK, "b:7701", ()), cluster=OTHER_CLUSTER)
     voter = node.core.control.lifecycle.me.voter
     request = messages.VoteRequest(*messages.RAFT_BLANK, "b/1", voter, 5, False, 5, 5)
     request.peer = "b:7701"
     ((address, vote),) = [(to, m) for to, m in node.take(request) if isinstance(m, messages.Vote)]
     assert (address, vote.is_granted) == ("b:7701", True)
-    again = Node("d", process=2, journal=node.journal, seeds=("b:7701",), expect=0, is_durable=True)
+    again = Node("d", process=2, journal=node.journal, join=("b:7701",), is_durable=True)
     again.wait(60)
     assert again.facts()["cluster"] == OTHER_CLUSTER.hex()
     assert again.core.control.meta.group.raft.vote == "b/1"
 
 
 def test_a_restarted_voter_finds_addresses_of_voters_in_its_log() -> None:
-    node = Node("d", seeds=("b:7701",), expect=0, is_durable=True)
+    node = Node("d", join=("b:7701",), is_durable=True)
     node.take(messages.ClusterInfo(*messages.BLANK, "b:7701", ()), cluster=OTHER_CLUSTER)
     voter = node.core.control.lifecycle.me.voter
     entries = (
@@ -382,7 +380,7 @@ def test_a_restarted_voter_finds_addresses_of_voters_in_its_log() -> None:
     append = messages.AppendEntries(*messages.RAFT_BLANK, "b/1", voter, 3, 0, 0, 0, 1, entries)
     append.peer = "b:7701"
     assert messages.AppendReply in kinds(node.take(append))
-    again = Node("d", process=2, journal=node.journal, seeds=("b:7701",), expect=0, is_durable=True)
+    again = Node("d", process=2, journal=node.journal, join=("b:7701",), is_durable=True)
     again.wait(10)
     addresses = {address for address, message in again.sent if isinstance(message, messages.VoteRequest)}
     assert addresses == {"e:7701"}, "neither the table nor the log has an address of b"
@@ -404,12 +402,12 @@ def test_a_leader_of_a_meta_group_without_a_table_keeps_its_registration() -> No
 
 
 def test_a_malformed_log_entry_is_ignored_in_the_search_for_addresses() -> None:
-    node = Node("d", seeds=("b:7701",), expect=0, is_durable=True)
+    node = Node("d", join=("b:7701",), is_durable=True)
     node.take(messages.ClusterInfo(*messages.BLANK, "b:7701", ()), cluster=OTHER_CLUSTER)
     voter = node.core.control.lifecycle.me.voter
     entries = ((3, COMMAND, ()), (3, CONFIGURATION, ((voter, "b/1"), ())))
     node.take(messages.AppendEntries(*messages.RAFT_BLANK, "b/1", voter, 3, 0, 0, 0, 1, entries))
-    again = Node("d", process=2, journal=node.journal, seeds=("b:7701",), expect=0, is_durable=True)
+    again = Node("d", process=2, journal=node.journal, join=("b:7701",), is_durable=True)
     again.wait(10)
     assert again.core.control.meta.group.raft.last_index == 2
 
@@ -528,4 +526,4 @@ def test_addresses_may_be_of_several_networks() -> None:
     node = Node(networks=networks)
     node.wait(0.1)
     assert node.core.control.table is not None
-    assert node.core.control.table.nodes[0].networks == networks
+    assert node.core.control.table.nodes[0].networks == (("default", Addresses("a:7700", "a:7702")), *networks)

@@ -6,7 +6,7 @@ from tests.unit.node.control.test_control_plane import OTHER_CLUSTER, Node, join
 
 
 def test_an_unregistered_node_follows_an_invitation() -> None:
-    node = Node("d", seeds=("b:7701",), expect=0)
+    node = Node("d", join=("b:7701",))
     node.take(messages.ClusterInfo(*BLANK, "", ("b:7701",)), cluster=OTHER_CLUSTER)
     assert {address for address, _ in node.wait(2)} == {"b:7701"}
     node.take(messages.ClusterInfo(*BLANK, "c:7701", ("c:7701",)), sender="c")

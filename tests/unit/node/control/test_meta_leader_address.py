@@ -32,7 +32,7 @@ def test_an_announced_address_overrides_a_newer_table() -> None:
 
 
 def test_an_address_in_the_log_of_an_earlier_incarnation_is_not_used() -> None:
-    node = Node("d", seeds=("b:7701",), expect=0, is_durable=True)
+    node = Node("d", join=("b:7701",), is_durable=True)
     node.take(messages.ClusterInfo(*messages.BLANK, "b:7701", ()), cluster=CLUSTER)
     voter = node.core.control.meta.voter
     entries = (
@@ -41,7 +41,7 @@ def test_an_address_in_the_log_of_an_earlier_incarnation_is_not_used() -> None:
         (3, CONFIGURATION, ((voter, "b/1"), ())),
     )
     node.take(messages.AppendEntries(*messages.RAFT_BLANK, "b/1", voter, 3, 0, 0, 0, 1, entries))
-    restarted = Node("d", process=2, journal=node.journal, seeds=("b:7701",), expect=0, is_durable=True)
+    restarted = Node("d", process=2, journal=node.journal, join=("b:7701",), is_durable=True)
     restarted.wait(10)
     for _, message in restarted.sent:  # the table grows by the effects of a reply
         if type(message) is messages.VoteRequest and not restarted.core.control.meta.is_leader:

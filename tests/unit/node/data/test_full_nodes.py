@@ -44,7 +44,7 @@ def test_the_leader_of_the_meta_group_knows_the_room_of_all_nodes() -> None:
 
 
 def test_a_node_reports_itself() -> None:
-    node = Node(memory_limits=MemoryLimits(max_entries=1))
+    node = Node(max_entries=1)
     node.wait(2)
     assert node.core.control.meta.replicas_max == {"a": PARTITIONS_MAX}
     operation: Any = (1, partition_of(key_slot(b"k"), 8), 0, 0, 0, set_(b"k"))
