@@ -1,8 +1,15 @@
-"""The state of each client connection: unread replies, and the time of the last log line about it.
+"""What a node keeps for its clients: their pending replies, and the memory that they make it use. No I/O.
+
+A client is one connection. `Replies` collects results and refusals during a turn, and returns one `Reply` for each
+client.
+
+`PeerMemory` counts the memory of clients besides keys and queues. Each purpose has a limit for one client and a limit
+for all. Once all clients together have reached theirs, each may still use a reserve. So one client cannot take what the
+others need.
 
 A ROUTER socket does not report whether a client reads. So each reply contains a receipt, a random number, which the
 client sends back with its next request: it has then read all replies up to that one. A client cannot guess a receipt,
-so one that does not read cannot pretend to. The size of unread replies is limited, for each client and in total.
+so one that does not read cannot pretend to.
 """
 
 from collections.abc import Callable, Hashable
@@ -17,11 +24,6 @@ from gimmal.wire.messages import Refusal, Reply
 
 if TYPE_CHECKING:
     from random import Random
-
-# Counts the memory that clients make a node use besides its keys and queues, for each client and in all.
-#
-# A client is one connection. Each purpose has a limit for one client and a limit for all. Once all clients have reached
-# theirs, each may still use a reserve. So one client cannot take what the others need.
 
 
 CONSUME_BYTES: Final = 1_024
@@ -48,21 +50,21 @@ WriteTicket: TypeAlias = tuple[Caller, int]
 class Usage:
     """The memory for one purpose, in bytes. `size_bytes` is that of all clients together."""
 
-    __slots__ = ("_by_peer", "_limits", "size_bytes")
+    __slots__ = ("_by_peer", "_client_bytes_max", "_reserve_bytes", "_total_bytes_max", "size_bytes")
 
     def __init__(self, client_bytes_max: int, total_bytes_max: int, reserve_bytes: int) -> None:
-        self._limits = client_bytes_max, total_bytes_max, reserve_bytes
-        self._by_peer: dict[Hashable, int] = {}
+        self._client_bytes_max = client_bytes_max
+        self._total_bytes_max = total_bytes_max
+        self._reserve_bytes = reserve_bytes
+        self._by_peer: dict[Hashable, int] = {}  # its values add up to `size_bytes`
         self.size_bytes = 0
 
     def is_exceeded_by(self, peer: Hashable) -> bool:
         """Return whether a client uses more than its limit, which is lower while all clients together exceed theirs."""
-        client_bytes_max, total_bytes_max, reserve_bytes = self._limits
-        most = client_bytes_max if self.size_bytes <= total_bytes_max else reserve_bytes
-        return self._by_peer.get(peer, 0) > most
+        max_bytes = self._client_bytes_max if self.size_bytes <= self._total_bytes_max else self._reserve_bytes
+        return self._by_peer.get(peer, 0) > max_bytes
 
     def add(self, peer: Hashable, size_bytes: int) -> None:
-        """Count memory of a client."""
         self.size_bytes += size_bytes
         self._by_peer[peer] = self._by_peer.get(peer, 0) + size_bytes
 
@@ -142,7 +144,6 @@ class ClientState:
         return self.sent_bytes - self.read_bytes
 
     def update_limit(self) -> None:
-        """Update `is_overloaded`."""
         is_full = len(self.sent_bytes_by_receipt) >= limits.UNREAD_REPLIES_MAX
         self.is_overloaded = is_full or self.unread.is_exceeded_by(self.peer)
 
@@ -171,15 +172,14 @@ class Clients:
         if client is None:
             return 0
         unread = client.sent_bytes_by_receipt
-        if (
-            len(unread) >= limits.UNREAD_REPLIES_MAX
-        ):  # refusals are replies too, and continue while the client does not read
+        # Refusals are replies too, and continue while the client does not read. So its oldest receipt is dropped.
+        if len(unread) >= limits.UNREAD_REPLIES_MAX:
             del unread[next(iter(unread))]
-        receipt = self._rng.getrandbits(48) | 1
+        receipt = self._rng.getrandbits(48) | 1  # never 0, which means no receipt
         client.on_sent(size_bytes, receipt)
         return receipt
 
-    def may_complain(self, peer: bytes, now: Instant) -> bool:
+    def may_log(self, peer: bytes, now: Instant) -> bool:
         """Return whether to log a malformed message of a client: at most once a minute."""
         client = self.seen(peer, now)
         if client.logged_at_s is not None and now.seconds - client.logged_at_s < _LOG_EVERY_S:
@@ -195,9 +195,6 @@ class Clients:
         silent = now.seconds - _FORGET_AFTER_S
         for peer in [peer for peer, client in self._client_by_peer.items() if client.seen_at_s < silent]:
             self.memory.unread.subtract(peer, self._client_by_peer.pop(peer).unread_bytes)
-
-
-# Collects results and refusals for each client during a turn, and returns one `Reply` for each client.
 
 
 RESULT_BYTES: Final = 24

@@ -60,7 +60,7 @@ _CHECK_WALL_CLOCK_S: Final = 1.0
 _RETRY_WRITES_EVERY_S: Final = 0.01
 """Interval at which writes that wait for free memory are checked."""
 
-_TIMER: Final = (0, 0, 0)
+_NO_ORIGIN: Final = (0, 0, 0)
 """The session, number and floor of a command that no client has sent."""
 
 _TOO_MANY_SCANS: Final = "the limit of scans in one turn is reached; retry"
@@ -300,11 +300,11 @@ class OperationHandler:
         led = self.served
         if self._expiry.next_ms() <= now_ms:
             for partition, command in self._expiry.due(now_ms, _EXPIRIES_PER_TICK):
-                self._propose(led[partition], None, _TIMER, command)
+                self._propose(led[partition], None, _NO_ORIGIN, command)
         if self._idle_sessions.is_due(now_ms):
             for partition, command in tuple(self._idle_sessions.due(now_ms)):
                 if self._may_write(led[partition]):  # else the next check would log all of them again
-                    self._propose(led[partition], None, _TIMER, command)
+                    self._propose(led[partition], None, _NO_ORIGIN, command)
         if self.queue_dispatcher.next_deadline() <= self.now.seconds or self.queue_dispatcher.next_ms() <= now_ms:
             writable = {number: self._may_write(replica) for number, replica in led.items() if _has_queues(replica)}
             self._propose_all(self.queue_dispatcher.tick(writable))
@@ -445,12 +445,12 @@ class OperationHandler:
 
     def _read(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
         """Answer a read from committed state; return whether it waits for the expiry of a key."""
-        command = operation[-1]
+        number, _, _, _, _, command = operation
         if replica.engine.keys.expires_at_ms and self._waits_for_expiry(replica, caller, operation):
             return True
         if self.memory.tracks_use:
             self.memory.on_read(command)
-        self._replies.add_read(caller.peer, operation[0], command[0], replica.read(command, self.now.unix_ms))
+        self._replies.add_read(caller.peer, number, command[0], replica.read(command, self.now.unix_ms))
         return False
 
     def _scan(self, replica: Replica, caller: Caller, operation: Operation) -> None:
@@ -519,6 +519,7 @@ class OperationHandler:
 
     def _waits_for_expiry(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
         """Propose EXPIRE for expired keys of a read; return whether the read is answered later, or was refused."""
+        number, _, epoch, _, _, _ = operation
         keys = replica.engine.keys
         now_ms = max(self.now.unix_ms, replica.log.now_ms)  # a key that has expired by the log stays expired
         found = [expire_if_due(keys, key, now_ms) for key in commands.keys_of(operation[-1])]
@@ -528,14 +529,14 @@ class OperationHandler:
         may_write = self._may_write(replica)
         if may_write and not self._is_congested:  # else the log would fill with commands that cannot commit
             for command in expiries[:-1]:
-                self._propose(replica, None, _TIMER, command)
-            self._propose(replica, WaitingRead(caller, operation), _TIMER, expiries[-1])
-        elif not operation[2]:
+                self._propose(replica, None, _NO_ORIGIN, command)
+            self._propose(replica, WaitingRead(caller, operation), _NO_ORIGIN, expiries[-1])
+        elif not epoch:
             return False  # the client accepts stale data
         elif may_write:
-            self._refuse_overloaded(caller, operation[0], _TOO_MANY_WRITES)
+            self._refuse_overloaded(caller, number, _TOO_MANY_WRITES)
         else:
-            self._refuse_not_enough(replica, caller, operation[0])
+            self._refuse_not_enough(replica, caller, number)
         return True
 
     # -- proposals ----------------------------------------------------------------------------------------------
@@ -633,7 +634,7 @@ class OperationHandler:
                 self._proposals.pop()
             else:
                 partition, ticket, command = proposal
-                self._propose(self.served[partition], ticket, _TIMER, command)
+                self._propose(self.served[partition], ticket, _NO_ORIGIN, command)
 
     def _on_committed(self, replica: Replica, ticket: Ticket, command: Command | None, result: Any) -> None:
         partition = replica.partition
@@ -654,7 +655,7 @@ class OperationHandler:
         if command[0] == OPEN_SESSION and type(ticket) is tuple:
             opener, _ = ticket
             for _, close in tuple(self._session_quota.on_opened(partition, opener.peer, result)):
-                self._propose(replica, None, _TIMER, close)
+                self._propose(replica, None, _NO_ORIGIN, close)
         elif spec.part is queue_commands.PART:
             may_write = self._may_write(replica)
             proposals = self.queue_dispatcher.on_committed(partition, ticket, command, result, may_write=may_write)
@@ -668,7 +669,7 @@ class OperationHandler:
 
     def _evict(self) -> None:
         for partition, command in self.memory.victims():
-            self._propose(self.served[partition], None, _TIMER, command)
+            self._propose(self.served[partition], None, _NO_ORIGIN, command)
 
     # -- replies ------------------------------------------------------------------------------------------------
 

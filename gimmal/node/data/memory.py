@@ -3,10 +3,15 @@
 The limits apply to all replicas on the node (`MemoryUsage`), also to those of other leaders. Writes under way count.
 
 - Policy `refuse` refuses a write that would exceed a limit. If this depends on writes under way, the write waits.
-- Policy `lru` accepts it. Then each leader evicts its share of the excess (`shares`): the least recently used keys of
+- Policy `lru` accepts it. Then each leader evicts its share of the excess (`share_of`): the least recently used keys of
   its partitions, in exact order; reads count as use.
 
 Queue messages are never evicted. Policy `lru` refuses a write that would not fit beside them in a node without keys.
+
+Each leader evicts its own keys only, and at the same time as the others. So each node computes all shares from the
+replicas that it holds, and evicts down to its own. A leader that needs less than its share keeps all that it has, and
+the others share the rest. The result is the same before, during and after the evictions of the others, so they remove
+the excess exactly once.
 """
 
 from collections import OrderedDict
@@ -24,14 +29,6 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.types import Command
 from gimmal.wire import commands
 from gimmal.wire.limits import PARTITIONS_MAX
-
-# Divides a limit of a node among the leaders of its partitions, when together they exceed it.
-#
-# Each leader evicts its own keys only, and at the same time as the others. So each node computes all shares from the
-# replicas that it holds, and evicts down to its own. A leader that needs less than its share keeps all that it has, and
-# the others share the rest. The result is the same before, during and after the evictions of the others, so they remove
-# the excess exactly once.
-
 
 _STEPS_PER_SHARE = 2  # weights are rounded to halves of the mean, so that small differences do not move keys
 
@@ -143,40 +140,41 @@ class MemoryLimiter:
         limits, memory_usage = self._limits, self._memory_usage
         total, upcoming, own = memory_usage.total, memory_usage.upcoming, memory_usage.own_upcoming
         if limits.max_entries is not None and entries > 0:
-            used = (0, 0, 0) if self._evicts else (total.entries, upcoming.entries, own.entries + entries)
-            if not self._fits(limits.max_entries, entries, used, (now_ms, waited_s)):
-                text = f"the node has reached max_entries: it holds {total.entries} of {limits.max_entries} keys"
-                return self._object(text, limits.max_entries, entries + used[0], waited_s)
-        if limits.max_memory_bytes is not None and size_bytes > 0:
-            used = total.size_bytes, upcoming.size_bytes, own.size_bytes + size_bytes
+            applied, under_way, reserved = total.entries, upcoming.entries, own.entries + entries
             if self._evicts:
-                rival = own.pinned_bytes + size_bytes if is_pinned(command) else 0
-                used = total.pinned_bytes, upcoming.pinned_bytes, rival
-            if not self._fits(limits.max_memory_bytes, size_bytes, used, (now_ms, waited_s)):
-                used_by = " by queue messages" if self._evicts and used[0] else ""
+                applied = under_way = reserved = 0  # all keys can be evicted
+            rest = limits.max_entries - applied - under_way - entries
+            if not self._fits(entries, rest=rest, reserved=reserved, now_ms=now_ms, waited_s=waited_s):
+                text = f"the node has reached max_entries: it holds {total.entries} of {limits.max_entries} keys"
+                return self._object(text, limits.max_entries, entries + applied, waited_s)
+        if limits.max_memory_bytes is not None and size_bytes > 0:
+            applied, under_way, reserved = total.size_bytes, upcoming.size_bytes, own.size_bytes + size_bytes
+            if self._evicts:
+                reserved = own.pinned_bytes + size_bytes if is_pinned(command) else 0
+                applied, under_way = total.pinned_bytes, upcoming.pinned_bytes
+            rest = limits.max_memory_bytes - applied - under_way - size_bytes
+            if not self._fits(size_bytes, rest=rest, reserved=reserved, now_ms=now_ms, waited_s=waited_s):
+                used_by = " by queue messages" if self._evicts and applied else ""
                 text = (
-                    f"the node would exceed max_memory: {used[0] if used_by else total.size_bytes} of "
+                    f"the node would exceed max_memory: {applied if used_by else total.size_bytes} of "
                     f"{limits.max_memory_bytes} bytes are in use{used_by}, and {size_bytes} more are needed"
                     f"{_backlog(queues, command)}"
                 )
-                return self._object(text, limits.max_memory_bytes, size_bytes + used[0], waited_s)
+                return self._object(text, limits.max_memory_bytes, size_bytes + applied, waited_s)
         if self._evicts and waited_s < WAIT_S_MAX and self._is_flooded():
             return Objection("", may_wait=True)
         return None
 
-    def _fits(self, limit: int, needed: int, used: tuple[int, int, int], when: tuple[int, float]) -> bool:
-        """Return whether a write fits into a limit. `used` is what is applied, upcoming, and reserved for each rival.
+    def _fits(self, needed: int, *, rest: int, reserved: int, now_ms: int, waited_s: float) -> bool:
+        """Return whether a write fits. `rest` is what it leaves of a limit, after the writes under way.
 
-        Rivals are the other leaders. Their latest writes are not known here, nor those of this node there. So each
-        leader assumes that the others have as much under way as itself. If the rest is too small to be shared, the
+        The latest writes of the other leaders are not known here, nor those of this node there. So each leader assumes
+        that each other one has as much under way as itself: `reserved`. If the rest is too small to be shared, the
         leaders take turns.
         """
-        applied, upcoming, reserved = used
-        rest = limit - applied - upcoming - needed
         if rest < 0:
             return False
         leaders = self._memory_usage.by_leader
-        now_ms, waited_s = when
         if rest >= reserved * (len(leaders) - 1):
             return True
         turn, passed_ms = divmod(now_ms, _TURN_MS)

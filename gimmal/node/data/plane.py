@@ -1,4 +1,4 @@
-"""The store side of a node: requests of clients in, one reply for each client and turn out.
+"""The data plane of a node: requests of clients in, one reply for each client and turn out.
 
 `receive` checks the cluster and the incarnation that a request is for. `OperationHandler` executes its operations, at
 once or when they have committed. Results collect in `Replies` and leave with `drain`, as one `Reply` for each client.
@@ -97,7 +97,7 @@ class DataPlane:
         self._replies = Replies(self._clients, self.header)
         self._table_responder = TableResponder()
         self._outbox: list[tuple[bytes, Message]] = []
-        self._complaints: list[tuple[Level, str]] = []
+        self._log_lines: list[tuple[Level, str]] = []
         self._knows_connections = False
         self._receivers: dict[type[Message], Callable[[bytes, Any, Instant], None]] = {
             FetchTable: self._on_fetch_table,
@@ -189,7 +189,7 @@ class DataPlane:
         if is_for_other_cluster:
             self._on_wrong_cluster(peer, message)
         elif receiver is None:
-            self._problem(
+            self._send_error(
                 peer, ErrorCode.UNEXPECTED, f"a node does not accept a {type(message).__name__} from a client"
             )
         else:
@@ -228,7 +228,7 @@ class DataPlane:
     def reject(self, peer: bytes, error: RemoteProtocolError, now: Instant) -> None:
         """Count a malformed frame, and reply with the error.
 
-        A client of the previous protocol version shows the text if the fault is NOT_READY.
+        A client of the previous protocol version shows the text if the error code is NOT_READY.
         """
         self._begin_work(now)
         if isinstance(error, UnsupportedVersion) and error.version == VERSION - 1:
@@ -236,10 +236,10 @@ class DataPlane:
                 f"{self.name} supports protocol version {VERSION}, and this client uses version {error.version}. "
                 "Install the same version of gimmal on all nodes and clients"
             )
-            self._complain(peer, text)
+            self._on_protocol_error(peer, text)
             self.send(peer, PreviousProblem(*self.header(), int(ErrorCode.NOT_READY), text))
         else:
-            self._problem(peer, ErrorCode.MALFORMED, str(error)[: limits.TEXT_BYTES_MAX])
+            self._send_error(peer, ErrorCode.MALFORMED, str(error)[: limits.TEXT_BYTES_MAX])
 
     def send(self, peer: bytes, message: Message) -> None:
         """Send a message to a client at the end of the turn, after its replies."""
@@ -262,8 +262,8 @@ class DataPlane:
 
     def log_lines(self) -> list[tuple[Level, str]]:
         """Return and clear log lines about malformed messages: at most one for each client and minute."""
-        complaints, self._complaints = self._complaints, []
-        return complaints
+        lines, self._log_lines = self._log_lines, []
+        return lines
 
     def drain(self) -> list[tuple[bytes, Message]]:
         """Return and clear the (client, message) pairs to be sent."""
@@ -317,7 +317,7 @@ class DataPlane:
             self.serving.on_written(0)  # this turn may shorten the log, although nothing has changed
         if was_full != bool(self.disk.refusal):
             text = f"new data is refused: {self.disk.refusal}" if self.disk.refusal else "new data is accepted again"
-            self._complaints.append(("error" if self.disk.refusal else "info", f"disk space: {text}"))
+            self._log_lines.append(("error" if self.disk.refusal else "info", f"disk space: {text}"))
 
     def take_request(self) -> AlterPartitionRequest | None:
         """Return the request that is now due at the meta group, once."""
@@ -408,19 +408,19 @@ class DataPlane:
         text = f"{self.name} belongs to cluster {ours}, not {theirs}: connect a new client"
         if isinstance(message, Request):
             self._clients.seen(peer, self._now).on_receipt(message.receipt)
-            self._complain(peer, text)
+            self._on_protocol_error(peer, text)
             self._refuse_all(peer, message, Refusal.WRONG_CLUSTER, text)
         else:
-            self._problem(peer, ErrorCode.WRONG_CLUSTER, text)
+            self._send_error(peer, ErrorCode.WRONG_CLUSTER, text)
 
-    def _complain(self, peer: bytes, text: str) -> None:
+    def _on_protocol_error(self, peer: bytes, text: str) -> None:
         self.counters["protocol_errors"] += 1
-        if self._clients.may_complain(peer, self._now):
-            self._complaints.append(("warning", f"malformed message from client {peer.hex()}: {text}"))
+        if self._clients.may_log(peer, self._now):
+            self._log_lines.append(("warning", f"malformed message from client {peer.hex()}: {text}"))
 
-    def _problem(self, peer: bytes, fault: ErrorCode, text: str) -> None:
-        self._complain(peer, text)
-        self.send(peer, ErrorReply(*self.header(), int(fault), text))
+    def _send_error(self, peer: bytes, code: ErrorCode, text: str) -> None:
+        self._on_protocol_error(peer, text)
+        self.send(peer, ErrorReply(*self.header(), int(code), text))
 
     # -- table, digests, status -----------------------------------------------------------------------------------
 

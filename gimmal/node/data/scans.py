@@ -1,6 +1,11 @@
-"""Answers reads of many keys or messages, and finds the keys that a DELETE_PREFIX deletes.
+"""Answers the requests that take long, within a limit for each turn.
 
-All of them together examine at most `limits.SCAN_TURN_MAX` keys and messages in one turn of the node.
+A node that computes for seconds without a heartbeat would be fenced.
+
+- `Scanner` answers reads of many keys or messages, and finds the keys that a DELETE_PREFIX deletes. All of them
+  together examine at most `limits.SCAN_TURN_MAX` keys and messages in one turn.
+- `StateReaders` sends the state of partitions to clients that make a backup, one chunk for each request.
+- `TableResponder` sends the table, and `DigestResponder` the digests of replicas.
 """
 
 from collections.abc import Iterator, Mapping
@@ -95,19 +100,6 @@ class Scanner:
         return kv.DELETE_FOUND, keys, position, removals
 
 
-# Sends the state of partitions to clients that make a backup (READ_STATE).
-#
-# A reader is a number that the client chooses. Chunk 0 of a partition freezes its state, as for a follower, and the
-# client then requests one chunk after the other. The reader can repeat its last request. The result is
-#
-#     number     highest number that the partition has used (`gimmal.store.engine`)
-#     is_last    whether this is the last chunk
-#     chunk      the packed chunk (`gimmal.store.engine`)
-#
-# or None if the state is not kept any more: the client begins the partition again. That happens after a change of the
-# leader, and after a pause of `KEPT_S`. A node keeps one state for each reader, and at most `READERS_MAX`.
-
-
 CHUNK_BYTES: Final = 128 * 1024
 CHUNK_ITEMS: Final = 1_000
 """Limits of a chunk, unless it has a single item. To pack one takes up to 1 ms."""
@@ -138,7 +130,18 @@ class _FrozenState:
 
 
 class StateReaders:
-    """The states that clients read from this node, by reader."""
+    """The states that clients read from this node with READ_STATE, by reader.
+
+    A reader is a number that the client chooses. Chunk 0 of a partition freezes its state, as for a follower, and the
+    client then requests one chunk after the other. The reader can repeat its last request. The result is
+
+        number     highest number that the partition has used (`gimmal.store.engine`)
+        is_last    whether this is the last chunk
+        chunk      the packed chunk (`gimmal.store.engine`)
+
+    or None if the state is not kept any more: the client begins the partition again. That happens after a change of
+    the leader, and after a pause of `KEPT_S`. A node keeps one state for each reader, and at most `READERS_MAX`.
+    """
 
     def __init__(self) -> None:
         self._states: dict[int, _FrozenState] = {}
@@ -162,11 +165,6 @@ class StateReaders:
         """Free the states that were not read for `KEPT_S`."""
         for reader in [reader for reader, state in self._states.items() if state.read_at_s + KEPT_S <= now_s]:
             del self._states[reader]
-
-
-# Answers requests for the table and for digests of replicas. Both take time, so each turn has a limit.
-#
-# A node that computes for seconds without a heartbeat would be fenced.
 
 
 ROWS_PER_TURN: Final = 32_768

@@ -1,7 +1,11 @@
-"""Closes write sessions that had no entry for ten minutes.
+"""Closes write sessions: those without an entry for ten minutes, and the oldest ones of a client that has too many.
 
 CLOSE_SESSION names the session's highest operation number, and does nothing if the session was used since. Clients
 retry an operation for at most one minute, so differences between the clocks of two leaders do no harm.
+
+A partition has at most `limits.SESSIONS_MAX` sessions, and a new one then replaces the longest idle one. Without a
+quota, one client could replace the sessions of all others. A client is one connection. It needs one session in each
+partition.
 """
 
 from collections import Counter
@@ -34,19 +38,12 @@ class IdleSessions:
                 yield partition, (CLOSE_SESSION, session, number)
 
 
-# Gives each client a share of the write sessions of a partition.
-#
-# A partition has at most `limits.SESSIONS_MAX` sessions, and a new one then replaces the longest idle one. Without
-# shares, one client could replace the sessions of all others. A client is one connection. It needs one session in each
-# partition.
-
-
 class SessionQuota:
     """The sessions of each client. `led` maps each partition that this node leads to its sessions."""
 
     def __init__(self, led: Mapping[int, Sessions]) -> None:
         self._led = led
-        self._opening: Counter[tuple[int, bytes]] = Counter()
+        self._opening: Counter[tuple[int, bytes]] = Counter()  # uncommitted OPEN_SESSIONs, by (partition, client)
         self._owners: dict[int, dict[int, bytes]] = {}  # by partition and session, the oldest session first
 
     def may_open(self, partition: int, peer: bytes) -> bool:
@@ -58,7 +55,7 @@ class SessionQuota:
         return True
 
     def on_opened(self, partition: int, peer: bytes, session: int) -> Iterator[tuple[int, Command]]:
-        """Yield (partition, CLOSE_SESSION command) for the oldest sessions of a client above its share."""
+        """Yield (partition, CLOSE_SESSION command) for the oldest sessions of a client above its quota."""
         self._opening[partition, peer] -= 1
         if self._opening[partition, peer] <= 0:
             del self._opening[partition, peer]
@@ -77,5 +74,5 @@ class SessionQuota:
     def on_not_led(self, partition: int) -> None:
         """Drop the owners of a partition that this node does not lead any more."""
         self._owners.pop(partition, None)
-        for place in [place for place in self._opening if place[0] == partition]:
-            del self._opening[place]
+        for peer in [peer for number, peer in self._opening if number == partition]:
+            del self._opening[partition, peer]

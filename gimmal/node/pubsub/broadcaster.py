@@ -21,9 +21,6 @@ from gimmal.wire import limits, topics
 from gimmal.wire.messages import ErrorCode, ErrorReply, Group, LastSent, Message, Publication
 from gimmal.wire.peer_messages import BLANK, ChannelsLastSent
 
-# The messages of one topic: numbers them, and splits them into publications of limited size.
-
-
 PAYLOAD_BYTES: Final = 5
 """Largest overhead of a payload in a publication."""
 
@@ -59,8 +56,8 @@ class Stream:
         self.number = 0
         self.last_sent: tuple[LastSent, ...] = ()
         self.receivers: set[bytes] = set()
-        self.groups: list[tuple[int, int, bytes, list[bytes]]] = []
-        self.size_bytes = 0
+        self.groups: list[tuple[int, int, bytes, list[bytes]]] = []  # unsent: (partition, epoch, channel, payloads)
+        self.size_bytes = 0  # of `groups`
         self.due_s = math.inf
         self.published_at_s = self.left_at_s = float("-inf")
 
@@ -98,9 +95,9 @@ class Stream:
 
 def _cut(groups: tuple[Group, ...]) -> "Iterator[tuple[int, int, tuple[Group, ...]]]":
     """Yield (part, parts, groups) of publications with at most `PUBLICATION_BYTES_MAX` each."""
-    most = limits.PUBLICATION_BYTES_MAX
+    max_bytes = limits.PUBLICATION_BYTES_MAX
     batch: list[Group] = []
-    room = most
+    room = max_bytes
     for partition, epoch, channel, payloads in groups:
         begin = 0
         room -= len(channel)
@@ -113,13 +110,13 @@ def _cut(groups: tuple[Group, ...]) -> "Iterator[tuple[int, int, tuple[Group, ..
                 batch.append((partition, epoch, channel, payloads[begin:index]))
             if batch:
                 yield 0, 1, tuple(batch)
-            batch, begin, room = [], index, most - len(channel) - size_bytes
-            if size_bytes > most:
-                parts = -(-len(payload) // most)
+            batch, begin, room = [], index, max_bytes - len(channel) - size_bytes
+            if size_bytes > max_bytes:
+                parts = -(-len(payload) // max_bytes)
                 for part in range(parts):
-                    chunk = payload[part * most : (part + 1) * most]
+                    chunk = payload[part * max_bytes : (part + 1) * max_bytes]
                     yield part, parts, ((partition, epoch, channel, (chunk,)),)
-                begin, room = index + 1, most - len(channel)
+                begin, room = index + 1, max_bytes - len(channel)
         if begin < len(payloads):
             batch.append((partition, epoch, channel, payloads[begin:]))
     if batch:
@@ -163,8 +160,8 @@ class Broadcaster:
         self._series = count(1).__next__
         self._unconfirmed: dict[bytes, Stream] = {}  # receivers without a confirmation
         self._refused: list[bytes] = []
-        self._busy: list[Stream] = []  # streams with messages to send
-        self._due: list[tuple[float, int, Stream]] = []
+        self._busy: list[Stream] = []  # exactly the streams with `groups`
+        self._due: list[tuple[float, int, Stream]] = []  # a heap; an item is valid if its time is the stream's `due_s`
         self._order = count().__next__
         self._heartbeat_at_s = math.inf
         self._outbox: list[tuple[bytes, tuple[int, int, int, int, tuple[Group, ...], tuple[LastSent, ...]]]] = []
@@ -357,14 +354,14 @@ class Broadcaster:
         """Return the streams that get payloads, and count the cost. The others skip the numbers, which is a gap."""
         size_bytes = max(1, sum(map(len, payloads)))
         self._turn_cost += len(streams) * (_COST_PER_PAYLOAD * len(payloads) + size_bytes // _BYTES_PER_COST)
-        most = limits.FAN_OUT_BYTES_MAX // size_bytes
-        if len(streams) <= most:
+        max_streams = limits.FAN_OUT_BYTES_MAX // size_bytes
+        if len(streams) <= max_streams:
             return streams
         self._send_busy()  # earlier messages get their numbers first
         used_first = sorted(streams, key=lambda stream: not stream.receivers)
-        for stream in used_first[most:]:
+        for stream in used_first[max_streams:]:
             stream.number += len(payloads)
-        return tuple(used_first[:most])
+        return tuple(used_first[:max_streams])
 
     def _look_up(self, channel: bytes) -> tuple[Stream, ...]:
         """Return the streams of a channel and of all matching patterns, and cache them."""

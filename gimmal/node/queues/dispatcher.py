@@ -38,7 +38,7 @@ class QueueDispatcher:
     """The consumers of one incarnation. `led` maps each partition that is served here to its queues."""
 
     def __init__(self, led: Mapping[int, Queues], replies: Replies) -> None:
-        self.now = Instant(0.0, 0)
+        self.now = Instant(0.0, 0)  # `DataPlane` sets it before each call
         self._led = led
         self._replies = replies
         self._waiting = WaitQueue(replies.memory.consumes)
@@ -108,17 +108,18 @@ class QueueDispatcher:
         if isinstance(found, Refused):
             self._replies.refuse(peer, number, found.refusal, found.text)
             return
-        self._idle_queues.on_used(partition, group_ref.shard, found[0], self.now.seconds)
+        shard, group = found
+        self._idle_queues.on_used(partition, group_ref.shard, shard, self.now.seconds)
         if command[0] == queue_commands.CANCEL:
-            yield from self._cancel(group_ref, found[1], (caller, number), command, may_write=may_write)
+            yield from self._cancel(group_ref, group, (caller, number), command, may_write=may_write)
             return
         if not self._replies.can_reach(peer):
             return  # a client that is alive sends the request again
-        (client, consumer), request, (most, wait_ms, lease_ms) = command[3:]
+        (client, consumer), request, (max_messages, wait_ms, lease_ms) = command[3:]
         self._consumer_liveness.on_consumer(client, partition, group_ref.shard, self.now.seconds)
-        before = found[1].got(client, request)
+        before = group.got(client, request)
         if before:  # a retry: the reply was lost
-            self._reply(peer, number, found, before)
+            self._reply(peer, number, shard, group, before)
             return
         if self._waiting.was_cancelled(group_ref, client, request):
             self._replies.add(peer, number, ())
@@ -136,14 +137,14 @@ class QueueDispatcher:
             waiter = WaitingRequest(group_ref, client, consumer, request, caller)
             self._waiting.add(waiter)
         waiter.caller, waiter.operation_number = caller, number
-        waiter.max_messages, waiter.lease_ms = most, lease_ms
+        waiter.max_messages, waiter.lease_ms = max_messages, lease_ms
         waiter.until_s = self.now.seconds + wait_ms / 1000
-        yield from self._propose_grants(group_ref, found[1], may_write=may_write)
+        yield from self._propose_grants(group_ref, group, may_write=may_write)
         if waiter.share or self._waiting.find(group_ref, client, request) is not waiter:
-            return
+            return  # its GRANT is under way, or has committed already
         if wait_ms:
             self._waiting.watch(waiter)
-            self._set_delay_timer(group_ref, found[1])
+            self._set_delay_timer(group_ref, group)
         else:
             self._waiting.remove(waiter)
             self._replies.add(peer, number, ())
@@ -215,10 +216,10 @@ class QueueDispatcher:
         """Set a timer for the next delayed message. Messages that are due already are taken by a pending GRANT."""
         due_ms = group.delayed.next_ms
         if due_ms is not None and self.now.unix_ms < due_ms:
-            self._look_at(due_ms, group_ref)
+            self._schedule_check(due_ms, group_ref)
 
-    def _look_at(self, at_ms: int, group_ref: GroupRef) -> None:
-        """Look at a group at a time in Unix milliseconds."""
+    def _schedule_check(self, at_ms: int, group_ref: GroupRef) -> None:
+        """Check a group for due and expired messages, at a time in Unix milliseconds."""
         if (at_ms, group_ref) not in self._awaited:
             self._awaited.add((at_ms, group_ref))
             heapq.heappush(self._due, (at_ms, group_ref))
@@ -229,7 +230,7 @@ class QueueDispatcher:
         """Set a timer for the next message that expires, for each group of a shard."""
         for name, group in shard.groups.items():
             if group.expiring.next_ms is not None:
-                self._look_at(group.expiring.next_ms, GroupRef(partition, key, name))
+                self._schedule_check(group.expiring.next_ms, GroupRef(partition, key, name))
 
     def _has_expired(self, group: Group) -> bool:
         next_ms = group.expiring.next_ms
@@ -307,7 +308,7 @@ class QueueDispatcher:
         if isinstance(found, Refused):
             self._refuse_waiting(waiter, found)
             return
-        group = found[1]
+        shard, group = found
         if deliveries:
             self._waiting.remove(waiter)
             self._leases.start(group_ref, [number for number, _ in deliveries], self.now.seconds)
@@ -326,7 +327,7 @@ class QueueDispatcher:
                     yield group_ref.partition, None, back
                 return
             numbers = [number for number, token in deliveries if group.holds(number, token, waiter.client)]
-            self._reply(waiter.caller.peer, waiter.operation_number, found, numbers)
+            self._reply(waiter.caller.peer, waiter.operation_number, shard, group, numbers)
         elif waiter.is_cancelled or self.now.seconds >= waiter.until_s:
             self._waiting.remove(waiter)
             if not waiter.is_cancelled:
@@ -335,14 +336,13 @@ class QueueDispatcher:
             self._waiting.requeue(waiter)
             self._waiting.watch(waiter)
         if self._has_expired(group):  # a GRANT drops a portion of them; the next ones follow in the next turn
-            self._look_at(self.now.unix_ms, group_ref)
+            self._schedule_check(self.now.unix_ms, group_ref)
             return
         yield from self._propose_grants(group_ref, group, may_write=may_write)
         self._set_delay_timer(group_ref, group)
 
-    def _reply(self, peer: bytes, number: int, found: tuple[Shard, Group], numbers: Iterable[int]) -> None:
+    def _reply(self, peer: bytes, number: int, shard: Shard, group: Group, numbers: Iterable[int]) -> None:
         """Reply to a consume request with its messages."""
-        shard, group = found
         rows = []
         for message_number in numbers:
             message, delivery = shard.messages[message_number], group.held[message_number]
@@ -354,7 +354,7 @@ class QueueDispatcher:
 
     def next_deadline(self) -> float:
         """Return when to call `tick` next, in seconds; infinity if there is no deadline."""
-        ends_s = self._waiting.next_end_s(), self._leases.next_end_s(), self._consumer_liveness.next_look_s()
+        ends_s = self._waiting.next_end_s(), self._leases.next_end_s(), self._consumer_liveness.next_check_s()
         return min(self._retry_stalled_at_s, self._idle_queues.next_check_s(), *ends_s)
 
     def next_ms(self) -> float:
@@ -367,7 +367,8 @@ class QueueDispatcher:
             self._replies.add(waiter.caller.peer, waiter.operation_number, ())
             found = self._find(waiter.group_ref)
             if not isinstance(found, Refused):
-                self._idle_queues.on_used(*waiter.group_ref[:2], found[0], self.now.seconds)
+                shard, _ = found
+                self._idle_queues.on_used(waiter.group_ref.partition, waiter.group_ref.shard, shard, self.now.seconds)
         for partition, command in self._idle_queues.due(self.now.seconds):
             if writable[partition]:
                 yield partition, None, command
@@ -376,10 +377,11 @@ class QueueDispatcher:
         for group_ref in self._take_due_groups():
             found = self._find(group_ref)
             if not isinstance(found, Refused):
+                _, group = found
                 may_write = writable[group_ref.partition]
-                yield from self._expire_messages(group_ref, found[1], may_write=may_write)
-                yield from self._propose_grants(group_ref, found[1], may_write=may_write)
-                self._set_delay_timer(group_ref, found[1])
+                yield from self._expire_messages(group_ref, group, may_write=may_write)
+                yield from self._propose_grants(group_ref, group, may_write=may_write)
+                self._set_delay_timer(group_ref, group)
 
     def _end_leases(self, writable: Mapping[int, bool]) -> Iterator[QueueProposal]:
         for partition, command in self._leases.due(self.now.seconds):
@@ -409,9 +411,9 @@ class QueueDispatcher:
         if self._retry_stalled_at_s <= self.now.seconds:
             refs, self._stalled, self._retry_stalled_at_s = self._stalled, {}, math.inf
         while self._due and self._due[0][0] <= self.now.unix_ms:
-            due = heapq.heappop(self._due)
-            self._awaited.discard(due)
-            refs[due[1]] = None
+            at_ms, group_ref = heapq.heappop(self._due)
+            self._awaited.discard((at_ms, group_ref))
+            refs[group_ref] = None
         return refs
 
     def _find(self, group_ref: GroupRef) -> tuple[Shard, Group] | Refused:

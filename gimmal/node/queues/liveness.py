@@ -155,13 +155,13 @@ class ConsumerLiveness:
             since_s = {
                 client: max(over_s, last_seen.at_s - silent_ms / 1000) for client, silent_ms in last_seen.silences
             }
-        for client, shard in self._holders(partition):
+        for client, shard in self._consumers_of(partition):
             self._watch(client, (partition, shard), _Watch(since_s.get(client, now_s), now_s))
 
     def silences(self, partition: int, now_s: float) -> tuple[tuple[bytes, int], ...]:
         """Return (client, milliseconds since its last keepalive) of clients with messages of a partition in flight."""
         silent_ms: dict[bytes, int] = {}
-        for client, shard in self._holders(partition):
+        for client, shard in self._consumers_of(partition):
             watch = self._watches.get(client, {}).get((partition, shard))
             heard_at_s = self._last_heard_s(client, now_s)
             silent_s = now_s - max(watch.since_s, heard_at_s) if watch is not None else limits.CLIENT_SILENCE_S
@@ -172,7 +172,7 @@ class ConsumerLiveness:
         """Store the `silences` of the leader of an epoch, which transfers its leadership: this node may be the next."""
         self._last_seen[partition] = _LastSeen(now_s, epoch, silences)
 
-    def _holders(self, partition: int) -> Iterator[tuple[bytes, bytes]]:
+    def _consumers_of(self, partition: int) -> Iterator[tuple[bytes, bytes]]:
         for key, shard in self._led[partition].shards.items():
             for group in shard.groups.values():
                 for client in group.by_client:
@@ -180,7 +180,7 @@ class ConsumerLiveness:
 
     # -- time -----------------------------------------------------------------------------------------------------
 
-    def next_look_s(self) -> float:
+    def next_check_s(self) -> float:
         """Return the time of the next check; infinity if no client is watched."""
         if not self._checks:
             return math.inf
@@ -201,9 +201,9 @@ class ConsumerLiveness:
 
     def take_expired(self, now_s: float) -> list[tuple[bytes, bool, list[tuple[int, bytes]]]]:
         """Remove and return the lost clients: (client, whether this is a failure, its (partition, shard) pairs)."""
-        if now_s < self.next_look_s():
+        if now_s < self.next_check_s():
             return []
-        if now_s > self.next_look_s() + _INTERRUPTION_S:
+        if now_s > self.next_check_s() + _INTERRUPTION_S:
             self._grace_checks = _GRACE_CHECKS
         elif self._grace_checks:
             self._grace_checks -= 1
@@ -218,9 +218,9 @@ class ConsumerLiveness:
             del self._check_at_s[client]
             if client not in self._watches:
                 continue  # it was lost with its connection
-            lives_until_s = self._last_heard_s(client, now_s) + limits.CLIENT_SILENCE_S
-            if lives_until_s > at_s and client not in self._ended:
-                self._schedule_check(client, lives_until_s)
+            alive_until_s = self._last_heard_s(client, now_s) + limits.CLIENT_SILENCE_S
+            if alive_until_s > at_s and client not in self._ended:
+                self._schedule_check(client, alive_until_s)
             else:
                 silent.append(client)
         return [lost for client in dict.fromkeys(silent) for lost in self._remove_lost(client, now_s)]
@@ -229,10 +229,10 @@ class ConsumerLiveness:
         """Remove the shards where a client is lost, and schedule a check for the others."""
         heard_at_s = self._last_heard_s(client, now_s)
         has_ended = client in self._ended
-        is_gone = self._disconnected.pop(client, math.inf) <= now_s or has_ended
+        is_lost = self._disconnected.pop(client, math.inf) <= now_s or has_ended
         places: dict[bool, list[tuple[int, bytes]]] = {}
         for place, watch in self._watches.pop(client).items():
-            if max(heard_at_s, watch.since_s) + limits.CLIENT_SILENCE_S > now_s and not is_gone:
+            if max(heard_at_s, watch.since_s) + limits.CLIENT_SILENCE_S > now_s and not is_lost:
                 self._watch(client, place, watch)
             else:
                 places.setdefault(heard_at_s >= watch.counts_from_s and not has_ended, []).append(place)
@@ -240,11 +240,12 @@ class ConsumerLiveness:
             self._heard_at_s.pop(client, None)
             self._ended.pop(client, None)
         for is_counted, those in places.items():
-            yield client, is_counted, list(filter(self._is_there, those))
+            yield client, is_counted, list(filter(self._exists, those))
 
-    def _is_there(self, place: tuple[int, bytes]) -> bool:
-        queues = self._led.get(place[0])
-        return queues is not None and place[1] in queues.shards
+    def _exists(self, place: tuple[int, bytes]) -> bool:
+        partition, shard = place
+        queues = self._led.get(partition)
+        return queues is not None and shard in queues.shards
 
     def postpone(self, client: bytes, partition: int, shard: bytes, again_at_s: float, *, is_counted: bool) -> None:
         """Report a lost client again at `again_at_s` unless it sends a keepalive: the partition takes no writes now."""

@@ -1,8 +1,12 @@
-"""Expires the leases of messages in flight: one heap of deadlines for all partitions that a node leads.
+"""The timers of the queues that a node leads: leases of messages in flight, and queues with an `idle_ttl`.
 
 Deadlines are not replicated: a new leader restarts all leases at full length. The replicated state has, for each
 delivery, the sequence number of the GRANT or EXTEND that started its lease. Deadlines and LEASE_EXPIRED commands name
 it, and have no effect if the lease was extended or ended since.
+
+A queue is in use while a consumer waits for it or a message is in flight. Each command except reads restarts its idle
+time. That time is not replicated either: a new leader starts with the full time. DELETE_IDLE names the last message
+number, and does nothing if messages were produced since.
 """
 
 import heapq
@@ -41,9 +45,9 @@ class MessageLeases:
     def __len__(self) -> int:
         return len(self._heap)
 
-    def start(self, line: GroupRef, numbers: Iterable[int], now_s: float) -> None:
+    def start(self, group_ref: GroupRef, numbers: Iterable[int], now_s: float) -> None:
         """Start the leases of messages that were granted or extended."""
-        found = self._find(line)
+        found = self._find(group_ref)
         if found is None:
             return
         shard, group = found
@@ -54,7 +58,7 @@ class MessageLeases:
                 length_ms = delivery.lease_ms or shard.settings.lease_ms
                 alike.setdefault((delivery.lease, length_ms), []).append(number)
         for (lease, length_ms), those in alike.items():
-            self._push(now_s + length_ms / 1000, line, lease, tuple(those))
+            self._push(now_s + length_ms / 1000, group_ref, lease, tuple(those))
 
     def on_led(self, partition: int, now_s: float) -> None:
         """Start the leases of all messages in flight in a partition that this node leads from now on."""
@@ -73,14 +77,14 @@ class MessageLeases:
         taken = 0
         while self._heap and self._heap[0][0] <= now_s and taken < limits.DELIVERIES_MAX:
             deadline = heapq.heappop(self._heap)
-            _, _, line, lease, numbers = deadline
+            _, _, group_ref, lease, numbers = deadline
             taken += len(numbers)
             if running := self._running(deadline):
-                ended.setdefault(line, []).extend((number, lease) for number in running)
-        for line, deliveries in ended.items():
+                ended.setdefault(group_ref, []).extend((number, lease) for number in running)
+        for group_ref, deliveries in ended.items():
             for first in range(0, len(deliveries), limits.DELIVERIES_MAX):
                 portion = tuple(deliveries[first : first + limits.DELIVERIES_MAX])
-                yield line.partition, (queue_commands.LEASE_EXPIRED, line.shard, line.group, portion)
+                yield group_ref.partition, (queue_commands.LEASE_EXPIRED, group_ref.shard, group_ref.group, portion)
 
     def postpone(self, command: Command, partition: int, until_s: float) -> None:
         """Propose LEASE_EXPIRED again at `until_s`: the partition takes no writes now."""
@@ -90,32 +94,26 @@ class MessageLeases:
 
     def _running(self, deadline: _Deadline) -> list[int]:
         """Return the messages whose present lease a deadline belongs to."""
-        _, order, line, lease, numbers = deadline
-        found = self._find(line)
-        if found is None or order < self._led_since.get(line.partition, 0):
+        _, order, group_ref, lease, numbers = deadline
+        found = self._find(group_ref)
+        if found is None or order < self._led_since.get(group_ref.partition, 0):
             return []
-        held = found[1].held
+        _, group = found
+        held = group.held
         return [number for number in numbers if number in held and held[number].lease == lease]
 
-    def _push(self, at_s: float, line: GroupRef, lease: int, numbers: tuple[int, ...]) -> None:
-        heapq.heappush(self._heap, (at_s, self._order(), line, lease, numbers))
+    def _push(self, at_s: float, group_ref: GroupRef, lease: int, numbers: tuple[int, ...]) -> None:
+        heapq.heappush(self._heap, (at_s, self._order(), group_ref, lease, numbers))
         if len(self._heap) >= self._sweep_at:  # remove deadlines of settled and extended messages
             self._heap = [deadline for deadline in self._heap if self._running(deadline)]
             heapq.heapify(self._heap)
             self._sweep_at = max(_SWEEP_FROM, 2 * len(self._heap))
 
-    def _find(self, line: GroupRef) -> tuple[Shard, Group] | None:
-        queues = self._led.get(line.partition)
-        shard = queues.shards.get(line.shard) if queues is not None else None
-        group = shard.groups.get(line.group) if shard is not None else None
+    def _find(self, group_ref: GroupRef) -> tuple[Shard, Group] | None:
+        queues = self._led.get(group_ref.partition)
+        shard = queues.shards.get(group_ref.shard) if queues is not None else None
+        group = shard.groups.get(group_ref.group) if shard is not None else None
         return (shard, group) if shard is not None and group is not None else None
-
-
-# Deletes queues that were not used for their `idle_ttl`.
-#
-# A queue is in use while a consumer waits for it or a message is in flight. Each command except reads restarts the
-# time. It is not replicated: a new leader starts with the full time. DELETE_IDLE names the last message number, and
-# does nothing if messages were produced since.
 
 
 _RETRY_AFTER_S: Final = 1.0

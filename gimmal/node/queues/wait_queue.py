@@ -78,7 +78,9 @@ class WaitQueue:
 
     def __init__(self, memory: Usage) -> None:
         self._memory = memory
-        self.reserved: Counter[GroupRef] = Counter()
+        self.reserved: Counter[GroupRef] = Counter()  # the sum of `share` over the requests of a group; never 0
+        # A request is in `_by_request` and `_by_shard` from `add` to `remove`, and in `_waiters_by_group` only while
+        # its `share` is 0. No group or shard stays without requests.
         self._waiters_by_group: dict[GroupRef, OrderedDict[WaitingRequest, None]] = {}
         self._by_request: dict[tuple[GroupRef, bytes, int], WaitingRequest] = {}
         self._by_shard: dict[tuple[int, bytes], dict[WaitingRequest, None]] = {}
@@ -110,7 +112,11 @@ class WaitQueue:
         """Schedule the timeout of a request that has to wait."""
         heapq.heappush(self._ends, (waiter.until_s, self._order(), waiter))
         if len(self._ends) >= self._sweep_at:  # remove the timeouts of requests that have a reply
-            self._ends = [end for end in self._ends if self._is_known(end[2]) and end[0] == end[2].until_s]
+            self._ends = [
+                (at_s, order, other)
+                for at_s, order, other in self._ends
+                if self._is_known(other) and at_s == other.until_s
+            ]
             heapq.heapify(self._ends)
             self._sweep_at = max(_SWEEP_FROM, 2 * len(self._ends))
 

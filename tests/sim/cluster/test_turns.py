@@ -21,7 +21,7 @@ def left_behind(core: NodeCore) -> list[object]:
     if not data.has_work:
         serving, replica_manager = data.serving, data.serving.replica_manager
         found.append(serving.is_open and replica_manager.alter_queue.is_due)
-        found += [data._outbox, data._complaints, data._table_responder.waiting, data.broadcaster.drain(data.header)]
+        found += [data._outbox, data._log_lines, data._table_responder.waiting, data.broadcaster.drain(data.header)]
         replica_manager._is_touched = True
         serving.tick()
         found.append(replica_manager.drain(data._now))
