@@ -4,7 +4,7 @@ The values come from a small world, so that commands meet each other: few keys, 
 low numbers. A row that is added to the table needs no line here.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from random import Random
 from typing import Any
 
@@ -20,28 +20,31 @@ KEYS = tuple(SHARD + name for name in (b"count", b"text", b"short", b"missing"))
 GROUPS = b"default", b"audit", b"missing"
 CLIENT = bytes(range(CLIENT_BYTES))
 
-_NUMBERS = (0, 0, 1, 1, 2, 3, 5, 8, 1_000, 60_000)
+_NUMBERS = (0, 0, 0, 1, 1, 2, 3, 5, 8, 1_000, 60_000)
 _RULE_ATTEMPTS = 10_000
 
 
-def specs(condition: Any = lambda spec: True) -> list[Spec]:
-    """Return the rows that meet a condition, by code."""
-    return [spec for _, spec in sorted(COMMANDS.items()) if condition(spec)]
+def specs() -> list[Spec]:
+    """Return all rows, by code."""
+    return [spec for _, spec in sorted(COMMANDS.items())]
 
 
 def name_of(spec: Spec) -> str:
     return spec.name
 
 
-def value_of(shape: Shape, rng: Random) -> Any:
-    """Return a random value of a shape."""
+def value_of(shape: Shape, rng: Random, known: Sequence[Any] = ()) -> Any:
+    """Return a random value of a shape. Half of them are `known` values, if one has the shape."""
+    fitting = [value for value in known if shape.accepts(value)]
+    if fitting and not isinstance(shape, Key | Maybe | Ttl) and rng.random() < 0.5:
+        return rng.choice(fitting)
     if isinstance(shape, Maybe):
-        return None if rng.random() < 0.7 else value_of(shape.shape, rng)
+        return None if rng.random() < 0.7 else value_of(shape.shape, rng, known)
     if isinstance(shape, Row):
-        return tuple(value_of(item, rng) for item in shape.shapes)
+        return tuple(value_of(item, rng, known) for item in shape.shapes)
     if isinstance(shape, Many):
         count = rng.randint(shape.low, min(shape.high, shape.low + 2))
-        return tuple(value_of(item, rng) for _ in range(count) for item in shape.shapes)
+        return tuple(value_of(item, rng, known) for _ in range(count) for item in shape.shapes)
     if isinstance(shape, Bool):
         return rng.random() < 0.5
     if isinstance(shape, Ttl):
@@ -65,11 +68,11 @@ def _byte_strings(shape: Bytes) -> tuple[bytes, ...]:
     return tuple(filter(shape.accepts, known)) or (bytes(shape.low),)
 
 
-def command_of(spec: Spec, rng: Random | None = None) -> Command:
+def command_of(spec: Spec, rng: Random | None = None, known: Sequence[Any] = ()) -> Command:
     """Return a valid command, as its creator makes it. Without `rng` it is always the same."""
     rng = rng or Random(spec.code)
     for _ in range(_RULE_ATTEMPTS):
-        command = (spec.code, *(value_of(shape, rng) for shape in spec.shapes))
+        command = (spec.code, *(value_of(shape, rng, known) for shape in spec.shapes))
         if spec.accepts(command):
             return command
     raise AssertionError(f"no example of {spec.name!r} satisfies its rule")

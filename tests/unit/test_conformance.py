@@ -1,0 +1,405 @@
+"""Takes every row of the table of commands through every event in the life of its data.
+
+The commands are generated from the row (`tests.examples`), so a new row is covered without a line here. Each meets the
+same prepared partition, and is sent to the real core of a node in each of the ways in which it can arrive. The name of
+a test has the name of the command, and a failure shows its arguments.
+"""
+
+import functools
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from itertools import count
+from random import Random
+from typing import Any
+
+import pytest
+
+from gimmal.client.admin.backup import key_commands
+from gimmal.hashing import key_slot, partition_of
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.plane import DataPlane
+from gimmal.replication.replica import Replica
+from gimmal.security.access import Access
+from gimmal.store import keys as kv
+from gimmal.store import snapshot
+from gimmal.store.engine import READ_STATE, Engine
+from gimmal.store.footprint import Footprint
+from gimmal.store.keys import Refused
+from gimmal.store.memory import growth
+from gimmal.store.numbers import SKIP_NUMBERS
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.loading import content_commands, queue_command
+from gimmal.store.sessions import OPEN_SESSION
+from gimmal.types import Command
+from gimmal.wire import rights
+from gimmal.wire.codec import decode, encode, pack_integer, pack_tree, unpack_tree
+from gimmal.wire.commands import Spec, is_entry, is_request
+from gimmal.wire.messages import FROM_CLIENTS, Refusal, Request
+from tests.examples import CLIENT, GROUPS, KEYS, SHARD, command_of, name_of, specs
+from tests.harness.cluster.data_planes import CLUSTER, DataPlanes
+from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log, restore_log
+
+HOME = partition_of(key_slot(SHARD), PARTITIONS)
+NUMBER = 1_000
+"""The operation number of the command under test: the highest of its session."""
+
+_CANDIDATES = 200
+_EXAMPLES = 4
+_NO_LIMIT = 10**9
+
+OF_CLIENTS = [spec for spec in specs() if not spec.is_internal]
+WRITES = [spec for spec in specs() if spec.is_write]
+ARRIVALS = [
+    pytest.param(spec, way, id=f"{spec.name}, {way}")
+    for spec in specs()
+    for way in (("alone", "last of its session", "repeated") if spec.is_write else ("alone",))
+]
+
+
+# -- the nodes
+
+
+class Target:
+    """The leader of partition `HOME`, with keys, a queue with messages in each state, and a write session.
+
+    `known` has what a client has learned meanwhile: a version, messages, a delivery, a group and settings.
+    """
+
+    plane: DataPlane
+
+    def prepare(self) -> None:
+        self._numbers = count(1)
+        counter, text, short, _ = KEYS
+        default, audit, _ = GROUPS
+        self.send((kv.SET, counter, pack_integer(7), 0, 0, None))
+        self.send((kv.SET, short, b"\xa5short", 600_000, 0, None))
+        version = self.send((kv.SET, text, b"\xa4text", 0, kv.VERSION, None))
+        self.send((queue_commands.DECLARE, SHARD, (None,) * 9))
+        for group in (default, audit):
+            self.send((queue_commands.CREATE_GROUP, SHARD, group))
+        messages = (b"dead", b"", b""), (b"held", b"lane", b""), (b"behind", b"lane", b""), (b"ready", b"", b"id")
+        numbers = self.send((queue_commands.PRODUCE, SHARD, (0, 0, 0), messages))
+        numbers += self.send((queue_commands.PRODUCE, SHARD, (600_000, 0, 0), ((b"delayed", b"", b""),)))
+        granted = self.send((queue_commands.CONSUME, SHARD, default, (CLIENT, b"Ada"), 1, (2, 0, 0)))
+        dead, held = [(number, token) for number, token, *_ in granted]
+        self.send((queue_commands.NACK, SHARD, default, CLIENT, (dead,), (False, None), b"no"))
+        (gone,) = self.send((queue_commands.PRODUCE, SHARD, (0, 0, 0), ((b"gone", b"", b""),)))
+        self.send((queue_commands.CANCEL_MESSAGE, SHARD, gone))
+        in_backup = gone, b"gone", b"", 0, (0, 0, 0), ((0, 0, (), ()),)
+        self.session = self.send((OPEN_SESSION,))
+        self.known = version, *numbers, held, default, in_backup, (None,) * 9, (5, *(None,) * 8)
+
+    @property
+    def replica(self) -> Replica:
+        return self.plane.serving.replica_manager.replicas[HOME]
+
+    @property
+    def engine(self) -> Engine:
+        return self.replica.engine
+
+    def send(self, command: Command, session: int = 0, number: int = 0) -> Any:
+        """Return the reply to an operation that has passed the codec; "nothing" if it has none yet."""
+        operation = (number or next(self._numbers), HOME, 0, session, 0, command)
+        request = decode(encode(Request(self.cluster(), 0, 0, 1, 0, 5_000, (operation,))), FROM_CLIENTS)
+        assert isinstance(request, Request)
+        return self.deliver(request, operation[0])
+
+    def arrive(self, spec: Spec, command: Command, way: str) -> Any:
+        """Let a command arrive in one of the ways of `ARRIVALS`, and return its reply."""
+        if spec.is_internal:
+            now_ms = self.replica.log.now_ms
+            self.plane.serving.replica_manager.propose(self.replica, None, (0, 0, 0), command, now_ms)
+            return self.send((kv.DELETE, b"{tasks/0}none", None))  # its commit follows that of the command
+        if way == "alone":
+            return self.send(command)
+        reply = self.send(command, self.session, NUMBER)
+        if way == "repeated":
+            self.check_retry(command, reply)
+        return reply
+
+    def check_retry(self, command: Command, reply: Any) -> None:
+        """Check that the command, sent again, has the same reply and no effect."""
+        before = data_of(self.engine)
+        assert self.send(command, self.session, NUMBER) == reply
+        assert data_of(self.engine) == before
+
+    def cluster(self) -> bytes:
+        raise NotImplementedError
+
+    def deliver(self, request: Request, number: int) -> Any:
+        raise NotImplementedError
+
+
+class OnDisk(Target):
+    """A single node that stores its replicas."""
+
+    def __init__(self) -> None:
+        self.node = StoredNode()
+        self.plane = self.node.core.data
+        self.prepare()
+
+    def cluster(self) -> bytes:
+        return self.node.core.control.cluster
+
+    def deliver(self, request: Request, number: int) -> Any:
+        self.node.answers.pop(number, None)
+        self.node.core.receive(b"peer", request, self.node.instant())
+        self.node.turn()
+        return self.node.answers.get(number, "nothing")
+
+    def stored_digest(self) -> bytes:
+        """Return the digest of the state that the next process would have."""
+        log = read_log(self.node.segments, self.cluster())
+        assert not log.is_damaged
+        stored = log.replicas[HOME]
+        for seq, entry in enumerate(stored.entries, stored.commit + 1):
+            stored.engine.apply(seq, entry)
+        return stored.engine.digest()
+
+
+class Replicated(Target):
+    """Replicas on n1 and n2. n3 has none yet."""
+
+    def __init__(self) -> None:
+        self.planes = DataPlanes(memory=MemoryLimits(max_entries=_NO_LIMIT, max_memory_bytes=_NO_LIMIT))
+        self.planes.change(replicas=("n1", "n2"), in_sync=self.planes.in_sync("n1", "n2"))
+        self.planes.adopt()
+        self.planes.settle()
+        self.plane = self.planes["n1"]
+        self.prepare()
+
+    def cluster(self) -> bytes:
+        return CLUSTER
+
+    def deliver(self, request: Request, number: int) -> Any:
+        self.planes.replies.pop(number, None)
+        self.plane.receive(b"peer", request, self.planes.instant())
+        self.planes.settle()
+        self.planes.run(0.001)
+        return self.planes.replies.get(number, "nothing")
+
+    def digests(self, *names: str) -> set[bytes]:
+        self.planes.run(0.2)  # followers learn the last commit
+        return {self.planes.replica(name, SHARD).engine.digest() for name in names}
+
+
+# -- states
+
+
+def assembly_of(chunks: Iterator[Any]) -> snapshot.Assembly:
+    assembly = snapshot.Assembly()
+    for chunk in chunks:
+        assembly.take(unpack_tree(pack_tree(chunk)))
+    return assembly
+
+
+def reloaded(engine: Engine) -> Engine:
+    """Return the state after a snapshot in several chunks."""
+    return Engine.assembled(Footprint(), assembly_of(snapshot.chunks(engine.freeze(), 256)))
+
+
+def data_of(engine: Engine) -> list[Any]:
+    """Return the state without its write sessions."""
+    return list(snapshot.chunks(engine.freeze()._replace(write_sessions={}), _NO_LIMIT))
+
+
+def usage_of(engine: Engine) -> Footprint:
+    engine.deleted.free(_NO_LIMIT)
+    return replace(engine.keys.footprint)
+
+
+def contents_of(engine: Engine, now_ms: int) -> tuple[Any, ...]:
+    """Return what a backup has to keep. Messages in flight are ready again, so it has no states of deliveries."""
+    keys = {
+        key: (record, engine.keys.expires_at_ms.get(key))
+        for key, record in engine.keys.records.items()
+        if engine.keys.expires_at_ms.get(key, now_ms + 1) > now_ms
+    }
+    shards = {
+        key: (
+            shard.settings,
+            {number: (message.payload, message.group_key) for number, message in shard.messages.items()},
+            {name: (sorted(group.numbers()), sorted(group.dead)) for name, group in shard.groups.items()},
+            {dedup_id for dedup_id, (_, until_ms) in shard.dedup.items() if until_ms > now_ms},
+        )
+        for key, shard in engine.queues.shards.items()
+    }
+    return keys, shards
+
+
+# -- the commands
+
+
+@functools.cache
+def examples_of(spec: Spec) -> list[Command]:
+    """Return commands of a row that differ in what they do to the prepared partition; first those that change it."""
+    target, rng = Replicated(), Random(spec.code)
+    candidates = [command_of(spec, rng, target.known) for _ in range(_CANDIDATES)]
+    if spec.write is None or spec.added:  # only a leader can execute it
+        return list(dict.fromkeys(candidates))[:_EXAMPLES]
+    before, replica = data_of(target.engine), target.replica
+    scratch, by_effect = reloaded(target.engine), dict[tuple[Any, ...], Command]()
+    for command in candidates:
+        result = scratch.apply(replica.commit + 1, (1, replica.log.now_ms, 0, 0, 0, command))
+        is_same = data_of(scratch) == before
+        expires_soon = any(at_ms <= replica.log.now_ms + 1_000 for at_ms in scratch.keys.expires_at_ms.values())
+        adds = usage_of(scratch).entries > usage_of(target.engine).entries
+        outcome = result.refusal.name if type(result) is Refused else type(result).__name__
+        by_effect.setdefault((is_same, not expires_soon, not adds, outcome), command)
+        scratch = scratch if is_same else reloaded(target.engine)
+    effects = sorted(by_effect)
+    assert spec.is_internal or not effects[0][0], f"no example of {spec.name!r} changes the state: it is not tested"
+    return [by_effect[effect] for effect in dict.fromkeys([*effects[: _EXAMPLES - 1], effects[-1]])]
+
+
+@contextmanager
+def naming(spec: Spec, command: Command) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        error.add_note(f"command {spec.name!r}: {command}")
+        raise
+
+
+def for_each_example(spec: Spec, check: Callable[[Command], None]) -> None:
+    for command in examples_of(spec):
+        with naming(spec, command):
+            check(command)
+
+
+# -- the events
+
+
+@pytest.mark.parametrize(("spec", "way"), ARRIVALS)
+def test_snapshot_backup_and_restarts_keep_the_state(spec: Spec, way: str) -> None:
+    def check(command: Command) -> None:
+        target = OnDisk()
+        before = target.engine.digest()
+        reply = target.arrive(spec, command, way)
+        digest = target.engine.digest()
+        assert spec.read is None or digest == before, "a read changes nothing"
+        loaded = reloaded(target.engine)
+        assert loaded.digest() == digest
+        assert usage_of(loaded) == usage_of(target.engine), "the counted memory is that of the state"
+        check_backup(target)
+        target.node.kill()
+        assert target.stored_digest() == digest, "from the log"
+        restore_log(target.node.segments, target.cluster()).close()
+        assert target.stored_digest() == digest, "from the rewritten log"
+        target.node.start()
+        target.plane = target.node.core.data
+        if way != "alone":
+            target.check_retry(command, reply)
+
+    for_each_example(spec, check)
+
+
+def check_backup(target: Target) -> None:
+    """Read the state as `gimmal backup` does, and load it as `gimmal restore` does."""
+    assembly, now_ms = snapshot.Assembly(), target.replica.log.now_ms
+    for index in count():
+        highest, is_last, chunk = target.send((READ_STATE, 7, index))
+        assembly.take(unpack_tree(chunk))
+        if is_last:
+            break
+    frozen, queues = assembly.finish(Footprint())
+    loads = [command for _, command in key_commands(frozen, lambda key: HOME)]
+    for key, shard in queues.shards.items():
+        loads += [queue_command(key, shard), *content_commands(key, shard)]
+    restored = Engine(Footprint())
+    restored.apply(1, (1, now_ms, 0, 0, 0, (SKIP_NUMBERS, highest)))
+    for seq, command in enumerate(loads, 2):
+        assert is_request(command)
+        assert type(restored.apply(seq, (1, now_ms, 0, 0, 0, command))) is not Refused
+    assert contents_of(restored, now_ms) == contents_of(target.engine, now_ms)
+
+
+@pytest.mark.parametrize(("spec", "way"), ARRIVALS)
+def test_followers_a_new_replica_and_a_new_leader_have_the_state(spec: Spec, way: str) -> None:
+    def check(command: Command) -> None:
+        target = Replicated()
+        planes = target.planes
+        reply = target.arrive(spec, command, way)
+        assert all(is_entry(entry[-1]) for entry in target.replica.log.entries)
+        assert len(target.digests("n1", "n2")) == 1
+        target.replica.log.compact(target.replica.commit)  # so n3 needs a snapshot
+        planes.change(replicas=("n1", "n2", "n3"))
+        planes.adopt()
+        assert len(target.digests("n1", "n3")) == 1
+        planes.change(leader="n3", in_sync=planes.in_sync("n3", "n2"))
+        planes.adopt()
+        planes.settle()
+        target.plane = planes["n3"]
+        if way != "alone":
+            target.check_retry(command, reply)
+
+    for_each_example(spec, check)
+
+
+@pytest.mark.parametrize("spec", WRITES, ids=name_of)
+def test_a_number_of_another_command_gets_that_reply_and_has_no_effect(spec: Spec) -> None:
+    for first in ((queue_commands.CREATE_GROUP, SHARD, b"new"), (kv.DELETE_PREFIX, b"none", 0, 0)):
+        target = Replicated()
+        reply = target.send(first, target.session, NUMBER)
+        for_each_example(spec, functools.partial(target.check_retry, reply=reply))
+
+
+@pytest.mark.parametrize("spec", WRITES, ids=name_of)
+def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
+    def check(command: Command) -> None:
+        target = Replicated()
+        before = usage_of(target.engine)
+        entries, size_bytes = growth(target.engine.keys, target.engine.queues, command)
+        target.send(command)
+        after = usage_of(target.engine)
+        assert after.entries - before.entries <= max(0, entries)
+        assert after.size_bytes - before.size_bytes <= max(0, size_bytes)
+        for limits in (MemoryLimits(max_entries=before.entries), MemoryLimits(max_memory_bytes=before.size_bytes)):
+            full = Replicated()
+            full.plane.serving.memory._limits = limits
+            reply = full.send(command)
+            usage = usage_of(full.engine)
+            assert usage.entries <= (limits.max_entries or _NO_LIMIT)
+            assert usage.size_bytes <= (limits.max_memory_bytes or _NO_LIMIT)
+            assert spec.growth is not None or reply != Refusal.OUT_OF_MEMORY, "a full node can be emptied"
+
+    for_each_example(spec, check)
+
+
+@pytest.mark.parametrize("spec", WRITES, ids=name_of)
+def test_keys_expire_without_a_read(spec: Spec) -> None:
+    def check(command: Command) -> None:
+        target = Replicated()
+        target.send(command)
+        target.planes.run(1.2)
+        now_ms = target.planes.instant().unix_ms
+        assert [key for key, at_ms in target.engine.keys.expires_at_ms.items() if at_ms < now_ms - 100] == []
+
+    for_each_example(spec, check)
+
+
+@pytest.mark.parametrize("spec", OF_CLIENTS, ids=name_of)
+def test_a_client_needs_a_right_for_all_that_it_changes(spec: Spec) -> None:
+    def may(command: Command, granted: list[str], names: list[str]) -> bool:
+        lines = [f"{right} = {names}" for right in granted if right != rights.ADMIN]
+        return Access.parse("\n".join(["[clients.web]", *lines])).clients["web"].may(command)
+
+    def check(command: Command) -> None:
+        target = Replicated()
+        keys, shards = contents_of(target.engine, 0)
+        target.send(command)
+        new_keys, new_shards = contents_of(target.engine, 0)
+        changed = [key.decode() for key in {*keys, *new_keys} if keys.get(key) != new_keys.get(key)]
+        everything = list(rights.FOR_NAMES)
+        if not spec.rights:
+            assert (keys, shards) == (new_keys, new_shards), "any client may send it"
+            return
+        assert may(command, list(spec.rights), ["*"]) is (spec.rights != (rights.ADMIN,))
+        assert not may(command, everything, ["other*"])
+        assert not may(command, [right for right in everything if right not in spec.rights], ["*"])
+        assert not (spec.is_write and may(command, [rights.READ, rights.SUBSCRIBE], ["*"]))
+        for key in changed:
+            assert not may(command, everything, [other.decode() for other in KEYS if other.decode() != key])
+
+    for_each_example(spec, check)
