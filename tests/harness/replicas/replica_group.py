@@ -8,11 +8,14 @@
     group.run(0.3)                           advance the time; messages arrive at once, except on links in `cuts`
     group.elect("n2")                        change the table; nodes receive it with `apply_table`
 
+A group with `partitions=0` has no table: the test gives each node its partition states with `apply_state`.
+
 Messages are encoded and decoded. As in a node, a message to an earlier incarnation is dropped.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from string import ascii_lowercase
 from typing import Any, NamedTuple
 
 from gimmal.cluster.meta import rows
@@ -55,6 +58,28 @@ def set_(key: str, value: object = 1) -> Command:
 
 def get(key: str) -> Command:
     return (kv.GET, key.encode())
+
+
+def first_incarnation(name: str) -> Incarnation:
+    """Return the incarnation with which a node starts in a group of the nodes a, b, c ..."""
+    return Incarnation(name, ascii_lowercase.index(name) + 1)
+
+
+def state_of(
+    epoch: int, version: int, leader: str, in_sync: str, assigned: str = "abc", min_in_sync: int = 2
+) -> PartitionState:
+    """Return the state of a partition of the nodes a, b, c ..., for `ReplicaGroup.apply_state`."""
+    leads = first_incarnation(leader) if leader else None
+    is_under_replicated = len(in_sync) < len(assigned)
+    return PartitionState(
+        epoch,
+        version,
+        leads,
+        tuple(map(first_incarnation, assigned)),
+        tuple(map(first_incarnation, in_sync)),
+        min_in_sync,
+        is_under_replicated=is_under_replicated,
+    )
 
 
 class ReplicaGroup:
@@ -116,6 +141,12 @@ class ReplicaGroup:
             replica_manager.on_table(self.version, self.instant())
             self._collect(name)
 
+    def apply_state(self, state: PartitionState, names: Iterable[str] = (), partition: int = 0) -> None:
+        """Apply a partition state on some nodes, by default on all. Its version is used as the table version."""
+        for name in names or self.replica_manager:
+            self.replica_manager[name].apply_state(partition, state, self.instant())
+            self.replica_manager[name].on_table(state.version, self.instant())
+
     def _states(self, name: str) -> Iterator[tuple[int, PartitionState | None]]:
         """Return the partition states for a node; None for a partition that is no longer assigned to it."""
         alive = {name: incarnation for name, incarnation in self.incarnations.items() if name not in self.fenced}
@@ -173,6 +204,10 @@ class ReplicaGroup:
         self.replica_manager[name] = self._new(name)
         self.unfence(name)
 
+    def wipe(self, name: str) -> None:
+        """Delete all replicas of a node. It keeps its incarnation, and gets the default limit for its logs."""
+        self.replica_manager[name] = ReplicaManager(self.incarnations[name], LOG_BYTES)
+
     def decide(self, name: str, *, grants: bool = True) -> Decision | None:
         """Apply the pending request of a node, if any. `reply` sends the result."""
         request = self.replica_manager[name].alter_queue.take()
@@ -209,6 +244,11 @@ class ReplicaGroup:
         for key in keys:
             self.propose(name, key, set_(key), partition)
 
+    def fill(self, name: str, count: int = 1, partition: int = 0) -> None:
+        """Append `count` small entries without tickets."""
+        for number in range(count):
+            self.propose(name, None, (kv.INCR, b"%d" % number, 1, 0, 0), partition)
+
     def _note(self, found: list[Committed]) -> None:
         self.results |= {ticket: result for _, ticket, _, result in found if ticket is not None}
 
@@ -220,19 +260,26 @@ class ReplicaGroup:
     def flush(self) -> None:
         """Put the outgoing messages of all nodes in flight."""
         for name, replica_manager in self.replica_manager.items():
-            for member, message in self._drained(replica_manager):
-                assert message.destination == member.number
-                message.cluster, message.source, message.table_version = bytes(16), self.incarnations[name].number, 1
-                message.sender = name
-                received = decode(encode(message), FROM_NODES)
-                assert isinstance(received, PeerMessage)
-                if not {f"{name}->{member.name}", name, member.name} & self.cuts:
-                    self.in_flight.append(Packet(name, member.name, received))
+            while messages := replica_manager.drain(self.instant()):
+                self._send(name, messages)
 
-    def _drained(self, replica_manager: ReplicaManager) -> Iterator[tuple[Incarnation, PeerMessage]]:
-        """Return the messages of a node in this turn and in those that follow at once."""
-        while messages := replica_manager.drain(self.instant()):
-            yield from messages
+    def turn(self, name: str) -> list[Packet]:
+        """Run one turn of a node, and return the messages that it has put in flight."""
+        self.replica_manager[name].tick(self.instant())
+        return self._send(name, self.replica_manager[name].drain(self.instant()))
+
+    def _send(self, name: str, messages: Iterable[tuple[Incarnation, PeerMessage]]) -> list[Packet]:
+        packets = []
+        for member, message in messages:
+            assert message.destination == member.number
+            message.cluster, message.source, message.table_version = bytes(16), self.incarnations[name].number, 1
+            message.sender = name
+            received = decode(encode(message), FROM_NODES)
+            assert isinstance(received, PeerMessage)
+            if not {f"{name}->{member.name}", name, member.name} & self.cuts:
+                packets.append(Packet(name, member.name, received))
+        self.in_flight += packets
+        return packets
 
     def take(self, link: str = "") -> list[Packet]:
         """Remove and return the messages in flight, on one link or on all."""

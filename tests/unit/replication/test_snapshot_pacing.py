@@ -7,34 +7,34 @@ import pytest
 from gimmal.replication import snapshot_transfer
 from gimmal.replication.snapshot_transfer import CHUNKS_AHEAD, TRANSFERS_MAX, SnapshotSender
 from gimmal.wire.peer_messages import BLANK, SnapshotAck
-from tests.harness.replicas.copies import Copies, life, view
+from tests.harness.replicas.replica_group import ReplicaGroup, first_incarnation, state_of
 
 RATE = 1_000.0
 
 
 @pytest.fixture
-def copies() -> Copies:
+def group() -> ReplicaGroup:
     """Partitions 0 to 9, led by a and in sync on a and b."""
-    copies = Copies("abcde")
+    group = ReplicaGroup(*"abcde", partitions=0)
     for partition in range(10):
-        row = view(1, 1, "a", "ab", assigned="abcde")
-        copies.apply_state(row._replace(is_under_replicated=False), "ab", partition)
-    copies.settle(0.1)
-    return copies
+        row = state_of(1, 1, "a", "ab", assigned="abcde")
+        group.apply_state(row._replace(is_under_replicated=False), "ab", partition)
+    group.run(0.1)
+    return group
 
 
 class Sender:
     """Snapshots of a's partitions, without replicas that receive them."""
 
-    def __init__(self, copies: Copies, copy_rate: float = inf) -> None:
-        self.copies = copies
+    def __init__(self, group: ReplicaGroup, copy_rate: float = inf) -> None:
+        self.group = group
         self.now_s = 0.0
         self.snapshots = SnapshotSender(copy_rate)
 
     def add(self, partition: int, name: str) -> None:
-        replica = self.copies.replica("a", partition)
+        replica = self.group.replica("a", partition)
         assert replica.leader_state is not None
-        self.snapshots.add(replica, replica.leader_state.followers_by_member[life(name)])
+        self.snapshots.add(replica, replica.leader_state.followers_by_member[first_incarnation(name)])
 
     def turn(self) -> list[tuple[str, int]]:
         """Return (receiver, partition) of each chunk of one turn."""
@@ -48,35 +48,37 @@ class Sender:
         return found
 
     def complete(self, partition: int, name: str) -> None:
-        replica = self.copies.replica("a", partition)
+        replica = self.group.replica("a", partition)
         assert replica.leader_state is not None
         ack = SnapshotAck(*BLANK, partition, 1, replica.commit, 1, is_complete=True)
-        assert self.snapshots.on_ack(ack, replica.leader_state.followers_by_member[life(name)], self.now_s)
+        assert self.snapshots.on_ack(ack, replica.leader_state.followers_by_member[first_incarnation(name)], self.now_s)
 
 
-def under_replicated(copies: Copies, partition: int) -> None:
-    copies.apply_state(view(1, 2, "a", "a", assigned="abcde", min_in_sync=1), "a", partition)
+def under_replicated(group: ReplicaGroup, partition: int) -> None:
+    group.apply_state(state_of(1, 2, "a", "a", assigned="abcde", min_in_sync=1), "a", partition)
 
 
-def test_a_turn_sends_one_chunk(copies: Copies) -> None:
-    sender = Sender(copies)
+def test_a_turn_sends_one_chunk(group: ReplicaGroup) -> None:
+    sender = Sender(group)
     for partition, name in enumerate("bcd"):
         sender.add(partition, name)
     assert [sender.turn() for _ in range(4)] == [[("b", 0)], [("c", 1)], [("d", 2)], []]
 
 
-def test_a_node_gets_two_chunks_ahead_for_all_its_snapshots(copies: Copies, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_gets_two_chunks_ahead_for_all_its_snapshots(
+    group: ReplicaGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES", 20)
-    copies.write("a", 100)
-    copies.settle(0.1)
-    sender = Sender(copies)
+    group.fill("a", 100)
+    group.run(0.1)
+    sender = Sender(group)
     for partition, name in ((0, "c"), (1, "c"), (0, "d")):
         sender.add(partition, name)
     assert sender.all() == [("c", 0)] * CHUNKS_AHEAD + [("d", 0)] * CHUNKS_AHEAD
 
 
-def test_few_snapshots_are_sent_at_a_time(copies: Copies) -> None:
-    sender = Sender(copies)
+def test_few_snapshots_are_sent_at_a_time(group: ReplicaGroup) -> None:
+    sender = Sender(group)
     for partition in range(5):
         for name in "bcd":
             sender.add(partition, name)
@@ -86,24 +88,24 @@ def test_few_snapshots_are_sent_at_a_time(copies: Copies) -> None:
     assert sender.all() == [("c", 1)]
 
 
-def test_partitions_with_the_fewest_replicas_in_sync_come_first(copies: Copies) -> None:
-    sender = Sender(copies)
+def test_partitions_with_the_fewest_replicas_in_sync_come_first(group: ReplicaGroup) -> None:
+    sender = Sender(group)
     for partition in (3, 1, 2):
         sender.add(partition, "c")
-    under_replicated(copies, 2)
+    under_replicated(group, 2)
     assert sender.all() == [("c", 2), ("c", 3)]
     sender.complete(2, "c")
     assert sender.all() == [("c", 1)], "the one that has waited longest"
 
 
-def test_the_copy_rate_delays_the_next_snapshot_but_no_repair(copies: Copies) -> None:
-    sender = Sender(copies, RATE)
+def test_the_copy_rate_delays_the_next_snapshot_but_no_repair(group: ReplicaGroup) -> None:
+    sender = Sender(group, RATE)
     for partition, name in enumerate("bcd"):
         sender.add(partition, name)
     assert sender.all() == [("b", 0)]
     at_s = sender.snapshots.next_deadline()
     assert at_s == sender.snapshots.sent_bytes / RATE
-    under_replicated(copies, 2)
+    under_replicated(group, 2)
     assert sender.all() == [("d", 2)]
     assert sender.snapshots.next_deadline() == at_s, "repairs do not count"
     sender.now_s = at_s
@@ -111,16 +113,16 @@ def test_the_copy_rate_delays_the_next_snapshot_but_no_repair(copies: Copies) ->
 
 
 def test_the_copy_rate_does_not_delay_chunks_of_a_started_snapshot(
-    copies: Copies, monkeypatch: pytest.MonkeyPatch
+    group: ReplicaGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES", 20)
-    copies.write("a", 100)
-    copies.settle(0.1)
-    sender = Sender(copies, RATE)
+    group.fill("a", 100)
+    group.run(0.1)
+    sender = Sender(group, RATE)
     sender.add(0, "c")
     assert sender.all() == [("c", 0)] * 2
-    replica = copies.replica("a")
+    replica = group.replica("a")
     assert replica.leader_state is not None
     ack = SnapshotAck(*BLANK, 0, 1, replica.commit, 2, is_complete=False)
-    sender.snapshots.on_ack(ack, replica.leader_state.followers_by_member[life("c")], 0.0)
+    sender.snapshots.on_ack(ack, replica.leader_state.followers_by_member[first_incarnation("c")], 0.0)
     assert sender.all() == [("c", 0)] * 2
