@@ -1,11 +1,14 @@
 """Schedules of whole clusters. Each one is determined by its seed."""
 
+import re
 from collections.abc import Callable
 
 import pytest
 
+from gimmal.node.core import NodeCore
 from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANT, LEASE_EXPIRED
 from gimmal.wire.commands import COMMANDS
+from tests.sim.cluster import world
 from tests.sim.cluster.runner import FOUND_SEEDS, SCHEDULES
 from tests.sim.schedules import read_seeds
 from tests.slow import slow_after
@@ -78,3 +81,16 @@ def test_many_schedules_hold_and_cover_all_events(report: Callable[[str], None])
 
 def test_a_seed_gives_the_same_trace_for_any_hash_seed() -> None:
     assert SCHEDULES.digest_elsewhere(265, "1") == SCHEDULES.digest_elsewhere(265, "2")
+
+
+@pytest.mark.source_only
+def test_an_exception_in_a_node_is_a_violation() -> None:
+    outcome = SCHEDULES.run_one(1, ((NodeCore, "tick", lambda _: lambda *_: 1 / 0),))
+    assert outcome.check == "no error in a node"
+    assert re.search(r" at [0-9.]+: ZeroDivisionError", outcome.violation)
+
+
+@pytest.mark.source_only
+def test_a_node_that_requests_ticks_in_a_loop_is_detected() -> None:
+    changes = ((world, "TURNS_MAX", lambda _: 1000), (NodeCore, "next_deadline", lambda _: lambda _: 0.0))
+    assert SCHEDULES.run_one(1, changes).check == "bounded work"

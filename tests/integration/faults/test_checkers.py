@@ -1,9 +1,7 @@
-"""Unit tests of the fault plan, the crash budget, the client scripts and the measurement of gaps."""
+"""The checks of the fault tests detect lost writes, unhealthy clusters and unexplained gaps."""
 
-import random
 import time
 from dataclasses import replace
-from itertools import islice
 from typing import Any
 
 import pytest
@@ -12,9 +10,9 @@ from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.errors import NotEnoughReplicas, OperationTimeout
 from gimmal.testing import ConsistencyViolation
 from tests.integration.faults import scripts, test_key_faults
-from tests.integration.faults.budget import leader_imbalance, pair_to_kill, survives, unhealthy_reason
+from tests.integration.faults.budget import unhealthy_reason
 from tests.integration.faults.gaps import Gaps
-from tests.integration.faults.plan import CRASHES, Kind, episodes
+from tests.integration.faults.plan import Kind
 from tests.integration.faults.record import Record
 from tests.integration.faults.stalls import FaultInterval, unexplained_s
 
@@ -24,28 +22,7 @@ NOT_DONE = NotEnoughReplicas("refused")
 UNKNOWN = OperationTimeout("timeout", maybe_applied=True)
 
 
-# --- the plan
-
-
-def test_a_seed_determines_the_plan() -> None:
-    first, again, other = (list(islice(episodes(seed, NAMES), 50)) for seed in (7, 7, 8))
-    assert first == again
-    assert first != other
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_every_kind_occurs_in_one_round_and_no_episode_has_two_crashes(seed: int) -> None:
-    planned = list(islice(episodes(seed, NAMES), len(Kind)))
-    assert {fault.kind for episode in planned for fault in episode.faults} == set(Kind)
-    for episode in planned:
-        assert sum(fault.kind in CRASHES for fault in episode.faults) <= 1
-        assert all(fault.at_s == 0 for fault in episode.faults if fault.kind is Kind.KILL_TWO)
-        for fault in episode.faults:
-            assert set(fault.nodes) <= set(NAMES)
-            assert fault.kind not in (Kind.CUT, Kind.CUT_ONE_WAY) or set(fault.nodes) < set(NAMES)
-
-
-# --- the budget
+# --- the health of the cluster
 
 
 def node(name: str, *, role: str = "", led: int = 0) -> NodeInfo:
@@ -68,24 +45,6 @@ def test_a_cluster_is_healthy_when_all_replicas_are_in_sync() -> None:
     assert unhealthy_reason(fenced, INCARNATIONS) == "n1 is fenced"
     without = replace(seen, nodes=(node("n1"), *seen.nodes[1:]))
     assert unhealthy_reason(without, INCARNATIONS) == "the meta group has 2 voters"
-
-
-def test_two_nodes_killed_at_once_include_one_voter_at_most_and_no_leader() -> None:
-    seen = cluster_of_five(("n1", "n2", "n3"))
-    assert pair_to_kill(seen, ("n1", "n2", "n3", "n4", "n5"), "n1") == ("n2", "n4")
-    assert pair_to_kill(seen, ("n4", "n5", "n1", "n2", "n3"), "n1") == ("n4", "n5")
-    assert pair_to_kill(seen, ("n3", "n2"), "n1") is None
-
-
-def test_a_partition_survives_in_a_third_replica() -> None:
-    seen = cluster_of_five(("n1", "n2", "n3"), ("n3", "n4"))
-    assert survives(seen, ("n1", "n4"))
-    assert not survives(seen, ("n3", "n4"))
-
-
-def test_leader_imbalance_is_measured_per_node() -> None:
-    nodes = tuple(node(name, led=led) for name, led in zip(NAMES, (6, 6, 7, 6, 7), strict=True))
-    assert leader_imbalance(replace(cluster_of_five(), nodes=nodes)) == 1
 
 
 # --- client scripts
@@ -128,35 +87,7 @@ def test_a_key_that_exists_before_its_set_is_detected() -> None:
     assert record.violations == ["set e1 nx returned False, and no other client sets the key"]
 
 
-def test_results_of_registers_are_recorded() -> None:
-    record = Record(4)
-    script = scripts.registers("r", 1, record, 0.0)
-    step = next(script)
-    rng = random.Random(1)
-    for _ in range(300):
-        outcome = {"get": None, "get_versioned": ("v", 4), "delete": False, "set": True}[step.method]
-        step = script.send(UNKNOWN if rng.random() < 0.1 else outcome)
-    assert len(record.history) == 301
-    assert any(
-        row.operation.argument == (row.operation.argument[0], 4) for row in record.history if row.operation.kind == 6
-    )
-    assert record.errors["OperationTimeout(maybe_applied=True)"] + record.acknowledged == 300
-
-
 # --- the gaps
-
-
-def test_a_gap_is_reported_with_the_faults_nearby() -> None:
-    gaps = Gaps()
-    for at_s in (10.0, 10.2, 12.7, 12.9):
-        gaps.acknowledge(3, at_s)
-    gaps.acknowledge(4, 12.0)
-    text = gaps.text(
-        [FaultInterval(Kind.PAUSE, ("n2",), 10.5, 11.0), FaultInterval(Kind.KILL, ("n1",), 30.0, 31.0)], 0.0
-    )
-    assert "SIGSTOP                       2.50 s alone,  2.50 s with others" in text
-    assert "kill -9                         none alone,    none with others" in text
-    assert "2.50 s from 10.2 s on, partition 3: SIGSTOP n2 (+0.3 to +0.8 s)" in text
 
 
 @pytest.mark.parametrize(

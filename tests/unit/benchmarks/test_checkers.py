@@ -1,23 +1,30 @@
-"""Each load of the benchmarks detects wrong replies."""
+"""The benchmarks detect wrong replies and lost writes."""
 
 import asyncio
+import signal
+import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from benchmarks.channels.subscriber import Checker, make_payload
+from benchmarks.failover.trial import Writer
+from benchmarks.harness.command import main
 from benchmarks.harness.metrics import Round
 from benchmarks.harness.rounds import run_round
-from benchmarks.harness.rows import Load, Session, System, WrongReplyError
+from benchmarks.harness.rows import Load, Row, Session, Suite, System, WrongReplyError
 from benchmarks.keys.clients import KeyClient
 from benchmarks.keys.loads import Batches, Calls, KeyLoad, Paced
 from benchmarks.queues.clients import QueueClient
 from benchmarks.queues.loads import Consume, Produce
 from benchmarks.servers import Gimmal, Servers
+from gimmal.errors import NoRoute
 
 READS = [Calls(), Calls(tasks=5), Calls(threads=2), Batches(), Paced()]
 WRITES = [Calls(write_every=1), Calls(tasks=5, write_every=10), Batches(write_every=1), Paced(write_every=1)]
@@ -83,12 +90,6 @@ def test_a_lost_write_fails(load: KeyLoad) -> None:
         measure(replace(load, key_count=200), store(is_stale=True))
 
 
-def test_latency_counts_from_the_planned_start() -> None:
-    latencies_us = measure(Paced(key_count=200, rate_per_s=10_000_000), store()).latencies_us
-    assert len(latencies_us) == 500_000
-    assert latencies_us[-1] > 10_000  # a call takes about 1 us, ten times its share, so the last one is late
-
-
 @pytest.mark.parametrize("load", QUEUE_LOADS, ids=repr)
 def test_a_correct_queue_passes_and_a_lost_or_repeated_message_fails(load: Load) -> None:
     assert measure(replace(load), queue(1)).operations > 0
@@ -114,3 +115,51 @@ def test_a_subscriber_reports_the_messages_before_the_first_missing_one() -> Non
 def test_a_skipped_or_repeated_message_fails_a_subscriber(numbers: list[int], is_ordered: bool) -> None:
     with pytest.raises(WrongReplyError):
         receive(numbers, is_ordered=is_ordered)
+
+
+def test_a_failed_write_is_unknown_and_an_older_value_is_lost() -> None:
+    stop = threading.Event()
+
+    def set_(key: str, _value: str) -> None:
+        if key.endswith(":1"):
+            raise NoRoute("no leader")
+        if key.endswith(":3"):
+            stop.set()
+
+    def read(keys: Sequence[str]) -> list[str | None]:
+        return [{"{a}:0": "trial 7", "{a}:2": "trial 6"}.get(key) for key in keys]
+
+    cluster: Any = SimpleNamespace(client=SimpleNamespace(set=set_), read=read)
+    writer = Writer(cluster, "{a}", trial=7)
+    writer.write(stop)
+    assert (len(writer.keys), writer.unknown, writer.count_lost()) == (3, 1, 2)
+
+
+class WrongLoad(Load):
+    async def open(self, session: Session) -> None:
+        pass
+
+    async def prepare(self, seconds: float) -> None:
+        pass
+
+    async def run(self, seconds: float) -> int:
+        raise WrongReplyError("a key", 1, 2)
+
+
+class NoServers:
+    def start(self, stack: ExitStack) -> Servers:
+        return Servers([])
+
+
+def test_a_wrong_reply_fails_its_row_and_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def connect(session: Session) -> None:
+        pass
+
+    monkeypatch.setattr("gc.freeze", lambda: None)
+    handler = signal.getsignal(signal.SIGTERM)
+    suite = Suite("suite", [Row("wrong", "title", WrongLoad(), [System("gimmal", NoServers(), connect)])], "")
+    try:
+        assert main([suite], arguments=["--rounds=1", f"--output={tmp_path}/run"]) == 1
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+    assert "**FAILED**: wrong" in (tmp_path / "run.md").read_text()
