@@ -30,7 +30,7 @@ from gimmal.node.core import NodeCore
 from gimmal.types import Instant
 from gimmal.wire import peer_messages
 from gimmal.wire.peer_messages import PeerMessage
-from tests.memory_io import MemoryIo
+from tests.harness.cluster.memory_io import MemoryIo
 
 DELAY_S = 0.001
 CLUSTER_ID = re.compile(r"\b[0-9a-f]{32}\b")

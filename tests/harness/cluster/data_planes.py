@@ -4,6 +4,8 @@ planes = DataPlanes()                   n1, n2 and n3; n1 leads all partitions
 planes.send("n1", set_(b"k"))           send a request of a client; `replies` has the results by number
 planes.settle()                         deliver messages between nodes until none is in flight
 planes.adopt("n2")                      apply the newest table on n2
+
+execute(new_core(), get(b"k"))          a single node, which replies at once
 """
 
 import random
@@ -20,14 +22,24 @@ from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
 from gimmal.types import Command, Incarnation, Instant
 from gimmal.wire import commands
-from gimmal.wire.codec import decode, encode
-from gimmal.wire.messages import Refusal, Reply, Request
+from gimmal.wire.codec import decode, encode, pack_value
+from gimmal.wire.messages import (
+    FetchTable,
+    Message,
+    Refusal,
+    Reply,
+    Request,
+)
 from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
-from tests.harness.cluster.tables import static_nodes, static_table
+from tests.harness.cluster.tables import StaticNode, static_nodes, static_table
 
 CLUSTER = bytes(range(16))
 PARTITIONS = 4
-START_MS = 1_700_000_000_000
+TABLE = static_table(CLUSTER, [StaticNode("n1", "h:1", "h:2", "h:3")], PARTITIONS)
+TWO_NODES = static_table(CLUSTER, [StaticNode(name, "h:1", "h:2", "h:3") for name in ("n1", "n2")], PARTITIONS)
+START = Instant(5_000.0, 1_700_000_000_000)
+ONE = pack_value(1)
+NEW = b"\0" * 7 + b"\2"  # version 2: the first entry is the no-op of the epoch
 
 
 class DataPlanes:
@@ -35,7 +47,7 @@ class DataPlanes:
 
     def __init__(self, *names: str, memory: MemoryLimits | None = None) -> None:
         names = names or ("n1", "n2", "n3")
-        self.now = 5_000.0
+        self.now = START.seconds
         self.sent = 0
         self.replies: dict[int, Any] = {}
         self.in_flight: list[tuple[str, PeerMessage]] = []
@@ -58,7 +70,7 @@ class DataPlanes:
         return self.planes[name].serving.replica_manager.replicas[home((kv.GET, key))]
 
     def instant(self) -> Instant:
-        return Instant(self.now, START_MS + int((self.now - 5_000.0) * 1000))
+        return Instant(self.now, START.unix_ms + int((self.now - START.seconds) * 1000))
 
     # -- the table
 
@@ -117,9 +129,7 @@ class DataPlanes:
 
     def _collect(self, name: str) -> None:
         for _, reply in self.planes[name].drain():
-            assert isinstance(reply, Reply)
-            self.replies |= dict(zip(reply.numbers, reply.results, strict=True))
-            self.replies |= {number: Refusal(refusal) for number, refusal, _ in reply.refusals}
+            self.replies |= results_of(reply)
 
     # -- between nodes
 
@@ -157,3 +167,77 @@ class DataPlanes:
 def home(command: Command) -> int:
     keys: Sequence[bytes] = commands.keys_of(command)
     return partition_of(key_slot(keys[0]), PARTITIONS) if keys else 0
+
+
+def results_of(reply: Message) -> dict[int, Any]:
+    """Return the result or the Refusal of each operation, by its number."""
+    assert isinstance(reply, Reply)
+    results: dict[int, Any] = dict(zip(reply.numbers, reply.results, strict=True))
+    return results | {number: Refusal(refusal) for number, refusal, _ in reply.refusals}
+
+
+# -- a single data plane
+
+
+def later(seconds: float) -> Instant:
+    return Instant(START.seconds + seconds, START.unix_ms + int(seconds * 1000))
+
+
+def new_core(memory_limits: MemoryLimits | None = None, table: Table = TABLE, name: str = "n1") -> DataPlane:
+    core = DataPlane(name, memory_limits or MemoryLimits(), random.Random(1), START)
+    core.on_lease(inf)
+    row = table.node(name)
+    core.adopt(table, row.incarnation if row else 0, START)
+    return core
+
+
+def request(*wanted: Command, first: int = 1, **fields: Any) -> Request:
+    """Return a request of a client. `fields` replaces header fields."""
+    message = Request(CLUSTER, 0, 0, 1, 0, 5_000, tuple((first + i, home(c), 0, 0, 0, c) for i, c in enumerate(wanted)))
+    for name, value in fields.items():
+        setattr(message, name, value)
+    return message
+
+
+def execute(core: DataPlane, *wanted: Command, now: Instant = START, peer: bytes = b"peer", **fields: Any) -> list[Any]:
+    """Send commands in one request; return the result or the Refusal of each."""
+    core.receive(peer, request(*wanted, **fields), now)
+    replies: dict[int, Any] = {}
+    for to, reply in core.drain():  # large results have several replies
+        assert to == peer
+        replies |= results_of(reply)
+    assert sorted(replies) == list(range(1, len(wanted) + 1))
+    return [replies[number] for number in range(1, len(wanted) + 1)]
+
+
+def reply_to(core: DataPlane, message: Message, now: Instant = START, peer: bytes = b"peer") -> Message:
+    """Send one message and return the reply."""
+    core.receive(peer, message, now)
+    ((to, back),) = core.drain()
+    assert to == peer
+    assert (back.cluster, back.source, back.destination, back.table_version) == (CLUSTER, core.incarnation, 0, 1)
+    return back
+
+
+def facts(core: DataPlane, now: Instant = START) -> dict[str, Any]:
+    """Return the status at a time, after due work is done."""
+    core.receive(b"monitor", FetchTable(CLUSTER, 0, 0, 1), now)
+    core.drain()
+    return core.facts()
+
+
+def set_(key: bytes, value: bytes = ONE, ttl_ms: int = 0) -> Command:
+    return (kv.SET, key, value, ttl_ms, 0, None)
+
+
+def get(key: bytes) -> Command:
+    return (kv.GET, key)
+
+
+def incr(key: bytes) -> Command:
+    return (kv.INCR, key, 1, 0, 0)
+
+
+def operation_with(command: Command, partition: int | None = None, epoch: int = 0) -> dict[str, Any]:
+    where = home(command) if partition is None else partition
+    return {"operations": ((1, where, epoch, 0, 0, command),)}

@@ -23,8 +23,8 @@ from gimmal.types import Instant
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import FetchStatus, Message, Status
 from gimmal.wire.peer_messages import Gossip, PeerMessage
+from tests.harness.cluster.single_node import config_of
 from tests.integration.node.test_peer_transport import Receiver, free_address, until
-from tests.unit.node.control.test_control_plane import config_of
 
 Context = zmq.Context[zmq.Socket[bytes]]
 

@@ -22,7 +22,7 @@ from gimmal.types import Instant
 from gimmal.wire import limits
 from gimmal.wire.messages import Message, Status
 from gimmal.wire.peer_messages import BLANK, PeerMessage, View
-from tests.unit.node.control.test_control_plane import config_of
+from tests.harness.cluster.single_node import config_of
 
 TOO_LONG = "x" * (limits.MESSAGE_BYTES_MAX + 1)
 

@@ -19,9 +19,9 @@ from gimmal.wire import rights
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Refusal, Reply, Request
 from tests.examples import command_of, specs
+from tests.harness.cluster.data_planes import PARTITIONS, home
 from tests.integration.security.test_hostile import LONG_MS, LONG_S
 from tests.integration.waiting import wait_until
-from tests.unit.node.data.test_data_plane import PARTITIONS, home
 
 OTHERS = 10
 FAILURES = 3

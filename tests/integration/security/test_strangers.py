@@ -21,11 +21,11 @@ from gimmal.testing.local_cluster import ClusterKeys
 from gimmal.testing.processes import free_ports
 from gimmal.wire import codec
 from gimmal.wire.messages import Request
+from tests.harness.cluster.data_planes import PARTITIONS, home, set_
 from tests.integration.node.test_node_process import node
 from tests.integration.security.test_connections import GREETING
 from tests.integration.security.test_hostile import LONG_MS, LONG_S
 from tests.integration.waiting import wait_until
-from tests.unit.node.data.test_data_plane import PARTITIONS, home, set_
 from tests.unit.node.net.test_gate import Options
 
 DOMAINS = {"client": "clients", "peer": "nodes", "pubsub": "subscribers"}

@@ -17,8 +17,8 @@ from gimmal.errors import NoRoute
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.messages import AdminReply, AdminRequest
 from tests.harness.cluster.meta_states import Meta
+from tests.harness.cluster.single_node import Node, joined, lone
 from tests.unit.cli.test_status import CLUSTER
-from tests.unit.node.control.test_control_plane import Node, joined, lone
 
 RECOVER = (commands.RECOVER, 1)
 

@@ -13,7 +13,7 @@ from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.messages import Reply
-from tests.unit.node.data.test_data_plane import START, home, incr, later, new_core, reply_to, request
+from tests.harness.cluster.data_planes import START, home, incr, later, new_core, reply_to, request
 from tests.unit.node.pubsub.test_patterns import subscribed, turn
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition
 from tests.unit.wire.test_items import HOSTILE

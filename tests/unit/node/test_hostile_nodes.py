@@ -25,8 +25,8 @@ from gimmal.wire.codec import decode, encode, frames
 from gimmal.wire.messages import CLUSTER_ID, DIGEST, KINDS, NUMBERS, Message, Reply, Request
 from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
 from tests.harness.cluster.meta_states import CLUSTER, Meta, registration
+from tests.harness.cluster.single_node import OTHER_CLUSTER, Node
 from tests.slow import slow_after
-from tests.unit.node.control.test_control_plane import OTHER_CLUSTER, Node
 
 MESSAGES: Final = 120
 SENT_MAX: Final = 400

@@ -9,7 +9,7 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION, window_of
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal, Reply, Request
-from tests.unit.node.data.test_data_plane import CLUSTER, START, execute, home, new_core, request
+from tests.harness.cluster.data_planes import CLUSTER, START, execute, home, new_core, request
 
 
 def test_a_client_has_a_limit_and_a_reserve_when_all_use_too_much() -> None:

@@ -1,6 +1,6 @@
 """A node that shuts down requests its fencing."""
 
-from tests.unit.node.control.test_control_plane import lone
+from tests.harness.cluster.single_node import lone
 
 
 def test_fencing_is_requested_once_until_the_table_contains_it() -> None:

@@ -16,11 +16,11 @@ from gimmal.node.core import NodeCore
 from gimmal.types import Instant
 from gimmal.wire.messages import Message
 from gimmal.wire.peer_messages import PeerMessage
+from tests.harness.cluster.memory_io import MemoryIo
 from tests.harness.cluster.meta_states import CLUSTER, genesis_without_moves, registration
-from tests.memory_io import MemoryIo
+from tests.harness.cluster.single_node import config_of
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.leases.plan import NAMES
-from tests.unit.node.control.test_control_plane import config_of
 
 _START_MS: Final = 1_700_000_000_000
 _MEMBERS: Final = tuple(registration(name) for name in NAMES)

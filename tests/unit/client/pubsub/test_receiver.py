@@ -20,7 +20,7 @@ from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
 from gimmal.node.pubsub import broadcaster
 from gimmal.wire import topics
-from tests.harness.cluster.publishing_node import TIMEOUT_S, UNUSED_ADDRESS, PublishingNode, StaticNetworkClient
+from tests.unit.client.pubsub.publishing_node import TIMEOUT_S, UNUSED_ADDRESS, PublishingNode, StaticNetworkClient
 
 NEWS = b"news"
 TOPIC = topics.topic_of(topics.CHANNEL, NEWS)

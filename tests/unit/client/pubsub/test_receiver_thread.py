@@ -13,7 +13,7 @@ from gimmal.client.sync.subscription import Callbacks, Subscription
 from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
 from gimmal.wire import topics
-from tests.harness.cluster.publishing_node import UNUSED_ADDRESS, PublishingNode, StaticNetworkClient
+from tests.unit.client.pubsub.publishing_node import UNUSED_ADDRESS, PublishingNode, StaticNetworkClient
 
 LONG_S = 60.0
 NEWS = b"news"

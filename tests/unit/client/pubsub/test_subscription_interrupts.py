@@ -20,7 +20,7 @@ from gimmal.client.sync.subscription import Subscription
 from gimmal.client.values import Values
 from gimmal.errors import NoRoute
 from gimmal.wire import topics
-from tests.harness.cluster.publishing_node import UNUSED_ADDRESS, StaticNetworkClient
+from tests.unit.client.pubsub.publishing_node import UNUSED_ADDRESS, StaticNetworkClient
 
 LONG_S = 10.0
 SHORT_S = 0.001

@@ -13,7 +13,7 @@ from gimmal.types import Incarnation
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.peer_messages import PeerMessage
 from tests.harness.cluster.meta_states import CLUSTER, genesis_without_moves, registration
-from tests.unit.node.control.test_control_plane import Node
+from tests.harness.cluster.single_node import Node
 
 FOUNDERS = [registration(name) for name in "abcd"]
 VOTERS = tuple(node.voter for node in FOUNDERS[:3])

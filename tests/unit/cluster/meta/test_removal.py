@@ -12,10 +12,10 @@ from gimmal.node.event_log import table_changes
 from gimmal.types import Incarnation
 from gimmal.wire import peer_messages as messages
 from tests.harness.cluster.meta_states import Meta
+from tests.harness.cluster.single_node import Node, joined
 from tests.harness.membership.membership_cluster import Cluster, profile_of
 from tests.transcripts.nodes_stage import Stage
 from tests.unit.cluster.meta.test_autopilot import Suspicions
-from tests.unit.node.control.test_control_plane import Node, joined
 
 PARAMETERS = AutopilotParameters()
 ME = Incarnation("a", 1)

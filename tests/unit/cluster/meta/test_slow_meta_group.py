@@ -8,8 +8,8 @@ from gimmal.cluster.meta import commands, group
 from gimmal.cluster.raft import COMMAND
 from gimmal.wire import peer_messages as messages
 from tests.harness.cluster.meta_states import registration
+from tests.harness.cluster.single_node import joined
 from tests.unit.cluster.meta.test_lease_grants import Leader
-from tests.unit.node.control.test_control_plane import joined
 
 ISR_CHANGE = (commands.ALTER_ISR, "d", 1, 1, ((0, 1, 1, (("a", 1),)),))
 

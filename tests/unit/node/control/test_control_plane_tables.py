@@ -7,7 +7,7 @@ from gimmal.cluster.meta.group import genesis
 from gimmal.cluster.raft import COMMAND, Configuration, Entry, Identity, Stored, rewritten
 from gimmal.wire import peer_messages as messages
 from tests.harness.cluster.meta_states import Meta, registration
-from tests.unit.node.control.test_control_plane import OTHER_CLUSTER, Node, joined
+from tests.harness.cluster.single_node import OTHER_CLUSTER, Node, joined
 
 
 def test_a_newer_table_is_fetched_from_the_present_address_of_its_sender() -> None:

@@ -11,8 +11,8 @@ from gimmal.cluster.table import REBALANCE_NONE
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.wire import peer_messages as messages
 from tests.harness.cluster.meta_states import Meta
+from tests.harness.cluster.single_node import Node, joined
 from tests.unit.cluster.meta.test_lease_grants import Leader
-from tests.unit.node.control.test_control_plane import Node, joined
 
 
 def requests(node: Node) -> list[messages.MetaRequest]:

@@ -2,7 +2,7 @@
 
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.peer_messages import BLANK
-from tests.unit.node.control.test_control_plane import OTHER_CLUSTER, Node, joined, kinds, lone
+from tests.harness.cluster.single_node import OTHER_CLUSTER, Node, joined, kinds, lone
 
 
 def test_an_unregistered_node_follows_an_invitation() -> None:

@@ -4,7 +4,7 @@ from gimmal.cluster.meta import commands
 from gimmal.cluster.raft import COMMAND, CONFIGURATION
 from gimmal.wire import peer_messages as messages
 from tests.harness.cluster.meta_states import CLUSTER, registration
-from tests.unit.node.control.test_control_plane import Node, joined
+from tests.harness.cluster.single_node import Node, joined
 
 
 def test_the_address_of_a_leader_is_the_one_that_it_announces() -> None:

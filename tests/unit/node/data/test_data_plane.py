@@ -1,14 +1,11 @@
 """The data plane of a single node: requests and replies."""
 
-import random
 from math import inf
-from typing import Any
 
 import pytest
 
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
-from gimmal.hashing import key_slot, partition_of
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.store import keys as kv
@@ -23,90 +20,34 @@ from gimmal.wire.messages import (
     Message,
     Refusal,
     Reply,
-    Request,
     Status,
     TableRows,
 )
-from tests.harness.cluster.tables import StaticNode, static_table
-
-CLUSTER = bytes(range(16))
-PARTITIONS = 4
-TABLE = static_table(CLUSTER, [StaticNode("n1", "h:1", "h:2", "h:3")], PARTITIONS)
-TWO_NODES = static_table(CLUSTER, [StaticNode(name, "h:1", "h:2", "h:3") for name in ("n1", "n2")], PARTITIONS)
-START = Instant(5_000.0, 1_700_000_000_000)
-ONE = pack_value(1)
-NEW = b"\0" * 7 + b"\2"  # version 2: the first entry is the no-op of the epoch
-
-
-def later(seconds: float) -> Instant:
-    return Instant(START.seconds + seconds, START.unix_ms + int(seconds * 1000))
-
-
-def new_core(memory_limits: MemoryLimits | None = None, table: Table = TABLE, name: str = "n1") -> DataPlane:
-    core = DataPlane(name, memory_limits or MemoryLimits(), random.Random(1), START)
-    core.on_lease(inf)
-    row = table.node(name)
-    core.adopt(table, row.incarnation if row else 0, START)
-    return core
+from tests.harness.cluster.data_planes import (
+    CLUSTER,
+    NEW,
+    ONE,
+    PARTITIONS,
+    START,
+    TABLE,
+    TWO_NODES,
+    execute,
+    facts,
+    get,
+    home,
+    incr,
+    later,
+    new_core,
+    operation_with,
+    reply_to,
+    request,
+    set_,
+)
 
 
 @pytest.fixture
 def core() -> DataPlane:
     return new_core()
-
-
-def home(command: Command) -> int:
-    keys = commands.keys_of(command)
-    return partition_of(key_slot(keys[0]), PARTITIONS) if keys else 0
-
-
-def request(*wanted: Command, first: int = 1, **fields: Any) -> Request:
-    """Return a request of a client. `fields` replaces header fields."""
-    message = Request(CLUSTER, 0, 0, 1, 0, 5_000, tuple((first + i, home(c), 0, 0, 0, c) for i, c in enumerate(wanted)))
-    for name, value in fields.items():
-        setattr(message, name, value)
-    return message
-
-
-def execute(core: DataPlane, *wanted: Command, now: Instant = START, peer: bytes = b"peer", **fields: Any) -> list[Any]:
-    """Send commands in one request; return the result or the Refusal of each."""
-    core.receive(peer, request(*wanted, **fields), now)
-    replies: dict[int, Any] = {}
-    for to, reply in core.drain():  # large results have several replies
-        assert to == peer
-        assert isinstance(reply, Reply)
-        replies |= dict(zip(reply.numbers, reply.results, strict=True))
-        replies |= {number: Refusal(refusal) for number, refusal, _ in reply.refusals}
-    assert sorted(replies) == list(range(1, len(wanted) + 1))
-    return [replies[number] for number in range(1, len(wanted) + 1)]
-
-
-def reply_to(core: DataPlane, message: Message, now: Instant = START, peer: bytes = b"peer") -> Message:
-    """Send one message and return the reply."""
-    core.receive(peer, message, now)
-    ((to, back),) = core.drain()
-    assert to == peer
-    assert (back.cluster, back.source, back.destination, back.table_version) == (CLUSTER, core.incarnation, 0, 1)
-    return back
-
-
-def facts(core: DataPlane, now: Instant = START) -> dict[str, Any]:
-    """Return the status at a time, after due work is done."""
-    core.receive(b"monitor", FetchTable(CLUSTER, 0, 0, 1), now)
-    core.drain()
-    return core.facts()
-
-
-def set_(key: bytes, value: bytes = ONE, ttl_ms: int = 0) -> Command:
-    return (kv.SET, key, value, ttl_ms, 0, None)
-
-
-def get(key: bytes) -> Command:
-    return (kv.GET, key)
-
-
-def incr(key: bytes) -> Command:
-    return (kv.INCR, key, 1, 0, 0)
 
 
 # -- requests ----------------------------------------------------------------------------
@@ -156,11 +97,6 @@ def test_a_request_to_another_incarnation_is_moved(core: DataPlane) -> None:
     assert execute(core, get(b"k")) == [None]
     assert execute(core, incr(b"k"), destination=core.incarnation) == [1]
     assert facts(core)["moved"] == 2
-
-
-def operation_with(command: Command, partition: int | None = None, epoch: int = 0) -> dict[str, Any]:
-    where = home(command) if partition is None else partition
-    return {"operations": ((1, where, epoch, 0, 0, command),)}
 
 
 def test_a_request_with_another_epoch_is_moved(core: DataPlane) -> None:

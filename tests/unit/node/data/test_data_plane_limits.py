@@ -25,7 +25,7 @@ from gimmal.wire.messages import (
     Reply,
     TableRows,
 )
-from tests.unit.node.data.test_data_plane import (
+from tests.harness.cluster.data_planes import (
     CLUSTER,
     START,
     execute,

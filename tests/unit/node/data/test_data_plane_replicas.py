@@ -8,8 +8,7 @@ from gimmal.store import keys as kv
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.wire import commands, limits
 from gimmal.wire.messages import Refusal, Request
-from tests.harness.cluster.data_planes import CLUSTER, PARTITIONS, DataPlanes, home
-from tests.unit.node.data.test_data_plane import ONE, get, incr, set_
+from tests.harness.cluster.data_planes import CLUSTER, ONE, PARTITIONS, DataPlanes, get, home, incr, set_
 
 TWO = b"\0" * 7 + b"\2"  # the version that follows the no-op
 

@@ -12,7 +12,7 @@ from gimmal.node.data.plane import DataPlane
 from gimmal.store import keys as kv
 from gimmal.types import Incarnation
 from gimmal.wire.messages import FetchTable, Refusal, TableRows
-from tests.unit.node.data.test_data_plane import (
+from tests.harness.cluster.data_planes import (
     NEW,
     ONE,
     PARTITIONS,

@@ -10,10 +10,9 @@ from gimmal.wire import messages as client_messages
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.codec import pack_value
 from gimmal.wire.limits import PARTITIONS_MAX
-from tests.harness.cluster.data_planes import DataPlanes
+from tests.harness.cluster.data_planes import DataPlanes, set_
+from tests.harness.cluster.single_node import Node
 from tests.unit.cluster.meta.test_lease_grants import Leader
-from tests.unit.node.control.test_control_plane import Node
-from tests.unit.node.data.test_data_plane import set_
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import pytest
 from gimmal.node.data import scans as responders
 from gimmal.node.data.scans import TableResponder
 from gimmal.wire.messages import FetchTable, TableRows
-from tests.unit.node.data.test_data_plane import CLUSTER, START, TABLE, later, new_core
+from tests.harness.cluster.data_planes import CLUSTER, START, TABLE, later, new_core
 
 ROWS = len(TABLE.nodes) + len(TABLE.partitions)
 

@@ -8,7 +8,7 @@ from gimmal.node.data.plane import DataPlane
 from gimmal.store import keys as kv
 from gimmal.types import Command, Instant
 from gimmal.wire import limits
-from tests.unit.node.data.test_data_plane import PARTITIONS, START, execute, get, home, new_core, operation_with, set_
+from tests.harness.cluster.data_planes import PARTITIONS, START, execute, get, home, new_core, operation_with, set_
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from gimmal.store.channels import PUBLISH
 from gimmal.types import Instant
 from gimmal.wire import limits, topics
 from gimmal.wire.messages import Publication, Reply
-from tests.unit.node.data.test_data_plane import START, home, later, new_core, request
+from tests.harness.cluster.data_planes import START, home, later, new_core, request
 
 TABLE: list[tuple[bytes, list[bytes], list[bytes]]] = [
     (b"news.*", [b"news.", b"news.art", b"news.a.b"], [b"news", b"News.art"]),

@@ -7,10 +7,9 @@ from typing import Any
 
 import zmq
 
-from gimmal.hashing import SLOTS, key_slot
 from gimmal.node.net.sockets import SubscriberSocket
-from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.wire.codec import encode
+from tests.harness.cluster.channel_wire import Node, table_of
 from tests.harness.cluster.tables import DEFAULT_NETWORK, StaticNode, static_table
 
 TIMEOUT_S = 30.0
@@ -40,8 +39,8 @@ class PublishingNode:
         endpoint = self._socket._socket.getsockopt(zmq.LAST_ENDPOINT)
         assert isinstance(endpoint, bytes)
         self.address = endpoint.decode().rstrip("\0").removeprefix("tcp://")
-        self.broadcaster = Broadcaster()
-        self.broadcaster.slots_per_partition = SLOTS // 4
+        self._node = Node(table_of("n0"), incarnation=1)
+        self.broadcaster, self.publish = self._node.broadcaster, self._node.publish
         for partition in range(4):
             self.broadcaster.lead(partition, epoch=1)
 
@@ -49,14 +48,10 @@ class PublishingNode:
         self._socket.close()
         self._context.term()
 
-    def publish(self, channel: bytes, *payloads: bytes) -> int:
-        return self.broadcaster.publish(key_slot(channel) // self.broadcaster.slots_per_partition, channel, payloads)
-
     def turn(self) -> None:
         for event, _ in self._socket.receive()[0]:
             self.broadcaster.on_event(event)
-        self.broadcaster.tick(time.monotonic(), is_leased=True)
-        for topic, message in self.broadcaster.drain(lambda: (b"c" * 16, 1, 0, 1)):
+        for topic, message in self._node.turn(time.monotonic()):
             self._socket.send(topic, encode(message))
 
     def wait_until(self, condition: Callable[[], bool], what: str) -> None:
