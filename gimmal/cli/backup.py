@@ -29,13 +29,13 @@ def backup(
     FILE gets its name when it is complete, and replaces an earlier one then. Each partition is consistent; partitions
     are read one after the other, while clients may write. --check reads the whole file and contacts no cluster.
     """
-    from gimmal.client.admin import backup as files  # noqa: PLC0415
+    from gimmal.client.admin.backup import back_up, check_backup  # noqa: PLC0415
     from gimmal.client.sync.client import connect  # noqa: PLC0415
 
     if not check:
         with connect(seeds, timeout=timeout) as client:
-            files.back_up(client, file, timeout)
-    contents = files.check(file)
+            back_up(client, file, timeout)
+    contents = check_backup(file)
     if as_json:
         print_json(contents._asdict())
         return
@@ -62,11 +62,11 @@ def restore(
     Stop producers and consumers first. After an interrupted restore, begin again with --replace. Exit status 1: the
     cluster is not empty, or FILE is incomplete or damaged; then nothing was changed.
     """
-    from gimmal.client.admin import backup as files  # noqa: PLC0415
+    from gimmal.client.admin.backup import restore_backup  # noqa: PLC0415
     from gimmal.client.sync.client import connect  # noqa: PLC0415
 
     with connect(seeds, timeout=timeout) as client:
-        loaded = files.restore(client, file, timeout, replace=replace)
+        loaded = restore_backup(client, file, timeout, replace=replace)
     if as_json:
         print_json(loaded._asdict())
     else:

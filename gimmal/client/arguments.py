@@ -2,6 +2,9 @@
 
 An invalid value raises `InvalidArgument`, a value of the wrong type `TypeError`, before anything is sent. The rules for
 numbers are in `gimmal.client.numbers`.
+
+Handlers and callbacks are checked too. Calling a coroutine or generator function only creates an object, so the client
+would acknowledge a message that was never handled.
 """
 
 import inspect
@@ -41,8 +44,8 @@ def parse_queue_name(name: Key) -> QueueName:
     return QueueName(data, bool(start) and data.find(b"}", start) > start)
 
 
-def name_bytes(what: str, name: Key, *, least: int = 1, most: int = limits.QUEUE_NAME_BYTES_MAX) -> bytes:
-    """Return the bytes of a name, which has `least` to `most` of them; `what` is its name in errors."""
+def name_bytes(what: str, name: Key, *, min_bytes: int = 1, max_bytes: int = limits.QUEUE_NAME_BYTES_MAX) -> bytes:
+    """Return the bytes of a name, which has `min_bytes` to `max_bytes` of them; `what` is its name in errors."""
     if isinstance(name, str):
         try:
             data = str.encode(name)
@@ -52,14 +55,14 @@ def name_bytes(what: str, name: Key, *, least: int = 1, most: int = limits.QUEUE
         data = bytes(name)
     else:
         raise TypeError(f"{what} is str or bytes, not {type(name).__name__}")
-    if not least <= len(data) <= most:
-        raise InvalidArgument(f"{what} has {least} to {most} bytes, this one {len(data)}")
+    if not min_bytes <= len(data) <= max_bytes:
+        raise InvalidArgument(f"{what} has {min_bytes} to {max_bytes} bytes, this one {len(data)}")
     return data
 
 
 def key_bytes(what: str, key: Key | None) -> bytes:
     """Return the bytes of a group key or dedup id; b"" stands for None."""
-    return b"" if key is None else name_bytes(what, key, most=limits.KEY_BYTES_MAX)
+    return b"" if key is None else name_bytes(what, key, max_bytes=limits.KEY_BYTES_MAX)
 
 
 @lru_cache(maxsize=1_024)  # it runs for each message, with few different names
@@ -86,9 +89,9 @@ def wait_seconds(timeout: float) -> float:
     return seconds("timeout", timeout, may_be_infinite=True)
 
 
-def count_of(what: str, count: int, most: int = limits.INTEGER_MAX, *, least: int = 1) -> int:
+def count_of(what: str, count: int, max_value: int = limits.INTEGER_MAX, *, min_value: int = 1) -> int:
     """Return a count, checked to be in its range."""
-    return integer(what, count, least, most)
+    return integer(what, count, min_value, max_value)
 
 
 def reason_bytes(reason: str) -> bytes:
@@ -127,24 +130,18 @@ def settings_of(
             f"queue {name_text(queue_name.name)!r} needs shards=1: the tag in its name places it in one slot"
         )
     return (
-        None if max_retries is None else count_of("max_retries", max_retries, limits.RETRIES_MAX, least=0),
+        None if max_retries is None else count_of("max_retries", max_retries, limits.RETRIES_MAX, min_value=0),
         None if lease is None else lease_to_ms(lease),
         None if backoff is None else milliseconds("backoff", backoff, limits.BACKOFF_MS_MAX),
         None if backoff_max is None else milliseconds("backoff_max", backoff_max, limits.BACKOFF_MS_MAX),
         None if shards is None else count_of("shards", shards, limits.SHARDS_MAX),
-        None if max_length is None else count_of("max_length", max_length, least=0),
+        None if max_length is None else count_of("max_length", max_length, min_value=0),
         None if idle_ttl is None else milliseconds("idle_ttl", idle_ttl, limits.TTL_MS_MAX),
         None
         if max_lost_consumers is None
-        else count_of("max_lost_consumers", max_lost_consumers, limits.RETRIES_MAX, least=0),
+        else count_of("max_lost_consumers", max_lost_consumers, limits.RETRIES_MAX, min_value=0),
         None,  # the version of the settings, which the shard counts
     )
-
-
-# Checks of users' handlers and callbacks.
-#
-# Calling a coroutine or generator function only creates an object. Without these checks, the client would acknowledge a
-# message that was never handled.
 
 
 def check_function(name: str, function: object, *, awaits: bool) -> None:
@@ -169,11 +166,8 @@ def check_outcome(outcome: object) -> None:
         )
 
 
-# The base class of objects that cannot leave their process, because they use its connections and threads.
-
-
 class ProcessBound:
-    """An object that cannot be pickled or copied. The error says what to do instead."""
+    """An object that uses connections and threads of its process, and so cannot be pickled or copied."""
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> NoReturn:
         name = type(self).__name__

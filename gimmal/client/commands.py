@@ -123,13 +123,15 @@ class Commands:
         self,
         key: object,
         value: Any,
-        ttl: object,
-        flags: tuple[object, object, object],
-        if_version: object,
+        ttl: object = None,
+        *,
+        nx: object = False,
+        xx: object = False,
+        keep_ttl: object = False,
+        if_version: object = None,
     ) -> Call[bool]:
-        """Return the call that sets a key. `flags` are (nx, xx, keep_ttl)."""
-        nx, xx, keep_ttl = flags
-        bits = self._flags(flags, ttl) if nx or xx or keep_ttl else 0
+        """Return the call that sets a key."""
+        bits = self._flags(ttl, nx=nx, xx=xx, keep_ttl=keep_ttl) if nx or xx or keep_ttl else 0
         ttl_ms, version = _new_ttl_to_ms(ttl), _condition(if_version)
         return self._one((kv.SET, encode_key(key), self._values.encode(value), ttl_ms, bits, version))
 
@@ -275,8 +277,7 @@ class Commands:
             return None
         return self._value(key, None, results), int.from_bytes(record[:_VERSION_BYTES], "big")
 
-    def _flags(self, flags: tuple[object, object, object], ttl: object) -> int:
-        nx, xx, keep_ttl = flags
+    def _flags(self, ttl: object, *, nx: object, xx: object, keep_ttl: object) -> int:
         if nx and xx:
             raise InvalidArgument("nx (only if absent) and xx (only if present) exclude each other")
         if keep_ttl and ttl is not None:

@@ -1,8 +1,8 @@
-"""Unsettled deliveries of one client, and the partitions where it waits for messages.
+"""Messages, dead letters and receipts, and the `Deliveries` that one client has not settled.
 
-The client sends keepalives to all replicas of these partitions (`gimmal.client.net.keepalive`), so that a new leader
-knows it from the start. Nodes identify a client by 16 random bytes. They are a secret: they give the right to settle
-its deliveries.
+The client sends keepalives (`gimmal.client.net.keepalive`) to all replicas of the partitions where it has deliveries or
+waits for messages, so that a new leader knows it from the start. Nodes identify a client by 16 random bytes. They are a
+secret: they give the right to settle its deliveries.
 
 A delivery that is never settled is dropped 60 s after its lease has expired.
 """
@@ -19,8 +19,6 @@ from typing import Any, Final, NamedTuple
 
 from gimmal.client.arguments import name_text
 from gimmal.hashing import SLOTS, key_slot
-
-# Result types of queues: messages, dead letters, and the receipts of deliveries.
 
 
 class MessageStatus(StrEnum):
@@ -170,8 +168,10 @@ class Deliveries:
         self.partition_count = partitions
         self._slots_per_partition = SLOTS // partitions
         self._lock = threading.Lock()
-        self._waiting: Counter[int] = Counter()
-        self._held: dict[tuple[Any, ...], tuple[Receipt, _Batch]] = {}  # by `Receipt.place`
+        self._waiting: Counter[int] = Counter()  # the consumes under way, by partition
+        # By `Receipt.place`, so a redelivery replaces the earlier delivery. That is why `_holds` and `remove` compare
+        # the whole receipt: a late reply for the earlier one must not affect the new one.
+        self._held: dict[tuple[Any, ...], tuple[Receipt, _Batch]] = {}
         self._groups: set[bytes] = set()  # all that have ever had a delivery
         self._sweep_at = clock() + _SWEEP_EVERY_S
 
@@ -226,7 +226,9 @@ class Deliveries:
                 self._groups.add(receipt.group)
             if self._sweep_at <= now:
                 self._sweep_at = now + _SWEEP_EVERY_S
-                self._held = {name: held for name, held in self._held.items() if held[1].forget_at > now}
+                self._held = {
+                    place: (receipt, batch) for place, (receipt, batch) in self._held.items() if batch.forget_at > now
+                }
         self._wake()
 
     def extend_lease(self, receipt: Receipt, partition: int, lease_s: float) -> None:
@@ -242,8 +244,8 @@ class Deliveries:
             return self._holds(receipt)
 
     def _holds(self, receipt: Receipt) -> bool:
-        held = self._held.get(receipt.place)
-        return held is not None and held[0] == receipt
+        held, _ = self._held.get(receipt.place, (None, None))
+        return held == receipt
 
     def remove(self, receipts: Iterable[Receipt]) -> None:
         """Remove settled deliveries."""

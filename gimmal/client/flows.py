@@ -20,12 +20,12 @@ from gimmal.errors import GimmalError
 
 T = TypeVar("T")
 
-ASIDE_TIMEOUT_S: Final = 30.0
-_LEAST_TIMEOUT_S: Final = 0.001
+BACKGROUND_TIMEOUT_S: Final = 30.0
+_MIN_TIMEOUT_S: Final = 0.001
 
 
 class BackgroundStep(NamedTuple):
-    """A call whose reply the flow does not need; it is retried for `ASIDE_TIMEOUT_S`.
+    """A call whose reply the flow does not need; it is retried for `BACKGROUND_TIMEOUT_S`.
 
     `ended` is an earlier call of the flow: the client stops waiting for its replies.
     """
@@ -49,8 +49,8 @@ class StepTimeout:
         """Return the timeout of the next call, in seconds."""
         self.last_call = call
         if self._give_up_at is None:
-            return min(call.patience_s, self._timeout + call.waits_s)
-        return min(call.patience_s, max(_LEAST_TIMEOUT_S, self._give_up_at - time.monotonic()))
+            return min(call.max_timeout_s, self._timeout + call.waits_s)
+        return min(call.max_timeout_s, max(_MIN_TIMEOUT_S, self._give_up_at - time.monotonic()))
 
 
 class FlowCancelled(GimmalError):
@@ -70,7 +70,7 @@ class CancelToken:
 
         The client checks `is_stopped` again when it starts the call, under the lock that `interrupt` takes.
         """
-        call.stopper = self
+        call.cancel_token = self
         self._watched = call, interrupt
 
     def stop(self) -> None:
@@ -85,7 +85,7 @@ class FlowRunner(Protocol):
     """Runs a flow and returns its result.
 
     `timeout` is in seconds; None stands for the client's. It applies to the whole flow, or to each call with
-    `is_waiting`, for a flow that waits for messages. `stopper` cancels the flow from another thread.
+    `is_waiting`, for a flow that waits for messages. `cancel_token` cancels the flow from another thread.
     """
 
     def __call__(
@@ -94,7 +94,7 @@ class FlowRunner(Protocol):
         timeout: float | None,
         *,
         is_waiting: bool = False,
-        stopper: CancelToken | None = None,
+        cancel_token: CancelToken | None = None,
     ) -> T:
         """Run the flow."""
 

@@ -20,8 +20,8 @@ class NotANumber(InvalidArgument, TypeError):
     """An argument is not a number, or not an integer where one is needed."""
 
 
-def integer(what: str, number: Any, least: int = limits.INTEGER_MIN, most: int = limits.INTEGER_MAX) -> int:
-    """Return an integer from `least` to `most`; `what` is its name in errors."""
+def integer(what: str, number: Any, min_value: int = limits.INTEGER_MIN, max_value: int = limits.INTEGER_MAX) -> int:
+    """Return an integer from `min_value` to `max_value`; `what` is its name in errors."""
     if type(number) is not int:
         if isinstance(number, bool):
             raise NotANumber(f"{what} is an int, not bool")
@@ -29,37 +29,37 @@ def integer(what: str, number: Any, least: int = limits.INTEGER_MIN, most: int =
             number = int(operator.index(number))
         except TypeError:
             raise NotANumber(f"{what} is an int, not {type(number).__name__}") from None
-    if not least <= number <= most:
-        is_any = (least, most) == (limits.INTEGER_MIN, limits.INTEGER_MAX)
-        allowed = "within signed 64 bits" if is_any else f"from {least} to {most}"
+    if not min_value <= number <= max_value:
+        is_any = (min_value, max_value) == (limits.INTEGER_MIN, limits.INTEGER_MAX)
+        allowed = "within signed 64 bits" if is_any else f"from {min_value} to {max_value}"
         raise InvalidArgument(f"{what} is {allowed}, not {_shown(number)}")
     return int(number)
 
 
 def seconds(
-    what: str, number: Any, most: float = _LONGEST_S, *, above_zero: bool = False, may_be_infinite: bool = False
+    what: str, number: Any, max_s: float = _LONGEST_S, *, above_zero: bool = False, may_be_infinite: bool = False
 ) -> float:
-    """Return a number of seconds from 0 to `most`. With `above_zero`, 0 is not valid."""
+    """Return a number of seconds from 0 to `max_s`. With `above_zero`, 0 is not valid."""
     value = _real(what, number)
     if may_be_infinite and value == math.inf:
         return value
-    if not 0 <= value <= most or (above_zero and not value):  # also refuses NaN
-        least, or_infinite = "above" if above_zero else "from", ", or infinity" if may_be_infinite else ""
+    if not 0 <= value <= max_s or (above_zero and not value):  # also refuses NaN
+        relation, or_infinite = "above" if above_zero else "from", ", or infinity" if may_be_infinite else ""
         raise InvalidArgument(
-            f"{what} is a number of seconds {least} 0 and at most {most:g}{or_infinite}, not {_shown(number)}"
+            f"{what} is a number of seconds {relation} 0 and at most {max_s:g}{or_infinite}, not {_shown(number)}"
         )
     return abs(value)  # -0.0 is 0.0
 
 
-def patience(timeout: Any) -> float | None:
+def wait_limit_s(timeout: Any) -> float | None:
     """Return the seconds to wait for something that this process does; None for no limit."""
     wait_s = math.inf if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
     return None if wait_s == math.inf else wait_s
 
 
-def milliseconds(what: str, number: Any, most_ms: int = limits.TTL_MS_MAX, *, above_zero: bool = False) -> int:
+def milliseconds(what: str, number: Any, max_ms: int = limits.TTL_MS_MAX, *, above_zero: bool = False) -> int:
     """Return a number of seconds in whole milliseconds, rounded up."""
-    return math.ceil(seconds(what, number, most_ms / 1000, above_zero=above_zero) * 1000)
+    return math.ceil(seconds(what, number, max_ms / 1000, above_zero=above_zero) * 1000)
 
 
 def _real(what: str, number: Any) -> float:

@@ -1,4 +1,8 @@
-"""Combines the arguments of `connect` with the options in a URL. An argument takes precedence."""
+"""Combines the arguments of `connect` with the options in a URL. An argument takes precedence.
+
+Seeds are `host:port,host:port`, or a URL `gimmal://...` with options. The key of the client may also come from the
+environment (`find_key`).
+"""
 
 import os
 import re
@@ -12,9 +16,6 @@ from gimmal.client.net.transport import check_timeout
 from gimmal.errors import InvalidArgument
 from gimmal.security.key_files import parse_client_key, read_text
 from gimmal.security.key_pairs import SECRET_PREFIX, ClientKey, hide_secrets
-
-# Reads the addresses of seeds: `host:port,host:port`, optionally as a URL `gimmal://...` with options.
-
 
 SCHEME: Final = "gimmal://"
 _OPTIONS: Final = ("timeout", "network", "key")
@@ -88,9 +89,6 @@ def _advice(address: str) -> str:
         if all(map(_is_address, guess.split(","))):
             return f": use {guess}"
     return ""
-
-
-# Finds the key of a client: an argument, the URL of the cluster, or the environment.
 
 
 KeySource: TypeAlias = str | os.PathLike[str] | ClientKey | None

@@ -490,7 +490,7 @@ class LocalCluster:
             InvalidArgument: the queue cannot have this shard. With a hash tag in its name, it has only shard 0.
         """
         place = parse_queue_name(name)
-        count_of("shard", shard, 0 if place.is_tagged else SHARDS_MAX - 1, least=0)
+        count_of("shard", shard, 0 if place.is_tagged else SHARDS_MAX - 1, min_value=0)
         return self._leader_of(place.key(shard), f"shard {shard} of queue {name!r}")
 
     def _leader_of(self, key: bytes, what: str) -> str:

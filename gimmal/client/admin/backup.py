@@ -1,4 +1,22 @@
-"""Makes and restores backup files with a client for threads."""
+"""Makes and restores backup files with a client for threads.
+
+A backup reads the states of all partitions from their leaders, one partition of each leader at a time.
+
+A restore needs an empty cluster, with any number of partitions. Each key and queue shard goes to the partition that it
+belongs to now. The commands are writes like others, so all in-sync replicas have them when the flow ends. Keys that
+clients write meanwhile are kept.
+
+The file has this format, with big-endian numbers:
+
+    header      "GIMMALBK", format u16, cluster id (16 bytes), mark (4 bytes), CRC-32
+    frames      as in the log of a node (`gimmal.wire.segments`), numbered from 1
+                    a packed chunk of the state of a partition (`gimmal.store.engine`)
+                    at the end, the contents: (started_ms, ended_ms, partitions)
+
+The contents have (number, offsets of its frames) for each partition: the highest number that it has used, as a
+version for example. Frames that the contents do not name belong to a state that was read again. A file without
+contents is incomplete.
+"""
 
 import mmap
 import os
@@ -33,18 +51,6 @@ from gimmal.types import Command
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.segments import MARK_BYTES, encode_frame, frame_at
-
-# The format of a backup file. Numbers are big-endian.
-#
-#     header      "GIMMALBK", format u16, cluster id (16 bytes), mark (4 bytes), CRC-32
-#     frames      as in the log of a node (`gimmal.wire.segments`), numbered from 1
-#                     a packed chunk of the state of a partition (`gimmal.store.engine`)
-#                     at the end, the contents: (started_ms, ended_ms, partitions)
-#
-# The contents have (number, offsets of its frames) for each partition: the highest number that it has used, as a
-# version for example. Frames that the contents do not name belong to a state that was read again. A file without
-# contents is incomplete.
-
 
 _MAGIC: Final = b"GIMMALBK"
 _FORMAT: Final = 1
@@ -156,12 +162,6 @@ class Backup:
                 yield assembly.finish(Footprint())
             except (RemoteProtocolError, ValueError, TypeError) as reason:
                 raise BackupError(f"the state of partition {partition} is malformed: {reason}") from reason
-
-
-# Loads the keys and queues of a backup into an empty cluster, with any number of partitions.
-#
-# Each key and queue shard goes to the partition that it belongs to now. The commands are writes like others, so all
-# in-sync replicas have them when the flow ends. Keys that clients write meanwhile are kept.
 
 
 _NUMBERS_SKIPPED: Final = 2**36
@@ -277,9 +277,6 @@ def _load_queues(shards: dict[bytes, Shard], partition_of: Callable[[bytes], int
     return _message_count(shards)
 
 
-# Reads the states of all partitions from their leaders, one partition of each leader at a time.
-
-
 def read_states(core: ClientCore, reader: int, writer: BackupWriter) -> Flow[None]:
     """Add all states to a backup. `reader` is a random number, see `gimmal.node.data.scans`.
 
@@ -345,21 +342,21 @@ def _paced(flow: Flow[None]) -> Flow[None]:
             time.sleep(min(_PAUSE_MAX_S, _PAUSE * (time.monotonic() - started_at)))
 
 
-def restore(client: Client, path: Path, timeout: float, *, replace: bool = False) -> Loaded:
+def restore_backup(client: Client, path: Path, timeout: float, *, replace: bool = False) -> Loaded:
     """Load a backup into an empty cluster. With `replace`, delete all keys and queues of the cluster first.
 
     Raises:
         BackupError: the file is no complete backup that this version can read. Nothing was changed.
         CommandError: the cluster is not empty.
     """
-    check(path)  # before anything is deleted
+    check_backup(path)  # before anything is deleted
     core = client._current_core()
     with _opened(path) as backup:
         flow = load_states(backup, core, client._current_network_client().deliveries, replace=replace)
         return client._run_flow(flow, timeout, is_waiting=True)
 
 
-def check(path: Path) -> Contents:
+def check_backup(path: Path) -> Contents:
     """Read a whole backup and return what it has.
 
     Raises:

@@ -4,6 +4,10 @@ The status needs neither a cluster table nor another node, so health checks use 
 the leader of the meta group.
 
 `key` is the key of the client, as in `gimmal.connect`.
+
+`compare_copies` asks all nodes for digests. A digest covers the whole state of a replica at one entry of its log. Two
+replicas can only be compared at the same entry. If clients are writing, they rarely are, so the comparison is repeated
+up to ten times.
 """
 
 import threading
@@ -125,12 +129,6 @@ def _left_ms(give_up_at: float) -> int:
     return max(0, int((give_up_at - time.monotonic()) * 1000))
 
 
-# Compares the replicas of a cluster by digests, which all nodes are asked for.
-#
-# A digest covers the whole state of a replica at one entry of its log. Two replicas can only be compared at the same
-# entry. If clients are writing, they rarely are, so the comparison is repeated up to ten times.
-
-
 _TRIES_MAX: Final = 10
 _TRY_EVERY_S: Final = 0.1
 
@@ -171,14 +169,14 @@ def compare_copies(address_by_name: Mapping[str, str], timeout: float, key: KeyS
 def _compare(digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]]) -> CopiesReport:
     differing: dict[int, dict[str, str]] = {}
     unsettled: dict[int, dict[str, int]] = {}
-    partitions = sorted({partition for copies in digests_by_node.values() for partition in copies})
+    partitions = sorted({partition for replicas in digests_by_node.values() for partition in replicas})
     for partition in partitions:
-        copies = {name: held[partition] for name, held in digests_by_node.items() if partition in held}
+        replicas = {name: held[partition] for name, held in digests_by_node.items() if partition in held}
         digests_by_commit: dict[int, set[bytes]] = {}
-        for commit, digest in copies.values():
+        for commit, digest in replicas.values():
             digests_by_commit.setdefault(commit, set()).add(digest)
         if any(len(digests) > 1 for digests in digests_by_commit.values()):
-            differing[partition] = {name: digest.hex() for name, (_, digest) in copies.items()}
+            differing[partition] = {name: digest.hex() for name, (_, digest) in replicas.items()}
         elif len(digests_by_commit) > 1:
-            unsettled[partition] = {name: commit for name, (commit, _) in copies.items()}
+            unsettled[partition] = {name: commit for name, (commit, _) in replicas.items()}
     return CopiesReport(len(partitions) - len(differing) - len(unsettled), differing, unsettled)

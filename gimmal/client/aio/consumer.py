@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 from gimmal.client.arguments import ProcessBound, check_outcome
 from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.flows import AsyncFlowRunner, QueueClient
-from gimmal.client.numbers import patience
+from gimmal.client.numbers import wait_limit_s
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions, Handler, Settlement, receipt_in
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed, GimmalError
@@ -63,7 +63,7 @@ class AsyncConsumer(ProcessBound):
 
         With a `timeout` this waits as `join` does, without one it does not. Returns whether the consumer has ended.
         """
-        wait_s = 0.0 if timeout is None else patience(timeout)
+        wait_s = 0.0 if timeout is None else wait_limit_s(timeout)
         self._is_stopped.set()
         for consume in self._consumes:
             consume.cancel()
@@ -74,7 +74,7 @@ class AsyncConsumer(ProcessBound):
 
         If a handler calls this, it does not wait for itself.
         """
-        wait_s = patience(timeout)
+        wait_s = wait_limit_s(timeout)
         others = [worker for worker in self._workers if worker is not asyncio.current_task()]
         if others:
             await asyncio.wait(others, timeout=wait_s)
@@ -206,7 +206,7 @@ class AsyncConsumer(ProcessBound):
         if not due:
             return
         try:
-            failed = await self._client.run(self._core.renew(due), renewals.patience_s)
+            failed = await self._client.run(self._core.renew(due), renewals.timeout_s)
         except ClientClosed:
             raise
         except GimmalError as error:

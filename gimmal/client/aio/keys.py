@@ -46,8 +46,8 @@ class AsyncKeys:
         Conditions: `nx` only if absent, `xx` only if present, `if_version` only if that is its version (0: absent).
         `ttl` is in seconds; without it the key does not expire, or keeps its time to live with `keep_ttl`.
         """
-        flags = (nx, xx, keep_ttl)
-        return await self._run(self._commands.set(key, value, ttl, flags, if_version), timeout)
+        call = self._commands.set(key, value, ttl, nx=nx, xx=xx, keep_ttl=keep_ttl, if_version=if_version)
+        return await self._run(call, timeout)
 
     async def get(
         self,

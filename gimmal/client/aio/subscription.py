@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from gimmal.client.arguments import ProcessBound
-from gimmal.client.numbers import patience
+from gimmal.client.numbers import wait_limit_s
 from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox, take_event
 from gimmal.client.values import Values
 
@@ -82,7 +82,7 @@ class AsyncSubscription(ProcessBound):
 
     async def get(self, timeout: float | None = None) -> ChannelMessage | Gap | None:
         """Return the next event; None if there is none within `timeout` seconds, or the subscription has ended."""
-        wait_s = patience(timeout)
+        wait_s = wait_limit_s(timeout)
         until = None if wait_s is None else asyncio.get_running_loop().time() + wait_s
         while True:
             event = self._take()

@@ -29,23 +29,23 @@ class Call(Generic[T]):
       for each reply would be measurable.
     - `late_count` counts how often the replies were late.
     - `waits_s` is how long a node may delay its reply; until `waits_until` no reply is late.
-    - `patience_s` limits the timeout, whatever the user's is.
+    - `max_timeout_s` limits the timeout, whatever the user's is.
     """
 
     __slots__ = (
+        "cancel_token",
         "deadline",
         "decode",
         "errors",
         "first",
         "is_write",
         "late_count",
+        "max_timeout_s",
         "may_read_any_replica",
         "open_count",
         "parts",
-        "patience_s",
         "resend_at",
         "results",
-        "stopper",
         "timeout",
         "user_keys",
         "waiter",
@@ -70,10 +70,10 @@ class Call(Generic[T]):
         self.late_count = 0
         self.first = 0
         self.waits_s = self.waits_until = 0.0
-        self.patience_s = math.inf
+        self.max_timeout_s = math.inf
         self.timeout = self.deadline = self.resend_at = 0.0
         self.waiter: Any = None
-        self.stopper: Any = None
+        self.cancel_token: Any = None
 
     @classmethod
     def for_table_refresh(cls) -> "Call[None]":
@@ -110,6 +110,11 @@ class Call(Generic[T]):
         self.results[number - self.first] = None
         self.open_count -= 1
         return self.open_count == 0
+
+    def partition_of(self, number: int) -> int:
+        """Return the partition of operation `number`."""
+        partition, _ = self.parts[number - self.first]
+        return partition
 
     def open_numbers(self) -> list[int]:
         """Return the numbers of the operations without a reply."""
@@ -160,11 +165,11 @@ class GatherCall(Call[list[Any]]):
         waits_s: float = 0.0,
         *,
         is_race: bool = False,
-        patience_s: float = math.inf,
+        max_timeout_s: float = math.inf,
     ) -> None:
         super().__init__(parts, list)
         self.waits_s = waits_s
-        self.patience_s = patience_s
+        self.max_timeout_s = max_timeout_s
         if is_race:
             self.open_count = min(1, len(parts))
 

@@ -30,15 +30,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from random import Random
 
-# Decides when a client continues in another cluster, because its own has ended.
-#
-# A cluster ends when all its nodes have lost their data, for example if they restart without `data_dir`. They then
-# bootstrap a new one, with another id. The client continues there as soon as a seed has returned the new cluster's
-# table and no connected node belongs to the previous cluster. Reasons: `docs/client.md`.
-
 
 class ClusterChange:
-    """The nodes that belong to another cluster than the client. `seeds` are the addresses that its user has given."""
+    """Decides when a client continues in another cluster, because its own has ended.
+
+    A cluster ends when all its nodes have lost their data, for example if they restart without `data_dir`. They then
+    bootstrap a new one, with another id. The client continues there as soon as a seed has returned the new cluster's
+    table and no connected node belongs to the previous cluster. Reasons: `docs/client.md`.
+
+    `foreign` has the addresses of the nodes of another cluster. `seeds` are the addresses that the user has given.
+    """
 
     def __init__(self, seeds: Iterable[str]) -> None:
         self.foreign: set[str] = set()
@@ -185,7 +186,7 @@ class ClientCore:
 
     def send_disconnect(self, client: bytes, partitions: "Iterable[int]") -> None:
         """Send `Disconnect` to the leaders of partitions, after everything that was sent before."""
-        for link in dict.fromkeys(self._routes.by_partition[partition][0] for partition in sorted(partitions)):
+        for link in dict.fromkeys(self._routes.leader_link(partition) for partition in sorted(partitions)):
             if link.is_ready:
                 self._outbox.append((link.address, Disconnect(*self._header(link), client)))
 

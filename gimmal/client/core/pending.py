@@ -55,7 +55,7 @@ class PendingOperations:
         self.has_abandoned = False  # whether the queues may contain operations that have ended
         self._errors = ErrorBuilder(routes)
         self._retries = Retries(rng)
-        self._delayed: list[tuple[float, int]] = []
+        self._delayed: list[tuple[float, int]] = []  # a heap of (time of the next attempt, number)
         self._is_slow = False
         self._refreshed_at = -math.inf
         self._routes = routes
@@ -71,7 +71,8 @@ class PendingOperations:
     def tick(self, now: float) -> None:
         """Queue the operations and session openings whose pause has ended."""
         while self._delayed and self._delayed[0][0] <= now:
-            self.requeue(heapq.heappop(self._delayed)[1], now)
+            _, number = heapq.heappop(self._delayed)
+            self.requeue(number, now)
         if self.write_sessions.retry_at <= now:
             for session in self.write_sessions.take_due(now):
                 self._request_session(session, now)
@@ -97,7 +98,7 @@ class PendingOperations:
     def _abandon(self, call: Call[Any], number: int) -> None:
         """Drop an operation without a reply: it is not sent again, and its partition refuses late attempts."""
         if call.is_write:
-            self.write_sessions.abandon(call.parts[number - call.first][0], number)
+            self.write_sessions.abandon(call.partition_of(number), number)
         self.call_by_number.pop(number, None)
 
     # -- into the queues --------------------------------------------------------------------------------------
@@ -158,7 +159,7 @@ class PendingOperations:
             return []
         if record.attempts >= ATTEMPTS_MAX:
             return []
-        if call.is_write and self.write_sessions.is_stale(call.parts[number - call.first][0], number):
+        if call.is_write and self.write_sessions.is_stale(call.partition_of(number), number):
             return self.fail(number, self._errors.unknown_outcome(call, number, "its session has expired"))
         record.attempts += 1
         record.is_uncertain = call.is_write
@@ -170,7 +171,7 @@ class PendingOperations:
     def on_disconnected(self, link: Link, now: float, *, is_certain: bool = False) -> None:
         """Queue again the waiting requests of a link. If its connection is certainly lost, the others are late now."""
         for number, call in self.in_flight():
-            is_here = self._routes.by_partition[call.parts[number - call.first][0]][0] is link
+            is_here = self._routes.leader_link(call.partition_of(number)) is link
             if is_here and call.waits_s:
                 self.resend(call, number, now)
             elif is_here and is_certain:
@@ -215,8 +216,15 @@ class PendingOperations:
         """Drop an expired session; writes that were not sent under it move to the next one."""
         self._counters["sessions_expired"] += 1
         link, _ = self._routes.by_partition[session.partition]
-        queued = [operation[0] for operation in link.queue if operation[1] == session.partition and operation[3]]
-        link.queue = [operation for operation in link.queue if operation[1] != session.partition or not operation[3]]
+        queued: list[int] = []
+        others: list[Operation] = []
+        for operation in link.queue:
+            number, partition, _, session_id, _, _ = operation
+            if partition == session.partition and session_id:  # reads and openings have no session
+                queued.append(number)
+            else:
+                others.append(operation)
+        link.queue = others
         unsent = {*queued, *self.not_in_flight}
         self.write_sessions.on_expired(session, [number for number in session.numbers if number not in unsent])
         finished: list[Call[Any]] = []
@@ -244,7 +252,7 @@ class PendingOperations:
         call = self.call_by_number.get(number)
         if call is None:
             return self._on_opening_refused(address, refusal, now)
-        partition = call.parts[number - call.first][0]
+        partition = call.partition_of(number)
         record = self._retries.record(number)
         is_attempt_over = action not in (RetryAction.UNDECIDED, RetryAction.EXPIRED)
         is_waiting = number in self.not_in_flight
@@ -279,7 +287,7 @@ class PendingOperations:
         """Count a refusal, and request a newer table if the leader has changed."""
         if action in (RetryAction.MOVED, RetryAction.UNDECIDED):
             self._counters["redirects"] += 1
-            if self._routes.by_partition[partition][0].address == address:  # else a newer table has arrived
+            if self._routes.leader_link(partition).address == address:  # else a newer table has arrived
                 self._table_refresh.request(now)
         elif action is RetryAction.OVERLOADED:
             self._counters["overloaded"] += 1
@@ -296,7 +304,7 @@ class PendingOperations:
             pause_s = max(pause_s, min(call.timeout - left_s, left_s / 2))
         record.attempts += 1
         self.not_in_flight.add(number)
-        if call.may_read_any_replica and record.attempts <= self._routes.replicas(call.parts[number - call.first][0]):
+        if call.may_read_any_replica and record.attempts <= self._routes.replicas(call.partition_of(number)):
             self.requeue(number, now)  # at another replica
         else:
             heapq.heappush(self._delayed, (now + pause_s, number))
@@ -306,7 +314,7 @@ class PendingOperations:
 
     def in_flight(self) -> list[tuple[int, Call[Any]]]:
         """Return (number, call) of all operations in flight."""
-        unsent = {operation[0] for link in self._routes.all_links() for operation in link.queue}
+        unsent = {number for link in self._routes.all_links() for number, _, _, _, _, _ in link.queue}
         unsent |= self.not_in_flight
         return [(number, call) for number, call in self.call_by_number.items() if number not in unsent]
 
@@ -330,8 +338,8 @@ class PendingOperations:
                     call.resend_at = min(call.resend_at, now + SLOW_AFTER_S)  # its reply may still arrive
             elif new.epoch > old.epoch and not call.may_read_any_replica:
                 finished += self.resend(call, number, now)
-        for operation in queued:
-            self.requeue(operation[0], now)
+        for number, *_ in queued:
+            self.requeue(number, now)
         delayed, self._delayed = self._delayed, []
         for at, number in delayed:
             waiting = self.call_by_number.get(number)
@@ -366,7 +374,7 @@ class PendingOperations:
 
     def check_deadlines(self, now: float, why_not_ready: str) -> tuple[list[Call[Any]], float]:
         """End expired calls and resend late ones; return the expired ones and the time of the next check."""
-        unsent = {operation[0]: link for link in self._routes.all_links() for operation in link.queue}
+        unsent = {number: link for link in self._routes.all_links() for number, _, _, _, _, _ in link.queue}
         finished: list[Call[Any]] = []
         check_at = waits_since = math.inf
         self._is_slow = False
@@ -389,7 +397,7 @@ class PendingOperations:
             if call.waits_s:
                 waits_since = min(waits_since, call.waits_until - call.waits_s)
                 for partition, _ in call.parts:
-                    self._routes.by_partition[partition][0].is_watched = True
+                    self._routes.leader_link(partition).is_watched = True
             check_at = min(check_at, call.deadline, call.resend_at)
         self._forget_finished(now)
         if max(waits_since, self._refreshed_at) + REFRESH_WHILE_WAITING_S <= now:
@@ -408,7 +416,7 @@ class PendingOperations:
     def drop_unsent(self) -> None:
         """Remove finished operations from the queues, and session openings that no write waits for."""
         self.has_abandoned = False
-        queued = {operation[0] for link in self._routes.all_links() for operation in link.queue}
+        queued = {number for link in self._routes.all_links() for number, _, _, _, _, _ in link.queue}
         dropped = self.write_sessions.forget_finished(queued)
         dropped |= queued - self.call_by_number.keys() - self.write_sessions.openings.keys()
         for link in self._routes.all_links() if dropped else ():
@@ -429,7 +437,7 @@ class PendingOperations:
         if unsent is not None:
             return self._errors.unsent(call, number, unsent, record.why or why_not_ready)
         if number in self.not_in_flight:
-            session = self.write_sessions.by_partition.get(call.parts[number - call.first][0])
+            session = self.write_sessions.by_partition.get(call.partition_of(number))
             if session is not None and session.holds(number):
                 link, _ = self._routes.by_partition[session.partition]
                 if not session.id and _is_queued(session.opening, link):
@@ -451,7 +459,7 @@ def _is_queued(number: int, link: Link) -> bool:
 def _rows_of(
     number: int, call: Call[Any], rows: list[tuple[PartitionRow, PartitionRow]]
 ) -> tuple[PartitionRow, PartitionRow]:
-    return rows[call.parts[number - call.first][0]]
+    return rows[call.partition_of(number)]
 
 
 def _is_running(node: NodeRow, table: Table) -> bool:
@@ -495,8 +503,8 @@ class LateReplies:
         if call is None or type(result) is not tuple:
             return None
         taken = call.results[number - call.first]
-        known = {(row[0], row[1]) for row in taken} if taken is not UNANSWERED and taken else set()
-        deliveries = tuple((row[0], row[1]) for row in result if (row[0], row[1]) not in known)
+        known = {(message, token) for message, token, *_ in taken} if taken is not UNANSWERED and taken else set()
+        deliveries = tuple((message, token) for message, token, *_ in result if (message, token) not in known)
         if not deliveries:
             return None
         partition, (_, shard, group, (client, _), *_) = call.parts[number - call.first]

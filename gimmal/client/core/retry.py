@@ -9,6 +9,9 @@ Most operations succeed at the first attempt and have no record here.
 - Pauses after refusals are random ("full jitter"), up to 10 ms at first and up to 1 s later. After five attempts, if
   the reason may last longer (no leader, too few in-sync replicas), the remaining attempts are spread over the time
   left.
+
+`ACTION_BY_REFUSAL` maps the refusals of nodes to retries and errors. `ErrorBuilder` builds the errors of operations
+that have no result. An error names the operation, its partition and its leader, then the reason, then what to do.
 """
 
 from collections.abc import Container
@@ -114,11 +117,6 @@ class Retries:
         """Drop the records of operations that are not under way."""
         records = self.record_by_number.items()
         self.record_by_number = {number: record for number, record in records if number in under_way}
-
-
-# Maps refusals of nodes to errors and retries, and builds the errors of operations that have no result.
-#
-# An error names the operation, its partition and its leader, then the reason, then what to do.
 
 
 class QueueDeleted(QueueNotFound):

@@ -45,7 +45,7 @@ class Routes:
         self._network = network
         self._nowhere = Link(NOWHERE, now)
         self.links: dict[str, Link] = {address: Link(address, now) for address in self._seeds}
-        self.by_partition: list[tuple[Link, int]] = []
+        self.by_partition: list[tuple[Link, int]] = []  # the link to its leader, and its epoch
         self._node_name_by_address: dict[str, str] = {}
         self._table: Table | None = None
         self._link_by_name: dict[str, Link] = {}  # of alive nodes
@@ -60,6 +60,11 @@ class Routes:
         """Return every link with a queue, including the one for partitions without a leader."""
         return [*self.links.values(), self._nowhere]
 
+    def leader_link(self, partition: int) -> Link:
+        """Return the link to the leader of a partition; that to `NOWHERE` if it has none."""
+        link, _ = self.by_partition[partition]
+        return link
+
     def any_link(self, partition: int, turn: int) -> Link:
         """Return the link to a replica of a partition: another one each turn, if possible one that is writable."""
         links = self._replicas(partition)
@@ -67,7 +72,7 @@ class Routes:
             link = links[(turn + offset) % len(links)]
             if link.is_ready:
                 return link
-        return self.by_partition[partition][0]
+        return self.leader_link(partition)
 
     def replicas(self, partition: int) -> int:
         """Return the number of replicas that this client can reach."""
@@ -112,15 +117,15 @@ class Routes:
         row = table.partitions[partition]
         if row.leader is not None:
             return f"its leader {row.leader} has no address in network {self._network!r}"
-        holders = [member.name for member in (*row.in_sync, *row.eligible)]
+        candidates = [member.name for member in (*row.in_sync, *row.eligible)]
         if row.returned:
             names = ", ".join(replica.name for replica in row.returned)
             return f"no leader: its replicas on {names} wait for those on other nodes"
-        if not holders:
+        if not candidates:
             return f"no leader: its data was lost with nodes {', '.join(row.replicas)}"
-        if len(holders) == 1:
-            return f"no leader: its only replica is on failed node {holders[0]}"
-        return f"no leader: its replicas are on failed nodes {', '.join(holders)}"
+        if len(candidates) == 1:
+            return f"no leader: its only replica is on failed node {candidates[0]}"
+        return f"no leader: its replicas are on failed nodes {', '.join(candidates)}"
 
     def adopt(self, table: Table, now: float) -> list[Operation]:
         """Route by a new table; return the operations that were queued, to be routed again.

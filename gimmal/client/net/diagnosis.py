@@ -1,4 +1,4 @@
-"""Finds out why there is no reply from the address of a node, for error messages."""
+"""Finds out why there is no reply from the address of a node: for error messages, and to notice a refused key."""
 
 import math
 import re
@@ -180,19 +180,17 @@ def _speaks_tls(endpoint: Endpoint) -> bool:
         return False
 
 
-# Decides how long a client waits for its first cluster table, and which error it raises.
-#
-# ZeroMQ does not report that a node has refused a key. So if no node is connected after 0.4 s, the client examines the
-# addresses, and raises `AuthenticationFailed` if it needs another key.
-
-
 _EXAMINE_AFTER_S: Final = 0.4
 _CHECK_EVERY_S: Final = 0.1
 _DIAGNOSIS_S: Final = 1.5
 
 
 class FirstTable:
-    """The wait of one client that has just opened its sockets. `timeout` is in seconds."""
+    """Decides how long a client waits for its first cluster table, and which error it raises.
+
+    ZeroMQ does not report that a node has refused a key. So if no node is connected after 0.4 s, the client examines
+    the addresses, and raises `AuthenticationFailed` if it needs another key. `timeout` is in seconds.
+    """
 
     def __init__(self, core: ClientCore, seeds: tuple[str, ...], timeout: float, key: ClientKey | None) -> None:
         self._core = core
@@ -236,12 +234,6 @@ def _reasons(core: ClientCore, seeds: tuple[str, ...], diagnosis: Diagnosis) -> 
     return summary({seed: core.problem_by_address.get(seed) or diagnosis.reason(seed) for seed in seeds})
 
 
-# Finds the nodes whose sockets have to be replaced, because they may have refused the key of this client.
-#
-# After a refusal, ZeroMQ does not connect again. With a new socket, the client continues when its key has been added to
-# the access file. Meanwhile its errors have the reason.
-
-
 _REPLACE_AFTER_S: Final = 2.0
 _PAUSE_MAX_S: Final = 5.0
 """Longer than the ZeroMQ handshake may take: otherwise a client would never connect to a very busy node."""
@@ -250,7 +242,12 @@ _CHECK_LINKS_EVERY_S: Final = 0.25
 
 
 class RefusedLinks:
-    """The links that are not ready, with the time since when. Times are monotonic seconds.
+    """Finds the nodes whose sockets have to be replaced, because they may have refused the key of this client.
+
+    After a refusal, ZeroMQ does not connect again. With a new socket, the client continues when its key has been added
+    to the access file. Meanwhile its errors have the reason.
+
+    It keeps the links that are not ready, with the time since when. Times are monotonic seconds.
 
     The pauses grow, unless the node has refused the key.
     """

@@ -51,9 +51,11 @@ class Feed:
 
     def __init__(self) -> None:
         self.inboxes: dict[MessageSink, None] = {}
-        self._trackers: dict[str, SequenceTracker] = {}
+        self._trackers: dict[str, SequenceTracker] = {}  # by the address of the node
+        # By partition: the highest epoch that was seen, and the address of its leader. Both have the same keys, and
+        # every address has a tracker.
         self._epochs: dict[int, int] = {}
-        self._leaders: dict[int, str] = {}  # their addresses, by partition
+        self._leaders: dict[int, str] = {}
         self._early: dict[str, list[Publication]] = {}  # of new leaders, by address
 
     @property
@@ -139,8 +141,10 @@ class Feed:
         if self._leaders[partition] == address:
             return 0  # its numbers continue, or `_accept` has reported the gap before its new series
         outstanding = self._outstanding(publication, partition)
-        if outstanding is not None and publication.groups[0][2]:  # of a channel
-            return outstanding + publication.first - 1
+        if outstanding is not None:
+            _, _, channel, _ = publication.groups[0]
+            if channel:
+                return outstanding + publication.first - 1
         return None if outstanding else outstanding  # the missing messages of a pattern may be of any partition
 
     def _put_gap(self, missed: int | None) -> None:
@@ -152,13 +156,16 @@ class Feed:
 def _join(tracker: SequenceTracker, publication: Publication) -> bytes | None:
     """Add a part of a long payload; return the payload after the last part."""
     part, parts, groups = publication.part, publication.parts, publication.groups
-    if not (part < parts <= _PARTS_MAX and len(groups) == 1 and len(groups[0][3]) == 1):
+    if not (part < parts <= _PARTS_MAX and len(groups) == 1):
+        return None
+    _, _, _, payloads = groups[0]
+    if len(payloads) != 1:
         return None
     if part == 0:
         tracker.parts = []
     if part != len(tracker.parts):
         return None  # a part is lost, so the message is: the next number reveals it
-    tracker.parts.append(groups[0][3][0])
+    tracker.parts.append(payloads[0])
     if part + 1 < parts:
         return None
     payload, tracker.parts = b"".join(tracker.parts), []

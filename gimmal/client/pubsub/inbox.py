@@ -18,8 +18,6 @@ from gimmal.client.values import Values, unreadable
 from gimmal.errors import InvalidArgument
 from gimmal.wire import limits, topics
 
-# The events of a subscription.
-
 
 class ChannelMessage(NamedTuple):
     """A published message. `channel` is bytes if its name is not UTF-8."""
@@ -48,33 +46,33 @@ _BATCHES: Final = 100
 
 
 class Inbox:
-    """The events of a subscription to `name`: up to `most` messages, and the gaps between them.
+    """The events of a subscription to `name`: up to `max_pending` messages, and the gaps between them.
 
     One thread adds events, other threads take them. `wake` is called after each change, `on_half_full` when more than
     half of the room is used. Messages are taken in batches, which needs the lock once for each batch. A message in the
     batch still counts, but is not dropped any more.
     """
 
-    def __init__(self, name: str | bytes, most: int, overflow: Overflow) -> None:
-        most = integer("max_pending", most, 1, PENDING_MAX)
+    def __init__(self, name: str | bytes, max_pending: int, overflow: Overflow) -> None:
+        max_pending = integer("max_pending", max_pending, 1, PENDING_MAX)
         if overflow not in ("drop_oldest", "drop_newest"):
             raise InvalidArgument(f"overflow is 'drop_oldest' or 'drop_newest', not {overflow!r}")
         self.name = name
         self.wake: Callable[[], None] = lambda: None
         self.on_half_full: Callable[[Inbox], None] = lambda inbox: None
         self.is_over = False  # no more events are added
-        self._most = most
+        self._max_pending = max_pending
         self._drops_newest = overflow == "drop_newest"
         self._lock = threading.Lock()
         self._events: deque[Any] = deque()
         self._gaps = 0  # among the events
         self._batch: deque[Any] = deque()
-        self._batch_size = max(1, most // _BATCHES)
+        self._batch_size = max(1, max_pending // _BATCHES)
 
     @property
     def is_half_full(self) -> bool:
         """Whether more than half of the room is used."""
-        return 2 * self._pending > self._most
+        return 2 * self._pending > self._max_pending
 
     @property
     def _pending(self) -> int:
@@ -88,7 +86,7 @@ class Inbox:
         """Add messages. If there is no room, drop the oldest or the newest, and add a gap in their place."""
         with self._lock:
             was_half_full = self.is_half_full
-            excess = min(self._pending + len(payloads) - self._most, len(payloads))
+            excess = min(self._pending + len(payloads) - self._max_pending, len(payloads))
             missed = 0
             if excess > 0 and self._drops_newest:
                 payloads, missed = payloads[: len(payloads) - excess], excess
@@ -176,7 +174,7 @@ _make_message: Callable[[tuple[Any, Any]], ChannelMessage] = partial(tuple.__new
 
 def channel_bytes(channel: Key) -> bytes:
     """Return the bytes of a channel name."""
-    return name_bytes("the name of a channel", channel, most=limits.CHANNEL_BYTES_MAX)
+    return name_bytes("the name of a channel", channel, max_bytes=limits.CHANNEL_BYTES_MAX)
 
 
 def inbox_for(channel: Key, max_pending: int, overflow: Overflow, *, pattern: bool) -> tuple[bytes, Inbox]:
@@ -201,8 +199,9 @@ def take_event(inbox: Inbox, values: Values) -> ChannelMessage | Gap | None:
     event = inbox.take()
     if event is None or type(event) is Gap:
         return event
+    channel, data = event
     try:
-        return _make_message((event[0], values.decode(event[1])))
+        return _make_message((channel, values.decode(data)))
     except Exception as error:  # noqa: BLE001 - a user's serializer may raise anything
-        logger.warning("message dropped: %s", unreadable(f"a message of channel {event[0]!r}", error))
+        logger.warning("message dropped: %s", unreadable(f"a message of channel {channel!r}", error))
         return Gap(inbox.name, 1)

@@ -1,7 +1,12 @@
 """The sockets of a client's subscriptions, in an event loop: the user's, or that of a `ReceiverThread` for threads.
 
 If the inbox of a subscription is more than half full, the receiver pauses, so that messages wait at the nodes. If the
-user has not caught up within `PATIENCE_S`, the receiver continues, and that subscription drops messages instead.
+user has not caught up within `PAUSE_MAX_S`, the receiver continues, and that subscription drops messages instead.
+
+A client with a key subscribes at the client addresses of nodes, by `RelayLinks`. A node replies to the first
+`Subscribe` of each connection. A client that may subscribe to all channels then continues at the pub/sub address. Other
+clients send all their receivers, and from then on the changes. ZeroMQ reconnects without notice, so a link sends a
+`Subscribe` every second. Protocol: `docs/channels.md`.
 """
 
 import asyncio
@@ -28,12 +33,6 @@ from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import FROM_RELAYS, TO_SUBSCRIBERS, Relayed, Subscribe, SubscribeReply
-
-# The connections by which a client with a key subscribes at the client addresses of nodes.
-#
-# A node replies to the first `Subscribe` of each connection. A client that may subscribe to all channels then continues
-# at the pub/sub address. Other clients send all their receivers, and from then on the changes. ZeroMQ reconnects
-# without notice, so a link sends a `Subscribe` every second. Protocol: `docs/channels.md`.
 
 
 @dataclass(slots=True)
@@ -94,7 +93,7 @@ class RelayLinks:
 
 logger = logging.getLogger("gimmal.client")
 
-PATIENCE_S: Final = 0.5
+PAUSE_MAX_S: Final = 0.5
 _RESUME_AFTER_S: Final = 0.002
 _MESSAGES_PER_TURN: Final = 500
 """Takes some milliseconds. With a low limit, a busy event loop would receive too slowly."""
@@ -339,8 +338,8 @@ class Receiver:
     # -- slow subscriptions ---------------------------------------------------------------------------------------
 
     def _on_half_full(self, inbox: Inbox) -> None:
-        """Allow an inbox to pause the receiver for up to `PATIENCE_S`."""
-        self._half_full.setdefault(inbox, time.monotonic() + PATIENCE_S)
+        """Allow an inbox to pause the receiver for up to `PAUSE_MAX_S`."""
+        self._half_full.setdefault(inbox, time.monotonic() + PAUSE_MAX_S)
 
     def _must_pause(self, now: float) -> bool:
         """Return whether an inbox is more than half full and may still pause the receiver."""

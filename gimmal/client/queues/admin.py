@@ -71,15 +71,18 @@ def queues(cache: QueueCache) -> Flow[list[QueueSummary]]:
         call = GatherCall([(partition, (wire.LIST_QUEUES, key)) for partition, key in after.items()])
         yield call
         pages = dict(zip(after, call.outcome(), strict=True))
-        for page in pages.values():
+        after = {}
+        for partition, page in pages.items():
             if isinstance(page, GimmalError):
                 raise page
-            for key, stored, counts_by_group in page[1]:
+            last_key, rows = page
+            if last_key:  # the partition has more queues
+                after[partition] = last_key
+            for key, stored, counts_by_group in rows:
                 name = wire.queue_of(key)
                 settings[name] = max(stored, settings.get(name, stored), key=lambda each: each[-1])  # the newest
                 for group, *counts in counts_by_group:
                     groups.setdefault(name, {}).setdefault(group, []).append(counts)
-        after = {partition: page[0] for partition, page in pages.items() if page[0]}
     return [
         QueueSummary(
             name_text(name),
@@ -117,9 +120,9 @@ def dead_letters(
     received = {shard: 0 for shard, count in counts.items() if count[_DEAD]}
     after = dict.fromkeys(received, 0)
     while after:
-        most = min(limit, LETTERS_MAX)
+        page_size = min(limit, LETTERS_MAX)
         commands: list[tuple[int, Command]] = [
-            (shard, (wire.DEAD_LETTERS, group, number, most)) for shard, number in after.items()
+            (shard, (wire.DEAD_LETTERS, group, number, page_size)) for shard, number in after.items()
         ]
         pages = yield from _in_group(shards, commands)
         for shard, page in pages.items():
@@ -204,7 +207,7 @@ def _end_dead_letters(shards: QueueShards, code: int, group: bytes, limit: int |
     total = 0
     while left := {shard: count for shard, count in left.items() if count}:
         batches = {shard: min(count, limits.DELIVERIES_MAX) for shard, count in left.items()}
-        commands: list[tuple[int, Command]] = [(shard, (code, group, most)) for shard, most in batches.items()]
+        commands: list[tuple[int, Command]] = [(shard, (code, group, count)) for shard, count in batches.items()]
         ended = yield from _in_group(shards, commands)
         total += sum(ended.values())
         left = {shard: left[shard] - count for shard, count in ended.items() if count == batches[shard]}

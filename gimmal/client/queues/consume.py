@@ -25,7 +25,7 @@ from gimmal.types import Command
 from gimmal.wire import limits
 
 _WAIT_S: Final = limits.WAIT_MS_MAX / 1000
-_PATIENCE_S: Final = 0.5
+_SHARD_TIMEOUT_S: Final = 0.5
 _SKIPPED_S: Final = 5.0
 _PENDING: Final = 0  # in the counts of a group
 
@@ -114,17 +114,19 @@ class Consume:
     def _poll(self, info: QueueInfo, left_s: float) -> Flow[None]:
         """Request messages from all shards once; if there are none, wait up to `left_s` seconds, at most 60."""
         wait_s = min(left_s, _WAIT_S)
-        most = min(self.request.max_messages, limits.CONSUME_MAX)
+        max_count = min(self.request.max_messages, limits.CONSUME_MAX)
         if info.count == 1:
-            yield from self._fetch(info, {0: most}, wait_s)
-            if len(self._rows) < most or most == self.request.max_messages:
+            yield from self._fetch(info, {0: max_count}, wait_s)
+            if len(self._rows) < max_count or max_count == self.request.max_messages:
                 return
         silent = yield from self.poll_without_waiting(info)
         if wait_s and not self._rows:
-            is_patient = len(silent) == info.count  # else the replies of the other shards are enough
-            yield from self._fetch(info, dict.fromkeys(range(info.count), most), wait_s, is_patient=is_patient)
+            waits_for_late = len(silent) == info.count  # else the replies of the other shards are enough
+            yield from self._fetch(
+                info, dict.fromkeys(range(info.count), max_count), wait_s, waits_for_late=waits_for_late
+            )
         while silent and not wait_s and not self._rows:  # only these shards may have messages
-            replies = yield from self._fetch(info, dict.fromkeys(silent, most), 0.0, is_race=True)
+            replies = yield from self._fetch(info, dict.fromkeys(silent, max_count), 0.0, is_race=True)
             silent = [shard for shard in silent if replies[shard] is UNANSWERED]
 
     def poll_without_waiting(self, info: QueueInfo) -> Flow[list[int]]:
@@ -132,7 +134,7 @@ class Consume:
 
         The first shard is the one after the last that had messages, so that all shards are drained evenly. If it has
         too few messages and many shards are left, their counts show which of them have some. A shard that does not
-        reply within `_PATIENCE_S`, because its leader is down, is skipped for `_SKIPPED_S`.
+        reply within `_SHARD_TIMEOUT_S`, because its leader is down, is skipped for `_SKIPPED_S`.
         """
         first = info.starts.get(self.request.group, info.first_start)
         untried = [(first + turn) % info.count for turn in range(info.count)]
@@ -151,7 +153,7 @@ class Consume:
                 has_fetched = True
                 chosen = [*untried, *may_have_more][:missing]
                 shares = _split(missing, chosen)
-                replies = yield from self._fetch(info, shares, 0.0, is_patient=False)
+                replies = yield from self._fetch(info, shares, 0.0, waits_for_late=False)
                 untried = [shard for shard in untried if shard not in shares]
                 may_have_more = [shard for shard in may_have_more if shard not in shares]
                 may_have_more += [shard for shard in chosen if _count(replies.get(shard)) == shares[shard]]
@@ -164,7 +166,7 @@ class Consume:
     def _counts(self, info: QueueInfo, shards: list[int]) -> Flow[dict[int, Any]]:
         """Return the counts of the group in some shards, or an error for each."""
         command: Command = (wire.QUEUE_STATS, self.request.group)
-        call = GatherCall([self.shards.part(shard, command) for shard in shards], patience_s=_PATIENCE_S)
+        call = GatherCall([self.shards.part(shard, command) for shard in shards], max_timeout_s=_SHARD_TIMEOUT_S)
         yield call
         return dict(zip(shards, call.outcome(), strict=True))
 
@@ -175,18 +177,18 @@ class Consume:
         wait_s: float,
         *,
         is_race: bool = False,
-        is_patient: bool = True,
+        waits_for_late: bool = True,
     ) -> Flow[dict[int, Any]]:
         """Send one request to each shard for its share of messages; return the replies.
 
         With `wait_s` or `is_race` the first reply ends the call, and the requests to the other shards are cancelled. If
-        no shard has messages, this raises the first error; without `is_patient`, a late reply is no error.
+        no shard has messages, this raises the first error; without `waits_for_late`, a late reply is no error.
         """
         parts = self.open_requests(info, shares, wait_s)
-        patience_s = math.inf if is_patient or wait_s else _PATIENCE_S
-        self.call = GatherCall(parts, wait_s, is_race=is_race or wait_s > 0, patience_s=patience_s)
+        max_timeout_s = math.inf if waits_for_late or wait_s else _SHARD_TIMEOUT_S
+        self.call = GatherCall(parts, wait_s, is_race=is_race or wait_s > 0, max_timeout_s=max_timeout_s)
         yield self.call
-        return (yield from self.take(info, self.call.outcome(), is_patient=is_patient))
+        return (yield from self.take(info, self.call.outcome(), waits_for_late=waits_for_late))
 
     def open_requests(self, info: QueueInfo, shares: Mapping[int, int], wait_s: float) -> list[tuple[int, Command]]:
         """Return the (partition, command) of a new request to each shard for its share of messages."""
@@ -194,13 +196,13 @@ class Consume:
         numbers = self._numbers = {shard: deliveries.next_request() for shard in shares}
         self._open |= dict.fromkeys(numbers.items())
         parts = []
-        for shard, most in shares.items():
-            wanted = most, int(wait_s * 1000), request.lease_ms or info.lease_ms
+        for shard, max_count in shares.items():
+            wanted = max_count, int(wait_s * 1000), request.lease_ms or info.lease_ms
             command = wire.CONSUME, request.group, (deliveries.client, request.consumer), numbers[shard], wanted
             parts.append(self.shards.part(shard, command))
         return parts
 
-    def take(self, info: QueueInfo, results: Sequence[Any], *, is_patient: bool) -> Flow[dict[int, Any]]:
+    def take(self, info: QueueInfo, results: Sequence[Any], *, waits_for_late: bool) -> Flow[dict[int, Any]]:
         """Take the messages in the replies to the latest `open_requests`, and return the replies by shard."""
         request, numbers = self.request, self._numbers
         replies = dict(zip(numbers, results, strict=True))
@@ -222,7 +224,7 @@ class Consume:
             info.starts[request.group] = ((sources or list(errors))[-1] + 1) % info.count
         if not sources:
             self._raise_or_forget(
-                info, {shard: error for shard, error in errors.items() if is_patient or not _is_late(error)}
+                info, {shard: error for shard, error in errors.items() if waits_for_late or not _is_late(error)}
             )
         return replies
 
@@ -295,7 +297,7 @@ class Consume:
         used = {shard for shard, _ in newest}
         yield from self._cancel([(shard, number) for shard, number in self._open if shard not in used])
         for shard, receipts in receipts_by_shard.items():
-            self._deliveries.add(receipts, self.shards.placement(shard)[0], lease_s)
+            self._deliveries.add(receipts, self.shards.partition(shard), lease_s)
         if first_error is not None and not messages:
             raise first_error
         return messages
@@ -378,12 +380,12 @@ class ConsumeAny:
             if consume.has_messages:
                 return (yield from consume.messages(info))
         wait_s = min(_WAIT_S, max(0.0, until - self._deliveries.clock()))
-        is_patient = silent == sum(info.count for info in infos)  # else the replies of the other shards are enough
-        if not wait_s and not is_patient:
+        waits_for_late = silent == sum(info.count for info in infos)  # else the replies of the other shards are enough
+        if not wait_s and not waits_for_late:
             return None
-        most = min(self._consumes[0].request.max_messages, limits.CONSUME_MAX)
+        max_count = min(self._consumes[0].request.max_messages, limits.CONSUME_MAX)
         parts = [
-            consume.open_requests(info, dict.fromkeys(range(info.count), most), wait_s)
+            consume.open_requests(info, dict.fromkeys(range(info.count), max_count), wait_s)
             for consume, info in zip(self._consumes, infos, strict=True)
         ]
         call = GatherCall([part for those in parts for part in those], wait_s, is_race=True)
@@ -393,7 +395,7 @@ class ConsumeAny:
         results = call.outcome()
         for consume, info in zip(self._consumes, infos, strict=True):
             own, results = results[: info.count], results[info.count :]
-            yield from consume.take(info, own, is_patient=is_patient)
+            yield from consume.take(info, own, waits_for_late=waits_for_late)
         for consume, info in zip(self._consumes, infos, strict=True):
             if consume.has_messages:
                 yield from self._cancel(consume)

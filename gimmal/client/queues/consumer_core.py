@@ -75,14 +75,14 @@ def create_group(shards: QueueShards, options: ConsumerOptions) -> Flow[None]:
 class LeaseRenewals:
     """The leases that a consumer renews, each after a third of its duration. Times are monotonic seconds.
 
-    A renewal is given up after `patience_s`, when the next one is due: a shard without a leader does not delay the
+    A renewal is given up after `timeout_s`, when the next one is due: a shard without a leader does not delay the
     renewals of other shards.
     """
 
     def __init__(self, lease_s: float) -> None:
         self.lease_ms = max(1, round(lease_s * 1000))
         self.every_s = lease_s / _RENEWALS_PER_LEASE
-        self.patience_s = min(self.every_s, limits.TIMEOUT_MAX_S)
+        self.timeout_s = min(self.every_s, limits.TIMEOUT_MAX_S)
         self._lock = threading.Lock()
         self._due: dict[Receipt, float] = {}
 
@@ -219,7 +219,7 @@ class ConsumerCore:
         failed = yield from settle.settle(self.shards, wire.EXTEND, receipts, lease_ms)
         for receipt in receipts:
             if receipt not in failed:
-                partition, _ = self.shards.placement(receipt.shard)
+                partition = self.shards.partition(receipt.shard)
                 self.shards.deliveries.extend_lease(receipt, partition, lease_ms / 1000)
         return failed
 

@@ -43,7 +43,7 @@ def terms_of(delay: float, expires: float | None, priority: int) -> Terms:
     expires_ms = 0 if expires is None else milliseconds("expires", expires, limits.TTL_MS_MAX, above_zero=True)
     if expires_ms and expires_ms <= delay_ms:
         raise InvalidArgument(f"a message with delay={delay!r} and expires={expires!r} would never be delivered")
-    return delay_ms, expires_ms, count_of("priority", priority, limits.PRIORITY_MAX, least=0)
+    return delay_ms, expires_ms, count_of("priority", priority, limits.PRIORITY_MAX, min_value=0)
 
 
 def encode_message(

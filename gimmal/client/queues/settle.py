@@ -128,7 +128,7 @@ def extend(shards: QueueShards, message: Message | str, lease_ms: int) -> Flow[N
     """Set the lease of a message to `lease_ms` from now."""
     receipt = receipt_of(shards, message)
     yield from settle_one(shards, wire.EXTEND, receipt, lease_ms)
-    shards.deliveries.add([receipt], shards.placement(receipt.shard)[0], lease_ms / 1000)
+    shards.deliveries.add([receipt], shards.partition(receipt.shard), lease_ms / 1000)
 
 
 def _stale(shards: QueueShards, code: int, receipt: Receipt, missing: GimmalError | None = None) -> StaleLease:

@@ -30,7 +30,7 @@ ATTEMPTS_MAX: Final = 5
 """How often a command is sent to a queue that is declared each time and does not exist afterwards."""
 
 _FRESH_S: Final = 60.0
-_PATIENCE_S: Final = 0.5
+_REFRESH_TIMEOUT_S: Final = 0.5
 _LEASE_MS: Final = 1
 _SHARDS: Final = 4
 _VERSION: Final = -1
@@ -144,10 +144,10 @@ class QueueShards:
 
     def part(self, shard: int, command: Command) -> tuple[int, Command]:
         """Return the (partition, command) that sends a command, given without its key, to a shard."""
-        partition, key = self._placements.get(shard) or self.placement(shard)
+        partition, key = self._placements.get(shard) or self._placement(shard)
         return partition, (command[0], key, *command[1:])
 
-    def placement(self, shard: int) -> tuple[int, bytes]:
+    def _placement(self, shard: int) -> tuple[int, bytes]:
         """Return the partition of a shard, and its key."""
         placement = self._placements.get(shard)
         if placement is None:
@@ -155,9 +155,14 @@ class QueueShards:
             placement = self._placements[shard] = self.deliveries.partition_of(key), key
         return placement
 
+    def partition(self, shard: int) -> int:
+        """Return the partition of a shard."""
+        partition, _ = self._placement(shard)
+        return partition
+
     def partitions(self, info: QueueInfo) -> list[int]:
         """Return the partitions of all shards."""
-        return [self.placement(shard)[0] for shard in range(info.count)]
+        return [self.partition(shard) for shard in range(info.count)]
 
     # -- finding --------------------------------------------------------------------------------------------------
 
@@ -257,7 +262,7 @@ class QueueShards:
     def _refresh(self, info: QueueInfo) -> Flow[QueueInfo | None]:
         """Follow changes of the settings. Return None if the queue was deleted, or created again with other shards."""
         info.fresh_until = self.deliveries.clock() + _FRESH_S
-        call = GatherCall([self.part(0, (wire.DESCRIBE,))], patience_s=_PATIENCE_S)
+        call = GatherCall([self.part(0, (wire.DESCRIBE,))], max_timeout_s=_REFRESH_TIMEOUT_S)
         yield call
         (reply,) = call.outcome()
         if isinstance(reply, QueueNotFound):

@@ -121,13 +121,13 @@ class Client(Operations, ProcessBound):
             return network_client.run(call, timeout)
 
     def _run_flow(
-        self, flow: Flow[T], timeout: float | None, *, is_waiting: bool = False, stopper: CancelToken | None = None
+        self, flow: Flow[T], timeout: float | None, *, is_waiting: bool = False, cancel_token: CancelToken | None = None
     ) -> T:
         timeout = self._timeout_or_default(timeout)
         network_client = self._current_network_client(timeout)
         steps = StepTimeout(timeout, is_for_each=is_waiting)
         with observed(network_client.core, lambda: steps.last_call) if HOOKS else nullcontext():
-            return network_client.run_flow(flow, steps, stopper)
+            return network_client.run_flow(flow, steps, cancel_token)
 
     def _subscribe(
         self,

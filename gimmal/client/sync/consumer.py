@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from gimmal.client.arguments import ProcessBound, check_outcome
 from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.flows import CancelToken, FlowCancelled, FlowRunner, QueueClient
-from gimmal.client.numbers import patience
+from gimmal.client.numbers import wait_limit_s
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions, Handler, Settlement, receipt_in
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed, GimmalError
@@ -60,7 +60,7 @@ class Consumer(ProcessBound):
 
         With a `timeout` this waits as `join` does, without one it does not. Returns whether the consumer has ended.
         """
-        wait_s = 0.0 if timeout is None else patience(timeout)
+        wait_s = 0.0 if timeout is None else wait_limit_s(timeout)
         self._is_stopped.set()
         for token in self._cancel_tokens:
             token.stop()
@@ -71,7 +71,7 @@ class Consumer(ProcessBound):
 
         If a handler calls this, it does not wait for itself.
         """
-        wait_s = patience(timeout)
+        wait_s = wait_limit_s(timeout)
         give_up_at = None if wait_s is None else time.monotonic() + wait_s
         current = threading.current_thread()
         skipped = (current, self._renewer) if current in self._threads else ()  # the renewer ends after all handlers
@@ -107,7 +107,7 @@ class Consumer(ProcessBound):
     def _next(self, token: CancelToken) -> Message | None:
         """Return the next message; None after a failure and a pause."""
         try:
-            messages = self._client.run(self._core.consume(), None, is_waiting=True, stopper=token)
+            messages = self._client.run(self._core.consume(), None, is_waiting=True, cancel_token=token)
         except (ClientClosed, FlowCancelled):
             raise
         except Exception as error:  # noqa: BLE001 - a user's serializer may raise anything
@@ -140,7 +140,7 @@ class Consumer(ProcessBound):
             if not due:
                 continue
             try:
-                failed = self._client.run(self._core.renew(due), renewals.patience_s)
+                failed = self._client.run(self._core.renew(due), renewals.timeout_s)
             except ClientClosed:
                 return
             except GimmalError as error:

@@ -25,7 +25,7 @@ from typing import Any, Final, TypeVar
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.flows import ASIDE_TIMEOUT_S, BackgroundStep, CancelToken, Flow, FlowCancelled, StepTimeout
+from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, CancelToken, Flow, FlowCancelled, StepTimeout
 from gimmal.client.net.diagnosis import FirstTable
 from gimmal.client.net.keepalive import Keepalive
 from gimmal.client.net.sockets import check_descriptors
@@ -35,17 +35,15 @@ from gimmal.errors import ClientClosed, GimmalError, LocalProtocolError, Operati
 from gimmal.security.key_pairs import ClientKey
 from gimmal.store.queues.commands import CLIENT_BYTES
 
-# Waits for the descriptors of all sockets and for a wake-up from other threads (`poll()` plus a self-pipe).
-#
-# A thread that was replaced as the reader may still be waiting here. It keeps its poller, which wakes it one last time;
-# the next reader gets another one. So no thread consumes a signal that was meant for another.
-
-
 _WAKES_MAX: Final = 4_096
 
 
 class Poller:
-    """The descriptors of sockets with the addresses of their nodes, for one waiting thread."""
+    """Waits for the descriptors of all sockets and for a wake-up from other threads (`poll()` plus a self-pipe).
+
+    A thread that was replaced as the reader may still be waiting here. It keeps its poller, which wakes it one last
+    time; the next reader gets another one. So no thread consumes a signal that was meant for another.
+    """
 
     def __init__(self) -> None:
         self._wake_reader, self._wake_writer = os.pipe()
@@ -223,8 +221,8 @@ class NetworkClient:
 
     # -- calls of several steps ---------------------------------------------------------------------------------
 
-    def run_flow(self, flow: Flow[T], budget: StepTimeout, stopper: CancelToken | None = None) -> T:
-        """Run a flow and return its result. `stopper` cancels it from another thread."""
+    def run_flow(self, flow: Flow[T], step_timeout: StepTimeout, cancel_token: CancelToken | None = None) -> T:
+        """Run a flow and return its result. `cancel_token` cancels it from another thread."""
         try:
             step = next(flow)
             while True:
@@ -233,9 +231,9 @@ class NetworkClient:
                     if isinstance(step, BackgroundStep):
                         self._post(step)
                     else:
-                        if stopper is not None:
-                            stopper.watch(step, self.interrupt)
-                        outcome = self.run(step, budget.timeout_of(step))
+                        if cancel_token is not None:
+                            cancel_token.watch(step, self.interrupt)
+                        outcome = self.run(step, step_timeout.timeout_of(step))
                 except BaseException as error:  # noqa: BLE001 - flows clean up after any interrupt
                     step = flow.throw(error)
                 else:
@@ -251,7 +249,7 @@ class NetworkClient:
                 return
             if step.ended is not None:
                 self.core.forget(step.ended)
-            self.core.start(step.call, ASIDE_TIMEOUT_S, time.monotonic())
+            self.core.start(step.call, BACKGROUND_TIMEOUT_S, time.monotonic())
             sent_to = self._transport.flush()
             if self._reader is None:
                 self._unread.update(sent_to)
@@ -284,8 +282,8 @@ class NetworkClient:
         """Send a call; return the lock to wait for, or None if its thread is the reader or the call is done."""
         if self._why_closed is not None:
             raise ClientClosed(self._why_closed)
-        if call.stopper is not None and call.stopper.is_stopped:
-            raise FlowCancelled(call.stopper.why)
+        if call.cancel_token is not None and call.cancel_token.is_stopped:
+            raise FlowCancelled(call.cancel_token.why)
         thread = threading.get_ident()
         is_alone, self._last_thread = self._last_thread == thread, thread
         now = time.monotonic()

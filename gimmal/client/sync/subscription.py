@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from gimmal.client.arguments import ProcessBound
 from gimmal.client.net.sockets import check_descriptors
-from gimmal.client.numbers import patience
+from gimmal.client.numbers import wait_limit_s
 from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox, take_event
 from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
@@ -107,7 +107,7 @@ class Subscription(ProcessBound):
         """Return the next event; None if there is none within `timeout` seconds, or the subscription has ended."""
         if os.getpid() != self._pid:
             raise ClientClosed("this subscription belongs to another process: subscribe again in this one")
-        wait_s = patience(timeout)
+        wait_s = wait_limit_s(timeout)
         until = None if wait_s is None else time.monotonic() + wait_s
         while True:
             is_over = self._inbox.is_over  # read first: no event follows the end

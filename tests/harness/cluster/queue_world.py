@@ -89,7 +89,9 @@ class RunningFlow:
         else:
             self.call = found
             self.client.running_flows[found] = self
-            self.client.core.start(found, min(found.patience_s, self._timeout + found.waits_s), self.client.world.now)
+            self.client.core.start(
+                found, min(found.max_timeout_s, self._timeout + found.waits_s), self.client.world.now
+            )
 
 
 class Handle:

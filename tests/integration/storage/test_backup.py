@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.admin import backup as files
-from gimmal.client.admin.backup import BackupError, BackupWriter, back_up, restore
+from gimmal.client.admin.backup import BackupError, BackupWriter, back_up, check_backup, restore_backup
 from gimmal.client.sync.client import Client
 from gimmal.store.snapshot import Assembly
 from gimmal.testing import LocalCluster
@@ -35,7 +34,7 @@ def fill(client: Client) -> None:
     queue.ack(failed)
 
 
-def check(client: Client, before: Client) -> None:
+def assert_restored(client: Client, before: Client) -> None:
     """Check that the data is that of a cluster which was filled."""
     assert client.get_many(KEYS) == KEYS
     assert client.get_versioned("user:7") == before.get_versioned("user:7")
@@ -66,12 +65,12 @@ def test_a_cluster_is_restored_into_one_of_another_size(
         with LocalCluster(nodes=nodes, partitions=16) as other, other.connect() as after:
             monkeypatch.setenv("GIMMAL_SEEDS", other.seeds)
             assert shell("restore", file) == (0, "restored 501 keys and 101 messages\n", "")
-            check(after, before)
+            assert_restored(after, before)
             status, _, errors = shell("restore", file)
             assert status == 1
             assert "the cluster is not empty" in errors
             assert shell.json("restore", file, "--replace") == (0, {"keys": 501, "messages": 101})
-            check(after, before)
+            assert_restored(after, before)
             assert other.compare_copies().is_good
 
 
@@ -90,8 +89,8 @@ def test_a_backup_continues_when_a_leader_fails(directories: Path, monkeypatch: 
             add(writer, *chunk)
 
         monkeypatch.setattr(BackupWriter, "add", add_and_kill)
-        files.back_up(client, file, 30.0)
-        assert files.check(file).keys == 501
+        back_up(client, file, 30.0)
+        assert check_backup(file).keys == 501
 
 
 def interrupt(*_: Any) -> None:
@@ -105,11 +104,11 @@ def test_a_failed_backup_leaves_the_earlier_file(directories: Path, monkeypatch:
         with monkeypatch.context() as patch:
             patch.setattr(BackupWriter, "finish", interrupt)
             with pytest.raises(KeyboardInterrupt):
-                files.back_up(client, file, 5.0)
+                back_up(client, file, 5.0)
         assert [path.name for path in directories.iterdir() if path.is_file()] == [file.name]
         assert file.read_text() == "earlier"
-        files.back_up(client, file, 5.0)
-    assert files.check(file).keys == 0
+        back_up(client, file, 5.0)
+    assert check_backup(file).keys == 0
 
 
 def test_a_malformed_state_is_found_before_anything_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -118,7 +117,7 @@ def test_a_malformed_state_is_found_before_anything_is_deleted(tmp_path: Path, m
         back_up(db, tmp_path / "backup", 30.0)
         monkeypatch.setattr(Assembly, "finish", lambda *_: int("malformed"))
         with pytest.raises(BackupError, match="malformed"):
-            restore(db, tmp_path / "backup", 30.0, replace=True)
+            restore_backup(db, tmp_path / "backup", 30.0, replace=True)
         assert db.get("key") == 1
 
 
@@ -142,7 +141,7 @@ def test_many_keys_are_backed_up_under_load(tmp_path: Path, full: bool, report: 
             during = writes_per_s(db, lambda _: backup.poll() is not None)
         after = writes_per_s(db, lambda took_s: took_s > 5)
     with LocalCluster(5) as other, other.connect(timeout=60.0) as db:
-        restore(db, file, 60.0)
+        restore_backup(db, file, 60.0)
         assert all(db.get_many(batch) == batch for batch in batches)
     report(
         f"\n{count:,} keys: {before:,.0f} writes a second before the backup, {during:,.0f} during, {after:,.0f} after"

@@ -124,17 +124,17 @@ class Workload:
     def _claim(self, client: str) -> Call[Any]:
         self._claims += 1
         key, value = f"claim:{self._claims // _CALLS_PER_CLAIM}", self._value(client)
-        call = self._commands.set(key, value, None, (True, False, False), None)
+        call = self._commands.set(key, value, nx=True)
         return self._one(call, self._begin(client, histories.CLAIM, key, value))
 
     def _set(self, client: str) -> Call[Any]:
         key, value = self._key(self._rng.choice(("register", "deleted"))), self._value(client)
-        call = self._commands.set(key, value, None, (False, False, False), None)
+        call = self._commands.set(key, value)
         return self._one(call, self._begin(client, histories.SET, key, value))
 
     def _set_expiring(self, client: str) -> Call[Any]:
         key, value, ttl = self._key("fleeting"), self._value(client), self._rng.choice((0.05, 0.5, 5.0))
-        call = self._commands.set(key, value, ttl, (False, False, False), None)
+        call = self._commands.set(key, value, ttl)
         return self._one(call, self._begin(client, histories.SET, key, value))
 
     def _delete(self, client: str) -> Call[Any]:
@@ -217,7 +217,7 @@ class Workload:
         for partition in range(PARTITIONS):
             key = next(key for key in map("register:probe-{}".format, range(10_000)) if partition_of(key) == partition)
             value = self._value(machine.name)
-            call = self._commands.set(key, value, None, (False, False, False), None)
+            call = self._commands.set(key, value)
             calls.append(self._one(call, self._begin(machine.name, histories.SET, key, value)))
             calls.append(
                 self._one(self._commands.get(key, None, "linearizable"), self._begin(machine.name, READ, key, None))

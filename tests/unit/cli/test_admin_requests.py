@@ -9,7 +9,6 @@ import pytest
 from gimmal.cli import main
 from gimmal.cli.admin import meta_group
 from gimmal.cli.admin import recover as command
-from gimmal.client.admin import requests as admin
 from gimmal.client.cluster_info import PartitionInfo
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome
@@ -148,7 +147,7 @@ def test_a_command_skips_nodes_outside_the_cluster(monkeypatch: pytest.MonkeyPat
         "a:1": AdminReply(b"", 0, 0, 0, int(Outcome.NOT_LEADER), 0, "it belongs to no cluster yet"),
         "b:1": AdminReply(b"", 0, 0, 0, int(Outcome.REFUSED), 0, "no"),
     }
-    monkeypatch.setattr(admin, "send_admin_command", lambda address, *_: replies[address])
+    monkeypatch.setattr("gimmal.client.admin.requests.send_admin_command", lambda address, *_: replies[address])
     assert meta_group.send_command("a:1,b:1", RECOVER, 1.0).text == "no"
     with pytest.raises(NoRoute, match="a:1: it belongs to no cluster yet"):
         meta_group.send_command("a:1", RECOVER, 1.0)

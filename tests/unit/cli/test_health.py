@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from gimmal.cli import main
-from gimmal.client.admin import requests as admin
+from gimmal.client.admin import requests
 from tests.harness.cluster.data_planes import DataPlanes
 
 FACTS = {
@@ -20,7 +20,7 @@ FACTS = {
 
 
 def health(monkeypatch: pytest.MonkeyPatch, *flags: str, **facts: Any) -> int:
-    monkeypatch.setattr(admin, "ask_status", lambda address, timeout: {**FACTS, **facts})
+    monkeypatch.setattr(requests, "ask_status", lambda address, timeout: {**FACTS, **facts})
     return main(["health", *flags])
 
 

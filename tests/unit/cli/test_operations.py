@@ -14,9 +14,8 @@ from gimmal.cli.admin import nodes as rebalance
 from gimmal.cli.admin import status as doctor
 from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import ClusterReport, NodeReport
-from gimmal.client.admin import requests as admin
+from gimmal.client.admin import requests
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
-from gimmal.client.sync import client as sync
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.table import Addresses
@@ -97,9 +96,9 @@ def meta(monkeypatch: pytest.MonkeyPatch) -> Meta:
     found = Meta()
     now = [0.0]
     monkeypatch.setenv("GIMMAL_SEEDS", "n1:1")
-    monkeypatch.setattr(admin, "send_admin_command", found.send)
+    monkeypatch.setattr(requests, "send_admin_command", found.send)
     monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(THREE, **found.facts))
-    monkeypatch.setattr(sync, "connect", lambda seeds, timeout: found)
+    monkeypatch.setattr("gimmal.client.sync.client.connect", lambda seeds, timeout: found)
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     monkeypatch.setattr(time, "sleep", lambda seconds: now.__setitem__(0, now[0] + seconds))
     return found
@@ -231,7 +230,7 @@ def test_recover_elects_the_most_complete_replicas_of_abandoned_partitions(
     meta: Meta, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     positions = {"n1:1": {1: (5, b"")}, "n2:1": {1: (7, b"")}}
-    monkeypatch.setattr(admin, "ask_digests", lambda address, timeout: positions[address])
+    monkeypatch.setattr(requests, "ask_digests", lambda address, timeout: positions[address])
     meta.clusters = [ABANDONED]
     text = "1 abandoned: 1. To continue with incomplete replicas: gimmal recover --accept-loss"
     assert run(capsys, "recover") == (1, [text], "")

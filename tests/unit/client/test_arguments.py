@@ -336,11 +336,11 @@ def test_a_step_timeout_applies_to_all_calls_or_to_each() -> None:
 
 
 def test_a_cancel_token_ends_the_call_in_progress() -> None:
-    stopper, ended = CancelToken(), []
-    stopper.stop()
-    assert stopper.is_stopped
+    cancel_token, ended = CancelToken(), []
+    cancel_token.stop()
+    assert cancel_token.is_stopped
     call = GatherCall(())
-    stopper.watch(call, lambda call, error: ended.append((call, str(error))))
-    assert call.stopper is stopper
-    stopper.stop()
+    cancel_token.watch(call, lambda call, error: ended.append((call, str(error))))
+    assert call.cancel_token is cancel_token
+    cancel_token.stop()
     assert ended == [(call, "the consumer was stopped")]

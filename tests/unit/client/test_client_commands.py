@@ -19,7 +19,6 @@ from gimmal.wire.limits import OPERATIONS_MAX, SET_MANY_BYTES_MAX, VALUE_BYTES_M
 
 PARTITIONS = 1_024
 COMMANDS = Commands(PARTITIONS, Values())
-NO_FLAGS = (False, False, False)
 
 
 def partition(key: bytes) -> int:
@@ -67,7 +66,7 @@ def test_a_key_is_valid_unicode() -> None:
 def test_other_types_are_no_keys(key: Any) -> None:
     calls: list[Callable[[], object]] = [
         lambda: COMMANDS.get(key, None, "linearizable"),
-        lambda: COMMANDS.set(key, 1, None, NO_FLAGS, None),
+        lambda: COMMANDS.set(key, 1),
         lambda: COMMANDS.get_many([key], "linearizable"),
         lambda: COMMANDS.set_many({"good": 1, key: 1}, None) if key.__hash__ else encode_key(key),
         lambda: COMMANDS.delete_many(["good", key]),
@@ -104,7 +103,7 @@ def test_a_hash_tag_determines_the_partition() -> None:
 )
 def test_a_ttl_is_rounded_up_to_milliseconds(ttl: float, ms: int) -> None:
     assert ttl_to_ms(ttl) == ms
-    assert COMMANDS.set("k", 1, ttl, NO_FLAGS, None).parts[0][1][3] == ms
+    assert COMMANDS.set("k", 1, ttl).parts[0][1][3] == ms
     assert COMMANDS.expire("k", ttl).parts[0][1][2] == ms
     assert COMMANDS.set_many({"{t}a": 1, "{t}b": 2}, ttl).parts[0][1][2] == ms
     assert COMMANDS.set_many({"a": 1}, ttl).parts[0][1][3] == ms
@@ -113,7 +112,7 @@ def test_a_ttl_is_rounded_up_to_milliseconds(ttl: float, ms: int) -> None:
 @pytest.mark.parametrize("ttl", [0, 0.0, -1, -0.5, math.nan, math.inf, -math.inf, 3_153_600_001, 10**400])
 def test_a_ttl_is_above_0_and_below_100_years(ttl: float) -> None:
     for call in (
-        lambda: COMMANDS.set("k", 1, ttl, NO_FLAGS, None),
+        lambda: COMMANDS.set("k", 1, ttl),
         lambda: COMMANDS.expire("k", ttl),
         lambda: COMMANDS.set_many({"k": 1}, ttl),
     ):
@@ -124,7 +123,7 @@ def test_a_ttl_is_above_0_and_below_100_years(ttl: float) -> None:
 @pytest.mark.parametrize("ttl", [True, False, "5", b"5", [1], 1j])
 def test_a_ttl_is_a_number(ttl: Any) -> None:
     with pytest.raises(TypeError, match="ttl"):
-        COMMANDS.set("k", 1, ttl, NO_FLAGS, None)
+        COMMANDS.set("k", 1, ttl)
     with pytest.raises(TypeError, match="ttl"):
         COMMANDS.expire("k", ttl)
 
@@ -171,7 +170,7 @@ def test_an_amount_and_a_version_are_ints(number: Any) -> None:
         COMMANDS.decr("k", number)
     if number is not None:
         with pytest.raises(TypeError, match="if_version is an int"):
-            COMMANDS.set("k", 1, None, NO_FLAGS, number)
+            COMMANDS.set("k", 1, if_version=number)
 
 
 # -- conditions
@@ -179,29 +178,27 @@ def test_an_amount_and_a_version_are_ints(number: Any) -> None:
 
 def test_flags_are_encoded_as_bits() -> None:
     for flags, bits in (
-        (NO_FLAGS, 0),
-        ((True, False, False), kv.NX),
-        ((False, True, False), kv.XX),
-        ((False, False, True), kv.KEEP_TTL),
-        ((False, True, True), kv.XX | kv.KEEP_TTL),
+        ({}, 0),
+        ({"nx": True}, kv.NX),
+        ({"xx": True}, kv.XX),
+        ({"keep_ttl": True}, kv.KEEP_TTL),
+        ({"xx": True, "keep_ttl": True}, kv.XX | kv.KEEP_TTL),
     ):
-        assert COMMANDS.set("k", 1, None, flags, 0).parts[0][1] == (kv.SET, b"k", b"\x01", 0, bits, 0)
+        assert COMMANDS.set("k", 1, if_version=0, **flags).parts[0][1] == (kv.SET, b"k", b"\x01", 0, bits, 0)
 
 
 @pytest.mark.parametrize(
-    ("flags", "ttl", "if_version", "text"),
+    ("conditions", "text"),
     [
-        ((True, True, False), None, None, "nx .* and xx"),
-        ((False, False, True), 5, None, "keep_ttl and ttl"),
-        (NO_FLAGS, None, -1, "if_version"),
-        (NO_FLAGS, None, 2**63, "if_version"),
+        ({"nx": True, "xx": True}, "nx .* and xx"),
+        ({"keep_ttl": True, "ttl": 5}, "keep_ttl and ttl"),
+        ({"if_version": -1}, "if_version"),
+        ({"if_version": 2**63}, "if_version"),
     ],
 )
-def test_contradicting_conditions_are_refused(
-    flags: tuple[bool, bool, bool], ttl: float | None, if_version: int | None, text: str
-) -> None:
+def test_contradicting_conditions_are_refused(conditions: dict[str, object], text: str) -> None:
     with pytest.raises(InvalidArgument, match=text):
-        COMMANDS.set("k", 1, ttl, flags, if_version)
+        COMMANDS.set("k", 1, **conditions)
 
 
 @pytest.mark.parametrize("consistency", ["", "ANY", "eventual", None, 1])

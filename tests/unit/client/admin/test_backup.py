@@ -85,7 +85,7 @@ def source() -> FakeClient:
     """Return a client of a cluster with 300 keys, and a queue with 50 messages."""
     client = client_of(64)
     run(client, client.world.commands.set_many({f"key{number}": number for number in range(300)}, None))
-    run(client, client.world.commands.set("brief", 1, 60.0, (False, False, False), None))
+    run(client, client.world.commands.set("brief", 1, 60.0))
     assert one(client, SHARD, queue_commands.DECLARE, SETTINGS)
     one(client, SHARD, queue_commands.PRODUCE, (0, 0, 0), tuple((b"%d" % number, b"", b"") for number in range(50)))
     return client
@@ -120,8 +120,8 @@ def test_later_versions_are_higher_than_those_of_writes_after_the_backup(source:
     other = client_of(4)
     load(other, backup_of(source))
     for _ in range(200):
-        run(source, source.world.commands.set("key7", 1, None, (False, False, False), None))
-    run(other, other.world.commands.set("key7", 1, None, (False, False, False), None))
+        run(source, source.world.commands.set("key7", 1))
+    run(other, other.world.commands.set("key7", 1))
     then, now = (run(client, client.world.commands.get_versioned("key7")) for client in (source, other))
     assert then is not None
     assert now is not None
@@ -177,7 +177,7 @@ def test_a_backup_is_not_loaded_into_a_cluster_with_data(source: FakeClient) -> 
 def test_an_interrupted_restore_is_begun_again(source: FakeClient, calls: int) -> None:
     data = backup_of(source)
     other = client_of(4)
-    run(other, other.world.commands.set("old", 1, None, (False, False, False), None))
+    run(other, other.world.commands.set("old", 1))
     try:
         load(other, data, replace=True, calls_max=calls)
     except InterruptedError:
@@ -192,7 +192,7 @@ def test_keys_that_were_written_during_a_restore_are_kept(source: FakeClient) ->
     call = next(plan)
     while isinstance(call, Call) and call.parts[0][1][0] != kv.LOAD:
         call = plan.send(run(other, call))
-    run(other, other.world.commands.set("key7", "new", None, (False, False, False), None))
+    run(other, other.world.commands.set("key7", "new"))
     assert isinstance(call, Call)
     assert run(other, call) == 300
     assert run(other, other.world.commands.get("key7", None, "linearizable")) == "new"
@@ -215,7 +215,7 @@ def test_a_queue_that_was_created_during_a_restore_is_an_error(source: FakeClien
 
 def small_backup() -> bytes:
     client = client_of(2)
-    run(client, client.world.commands.set("key", "value", None, (False, False, False), None))
+    run(client, client.world.commands.set("key", "value"))
     return backup_of(client)
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.admin import requests as admin
+from gimmal.client.admin import requests
 from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.wire.messages import Digests, Message
 
@@ -22,24 +22,24 @@ def with_replies(monkeypatch: pytest.MonkeyPatch, *given: Message) -> list[int]:
         first_slots.append(request.first)
         return given[min(len(first_slots), len(given)) - 1]
 
-    monkeypatch.setattr(admin, "_ask", send)
+    monkeypatch.setattr(requests, "_ask", send)
     return first_slots
 
 
 def test_a_page_is_requested_again_if_the_node_is_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     first_slots = with_replies(monkeypatch, FIRST, NOT_NOW, NOT_NOW, LAST)
-    assert admin.ask_digests("here", 5.0) == {0: (7, b"a" * 8), 5: (9, b"b" * 8)}
+    assert requests.ask_digests("here", 5.0) == {0: (7, b"a" * 8), 5: (9, b"b" * 8)}
     assert first_slots == [0, 5, 5, 5]
 
 
 def test_a_node_that_stays_busy_fails_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
     with_replies(monkeypatch, FIRST, NOT_NOW)
     with pytest.raises(NoRoute, match="busy"):
-        admin.ask_digests("here", 0.05)
+        requests.ask_digests("here", 0.05)
 
 
 @pytest.mark.parametrize("page", [FIRST, Digests(*HEADER, 3, ())])
 def test_pages_without_progress_fail_the_request(monkeypatch: pytest.MonkeyPatch, page: Digests) -> None:
     with_replies(monkeypatch, FIRST, page)
     with pytest.raises(RemoteProtocolError):
-        admin.ask_digests("here", 5.0)
+        requests.ask_digests("here", 5.0)

@@ -21,7 +21,7 @@ def trio() -> Trio:
 
 
 def set_(client: FakeClient, value: int, key: str = KEY, timeout: float = 5.0) -> Outcome:
-    return client.call(Commands.set, key, value, None, (False, False, False), None, timeout=timeout)
+    return client.call(Commands.set, key, value, timeout=timeout)
 
 
 def give_up(client: FakeClient, outcome: Outcome) -> None:

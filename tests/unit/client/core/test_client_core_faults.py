@@ -197,7 +197,7 @@ def test_a_duplicate_refusal_causes_no_second_retry(world: World) -> None:
 
 def test_refusals_are_raised_as_their_exceptions(world: World) -> None:
     client = world.writer()
-    first = client.call(Commands.set, "text", "abc", None, (False, False, False), None)
+    first = client.call(Commands.set, "text", "abc")
     second = client.incr("text")
     third = client.call(Commands.incr, "other", 1)
     world.run(1.0)
@@ -260,7 +260,7 @@ def test_malformed_messages_do_not_affect_calls(seed: int) -> None:
     world = World(seed)
     client = world.connect()
     for _ in range(30):
-        client.call(Commands.set, f"key{rng.random()}", 1, None, (False, False, False), None, timeout=1.0)
+        client.call(Commands.set, f"key{rng.random()}", 1, timeout=1.0)
         message = hostile_messages(rng, world)
         client.receive(rng.choice([*SEEDS, "unknown:1"]), encode(message))
         world.run(rng.uniform(0, 0.02))

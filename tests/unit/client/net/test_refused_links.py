@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from gimmal.client.core.machine import ClientCore
-from gimmal.client.net import diagnosis as refused_links
+from gimmal.client.net import diagnosis
 from gimmal.client.net.diagnosis import RefusedLinks, WrongKey
 from gimmal.security.key_pairs import ClientKey, KeyPair
 
@@ -35,7 +35,7 @@ def replacements(seconds: int) -> tuple[ClientCore, RefusedLinks, list[float]]:
 
 @pytest.fixture(autouse=True)
 def examined(monkeypatch: pytest.MonkeyPatch) -> type[Examined]:
-    monkeypatch.setattr(refused_links, "Diagnosis", Examined)
+    monkeypatch.setattr(diagnosis, "Diagnosis", Examined)
     return Examined
 
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.aio import subscription as aio_subscription
 from gimmal.client.aio.subscription import AsyncSubscription
 from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox
 from gimmal.client.values import Values
@@ -60,7 +59,7 @@ def test_callbacks_end_when_their_task_is_cancelled() -> None:
 
 
 def test_callbacks_yield_to_other_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(aio_subscription, "_CALLS_FOR_S", 0.0)
+    monkeypatch.setattr("gimmal.client.aio.subscription._CALLS_FOR_S", 0.0)
     received: list[int] = []
 
     async def use() -> None:

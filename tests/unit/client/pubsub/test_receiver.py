@@ -82,7 +82,7 @@ def test_a_full_inbox_causes_no_busy_loop(
         begin = time.monotonic()
         other.publish(NEWS, b"2")
         other.turn()
-        await asyncio.sleep(receiver.PATIENCE_S / 2)
+        await asyncio.sleep(receiver.PAUSE_MAX_S / 2)
         assert len(reads) <= 10 + 2 * (time.monotonic() - begin) / receiver._RESUME_AFTER_S
 
     run(use, node, other)

@@ -90,15 +90,15 @@ class FakeClient:
         timeout: float | None,
         *,
         is_waiting: bool = False,
-        stopper: CancelToken | None = None,
+        cancel_token: CancelToken | None = None,
     ) -> Any:
         if not is_waiting:
             return self.script.settle(timeout)
         if self.script.takes:
             return self.script.next_of(self.script.takes)
-        assert stopper is not None
-        stopper.watch(GatherCall(()), lambda call, error: self._idle.set())
-        if not stopper.is_stopped:
+        assert cancel_token is not None
+        cancel_token.watch(GatherCall(()), lambda call, error: self._idle.set())
+        if not cancel_token.is_stopped:
             assert self._idle.wait(PATIENCE_S)
         raise FlowCancelled("stopped")
 
@@ -319,7 +319,7 @@ def test_a_message_that_arrives_when_the_consumer_stops_is_requeued() -> None:
     seen: list[Any] = []
 
     class Late(FakeClient):
-        def run(self, flow: Any, timeout: Any, *, is_waiting: bool = False, stopper: Any = None) -> Any:
+        def run(self, flow: Any, timeout: Any, *, is_waiting: bool = False, cancel_token: Any = None) -> Any:
             if is_waiting:
                 consumers[0].stop()
                 return [message(1)]

@@ -38,7 +38,7 @@ class LimitedTrio(Trio):
         return [self.entries(core) for core in self.cores.values()]
 
     def set_all(self, client: FakeClient, keys: list[str], value: Any = 1) -> list[Outcome]:
-        return [client.call(Commands.set, key, value, None, (False, False, False), None) for key in keys]
+        return [client.call(Commands.set, key, value) for key in keys]
 
 
 def refused(outcomes: list[Outcome]) -> int:
