@@ -24,8 +24,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from gimmal.cluster.meta.commands import BOOTSTRAP, START_SINGLE_EMPTY, Registration, addresses_of, read_registration
-from gimmal.cluster.meta.state import MetaState
+from gimmal.cluster.meta.commands import BOOTSTRAP, Registration, addresses_of, read_registration
+from gimmal.cluster.meta.state import START_SINGLE_EMPTY, MetaState
 from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.raft import Configuration, Snapshot
 from gimmal.cluster.table import FENCED, Table

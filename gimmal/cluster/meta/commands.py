@@ -1,108 +1,48 @@
-"""The commands of the meta group, as tuples `(code, *arguments)` on the wire and in the log."""
+"""The commands of the meta group, as tuples `(code, *arguments)` on the wire and in the log.
 
-from collections.abc import Callable
-from enum import IntEnum
-from typing import Any, Final, NamedTuple
+Each command is one row below its handler: the code, the name, the handler, who may propose it, and the shape of its
+arguments. The value of the row is the code. Codes are part of the stored log, so they never change.
 
+`apply` is deterministic, so all voters have the same state. A handler gets only well-formed commands. A command that
+does not fit the state changes nothing, and its result gives the reason. All commands are idempotent: a repeated
+REGISTER returns the same incarnation, and a repeated request of a leader returns its first result.
+
+`docs/consensus.md` has the rules for each command, and `rows` those for ISR, ELR and leaders.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, IntEnum, auto
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from gimmal.cluster.meta import rows
+from gimmal.cluster.meta.state import ON_TOTAL_LOSS, MetaState
 from gimmal.cluster.table import (
+    ALIVE,
     COMPLETE,
     DAMAGED,
+    FENCED,
     REBALANCE_ALL,
     REBALANCE_NONE,
     REBALANCE_REPAIRS,
     Addresses,
     NodeRow,
+    PartitionRow,
+    ReturnedReplica,
 )
 from gimmal.hashing import SLOTS, WEIGHT_MAX, check_partitions
-from gimmal.wire import checks, limits
+from gimmal.types import Command, Incarnation
+from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import rows_of
 from gimmal.wire.peer_messages import TRANSFERS
-from gimmal.wire.schema import INDEX, NATURAL, UUID
-
-BOOTSTRAP: Final = 1
-"""(cluster id, copies, on total loss, registrations, holders): creates the cluster, as the first entry.
-
-`holders` has, for each partition, the indexes of its nodes in `registrations`, leader first.
-
-The log has the whole placement, so that it does not depend on the version of the planner."""
-
-REGISTER: Final = 2
-"""(registration), or (registration, restored) of a node that stores its replicas. Returns the incarnation.
-
-`restored` has the fields of `Restored`."""
-
-FENCE: Final = 3
-"""(name, incarnation, name, incarnation, ...): one node, or several that have failed together"""
-
-UNFENCE: Final = 4
-"""(name, incarnation)"""
-
-ALTER_ISR: Final = 5
-"""(name, incarnation, request number, changes). Returns the number of changed ISRs.
-
-Each change is (partition, epoch, version, ISR), with the epoch and version of the row that the leader saw."""
-
-TRANSFER_LEADERSHIP: Final = 6
-"""As ALTER_ISR, with changes (partition, epoch, version, new leader). Both kinds share the numbers of their leader."""
-
-RECOVER: Final = 7
-"""(version of the table), for operators: accept the loss of partitions that were lost or waited for replicas then.
-
-They continue with the returned replica that has the greatest end, or start empty if there is none. Partitions that are
-lost later, or have no live replica now, need another RECOVER."""
-
-UNSAFE_ELECT: Final = 8
-"""(partition, name), for operators: elect a replica that may lack acknowledged writes (an unclean election)"""
-
-REASSIGN: Final = 9
-"""(changes): moves replicas. Returns the number of changed partitions.
-
-Each change is (partition, version, names): the version of the row seen, and the nodes that should have a replica."""
-
-SET_WEIGHT: Final = 10
-"""(name, weight, whether fewer replicas are accepted), for operators: -1 restores the registered weight.
-
-A node with weight 0 loses its replicas."""
-
-SET_REPLICATION_FACTOR: Final = 11
-SET_REBALANCING: Final = 12
-REMOVE_NODE: Final = 13
-"""(name, incarnation): removes the row of a node that has left for good."""
-
-ELECT_UNSYNCED: Final = 14
-"""(version of the table): continue partitions without the writes that were not synced when their nodes lost power.
-
-These are partitions that have not changed since that version, and of which more than half of the replicas are back."""
-
-NAMES: Final = {
-    BOOTSTRAP: "bootstrap",
-    REGISTER: "register",
-    FENCE: "fence",
-    UNFENCE: "unfence",
-    ALTER_ISR: "alter ISR",
-    TRANSFER_LEADERSHIP: "transfer leadership",
-    RECOVER: "recover",
-    UNSAFE_ELECT: "unsafe elect",
-    REASSIGN: "reassign",
-    SET_WEIGHT: "set weight",
-    SET_REPLICATION_FACTOR: "set replication factor",
-    SET_REBALANCING: "set rebalancing",
-    REMOVE_NODE: "remove node",
-    ELECT_UNSYNCED: "elect unsynced",
-}
+from gimmal.wire.schema import BOOL, INDEX, NATURAL, TABLE_NAME, TUPLE, UUID, Check, Int, Many, OneOf, Row, Shape, Where
 
 REPLICATION_FACTOR_MAX: Final = 5
 """What operators may choose. Rows have up to `limits.COPIES_MAX` replicas while they move."""
 
 STARTS_MAX: Final = 64
 """Starts of a process that a node reports in REGISTER. All but the first of them were not registered."""
-
-START_EMPTY: Final = "empty"
-REFUSE: Final = "refuse"
-START_SINGLE_EMPTY: Final = "single"
-"""What a partition does that has lost all its replicas: it starts empty, it refuses operations until RECOVER, or it
-starts empty only if it has a single replica."""
 
 
 class Outcome(IntEnum):
@@ -121,6 +61,66 @@ class Result(NamedTuple):
     outcome: Outcome
     value: int = 0
     text: str = ""
+
+
+_DONE: Final = Result(Outcome.DONE)
+
+Handler: TypeAlias = Callable[[MetaState, int, Command], Result]
+"""Applies the command of the entry at a log index."""
+
+
+class Proposer(Enum):
+    """Who may propose a command. Each may also propose the commands of those below it."""
+
+    LEADER = auto()  # of the meta group
+    NODE = auto()  # sends it to the leader
+    OPERATOR = auto()  # sends it to any node, which forwards it to the leader
+
+
+@dataclass(slots=True)
+class Spec:
+    """The row of a command. `arguments` is the shape of the command without its code."""
+
+    name: str
+    handler: Handler
+    proposer: Proposer
+    arguments: Shape
+
+
+COMMANDS: Final[dict[int, Spec]] = {}
+
+
+def _define(code: int, name: str, handler: Handler, proposer: Proposer, arguments: Shape) -> int:
+    assert code not in COMMANDS, "each code has one command"
+    COMMANDS[code] = Spec(name, handler, proposer, arguments)
+    return code
+
+
+def is_well_formed(command: Command) -> bool:
+    """Return whether a command has its shape and is within the limits. False for BOOTSTRAP: see `is_bootstrap`."""
+    try:
+        return command[0] != BOOTSTRAP and COMMANDS[command[0]].arguments.accepts(command[1:])
+    except (TypeError, LookupError):
+        return False
+
+
+def is_bootstrap(command: Command) -> bool:
+    """Return whether a command is a valid BOOTSTRAP."""
+    try:
+        code = command[0]
+    except (TypeError, LookupError):
+        return False
+    return type(code) is int and code == BOOTSTRAP and COMMANDS[BOOTSTRAP].arguments.accepts(command[1:])
+
+
+def apply(state: MetaState, index: int, command: Command) -> Result:
+    """Apply the committed command of entry `index`, and return its result."""
+    if not (is_well_formed(command) if state.version else is_bootstrap(command)):
+        return Result(Outcome.MALFORMED, 0, "malformed command, or BOOTSTRAP in an existing cluster")
+    return COMMANDS[command[0]].handler(state, index, command)
+
+
+# -- nodes --------------------------------------------------------------------------------------------------------
 
 
 class Registration(NamedTuple):
@@ -165,11 +165,11 @@ def read_registration(tree: Any) -> Registration:
         ValueError, TypeError: the tree is not a valid registration.
     """
     name, uuid, voter, zone, weight, peer, networks = tree
-    if not all(map(_is_short, (name, voter, zone, peer))):
+    if not all(map(TABLE_NAME.accepts, (name, voter, zone, peer))):
         raise ValueError(f"names and addresses must be text of at most {limits.NAME_BYTES_MAX} bytes")
     if not (name and peer and voter.rpartition("/")[0] == name):
         raise ValueError("a node must have a name, a peer address, and a voter id that begins with its name")
-    if not (type(uuid) is bytes and len(uuid) == 16):
+    if not UUID.accepts(uuid):
         raise ValueError("the uuid must have 16 bytes")
     if not (type(weight) is int and 1 <= weight <= WEIGHT_MAX):
         raise ValueError(f"the weight must be 1 to {WEIGHT_MAX}")
@@ -177,7 +177,7 @@ def read_registration(tree: Any) -> Registration:
         raise ValueError(f"a node must have addresses in 1 to {limits.NETWORKS_MAX} networks")
     named = tuple((network, Addresses(*addresses)) for network, addresses in networks)
     for network, addresses in named:
-        if not all(map(_is_short, (network, *addresses))):
+        if not all(map(TABLE_NAME.accepts, (network, *addresses))):
             raise ValueError(f"networks and addresses must be text of at most {limits.NAME_BYTES_MAX} bytes")
     node = Registration(name, uuid, voter, zone, weight, peer, named)
     if len(pack_tree(node)) > limits.REGISTRATION_BYTES_MAX:
@@ -185,189 +185,462 @@ def read_registration(tree: Any) -> Registration:
     return node
 
 
-def read_restored(command: tuple[Any, ...]) -> Restored:
+def read_restored(command: Command) -> Restored:
     """Return what a node has restored from its disk, from a well-formed REGISTER."""
     return Restored(*command[2]) if command[2:] else Restored()
 
 
-def _is_short(text: Any) -> bool:
-    return type(text) is str and len(text.encode()) <= limits.NAME_BYTES_MAX
+def registration_conflict(nodes: Mapping[str, NodeRow], member: Registration, restored: Restored) -> str:
+    """Return why a process cannot be registered now, as a text for operators; empty if it can."""
+    known = nodes.get(member.name)
+    if known is None and len(nodes) >= limits.NODES_MAX:
+        return f"the cluster has reached its limit of {limits.NODES_MAX} node names; use the name of a stopped node"
+    if known is None or known.status == FENCED:
+        return address_conflict(nodes, member)
+    if known.uuid in dict(restored.starts):
+        return (
+            f"the earlier process of {member.name!r} at {known.peer} is not fenced yet, which takes some seconds. If "
+            "it is still running, one of both uses a copy of the data directory of the other: stop it"
+        )
+    return (
+        f"a live node at {known.peer} is registered as {member.name!r}; "
+        "use another name, or stop the other node and retry"
+    )
 
 
-def _is_founding(command: tuple[Any, ...]) -> bool:
-    code, cluster, copies, on_total_loss, registrations, holders = command
-    if not (
-        type(code) is int
-        and code == BOOTSTRAP
-        and UUID.accepts(cluster)
-        and _is_number_of_copies(copies)
-        and on_total_loss in (START_EMPTY, REFUSE, START_SINGLE_EMPTY)
-        and type(registrations) is type(holders) is tuple
-        and len(registrations) <= limits.NODES_MAX
-    ):
-        return False
+def address_conflict(nodes: Mapping[str, NodeRow], member: Registration | NodeRow) -> str:
+    """Return why a node cannot be alive now if a live node already has one of its addresses; else an empty text."""
+    addresses = addresses_of(member)
+    for row in nodes.values():
+        if row.name != member.name and row.status != FENCED:
+            shared = sorted(addresses & addresses_of(row))
+            if shared:
+                kind, address = shared[0]
+                return f"node {row.name!r} already has the {kind} address {address}; use another address"
+    return ""
+
+
+def _node_row(member: Registration, index: int) -> NodeRow:
+    name, uuid, voter, zone, weight, peer, networks = member
+    return NodeRow(name, index, uuid, voter, zone, weight, ALIVE, peer, networks, index)
+
+
+def _bootstrap(state: MetaState, index: int, command: Command) -> Result:
+    _, cluster, replication_factor, on_total_loss, registrations, assigned = command
+    members = [read_registration(tree) for tree in registrations]
+    state.cluster, state.replication_factor, state.on_total_loss = cluster, replication_factor, on_total_loss
+    for member in members:
+        state.nodes[member.name] = _node_row(member, index)
+    for indexes in assigned:
+        names = tuple(members[number].name for number in indexes)
+        in_sync = tuple(Incarnation(name, index) for name in names)
+        state.partitions.append(PartitionRow(names[0], 1, 1, names, in_sync, changed_at=index))
+        state.led[names[0]] += 1
+    state.mark_changed(index)
+    return _DONE
+
+
+def _is_distinct(items: Sequence[object]) -> bool:
+    return len(set(items)) == len(items)
+
+
+def _is_placement(arguments: tuple[Any, ...]) -> bool:
+    *_, registrations, assigned = arguments
     names = [read_registration(tree).name for tree in registrations]
-    numbers = range(len(names))
-    check_partitions(len(holders))
-    return len(dict.fromkeys(names)) == len(names) and all(
-        type(indexes) is tuple
-        and _is_number_of_copies(len(indexes))
-        and len(dict.fromkeys(indexes)) == len(indexes)
-        and all(type(index) is int and index in numbers for index in indexes)
-        for indexes in holders
-    )
+    check_partitions(len(assigned))
+    indexes = Where(Many(Int(0, len(names) - 1), high=limits.COPIES_MAX), _is_distinct)
+    return len(names) <= limits.NODES_MAX and _is_distinct(names) and all(map(indexes.accepts, assigned))
 
 
-def _is_number_of_copies(number: object) -> bool:
-    return type(number) is int and 1 <= number <= limits.COPIES_MAX
+BOOTSTRAP: Final = _define(
+    1,
+    "bootstrap",
+    _bootstrap,
+    Proposer.LEADER,
+    Where(Row(UUID, Int(1, limits.COPIES_MAX), ON_TOTAL_LOSS, TUPLE, TUPLE), _is_placement),
+)
+"""(cluster id, replication factor, on total loss, registrations, assigned): creates the cluster, as the first entry.
+
+`assigned` has, for each partition, the indexes of its nodes in `registrations`, leader first. The log has the whole
+placement, so that it does not depend on the version of the planner."""
 
 
-def _is_register(command: tuple[Any, ...]) -> bool:
-    _, registration, *restored = command
-    read_registration(registration)
-    return not restored or (len(restored) == 1 and _is_restored(*restored))
+def answer_without_entry(state: MetaState, command: Command) -> Result | None:
+    """Return the result of a REGISTER that would change nothing, so that it needs no log entry; else None."""
+    if command[0] != REGISTER:
+        return None
+    member = read_registration(command[1])
+    known = state.nodes.get(member.name)
+    if known is not None and known.uuid == member.uuid:
+        return Result(Outcome.DONE, known.incarnation)
+    refusal = registration_conflict(state.nodes, member, read_restored(command))
+    return Result(Outcome.REFUSED, 0, refusal) if refusal else None
 
 
-def _is_restored(restored: Any) -> bool:
-    starts, ends = restored
-    return (
-        type(restored) is tuple
-        and are_starts(starts)
-        and rows_of(NATURAL, NATURAL, NATURAL, high=limits.SECTIONS_MAX).accepts(ends)
-    )
+def _register(state: MetaState, index: int, command: Command) -> Result:
+    answer = answer_without_entry(state, command)
+    if answer is not None:
+        return answer
+    member = read_registration(command[1])
+    known = state.nodes.get(member.name)
+    state.nodes[member.name] = _node_row(member, index)
+    if known is not None:
+        state.nodes[member.name] = state.nodes[member.name]._replace(assigned_weight=known.assigned_weight)
+        _replace_replicas(state, index, known, read_restored(command))
+    state.fill_vacancies(index, member.name)
+    state.mark_changed(index)
+    return Result(Outcome.DONE, state.nodes[member.name].incarnation)
 
 
-def are_starts(starts: Any) -> bool:
-    """Check (uuid, state) of the starts of a process."""
-    return (
-        type(starts) is tuple
-        and len(starts) <= STARTS_MAX
-        and all(UUID.accepts(uuid) and type(state) is int and COMPLETE <= state <= DAMAGED for uuid, state in starts)
-    )
+def _replace_replicas(state: MetaState, index: int, known: NodeRow, restored: Restored) -> None:
+    """Replace the replicas of an earlier incarnation by those that the node has restored, if they continue them."""
+    older = Incarnation(known.name, known.incarnation)
+    restored_state = dict(restored.starts).get(known.uuid)
+    end_by_partition = {partition: (epoch, last) for partition, epoch, last in restored.ends}
+    for partition, row in enumerate(state.partitions):
+        replica = None
+        if restored_state is not None:
+            replica = ReturnedReplica(known.name, index, restored_state, *end_by_partition.get(partition, (0, 0)))
+        state.write(index, partition, rows.with_restarted(row, older, replica))
 
 
-def _is_fence(command: tuple[Any, ...]) -> bool:
-    names, incarnations = command[1::2], command[2::2]
-    return (
-        0 < len(names) == len(incarnations) <= limits.NODES_MAX
-        and all(map(_is_short, names))
-        and all(map(INDEX.accepts, incarnations))
-    )
+STARTS: Final = rows_of(UUID, Int(COMPLETE, DAMAGED), high=STARTS_MAX)
+_RESTORED: Final = Many(Row(STARTS, rows_of(NATURAL, NATURAL, NATURAL, high=limits.SECTIONS_MAX)), low=0, high=1)
 
 
-def _is_of_incarnation(command: tuple[Any, ...]) -> bool:
+def _is_registration(arguments: tuple[Any, ...]) -> bool:
+    read_registration(arguments[0])
+    return _RESTORED.accepts(arguments[1:])
+
+
+REGISTER: Final = _define(2, "register", _register, Proposer.NODE, Check(_is_registration))
+"""(registration), or (registration, restored) of a node that stores its replicas. Returns the incarnation.
+
+`restored` has the fields of `Restored`."""
+
+
+def _fence(state: MetaState, index: int, command: Command) -> Result:
+    members = [Incarnation(*member) for member in zip(command[1::2], command[2::2], strict=True)]
+    failed = frozenset(member for member in members if state.is_alive(member))
+    if not failed:
+        names = ", ".join(f"{name} (incarnation {number})" for name, number in members)
+        return Result(Outcome.REFUSED, 0, f"cannot fence {names}: not alive")
+    for name, _ in sorted(failed):
+        state.nodes[name] = state.nodes[name]._replace(status=FENCED, changed_at=index)
+    state.leave(index, failed)
+    state.mark_changed(index)
+    return _DONE
+
+
+FENCE: Final = _define(3, "fence", _fence, Proposer.LEADER, Many(TABLE_NAME, INDEX, high=limits.NODES_MAX))
+"""(name, incarnation, name, incarnation, ...): one node, or several that have failed together.
+
+As an exception to `Proposer.LEADER`, a node may request its own fencing."""
+
+
+def _unfence(state: MetaState, index: int, command: Command) -> Result:
     _, name, incarnation = command
-    return _is_short(name) and INDEX.accepts(incarnation)
+    row = state.nodes.get(name)
+    if row is None or row.incarnation != incarnation or row.status != FENCED:
+        return Result(Outcome.REFUSED, 0, f"cannot unfence {name}: incarnation {incarnation} is not fenced")
+    conflict = address_conflict(state.nodes, row)
+    if conflict:
+        return Result(Outcome.REFUSED, 0, conflict)
+    state.nodes[name] = row._replace(status=ALIVE, changed_at=index)
+    state.fill_vacancies(index, name)
+    state.mark_changed(index)
+    return _DONE
 
 
-def _is_alter_isr(command: tuple[Any, ...]) -> bool:
-    _, name, incarnation, number, changes = command
-    if not (
-        _is_short(name)
-        and INDEX.accepts(incarnation)
-        and NATURAL.accepts(number)
-        and type(changes) is tuple
-        and len(changes) <= SLOTS
-        and all(
-            checks.are_numbers((partition, epoch, version))
-            and type(in_sync) is tuple
-            and len(in_sync) <= limits.COPIES_MAX
-            and all(_is_short(member) and INDEX.accepts(life) for member, life in in_sync)
-            for partition, epoch, version, in_sync in changes
-        )
-    ):
-        return False
-    members = sum(len(in_sync) for _, _, _, in_sync in changes)
-    return members <= limits.CHANGED_MEMBERS_MAX and len(pack_tree(changes)) <= limits.CHANGES_BYTES_MAX
+UNFENCE: Final = _define(4, "unfence", _unfence, Proposer.LEADER, Row(TABLE_NAME, INDEX))
+"""(name, incarnation)"""
 
 
-def _is_handover(command: tuple[Any, ...]) -> bool:
-    _, name, incarnation, number, changes = command
-    return (
-        _is_short(name)
-        and INDEX.accepts(incarnation)
-        and NATURAL.accepts(number)
-        and TRANSFERS.accepts(changes)
-        and len(pack_tree(changes)) <= limits.CHANGES_BYTES_MAX
-    )
-
-
-def _is_of_version(command: tuple[Any, ...]) -> bool:
-    _, version = command
-    return INDEX.accepts(version)
-
-
-def _is_unsafe_elect(command: tuple[Any, ...]) -> bool:
-    _, partition, name = command
-    return type(partition) is int and 0 <= partition < SLOTS and _is_short(name)
-
-
-def _is_reassign(command: tuple[Any, ...]) -> bool:
-    _, changes = command
-    return (
-        type(changes) is tuple
-        and len(changes) <= SLOTS
-        and all(
-            checks.are_numbers((partition, version))
-            and type(names) is tuple
-            and _is_number_of_copies(len(names))
-            and all(map(_is_short, names))
-            and len(dict.fromkeys(names)) == len(names)
-            for partition, version, names in changes
-        )
-        and len(pack_tree(changes)) <= limits.CHANGES_BYTES_MAX
-    )
-
-
-def _is_set_weight(command: tuple[Any, ...]) -> bool:
+def _set_weight(state: MetaState, index: int, command: Command) -> Result:
     _, name, weight, accepts_fewer = command
-    return _is_short(name) and type(weight) is int and -1 <= weight <= WEIGHT_MAX and type(accepts_fewer) is bool
+    row = state.nodes.get(name)
+    if row is None:
+        return Result(Outcome.REFUSED, 0, f"there is no node {name!r}; nodes: {', '.join(sorted(state.nodes))}")
+    if weight == 0 and row.status == ALIVE:
+        left = sum(state.may_get_replicas(other) for other in state.nodes if other != name)
+        if not left:
+            return Result(Outcome.REFUSED, 0, f"{name} is the only node that can hold replicas: add a node first")
+        if left < state.replication_factor and not accepts_fewer:
+            text = f"{state.replication_factor} replicas need as many nodes, and {left} would be left"
+            return Result(Outcome.REFUSED, 0, f"{text}: add a node, or drain it with --fewer-replicas")
+    if row.assigned_weight != weight:
+        state.nodes[name] = row._replace(assigned_weight=weight, changed_at=index)
+        state.mark_changed(index)
+    return _DONE
 
 
-def _is_set_replication_factor(command: tuple[Any, ...]) -> bool:
-    _, number = command
-    return type(number) is int and 1 <= number <= REPLICATION_FACTOR_MAX
+SET_WEIGHT: Final = _define(
+    10, "set weight", _set_weight, Proposer.OPERATOR, Row(TABLE_NAME, Int(-1, WEIGHT_MAX), BOOL)
+)
+"""(name, weight, whether fewer replicas are accepted): -1 restores the registered weight.
+
+A node with weight 0 loses its replicas."""
 
 
-def _is_set_rebalancing(command: tuple[Any, ...]) -> bool:
+def _remove_node(state: MetaState, index: int, command: Command) -> Result:
+    _, name, incarnation = command
+    row = state.nodes.get(name)
+    if row is None or row.incarnation != incarnation or row.status != FENCED:
+        return Result(Outcome.REFUSED, 0, f"cannot remove {name}: incarnation {incarnation} is not fenced")
+    if row.voter in state.voters or any(name in partition.assigned for partition in state.partitions):
+        return Result(Outcome.REFUSED, 0, f"cannot remove {name}: it has a vote or replicas")
+    del state.nodes[name]
+    state.last_request_by_leader.pop(name, None)
+    state.removed_at = index
+    state.mark_changed(index)
+    return _DONE
+
+
+REMOVE_NODE: Final = _define(13, "remove node", _remove_node, Proposer.LEADER, Row(TABLE_NAME, INDEX))
+"""(name, incarnation): removes the row of a node that has left for good."""
+
+
+# -- requests of the leaders of partitions ------------------------------------------------------------------------
+
+_Change: TypeAlias = Callable[[MetaState, int, int, Incarnation, Any], bool]
+"""Applies a leader's change of a partition at a log index; returns whether it was accepted."""
+
+
+def _known_result(state: MetaState, command: Command) -> Result | None:
+    """Return the result of a repeated or outdated request, or of one of a fenced node; None for a new request."""
+    _, name, incarnation, number, _ = command
+    if not state.is_alive(Incarnation(name, incarnation)):
+        return Result(Outcome.REFUSED, 0, f"request {number} refused: {name}, incarnation {incarnation}, is fenced")
+    *last, result = state.last_request_by_leader.get(name, (0, 0, 0))
+    if [incarnation, number] == last:
+        return Result(Outcome.DONE, result)
+    if [incarnation, number] < last:
+        return Result(Outcome.REFUSED, 0, f"request {number} refused: {name} has sent a later one")
+    return None
+
+
+def _change_rows(state: MetaState, index: int, command: Command, changed: _Change) -> Result:
+    """Apply a leader's changes whose epoch and version are current; the result counts the accepted ones."""
+    _, name, incarnation, number, changes = command
+    leader = Incarnation(name, incarnation)
+    version_before, accepted = state.version, 0
+    for partition, epoch, version, requested in changes:
+        row = state.partitions[partition] if partition < len(state.partitions) else None
+        if row is not None and (row.leader, row.epoch, row.version) == (name, epoch, version):
+            accepted += changed(state, index, partition, leader, requested)
+    state.last_request_by_leader[name] = (incarnation, number, accepted)
+    assert state.version in (version_before, index)
+    return Result(Outcome.DONE, accepted)
+
+
+def _fits_a_message(changes: tuple[Any, ...]) -> bool:
+    return len(pack_tree(changes)) <= limits.CHANGES_BYTES_MAX
+
+
+def _alter_isr(state: MetaState, index: int, command: Command) -> Result:
+    return _known_result(state, command) or _change_rows(state, index, command, _with_in_sync)
+
+
+def _with_in_sync(state: MetaState, index: int, partition: int, leader: Incarnation, members: tuple[Any, ...]) -> bool:
+    row, in_sync = state.partitions[partition], tuple(Incarnation(*member) for member in members)
+    if not _may_be_in_sync(state, row, in_sync, leader):
+        return False
+    state.write(index, partition, rows.with_in_sync(row, in_sync))
+    state.mark_changed(index)
+    return True
+
+
+def _may_be_in_sync(state: MetaState, row: PartitionRow, in_sync: tuple[Incarnation, ...], leader: Incarnation) -> bool:
+    """Return whether an ISR is valid: it has the leader, no duplicates, and only live replicas as new members."""
+    if leader not in in_sync or len(dict.fromkeys(in_sync)) != len(in_sync):
+        return False
+    return all(member in row.in_sync or (state.is_alive(member) and member.name in row.assigned) for member in in_sync)
+
+
+def _is_member(member: Any) -> bool:
+    name, incarnation = member  # not a `Row`: an `Incarnation` is valid too
+    return TABLE_NAME.accepts(name) and INDEX.accepts(incarnation)
+
+
+def _are_few_members(changes: tuple[Any, ...]) -> bool:
+    return sum(len(in_sync) for *_, in_sync in changes) <= limits.CHANGED_MEMBERS_MAX and _fits_a_message(changes)
+
+
+_ISR: Final = Many(Check(_is_member), low=0, high=limits.COPIES_MAX)
+_ISR_CHANGES: Final = Where(rows_of(NATURAL, NATURAL, NATURAL, _ISR, high=SLOTS), _are_few_members)
+
+ALTER_ISR: Final = _define(5, "alter ISR", _alter_isr, Proposer.NODE, Row(TABLE_NAME, INDEX, NATURAL, _ISR_CHANGES))
+"""(name, incarnation, request number, changes). Returns the number of changed ISRs.
+
+Each change is (partition, epoch, version, ISR), with the epoch and version of the row that the leader saw."""
+
+
+def _transfer_leadership(state: MetaState, index: int, command: Command) -> Result:
+    return _known_result(state, command) or _change_rows(state, index, command, _with_next_leader)
+
+
+def _with_next_leader(state: MetaState, index: int, partition: int, leader: Incarnation, target: str) -> bool:
+    row = state.partitions[partition]
+    may_lead = [member.name for member in row.in_sync if member != leader and state.is_alive(member)]
+    is_accepted = target in may_lead
+    # A refused transfer also raises the version: the leader has stopped, and continues only under a newer row.
+    state.write(index, partition, rows.handed_over(row, target) if is_accepted else row, is_touched=True)
+    state.mark_changed(index)
+    return is_accepted
+
+
+TRANSFER_LEADERSHIP: Final = _define(
+    6,
+    "transfer leadership",
+    _transfer_leadership,
+    Proposer.NODE,
+    Row(TABLE_NAME, INDEX, NATURAL, Where(TRANSFERS, _fits_a_message)),
+)
+"""As ALTER_ISR, with changes (partition, epoch, version, new leader). Both kinds share the numbers of their leader."""
+
+
+# -- partitions without a leader ----------------------------------------------------------------------------------
+
+
+def _recover(state: MetaState, index: int, command: Command) -> Result:
+    _, version = command
+    may_lead = state.may_lead()
+    continued = restarted = waiting = 0
+    for partition, row in enumerate(state.partitions):
+        if row.leader is not None or row.changed_at > version:
+            continue
+        names = [name for name in row.assigned if name in may_lead]
+        if state.elect_incomplete(index, partition, may_lead):
+            continued += 1
+        elif row.is_lost and names:
+            state.start_empty(index, partition, state.least_busy(names))
+            restarted += 1
+        else:
+            waiting += not row.eligible
+    if continued or restarted:
+        state.mark_changed(index)
+    text = f"{restarted} lost partitions restarted empty"
+    text += f"; {continued} continue with an incomplete replica" if continued else ""
+    text += f"; {waiting} still lost: none of their nodes is alive" if waiting else ""
+    return Result(Outcome.DONE, continued + restarted, text)
+
+
+RECOVER: Final = _define(7, "recover", _recover, Proposer.OPERATOR, Row(INDEX))
+"""(version of the table): accept the loss of partitions that were lost or waited for replicas then.
+
+They continue with the returned replica that has the greatest end, or start empty if there is none. Partitions that are
+lost later, or have no live replica now, need another RECOVER."""
+
+
+def _elect_unsynced(state: MetaState, index: int, command: Command) -> Result:
+    _, version = command
+    may_lead = state.may_lead()
+    waiting = [
+        partition
+        for partition, row in enumerate(state.partitions)
+        if row.changed_at <= version and rows.may_continue_unsynced(row, may_lead)
+    ]
+    for partition in waiting:
+        state.elect_incomplete(index, partition, may_lead)
+    if waiting:
+        state.mark_changed(index)
+    return Result(Outcome.DONE, len(waiting))
+
+
+ELECT_UNSYNCED: Final = _define(14, "elect unsynced", _elect_unsynced, Proposer.LEADER, Row(INDEX))
+"""(version of the table): continue partitions without the writes that were not synced when their nodes lost power.
+
+These are partitions that have not changed since that version, and of which more than half of the replicas are back."""
+
+
+def _unsafe_elect(state: MetaState, index: int, command: Command) -> Result:
+    _, partition, name = command
+    row = state.partitions[partition] if partition < len(state.partitions) else None
+    if row is None:
+        return Result(Outcome.REFUSED, 0, f"partition {partition} does not exist")
+    if row.leader is not None:
+        outcome = Outcome.DONE if row.leader == name else Outcome.REFUSED
+        return Result(outcome, row.epoch, f"partition {partition} is led by {row.leader}")
+    if name not in state.may_lead() or name not in row.assigned:
+        replicas = ", ".join(row.assigned)
+        reason = f"{name} is not alive or has no replica; replicas: {replicas}"
+        return Result(Outcome.REFUSED, 0, f"cannot elect a leader of partition {partition}: {reason}")
+    leader = Incarnation(name, state.nodes[name].incarnation)
+    state.write(index, partition, rows.with_unclean_leader(row, leader))
+    state.mark_changed(index)
+    return Result(Outcome.DONE, row.epoch + 1, f"{name} leads partition {partition}; writes may have been lost")
+
+
+UNSAFE_ELECT: Final = _define(8, "unsafe elect", _unsafe_elect, Proposer.OPERATOR, Row(Int(0, SLOTS - 1), TABLE_NAME))
+"""(partition, name): elect a replica that may lack acknowledged writes (an unclean election)."""
+
+
+# -- placement of replicas ----------------------------------------------------------------------------------------
+
+
+def _reassign(state: MetaState, index: int, command: Command) -> Result:
+    """Begin to move replicas. Partitions that have changed meanwhile, or need a replica that would go, stay."""
+    _, changes = command
+    changed = 0
+    for partition, version, names in changes:
+        row = state.partitions[partition] if partition < len(state.partitions) else None
+        if row is None or row.version != version:
+            continue
+        if not all(name in row.assigned or state.may_get_replicas(name) for name in names):
+            continue
+        moved = rows.reassigned(row, names, state.departed.get(partition, frozenset()))
+        if moved != row:
+            state.write(index, partition, moved)
+            changed += 1
+            live = [name for name in names if name in state.may_lead()]
+            if moved.is_lost and live and state.may_start_empty(moved):
+                state.start_empty(index, partition, state.least_busy(live))
+    if changed:
+        state.mark_changed(index)
+    return Result(Outcome.DONE, changed)
+
+
+_ASSIGNED: Final = Where(Many(TABLE_NAME, high=limits.COPIES_MAX), _is_distinct)
+_REASSIGNMENTS: Final = Where(rows_of(NATURAL, NATURAL, _ASSIGNED, high=SLOTS), _fits_a_message)
+
+REASSIGN: Final = _define(9, "reassign", _reassign, Proposer.LEADER, Row(_REASSIGNMENTS))
+"""(changes): moves replicas. Returns the number of changed partitions.
+
+Each change is (partition, version, names): the version of the row seen, and the nodes that should have a replica."""
+
+
+def _set_replication_factor(state: MetaState, index: int, command: Command) -> Result:
+    _, replication_factor = command
+    if state.replication_factor != replication_factor:
+        state.replication_factor = replication_factor
+        state.mark_changed(index)
+    return _DONE
+
+
+SET_REPLICATION_FACTOR: Final = _define(
+    11, "set replication factor", _set_replication_factor, Proposer.OPERATOR, Row(Int(1, REPLICATION_FACTOR_MAX))
+)
+"""(replication factor): the rebalancer then adds or removes replicas."""
+
+
+def _set_rebalancing(state: MetaState, index: int, command: Command) -> Result:
     _, mode = command
-    return mode in (REBALANCE_ALL, REBALANCE_REPAIRS, REBALANCE_NONE)
+    if state.rebalancing != mode:
+        state.rebalancing = mode
+        state.mark_changed(index)
+    return _DONE
 
 
-_CHECKS: Final[dict[int, Callable[[tuple[Any, ...]], bool]]] = {
-    REGISTER: _is_register,
-    FENCE: _is_fence,
-    UNFENCE: _is_of_incarnation,
-    ALTER_ISR: _is_alter_isr,
-    TRANSFER_LEADERSHIP: _is_handover,
-    RECOVER: _is_of_version,
-    UNSAFE_ELECT: _is_unsafe_elect,
-    REASSIGN: _is_reassign,
-    SET_WEIGHT: _is_set_weight,
-    SET_REPLICATION_FACTOR: _is_set_replication_factor,
-    SET_REBALANCING: _is_set_rebalancing,
-    REMOVE_NODE: _is_of_incarnation,
-    ELECT_UNSYNCED: _is_of_version,
-}
-
-FROM_OPERATORS: Final = frozenset([RECOVER, UNSAFE_ELECT, SET_WEIGHT, SET_REPLICATION_FACTOR, SET_REBALANCING])
-"""The commands that operators may send to any node, which forwards them to the leader."""
-
-FROM_NODES: Final = frozenset([REGISTER, ALTER_ISR, TRANSFER_LEADERSHIP]) | FROM_OPERATORS
-"""The commands that nodes may send to the leader. Only the leader itself proposes the others."""
+SET_REBALANCING: Final = _define(
+    12,
+    "set rebalancing",
+    _set_rebalancing,
+    Proposer.OPERATOR,
+    Row(OneOf(REBALANCE_ALL, REBALANCE_REPAIRS, REBALANCE_NONE)),
+)
+"""(mode): which replicas the rebalancer may move."""
 
 
-def is_well_formed(command: tuple[Any, ...]) -> bool:
-    """Return whether a command has the right shape and is within the limits. False for BOOTSTRAP: see `is_founding`."""
-    try:
-        return _CHECKS[command[0]](command)
-    except (ValueError, TypeError, LookupError):
-        return False
-
-
-def is_founding(command: tuple[Any, ...]) -> bool:
-    """Return whether a command is a valid BOOTSTRAP."""
-    try:
-        return _is_founding(command)
-    except (ValueError, TypeError, LookupError):
-        return False
+FROM_OPERATORS: Final = frozenset(code for code, spec in COMMANDS.items() if spec.proposer is Proposer.OPERATOR)
+FROM_NODES: Final = frozenset(code for code, spec in COMMANDS.items() if spec.proposer is not Proposer.LEADER)
+"""The commands that nodes may send to the leader, with those that they forward for operators."""

@@ -11,7 +11,7 @@ Every `_ENTRIES_KEPT` entries, a snapshot of the whole state replaces the start 
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from gimmal.cluster.meta.commands import REGISTER, Outcome, Result, is_well_formed, read_registration
+from gimmal.cluster.meta.commands import REGISTER, Outcome, Result, apply, is_well_formed, read_registration
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.raft import (
     COMMAND,
@@ -78,7 +78,7 @@ def genesis(configuration: Configuration, founding: tuple[Any, ...]) -> Snapshot
         ValueError: the command is not a valid BOOTSTRAP.
     """
     state = MetaState()
-    if state.apply(GENESIS_INDEX, founding).outcome != Outcome.DONE:
+    if apply(state, GENESIS_INDEX, founding).outcome != Outcome.DONE:
         raise ValueError("cannot bootstrap a cluster: malformed BOOTSTRAP command")
     state.on_configuration(GENESIS_INDEX, configuration.voters)
     return Snapshot(GENESIS_INDEX, GENESIS_TERM, configuration, state.to_wire())
@@ -197,7 +197,7 @@ class MetaGroup:
         self._applied = index
         result = Result(Outcome.DONE)
         if entry.kind == COMMAND:
-            result = self.state.apply(index, entry.payload)
+            result = apply(self.state, index, entry.payload)
         elif entry.kind == CONFIGURATION:
             self.state.on_configuration(index, Configuration(*entry.payload).voters)
         waiting = self._waiting.pop(index, None)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters, FencingInput, Suspicions
-from gimmal.cluster.meta.commands import STARTS_MAX, Outcome, Result, are_starts
+from gimmal.cluster.meta.commands import STARTS, STARTS_MAX, Outcome, Result
 from gimmal.cluster.meta.group import GENESIS_INDEX, Decided, Deposed, Elected, Event, MetaGroup
 from gimmal.cluster.meta.lease_grants import LeaseGrants, PendingHeartbeat
 from gimmal.cluster.meta.state import MetaState
@@ -80,7 +80,7 @@ class ProcessStarts(NamedTuple):
         """
         try:
             starts = cls(*tree)
-            is_valid = are_starts(starts.states) and NAME.accepts(starts.boot_id) and BOOL.accepts(starts.is_synced)
+            is_valid = STARTS.accepts(starts.states) and NAME.accepts(starts.boot_id) and BOOL.accepts(starts.is_synced)
         except (ValueError, TypeError):
             is_valid = False
         if not is_valid:
@@ -277,7 +277,7 @@ class MetaMember:
             result = Result(Outcome.NOT_LEADER)
         else:
             is_up_to_date = self.group.raft.has_committed_in_term  # else decisions of earlier leaders may be missing
-            result = self.group.state.answer_without_entry(command) if is_up_to_date else None
+            result = commands.answer_without_entry(self.group.state, command) if is_up_to_date else None
             if command[0] == commands.FENCE:
                 result = self._on_own_fencing(Incarnation(message.sender, message.source), now)
             elif command[0] == commands.REGISTER:

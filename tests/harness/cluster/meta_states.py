@@ -27,7 +27,7 @@ def genesis_without_moves(configuration: Configuration, bootstrap: tuple[Any, ..
     """Return the initial snapshot of a cluster whose replicas stay where they are."""
     origin = genesis(configuration, bootstrap)
     state = MetaState.from_wire(origin.state)
-    state.apply(GENESIS_INDEX, (commands.SET_REBALANCING, REBALANCE_NONE))
+    commands.apply(state, GENESIS_INDEX, (commands.SET_REBALANCING, REBALANCE_NONE))
     return origin._replace(state=state.to_wire())
 
 
@@ -47,7 +47,7 @@ class Meta:
         """Apply a command as the next log entry."""
         self.index += 1
         before = self.state.table
-        result = self.state.apply(self.index, command)
+        result = commands.apply(self.state, self.index, command)
         check_monotonic(before, self.state.table)
         return result
 

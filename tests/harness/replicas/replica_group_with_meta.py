@@ -60,8 +60,8 @@ class ReplicaGroupWithMeta(ReplicaGroup):
     def elect(self, name: str, partition: int = 0) -> None:
         state = self.meta.state
         self.meta.index += 1
-        state._write(self.meta.index, partition, rows.handed_over(self.meta.row(partition), name))
-        state._changed(self.meta.index)
+        state.write(self.meta.index, partition, rows.handed_over(self.meta.row(partition), name))
+        state.mark_changed(self.meta.index)
         self._read_table()
 
     def fence(self, name: str, *, is_restarted: bool = False) -> None:
@@ -87,7 +87,7 @@ class ReplicaGroupWithMeta(ReplicaGroup):
             return None
         if not grants:
             self.meta.index += 1
-            self.meta.state._changed(self.meta.index)
+            self.meta.state.mark_changed(self.meta.index)
         incarnation = self.replica_manager[name].me
         self._last = incarnation, request
         changes = request.changes if grants else ()

@@ -118,7 +118,7 @@ class Operator:
         hosts = [host for host in self._world.hosts if host.group == HOME and self._is_running(host)]
         if hosts:
             host = self._rng.choice(hosts)
-            self._world.note(f"the operator sends {commands.NAMES[command[0]]} {command[1:]} to {host.name}")
+            self._world.note(f"the operator sends {commands.COMMANDS[command[0]].name} {command[1:]} to {host.name}")
             assert host.core is not None
             now = host.clock.instant(self._world.now, 0.0)
             host.core.receive(b"operator", AdminRequest(b"", 0, 0, 0, command), now)

@@ -12,6 +12,7 @@ from random import Random
 from typing import Any, Final
 
 from gimmal.cluster.bootstrap import Bootstrapper
+from gimmal.cluster.meta import commands as meta_commands
 from gimmal.cluster.meta import rows
 from gimmal.cluster.meta.fencing import Fencing
 from gimmal.cluster.meta.state import MetaState
@@ -35,12 +36,12 @@ def _without_vote(original: Any) -> Any:
 
 def _with_old_incarnation(original: Any) -> Any:
     def register(state: MetaState, index: int, command: tuple[Any, ...]) -> Any:
-        known = state._nodes.get(command[1][0])
+        known = state.nodes.get(command[1][0])
         result = original(state, index, command)
-        row = state._nodes.get(command[1][0])
+        row = state.nodes.get(command[1][0])
         if known is None or row is None or row.incarnation == known.incarnation:
             return result
-        state._nodes[row.name] = row._replace(incarnation=known.incarnation)
+        state.nodes[row.name] = row._replace(incarnation=known.incarnation)
         return result._replace(value=known.incarnation)
 
     return register
@@ -237,7 +238,7 @@ CLUSTER: Final = (
     ),
     Mutant(
         "incarnation not raised on re-registration",
-        ((MetaState, "_register", _with_old_incarnation),),
+        ((meta_commands.COMMANDS[meta_commands.REGISTER], "handler", _with_old_incarnation),),
         seeds=[1],
         detected_by=("one incarnation per name",),
         workload=_restarts_without_disk,

@@ -82,7 +82,7 @@ def _decides_itself(_: Any) -> Any:
             row = table.partitions[partition]
             node = table.node(row.leader) if row.leader is not None else None
             if node is not None:
-                _, number, _ = share.group.state._last_request_by_leader.get(node.name, (0, 0, 0))
+                _, number, _ = share.group.state.last_request_by_leader.get(node.name, (0, 0, 0))
                 change = (partition, row.epoch, row.version, target)
                 command = (commands.TRANSFER_LEADERSHIP, node.name, node.incarnation, number + 1, (change,))
                 share.group.request(None, command, now)

@@ -15,6 +15,7 @@ from itertools import count
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from gimmal.cluster.meta import commands as meta_commands
 from gimmal.cluster.meta import rows
 from gimmal.cluster.meta.commands import Restored
 from gimmal.cluster.meta.state import MetaState
@@ -188,7 +189,7 @@ def _reborn_in(name_of_set: str) -> tuple[Change, ...]:
 
     def partitions_of(state: MetaState, member: Incarnation) -> frozenset[int]:
         return frozenset(
-            partition for partition, row in enumerate(state._partitions) if member in getattr(row, name_of_set)
+            partition for partition, row in enumerate(state.partitions) if member in getattr(row, name_of_set)
         )
 
     def remembered(original: Any) -> Any:
@@ -205,14 +206,14 @@ def _reborn_in(name_of_set: str) -> tuple[Change, ...]:
             partitions = places.get(state, {}).get(known.name, frozenset()) | partitions_of(state, older)
             original(state, index, known, restored)
             for partition in sorted(partitions):
-                row = state._partitions[partition]
+                row = state.partitions[partition]
                 members = rows.in_order(row, (*getattr(row, name_of_set), newer))
                 changes: dict[str, Any] = {name_of_set: members}
-                state._write(index, partition, rows.settled(row._replace(**changes)))
+                state.write(index, partition, rows.settled(row._replace(**changes)))
 
         return replace_replicas
 
-    return (MetaState, "_leave", remembered), (MetaState, "_replace_replicas", kept)
+    return (MetaState, "leave", remembered), (meta_commands, "_replace_replicas", kept)
 
 
 def _never_emptied(original: Any) -> Any:
@@ -223,12 +224,12 @@ def _never_emptied(original: Any) -> Any:
 
 
 def _alive_in_any_life(original: Any) -> Any:
-    return lambda state, member: original(state, Incarnation(member.name, state._nodes[member.name].incarnation))
+    return lambda state, member: original(state, Incarnation(member.name, state.nodes[member.name].incarnation))
 
 
 def _numbers_forgotten(original: Any) -> Any:
     def alter_isr(state: MetaState, index: int, command: Any) -> Any:
-        state._last_request_by_leader.clear()
+        state.last_request_by_leader.clear()
         return original(state, index, command)
 
     return alter_isr
@@ -345,12 +346,12 @@ REPLICATION: Final = (
     ),
     Mutant(
         "no incarnation check on ISR expansion",
-        ((MetaState, "_is_alive", _alive_in_any_life),),
+        ((MetaState, "is_alive", _alive_in_any_life),),
         "replication_join_of_last_life",
     ),
     Mutant(
         "no deduplication of ISR requests",
-        ((MetaState, "_alter_isr", _numbers_forgotten),),
+        ((meta_commands.COMMANDS[meta_commands.ALTER_ISR], "handler", _numbers_forgotten),),
         "replication_request_again",
     ),
 )

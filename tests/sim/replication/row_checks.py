@@ -30,7 +30,7 @@ class RowChecks:
         """Compare the rows before and after a command."""
         for partition, (old, new) in enumerate(zip(before.partitions, after.partitions, strict=True)):
             if new != old:
-                text = f"{commands.NAMES[command[0]]} changed partition {partition} from {old} to {new}"
+                text = f"{commands.COMMANDS[command[0]].name} changed partition {partition} from {old} to {new}"
                 _check_valid(new, text)
                 _check_in_sync(old, new, _removed(old, partition, command), text)
                 self._check_epoch(partition, old, new, text)

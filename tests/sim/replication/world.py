@@ -345,7 +345,7 @@ class World:
             self.row_checks.check(before, table, command)
             if self.trace is not None:
                 rows = ", ".join(self.meta.shown(partition) for partition in self.partitions)
-                self.note(f"table {table.version} by {commands.NAMES[command[0]]} {command[1]}: {rows}")
+                self.note(f"table {table.version} by {commands.COMMANDS[command[0]].name} {command[1]}: {rows}")
             self.check_candidates()
         return result.outcome
 

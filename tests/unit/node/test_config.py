@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.cluster.meta.commands import REFUSE, START_EMPTY
 from gimmal.cluster.meta.parameters import LOST_AFTER_S
+from gimmal.cluster.meta.state import REFUSE, START_EMPTY
 from gimmal.cluster.table import Addresses
 from gimmal.errors import ConfigError
 from gimmal.node.clocks import read_clocks

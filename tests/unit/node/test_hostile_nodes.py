@@ -14,6 +14,7 @@ import pytest
 
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.group import genesis
+from gimmal.cluster.meta.state import REFUSE
 from gimmal.cluster.raft import Configuration, read_journal
 from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import SLOTS, key_slot
@@ -93,7 +94,7 @@ def ask(node: Node, command: tuple[Any, ...]) -> Reply:
 HUGE: Final = limits.INTEGER_MAX
 LONG: Final = "x" * limits.NAME_BYTES_MAX
 REGISTRATION: Final = tuple(registration("z"))
-BOOTSTRAP: Final = (commands.BOOTSTRAP, CLUSTER, 1, commands.REFUSE, (REGISTRATION,), ((0,),) * PARTITIONS)
+BOOTSTRAP: Final = (commands.BOOTSTRAP, CLUSTER, 1, REFUSE, (REGISTRATION,), ((0,),) * PARTITIONS)
 
 
 def deep(levels: int) -> tuple[Any, ...]:

@@ -10,6 +10,7 @@ from random import Random
 from typing import Any, Final
 
 from gimmal.cluster.meta import commands
+from gimmal.cluster.meta.state import REFUSE
 from gimmal.cluster.raft import EMPTY, Configuration, Identity, Save, Stored, rewritten
 from gimmal.node import clocks
 from gimmal.node.core import NodeCore
@@ -28,7 +29,7 @@ _VOTERS: Final = tuple(member.voter for member in _MEMBERS[:3])
 _HOLDERS: Final = ((0, 1, 2), (1, 2, 0), (3, 0, 2), (3, 2, 1))
 PARTITIONS: Final = len(_HOLDERS)
 
-_BOOTSTRAP: Final = (commands.BOOTSTRAP, CLUSTER, 3, commands.REFUSE, tuple(map(tuple, _MEMBERS)), _HOLDERS)
+_BOOTSTRAP: Final = (commands.BOOTSTRAP, CLUSTER, 3, REFUSE, tuple(map(tuple, _MEMBERS)), _HOLDERS)
 
 
 class Socket:

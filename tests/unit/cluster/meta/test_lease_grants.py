@@ -7,6 +7,7 @@ from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.meta.group import genesis
 from gimmal.cluster.meta.lease_grants import LeaseGrants, PendingHeartbeat
+from gimmal.cluster.meta.state import REFUSE
 from gimmal.cluster.raft import Configuration, Identity, Stored, rewritten
 from gimmal.node.control.meta_member import MetaMember
 from gimmal.types import Incarnation
@@ -23,7 +24,7 @@ class Leader(Node):
     """Node a, elected by b; the test sends the replies of b. Nodes c and d lead partitions."""
 
     def __init__(self) -> None:
-        founding = (commands.BOOTSTRAP, CLUSTER, 1, commands.REFUSE, tuple(map(tuple, FOUNDERS)), ((0,), (3,)) * 4)
+        founding = (commands.BOOTSTRAP, CLUSTER, 1, REFUSE, tuple(map(tuple, FOUNDERS)), ((0,), (3,)) * 4)
         origin = genesis_without_moves(Configuration(VOTERS, ()), founding)
         super().__init__("a", journal=rewritten(Identity(CLUSTER, VOTERS[0]), Stored(2, None, origin, ())).data)
         self.wait(2)
@@ -227,7 +228,7 @@ def test_an_unknown_incarnation_gets_the_address_of_the_leader_only(leader: Lead
 
 
 def test_only_the_leader_of_the_meta_group_grants_leases() -> None:
-    founding = (commands.BOOTSTRAP, CLUSTER, 1, commands.REFUSE, tuple(map(tuple, FOUNDERS)), ((0,), (3,)) * 4)
+    founding = (commands.BOOTSTRAP, CLUSTER, 1, REFUSE, tuple(map(tuple, FOUNDERS)), ((0,), (3,)) * 4)
     origin = genesis(Configuration(VOTERS, ()), founding)
     node = Node("a", journal=rewritten(Identity(CLUSTER, VOTERS[0]), Stored(2, None, origin, ())).data)
     sent = node.take(messages.Heartbeat(*messages.BLANK, 7), sender="d", source=1)

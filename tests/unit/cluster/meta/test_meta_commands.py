@@ -6,7 +6,8 @@ import pytest
 
 from gimmal.cluster.bootstrap import bootstrap_command
 from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.commands import is_founding, is_well_formed, read_registration
+from gimmal.cluster.meta.commands import is_bootstrap, is_well_formed, read_registration
+from gimmal.cluster.meta.state import REFUSE, START_EMPTY
 from gimmal.cluster.table import Addresses
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode, pack_tree
@@ -14,7 +15,7 @@ from gimmal.wire.peer_messages import BLANK, RAFT_BLANK, AppendEntries, MetaRequ
 from tests.harness.cluster.meta_states import CLUSTER, registration
 
 A, B = tuple(registration("a")), tuple(registration("b"))
-BOOTSTRAP = (commands.BOOTSTRAP, CLUSTER, 2, commands.REFUSE, (A, B), ((0, 1), (1, 0)))
+BOOTSTRAP = (commands.BOOTSTRAP, CLUSTER, 2, REFUSE, (A, B), ((0, 1), (1, 0)))
 
 
 def altered(*changes: Any, name: Any = "a", incarnation: Any = 1, number: Any = 1) -> tuple[Any, ...]:
@@ -29,13 +30,13 @@ def found(**changes: Any) -> tuple[Any, ...]:
     return tuple(command)
 
 
-WORDS = ("", commands.REFUSE, commands.START_EMPTY)
+WORDS = ("", REFUSE, START_EMPTY)
 
 
 def test_a_bootstrap_command_is_well_formed() -> None:
-    assert is_founding(BOOTSTRAP)
+    assert is_bootstrap(BOOTSTRAP)
     members = [registration(name) for name in "abc"]
-    assert all(is_founding(bootstrap_command(CLUSTER, members, 8, replicas)) for replicas in (1, 2, 3, 9))
+    assert all(is_bootstrap(bootstrap_command(CLUSTER, members, 8, replicas)) for replicas in (1, 2, 3, 9))
     said = {
         (replicas, word): bootstrap_command(CLUSTER, members, 8, replicas, word)[3]
         for replicas in (1, 2)
@@ -69,7 +70,7 @@ def test_a_bootstrap_command_is_well_formed() -> None:
     ids=lambda value: repr(value)[:60],
 )
 def test_a_malformed_bootstrap_command_is_refused(command: Any) -> None:
-    assert not is_founding(command)
+    assert not is_bootstrap(command)
 
 
 def test_requests_of_partition_leaders_are_well_formed() -> None:

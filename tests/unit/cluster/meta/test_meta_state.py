@@ -27,14 +27,14 @@ def test_a_cluster_is_bootstrapped_once() -> None:
     meta = Meta()
     before = meta.table
     again = (commands.BOOTSTRAP, bytes(16), 1, "refuse", (tuple(registration("z")),), ((0,),))
-    assert meta.state.apply(2, again).outcome == Outcome.MALFORMED
+    assert commands.apply(meta.state, 2, again).outcome == Outcome.MALFORMED
     assert meta.table == before
 
 
 def test_other_commands_are_refused_before_the_bootstrap() -> None:
     state = MetaState()
     for command in ((commands.FENCE, "a", 1), (commands.REGISTER, tuple(registration("a"))), ()):
-        assert state.apply(1, command).outcome == Outcome.MALFORMED
+        assert commands.apply(state, 1, command).outcome == Outcome.MALFORMED
     assert state.table is None
 
 
@@ -69,12 +69,12 @@ def test_a_command_without_effect_is_recognized_before_it_is_proposed() -> None:
     meta = Meta()
     for process, outcome in ((1, Outcome.DONE), (2, Outcome.REFUSED)):
         register = (commands.REGISTER, tuple(registration("a", process)))
-        answer = meta.state.answer_without_entry(register)
+        answer = commands.answer_without_entry(meta.state, register)
         assert answer is not None
         assert answer.outcome == outcome
         assert answer == meta.do(*register)
-    assert meta.state.answer_without_entry((commands.REGISTER, tuple(registration("d")))) is None
-    assert meta.state.answer_without_entry((commands.ALTER_ISR, "a", 1, 1, ())) is None
+    assert commands.answer_without_entry(meta.state, (commands.REGISTER, tuple(registration("d")))) is None
+    assert commands.answer_without_entry(meta.state, (commands.ALTER_ISR, "a", 1, 1, ())) is None
 
 
 @pytest.mark.parametrize(
@@ -316,7 +316,7 @@ def test_a_snapshot_restores_the_state() -> None:
         (commands.FENCE, "b", 1),
         (commands.REGISTER, tuple(registration("c", 2))),
     ):
-        assert restored.apply(50, command) == meta.state.apply(50, command)
+        assert commands.apply(restored, 50, command) == commands.apply(meta.state, 50, command)
         assert restored.to_wire() == meta.state.to_wire()
 
 

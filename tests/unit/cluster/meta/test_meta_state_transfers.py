@@ -77,7 +77,7 @@ def test_transfers_and_isr_changes_share_request_numbers_and_a_repeated_request_
     assert meta.alter(1, "ab", number=4).outcome == Outcome.REFUSED
     assert meta.table.version == version
     restored = MetaState.from_wire(meta.state.to_wire())
-    assert restored.apply(50, (commands.TRANSFER_LEADERSHIP, "a", 1, 5, rows)).value == 1
+    assert commands.apply(restored, 50, (commands.TRANSFER_LEADERSHIP, "a", 1, 5, rows)).value == 1
 
 
 # -- resets ----------------------------------------------------------------------------------

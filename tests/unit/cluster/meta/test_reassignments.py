@@ -86,7 +86,7 @@ def test_a_node_that_returns_within_an_epoch_begins_another(meta: Meta) -> None:
     for state in (meta.state, restored):
         meta.state = state
         row = meta.row(0)
-        state.apply(meta.index + 1, (commands.REASSIGN, ((0, row.version, ("a", "b", "d")),)))
+        commands.apply(state, meta.index + 1, (commands.REASSIGN, ((0, row.version, ("a", "b", "d")),)))
         assert meta.shown(0) == "a/2 isr abc elr -"
 
 

@@ -8,6 +8,7 @@ import pytest
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.meta.group import genesis
+from gimmal.cluster.meta.state import REFUSE
 from gimmal.cluster.raft import COMMAND, CONFIGURATION, Configuration, Entry, Identity, Stored, rewritten
 from gimmal.cluster.table import Addresses
 from gimmal.wire import peer_messages as messages
@@ -378,7 +379,7 @@ def test_nodes_cannot_request_commands_of_the_meta_leader(command: tuple[Any, ..
 def test_a_new_meta_leader_applies_earlier_entries_before_it_refuses_a_node() -> None:
     founders = [registration(name) for name in "abcd"]
     voters = tuple(node.voter for node in founders[:3])
-    founding = (commands.BOOTSTRAP, OTHER_CLUSTER, 1, commands.REFUSE, tuple(map(tuple, founders)), ((0,),) * 8)
+    founding = (commands.BOOTSTRAP, OTHER_CLUSTER, 1, REFUSE, tuple(map(tuple, founders)), ((0,),) * 8)
     origin = genesis(Configuration(voters, ()), founding)
     again = tuple(registration("d", 2))
     # An earlier leader has committed incarnation 2 of d. This voter does not know that yet.

@@ -4,6 +4,7 @@ import pytest
 
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.group import genesis
+from gimmal.cluster.meta.state import REFUSE
 from gimmal.cluster.raft import COMMAND, Configuration, Entry, Identity, Stored, rewritten
 from gimmal.wire import peer_messages as messages
 from tests.harness.cluster.meta_states import Meta, registration
@@ -44,7 +45,7 @@ def test_a_newer_table_of_the_meta_leader_is_fetched_at_once(message: messages.P
 def test_a_restarted_voter_of_an_old_cluster_names_the_voters_that_it_waits_for() -> None:
     founders = [registration(name) for name in "abc"]
     voters = tuple(node.voter for node in founders)
-    founding = (commands.BOOTSTRAP, OTHER_CLUSTER, 3, commands.REFUSE, tuple(map(tuple, founders)), ((0, 1, 2),) * 8)
+    founding = (commands.BOOTSTRAP, OTHER_CLUSTER, 3, REFUSE, tuple(map(tuple, founders)), ((0, 1, 2),) * 8)
     origin = genesis(Configuration(voters, ()), founding)
     reasons = []
     for entries in ((), (Entry(2, COMMAND, (commands.REGISTER, tuple(founders[0]))),)):

@@ -25,7 +25,7 @@ def leader_state() -> tuple[Node, Meta]:
     meta = Meta("abc", ("abc", "bca"))
     meta.register("d")
     row = meta.row(0)
-    meta.state._partitions[0] = row._replace(leader="d", version=row.version + 1, changed_at=3, epoch=2)
+    meta.state.partitions[0] = row._replace(leader="d", version=row.version + 1, changed_at=3, epoch=2)
     meta.state.on_configuration(3, ("a/1",))
     node.learn(meta.table)
     node.sent.clear()
@@ -93,11 +93,11 @@ def test_the_meta_leader_suggests_transfers_to_nodes_with_too_many_leaderships()
 def test_a_suggestion_has_the_current_version_of_the_row() -> None:
     leader = Leader().settle()
     meta = leader.meta
-    rows = meta.group.state._partitions
+    rows = meta.group.state.partitions
     rows[1] = rows[1]._replace(in_sync=(*rows[1].in_sync, rows[0].in_sync[0]))
     for number in (0, 2, 4, 6):
         rows[number] = rows[number]._replace(leader="d", in_sync=(*rows[number].in_sync, rows[1].in_sync[0]))
-    meta.group.state._rebalancing = REBALANCE_NONE  # only leaderships move
+    meta.group.state.rebalancing = REBALANCE_NONE  # only leaderships move
     meta.group.state._table = None
     leader.wait(0.1)
     sent: list[tuple[str, messages.SuggestTransfers]] = []
