@@ -324,7 +324,7 @@ class Bootstrapper:
             return self._on_locked(message)
         elif isinstance(message, Release):
             self._on_release(message)
-        elif isinstance(message, Genesis) and (self._locked_by is None or self._is_locked_for(message.founding)):
+        elif isinstance(message, Genesis) and (self._locked_by is None or self._is_locked_for(message.attempt)):
             return [GenesisReceived(message)]
         return []
 
@@ -338,8 +338,8 @@ class Bootstrapper:
         # Replies get no reply, or two nodes would exchange Hellos without end.
         if not message.is_answer:
             self._outbox.append((other.peer, self._hello(is_answer=True, reason=self._conflict_of(other.name))))
-        if message.trouble:
-            self._note_conflict(self._me.name, message.trouble)
+        if message.reason:
+            self._note_conflict(self._me.name, message.reason)
         if conflict:
             return [Conflict(conflict)]
         known = self._others.get(other.name)
@@ -347,7 +347,7 @@ class Bootstrapper:
             self._on_restarted(known.registration)
         if known is not None or len(self._others) < _CANDIDATES_MAX:
             self._others[other.name] = _Candidate(other, addresses, message.expect, self._now)
-        return [Conflict(message.trouble)] if message.trouble else []
+        return [Conflict(message.reason)] if message.reason else []
 
     def _conflict_with(self, other: Registration, addresses: frozenset[tuple[str, str]]) -> str:
         """Return the conflict if another node has the name or an address of a known one, else an empty string."""
@@ -411,13 +411,13 @@ class Bootstrapper:
                 return  # the other coordinator may have created its cluster already, so its lock stays
             self._locked_by = _LockOwner(coordinator.registration, set())
         # The same coordinator may lock again before its Release has arrived. The lock ends with the last attempt.
-        self._locked_by.attempts.add(message.founding)
-        self._outbox.append((coordinator.registration.peer, Locked(*BLANK, message.founding, self._me.uuid)))
+        self._locked_by.attempts.add(message.attempt)
+        self._outbox.append((coordinator.registration.peer, Locked(*BLANK, message.attempt, self._me.uuid)))
 
     def _on_release(self, message: Release) -> None:
-        if self._is_locked_for(message.founding):
+        if self._is_locked_for(message.attempt):
             assert self._locked_by is not None
-            self._locked_by.attempts.discard(message.founding)
+            self._locked_by.attempts.discard(message.attempt)
             if not self._locked_by.attempts:
                 self._locked_by = None
 
@@ -428,10 +428,10 @@ class Bootstrapper:
         if self._attempt is not None and self._attempt.expires_at <= self._now and not self._attempt.is_complete:
             self._cancel()  # this process was paused: the locks may have ended in the meantime
         attempt = self._attempt
-        if attempt is None or message.founding != attempt.number:
+        if attempt is None or message.attempt != attempt.number:
             sender = self._others.get(message.sender)
             if sender is not None:  # the Release was lost, or went to an earlier process
-                self._outbox.append((sender.registration.peer, Release(*BLANK, message.founding)))
+                self._outbox.append((sender.registration.peer, Release(*BLANK, message.attempt)))
             return []
         member = attempt.members.get(message.sender)
         if member is None or member.uuid != message.uuid:

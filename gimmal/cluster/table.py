@@ -222,8 +222,8 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
             raise ValueError(f"it has only the changes since version {since}, which this table has not reached")
         if type(voters) is not tuple or len(voters) > limits.VOTERS_MAX or not _are_names(voters):
             raise ValueError("voters are not names")
-        if not (type(replication_factor) is int and 1 <= replication_factor <= limits.COPIES_MAX):
-            raise ValueError(f"the replication factor is not 1 to {limits.COPIES_MAX}")
+        if not (type(replication_factor) is int and 1 <= replication_factor <= limits.ASSIGNED_MAX):
+            raise ValueError(f"the replication factor is not 1 to {limits.ASSIGNED_MAX}")
         if rebalancing not in (REBALANCE_ALL, REBALANCE_REPAIRS, REBALANCE_NONE):
             raise ValueError("the rebalancing mode is unknown")
         if not (_is_natural(removed_at) and removed_at <= version and (since == 0 or removed_at <= since)):

@@ -223,7 +223,7 @@ REGISTRATION_BYTES_MAX: Final = 2_048
 PARTITIONS_MAX: Final = 16_384
 """Partitions of a cluster: at most one for each slot."""
 
-COPIES_MAX: Final = 16
+ASSIGNED_MAX: Final = 16
 """Replicas of one partition."""
 
 CHANGED_MEMBERS_MAX: Final = 128 * 1024

@@ -348,16 +348,16 @@ define(SuggestTransfers, 68, FROM_NODES, items_max=limits.TABLE_ITEMS_MAX, chang
 class Hello(PeerMessage):
     """From a node without a cluster: its `profile`, and with how many nodes it bootstraps one (`expect`; 0: never).
 
-    `trouble` in a reply (`is_answer`) is the reason why the receiver cannot take part.
+    `reason` in a reply (`is_answer`) says why the receiver cannot take part.
     """
 
     profile: Wire
     expect: int
     is_answer: bool
-    trouble: str
+    reason: str
 
 
-define(Hello, 80, FROM_NODES, profile=TREE, expect=NATURAL, is_answer=BOOL, trouble=TEXT)
+define(Hello, 80, FROM_NODES, profile=TREE, expect=NATURAL, is_answer=BOOL, reason=TEXT)
 
 
 @dataclass(slots=True)
@@ -373,51 +373,49 @@ define(ClusterInfo, 81, FROM_NODES, leader=TEXT, peers=Many(TEXT, low=0, high=li
 
 @dataclass(slots=True)
 class Lock(PeerMessage):
-    """Request of the process `uuid` to take part in bootstrap `founding`, and in no other until a Release.
+    """Request of the process `uuid` to take part in the bootstrap `attempt`, and in no other until a Release.
 
     Both are 16 bytes.
     """
 
-    founding: bytes
+    attempt: bytes
     uuid: bytes
 
 
-define(Lock, 82, FROM_NODES, founding=UUID, uuid=UUID)
+define(Lock, 82, FROM_NODES, attempt=UUID, uuid=UUID)
 
 
 @dataclass(slots=True)
 class Locked(PeerMessage):
-    """Reply to a Lock: the sender, process `uuid`, takes part in bootstrap `founding` only."""
+    """Reply to a Lock: the sender, process `uuid`, takes part in the bootstrap `attempt` only."""
 
-    founding: bytes
+    attempt: bytes
     uuid: bytes
 
 
-define(Locked, 83, FROM_NODES, founding=UUID, uuid=UUID)
+define(Locked, 83, FROM_NODES, attempt=UUID, uuid=UUID)
 
 
 @dataclass(slots=True)
 class Release(PeerMessage):
-    """Bootstrap `founding` was cancelled for good. The receiver can take part in another one."""
+    """The bootstrap `attempt` was cancelled for good. The receiver can take part in another one."""
 
-    founding: bytes
+    attempt: bytes
 
 
-define(Release, 84, FROM_NODES, founding=UUID)
+define(Release, 84, FROM_NODES, attempt=UUID)
 
 
 @dataclass(slots=True)
 class Genesis(PeerMessage):
-    """Bootstrap `founding` is complete: the (voters, learners) and the initial state of the meta group."""
+    """The bootstrap `attempt` is complete: the (voters, learners) and the initial state of the meta group."""
 
-    founding: bytes
+    attempt: bytes
     configuration: tuple[tuple[str, ...], tuple[str, ...]]
     state: Wire
 
 
-define(
-    Genesis, 85, FROM_NODES, items_max=limits.TABLE_ITEMS_MAX, founding=UUID, configuration=CONFIGURATION, state=TREE
-)
+define(Genesis, 85, FROM_NODES, items_max=limits.TABLE_ITEMS_MAX, attempt=UUID, configuration=CONFIGURATION, state=TREE)
 
 
 # -- the table: gimmal.cluster.table_sync -----------------------------------------------------------------------

@@ -5,11 +5,16 @@
 
 - Frames are numbered from 1 over all segments. `first` is the number of the first frame of a segment.
 - `synced` is the last frame that was known to be on the disk when this header or frame was written. So a reader can
-  distinguish an incomplete write from damage (`gimmal.wire.segments`).
+  distinguish an incomplete write from damage.
 - `oldest` is the first frame that was still needed when the segment was created.
 - The mark is random for each segment. A reader searches it to find the frames behind damaged bytes. Values of users
   cannot contain it, except by chance.
 - A frame without a payload only says what was synced before it.
+
+A power loss or the end of a process can leave an incomplete write: some of its bytes are missing or zeros, others
+not. The frames in it were not synced, so no message has confirmed them, and the reader skips them with all that
+follows in the segment. If another header or frame says that a missing frame had been synced, its bytes were damaged
+afterwards. Then the reader continues behind the damage, and reports where it is.
 """
 
 import struct
@@ -106,14 +111,6 @@ def frames_behind(segment: bytes, start: int, mark: bytes) -> Iterator[Frame]:
             yield frame
 
 
-# Reads the log, and distinguishes incomplete writes from damage.
-#
-# A power loss or the end of a process can leave an incomplete write: some of its bytes are missing or zeros, others
-# not. The frames in it were not synced, so no message has confirmed them, and the reader skips them with all that
-# follows in the segment. If another header or frame says that a missing frame had been synced, its bytes were damaged
-# afterwards. Then the reader continues behind the damage, and `damage` says where it is.
-
-
 class LogReader:
     """Reads segments in order. `headers` has those of all segments by number, and None for invalid ones.
 
@@ -182,14 +179,11 @@ class LogReader:
             self.first_missing = self.next
 
 
-# Numbers the frames of the log, and determines its segments. The caller writes and syncs the bytes.
-
-
 SEGMENT_BYTES: Final = 64 * 1024 * 1024
 
 
 class LogWriter:
-    """The end of the log of a node.
+    """The end of a node's log: numbers the frames and starts segments. The caller writes and syncs the bytes.
 
     - `next`: the number of the next frame.
     - `synced`: the last frame that is known to be on the disk.

@@ -1,8 +1,18 @@
 """Keeps the cluster healthy, on the leader of the meta group only, like the autopilot of Consul and Nomad.
 
-It proposes which nodes are fenced (`fencing`) or removed (`removal`), which nodes vote (`voters`), which replicas and
-leaderships move (`rebalancer`), and when partitions continue after a power loss (`unsynced`). The meta group decides: a
-command takes effect when its log entry is applied by `MetaState`. The autopilot does not consider load.
+It proposes which nodes are fenced (`fencing`) or removed, which nodes vote (`voters`), which replicas and leaderships
+move (`rebalancer`), and when partitions continue after a power loss. The meta group decides: a command takes effect
+when its log entry is applied, and its handler checks the state again. The autopilot does not consider load.
+
+A node is removed from the table if it is fenced and has neither replicas nor a vote:
+
+- after `forget_after_s`;
+- if an operator has given it weight 0: when its process has ended, or after `remove_after_s`.
+
+A removed node may return: it registers as a new node.
+
+After a power loss, replicas that were not synced wait for the others, which may have the missing writes. If more than
+half of the replicas are back, the wait ends after `unsynced_after_s`.
 """
 
 from collections.abc import Mapping
@@ -15,15 +25,6 @@ from gimmal.cluster.meta.rebalancer import Rebalancer
 from gimmal.cluster.meta.voters import Voters, voters_wanted
 from gimmal.cluster.raft import Configuration, Raft
 from gimmal.cluster.table import ALIVE, FENCED, NodeRow, Table
-
-# Decides, on the leader of the meta group, which nodes are removed from the cluster table.
-#
-# A node is removed if it is fenced and has neither replicas nor a vote:
-#
-# - after `forget_after_s`;
-# - if an operator has given it weight 0, when its process has ended, or after `remove_after_s`.
-#
-# `MetaState` checks the state again. A removed node may return: it registers as a new node.
 
 
 def removal_commands(
@@ -48,14 +49,8 @@ def removal_commands(
     ]
 
 
-# Decides, on the leader of the meta group, when partitions continue without writes that were not synced.
-#
-# After a power loss, replicas that were not synced wait for the others, which may have the missing writes. If more than
-# half of the replicas are back, the wait ends after `unsynced_after_s`.
-
-
 class UnsyncedElections:
-    """Active between `start` and the end of this node's leadership. Times are seconds."""
+    """Decides when partitions continue without writes that were not synced. Active while this node leads."""
 
     def __init__(self, parameters: AutopilotParameters) -> None:
         self._parameters = parameters

@@ -81,8 +81,9 @@ class LeaderBalancer:
         count_by_target: Counter[str] = Counter()
         moves = []
         for move in self._found:
-            if _is_possible(table, move) and count_by_target[move[1]] < TRANSFERS_TO_NODE_MAX:
-                count_by_target[move[1]] += 1
+            _, target = move
+            if _is_possible(table, move) and count_by_target[target] < TRANSFERS_TO_NODE_MAX:
+                count_by_target[target] += 1
                 moves.append(move)
         self._suggested = tuple(moves)
         return self._suggested

@@ -39,7 +39,7 @@ from gimmal.wire.peer_messages import TRANSFERS
 from gimmal.wire.schema import BOOL, INDEX, NATURAL, TABLE_NAME, TUPLE, UUID, Check, Int, Many, OneOf, Row, Shape, Where
 
 REPLICATION_FACTOR_MAX: Final = 5
-"""What operators may choose. Rows have up to `limits.COPIES_MAX` replicas while they move."""
+"""What operators may choose. Rows have up to `limits.ASSIGNED_MAX` replicas while they move."""
 
 STARTS_MAX: Final = 64
 """Starts of a process that a node reports in REGISTER. All but the first of them were not registered."""
@@ -248,7 +248,7 @@ def _is_placement(arguments: tuple[Any, ...]) -> bool:
     *_, registrations, assigned = arguments
     names = [read_registration(tree).name for tree in registrations]
     check_partitions(len(assigned))
-    indexes = Where(Many(Int(0, len(names) - 1), high=limits.COPIES_MAX), _is_distinct)
+    indexes = Where(Many(Int(0, len(names) - 1), high=limits.ASSIGNED_MAX), _is_distinct)
     return len(names) <= limits.NODES_MAX and _is_distinct(names) and all(map(indexes.accepts, assigned))
 
 
@@ -257,7 +257,7 @@ BOOTSTRAP: Final = _define(
     "bootstrap",
     _bootstrap,
     Proposer.LEADER,
-    Where(Row(UUID, Int(1, limits.COPIES_MAX), ON_TOTAL_LOSS, TUPLE, TUPLE), _is_placement),
+    Where(Row(UUID, Int(1, limits.ASSIGNED_MAX), ON_TOTAL_LOSS, TUPLE, TUPLE), _is_placement),
 )
 """(cluster id, replication factor, on total loss, registrations, assigned): creates the cluster, as the first entry.
 
@@ -466,7 +466,7 @@ def _are_few_members(changes: tuple[Any, ...]) -> bool:
     return sum(len(in_sync) for *_, in_sync in changes) <= limits.CHANGED_MEMBERS_MAX and _fits_a_message(changes)
 
 
-_ISR: Final = Many(Check(_is_member), low=0, high=limits.COPIES_MAX)
+_ISR: Final = Many(Check(_is_member), low=0, high=limits.ASSIGNED_MAX)
 _ISR_CHANGES: Final = Where(rows_of(NATURAL, NATURAL, NATURAL, _ISR, high=SLOTS), _are_few_members)
 
 ALTER_ISR: Final = _define(5, "alter ISR", _alter_isr, Proposer.NODE, Row(TABLE_NAME, INDEX, NATURAL, _ISR_CHANGES))
@@ -484,7 +484,7 @@ def _with_next_leader(state: MetaState, index: int, partition: int, leader: Inca
     may_lead = [member.name for member in row.in_sync if member != leader and state.is_alive(member)]
     is_accepted = target in may_lead
     # A refused transfer also raises the version: the leader has stopped, and continues only under a newer row.
-    state.write(index, partition, rows.handed_over(row, target) if is_accepted else row, is_touched=True)
+    state.write(index, partition, rows.transferred(row, target) if is_accepted else row, is_touched=True)
     state.mark_changed(index)
     return is_accepted
 
@@ -600,7 +600,7 @@ def _reassign(state: MetaState, index: int, command: Command) -> Result:
     return Result(Outcome.DONE, changed)
 
 
-_ASSIGNED: Final = Where(Many(TABLE_NAME, high=limits.COPIES_MAX), _is_distinct)
+_ASSIGNED: Final = Where(Many(TABLE_NAME, high=limits.ASSIGNED_MAX), _is_distinct)
 _REASSIGNMENTS: Final = Where(rows_of(NATURAL, NATURAL, _ASSIGNED, high=SLOTS), _fits_a_message)
 
 REASSIGN: Final = _define(9, "reassign", _reassign, Proposer.LEADER, Row(_REASSIGNMENTS))

@@ -71,14 +71,14 @@ class Deposed(NamedTuple):
 Event: TypeAlias = Decided | TableChanged | Elected | Deposed
 
 
-def genesis(configuration: Configuration, founding: tuple[Any, ...]) -> Snapshot:
+def genesis(configuration: Configuration, bootstrap: tuple[Any, ...]) -> Snapshot:
     """Return the initial snapshot of a new cluster: the state after its BOOTSTRAP command.
 
     Raises:
         ValueError: the command is not a valid BOOTSTRAP.
     """
     state = MetaState()
-    if apply(state, GENESIS_INDEX, founding).outcome != Outcome.DONE:
+    if apply(state, GENESIS_INDEX, bootstrap).outcome != Outcome.DONE:
         raise ValueError("cannot bootstrap a cluster: malformed BOOTSTRAP command")
     state.on_configuration(GENESIS_INDEX, configuration.voters)
     return Snapshot(GENESIS_INDEX, GENESIS_TERM, configuration, state.to_wire())

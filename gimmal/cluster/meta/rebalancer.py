@@ -1,8 +1,17 @@
 """Moves replicas to nodes that have joined, and away from nodes that are lost or drained.
 
-Active on the leader of the meta group only. It compares the cluster table with a plan (`placement_planner`), and
+Active on the leader of the meta group only. It compares the cluster table with a plan (`PlacementPlanner`), and
 proposes REASSIGN for some partitions at a time, the most urgent first. A reassignment ends by itself
 (`rows.completed`). Leaderships move last: first those of replicas that are removed, then those that balance the rest.
+
+Nodes with a weight above 0 get replicas. A fenced node keeps its place until it is lost: after `lost_after_s`, or
+after `urgent_after_s` if a partition cannot commit without it. While a node is fenced and not lost, no plan begins:
+either it returns, or one plan replaces it and considers everything else.
+
+A lost node stays named in a partition that no other node can take over: it gets its replica back if it returns. If an
+operator gives it up (weight 0), another plan removes it.
+
+The plan starts from the targets of the reassignments in progress, so it needs the fewest moves from there.
 
 No state has to survive: the next leader of the meta group finds the reassignments in the table, and plans from there.
 Rules and times: `docs/rebalancing.md`.
@@ -21,20 +30,8 @@ from gimmal.cluster.table import ALIVE, FENCED, REBALANCE_ALL, REBALANCE_NONE, P
 from gimmal.hashing import Assignment, Member, Steps, planning
 from gimmal.wire import limits
 
-# Plans where the replicas of all partitions should be, and decides when to plan again.
-#
-# Nodes with a weight above 0 get replicas. A fenced node keeps its place until it is lost: after `lost_after_s`, or
-# after `urgent_after_s` if a partition cannot commit without it. While a node is fenced and not lost, no plan begins:
-# either it returns, or one plan replaces it and considers everything else.
-#
-# A lost node stays named in a partition that no other node can take over: it gets its replica back if it returns. If an
-# operator gives it up (weight 0), another plan removes it.
-#
-# The plan starts from the targets of the reassignments in progress, so it needs the fewest moves from there.
-
-
 _JOINS_SETTLE_S: Final = 3.0
-_JOINS_SETTLE_AT_MOST_S: Final = 15.0
+_JOINS_SETTLE_MAX_S: Final = 15.0
 """A plan waits until no node has joined for 3 s, so that nodes that join together get their replicas by one plan."""
 
 Replicas: TypeAlias = tuple[tuple[str, ...], ...]
@@ -50,8 +47,9 @@ class _Basis(NamedTuple):
 
 
 class PlacementPlanner:
-    """`replicas` is the result of the last plan; None before it, and when another one is needed.
+    """Plans where the replicas of all partitions should be, and decides when to plan again.
 
+    `replicas` is the result of the last plan; None before it, and when another one is needed.
     `lost` has the names of the nodes whose replicas have to be replaced. `waits_for` is the reason why no plan begins,
     or empty. `fenced_since` gives the time since when each node has been fenced, by name.
     """
@@ -111,7 +109,7 @@ class PlacementPlanner:
             known = {member.name for member in self._basis.members} if self._basis is not None else None
             if known is not None and any(member.name not in known for member in members):
                 self._joining_since = min(self._joining_since, now)
-                self._due_at = min(now + _JOINS_SETTLE_S, self._joining_since + _JOINS_SETTLE_AT_MOST_S)
+                self._due_at = min(now + _JOINS_SETTLE_S, self._joining_since + _JOINS_SETTLE_MAX_S)
             self._basis = basis
             self.replicas = self._steps = None
         self.lost = frozenset(lost)
@@ -350,7 +348,7 @@ class Rebalancer:
             return f"partition {number} has no leader", ()  # an operator may elect a live replica, not a new empty one
         complete = [member.name for member in (*row.in_sync, *row.eligible)]
         needed = [name for name in row.adding if name in complete and name not in planned]
-        for names in (planned, (*planned, *needed)[: limits.COPIES_MAX]):
+        for names in (planned, (*planned, *needed)[: limits.ASSIGNED_MAX]):
             if {*names} != {*row.target} and rows.reassigned(row, names, frozenset()) != row:
                 return "", names
         return f"partition {number}: too few other replicas are in sync", ()
@@ -397,7 +395,7 @@ class Rebalancer:
             leader = planned if planned in names else min(names, key=lambda name: (led[name], name), default="")
             if number in self._transfers or expected[leader] >= TRANSFERS_TO_NODE_MAX:
                 continue
-            if leader and not rows.completed(rows.handed_over(row, leader)).is_moving:
+            if leader and not rows.completed(rows.transferred(row, leader)).is_moving:
                 self._transfers[number] = _Transfer(row.epoch, leader, now)
                 expected[leader] += 1
                 led[leader] += 1

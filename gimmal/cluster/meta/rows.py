@@ -131,7 +131,7 @@ def with_unclean_leader(row: PartitionRow, leader: Incarnation) -> PartitionRow:
     return reset._replace(leader=leader.name, epoch=epoch, in_sync=(leader,))
 
 
-def handed_over(row: PartitionRow, target: str) -> PartitionRow:
+def transferred(row: PartitionRow, target: str) -> PartitionRow:
     """Return the row after its leadership was transferred to another member of the ISR."""
     assert target in [member.name for member in row.in_sync], "the new leader must be in sync"
     return row._replace(leader=target, epoch=row.epoch + 1)

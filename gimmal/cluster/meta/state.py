@@ -88,7 +88,7 @@ class MetaState:
         state = cls()
         table_tree, factor, state.on_total_loss, state.voters, numbers, *rest = tree
         if not (
-            ON_TOTAL_LOSS.accepts(state.on_total_loss) and type(factor) is int and 1 <= factor <= limits.COPIES_MAX
+            ON_TOTAL_LOSS.accepts(state.on_total_loss) and type(factor) is int and 1 <= factor <= limits.ASSIGNED_MAX
         ):
             raise ValueError("cluster settings are out of range")
         state.replication_factor = factor

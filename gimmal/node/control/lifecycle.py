@@ -217,7 +217,7 @@ class NodeLifecycle:
         """Process the first state of a new cluster. A node that knows a later one ignores it."""
         if not self.cluster:
             return self.on_founding(message, now)
-        if message.founding != self.cluster or self.incarnation or self._meta.has_followed:
+        if message.attempt != self.cluster or self.incarnation or self._meta.has_followed:
             return []
         return self._accept_genesis(message, now)
 
@@ -311,7 +311,7 @@ class NodeLifecycle:
     # -- the steps --------------------------------------------------------------------------------------------------
 
     def _hello(self) -> messages.Hello:
-        return messages.Hello(*BLANK, tuple(self.me), 0, is_answer=False, trouble="")
+        return messages.Hello(*BLANK, tuple(self.me), 0, is_answer=False, reason="")
 
     def _start_bootstrap(self, now: float) -> None:
         config = self._config
@@ -384,7 +384,7 @@ class NodeLifecycle:
         origin = read_genesis(message.configuration, message.state)
         table = self._meta.check_origin(origin)
         row = table.node(self.me.name)
-        if table.cluster != message.founding or row is None or row.voter != self.me.voter:
+        if table.cluster != message.attempt or row is None or row.voter != self.me.voter:
             raise RemoteProtocolError(f"a new cluster without this node, {self.me.name}")
         self._event_log.log("info", f"node {self.me.name} is one of the first members of cluster {table.cluster.hex()}")
         return self._begin(origin, now)

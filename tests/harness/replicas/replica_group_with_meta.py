@@ -60,7 +60,7 @@ class ReplicaGroupWithMeta(ReplicaGroup):
     def elect(self, name: str, partition: int = 0) -> None:
         state = self.meta.state
         self.meta.index += 1
-        state.write(self.meta.index, partition, rows.handed_over(self.meta.row(partition), name))
+        state.write(self.meta.index, partition, rows.transferred(self.meta.row(partition), name))
         state.mark_changed(self.meta.index)
         self._read_table()
 

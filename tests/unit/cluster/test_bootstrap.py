@@ -200,7 +200,7 @@ def test_silent_nodes_are_removed_from_the_bootstrap() -> None:
     nodes = NewNodes("a", {"a": 3})
     for number in range(3_000):
         other = registration(f"s{number}")
-        nodes.deliver("a", other.name, Hello(*BLANK, tuple(other), 0, is_answer=True, trouble=""))
+        nodes.deliver("a", other.name, Hello(*BLANK, tuple(other), 0, is_answer=True, reason=""))
     assert len(nodes.machines["a"]._others) <= 1_024
     nodes.is_lost = lambda sender, to, message: True
     nodes.run(20)
@@ -220,8 +220,8 @@ def test_an_attempt_without_all_locks_times_out_and_is_retried() -> None:
     nodes = NewNodes("abc", {"a": 3})
     nodes.is_lost = lambda sender, to, message: isinstance(message, Locked) and sender == "c"
     nodes.run(10)
-    foundings = {message.founding for _, _, message in nodes.sent if isinstance(message, Lock)}
-    released = {message.founding for _, _, message in nodes.sent if isinstance(message, Release)}
+    foundings = {message.attempt for _, _, message in nodes.sent if isinstance(message, Lock)}
+    released = {message.attempt for _, _, message in nodes.sent if isinstance(message, Release)}
     assert len(foundings) >= 3
     assert released < foundings
     nodes.is_lost = lambda sender, to, message: False
@@ -324,7 +324,7 @@ def test_a_node_accepts_a_genesis_if_it_is_not_locked_for_another() -> None:
     nodes.run(1)
     nodes.deliver("b", "z", message)
     assert nodes.events == [], "b is locked for another bootstrap"
-    (mine,) = {message.founding for _, _, message in nodes.sent if isinstance(message, Lock)}
+    (mine,) = {message.attempt for _, _, message in nodes.sent if isinstance(message, Lock)}
     nodes.deliver("b", "a", genesis(mine))
     assert len(nodes.events) == 1
 
@@ -356,7 +356,7 @@ def test_two_nodes_of_one_address_are_a_clear_error() -> None:
 def test_a_node_ignores_its_own_address_among_the_seeds() -> None:
     nodes = NewNodes("a", {"a": 2}, seeds="a")
     me = registration("a")
-    nodes.deliver("a", "a", Hello(*BLANK, tuple(me), 2, is_answer=False, trouble=""))
+    nodes.deliver("a", "a", Hello(*BLANK, tuple(me), 2, is_answer=False, reason=""))
     nodes.run(5)
     assert nodes.ready() == []
 
@@ -367,7 +367,7 @@ def test_a_node_ignores_its_own_address_among_the_seeds() -> None:
 def test_a_malformed_introduction_is_ignored(profile: Any) -> None:
     nodes = NewNodes("a", {"a": 2})
     with pytest.raises(RemoteProtocolError, match="malformed registration"):
-        nodes.deliver("a", "b", Hello(*BLANK, profile, 0, is_answer=False, trouble=""))
+        nodes.deliver("a", "b", Hello(*BLANK, profile, 0, is_answer=False, reason=""))
     nodes.run(5)
     assert nodes.ready() == []
 

@@ -218,7 +218,7 @@ class Enemy:
         if issubclass(message_class, messages.RaftMessage):
             return voted
         if message_class is messages.Genesis:
-            return {"founding": CLUSTER, "state": self.spoiled(rng.choice(self.states))}
+            return {"attempt": CLUSTER, "state": self.spoiled(rng.choice(self.states))}
         if message_class is messages.Rows and control.table is not None:
             later = control.table.version + rng.choice((1, 2**40))
             tree = (control.cluster, later, rng.choice((0, control.table.version)), *self.table[3:])

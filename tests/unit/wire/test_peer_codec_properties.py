@@ -34,8 +34,8 @@ VOTERS = st.lists(NAMES, max_size=4).map(tuple)
 BY_FIELD: dict[str, SearchStrategy[Any]] = {
     "cluster": st.one_of(st.just(b""), UUIDS),
     **dict.fromkeys(["sender", "target", "voter"], NAMES),
-    **dict.fromkeys(["leader", "peer", "text", "trouble"], TEXTS),
-    **dict.fromkeys(["founding", "uuid"], UUIDS),
+    **dict.fromkeys(["leader", "peer", "text", "reason"], TEXTS),
+    **dict.fromkeys(["attempt", "uuid"], UUIDS),
     "digest": st.binary(min_size=8, max_size=8),
     "rumors": RUMORS,
     "entries": st.lists(st.tuples(TERMS, NATURALS, BRANCHES), max_size=4).map(tuple),

@@ -109,6 +109,6 @@ class Checks:
             self.counts["registrations_refused"] += 1
 
     def _on_genesis(self, host: "Host", message: Genesis) -> None:
-        if message.founding not in self._bootstraps:
-            self._bootstraps[message.founding] = None
+        if message.attempt not in self._bootstraps:
+            self._bootstraps[message.attempt] = None
             self.counts["bootstraps"] += 1
