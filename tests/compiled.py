@@ -1,10 +1,11 @@
 """Support for running the tests on the compiled wheel: `make test COMPILED=1`.
 
-Compiled modules call each other directly and contain the values of constants, so tests cannot replace their parts. A
-test that tries this with `monkeypatch` is skipped. Tests that do it in another way, or that would leave a
-client open by that, have the mark `source_only`.
+Compiled modules call each other directly and contain the values of `Final` constants, so tests cannot replace these. A
+test that tries this with `monkeypatch` is skipped. Tests that do it in another way, or that would leave a client open
+by that, have the mark `source_only`. Compiled code reads a constant without `Final` at run time, so tests can patch it.
 """
 
+import re
 import sys
 import tomllib
 from importlib.machinery import EXTENSION_SUFFIXES
@@ -35,6 +36,14 @@ def is_compiled(target: object = codec) -> bool:
     return name.startswith("gimmal.") and file.endswith(tuple(EXTENSION_SUFFIXES))
 
 
+def is_patchable(target: object, name: str, value: object = None, *_: object) -> bool:
+    """Return whether a patch sets a constant without `Final` to a value of its type, which compiled code enforces."""
+    if not isinstance(target, ModuleType) or not name.isupper() or type(value) is not type(vars(target).get(name)):
+        return False
+    source = (ROOT / f"{target.__name__.replace('.', '/')}.py").read_text("utf-8")
+    return re.search(rf"^{name} = ", source, re.MULTILINE) is not None
+
+
 def skip_replacements(items: list[pytest.Item]) -> None:
     """Skip the tests that replace parts of compiled modules, if the package is compiled."""
     if not is_compiled():
@@ -45,7 +54,7 @@ def skip_replacements(items: list[pytest.Item]) -> None:
     replace = pytest.MonkeyPatch.setattr
 
     def replace_or_skip(patch: pytest.MonkeyPatch, target: Any, *arguments: Any, **options: Any) -> None:
-        if is_compiled(target):
+        if is_compiled(target) and not is_patchable(target, *arguments):
             pytest.skip(_REASON)
         replace(patch, target, *arguments, **options)
 

@@ -24,9 +24,9 @@ from gimmal.replication.replica import Replica
 from gimmal.types import Incarnation
 from gimmal.wire.peer_messages import BLANK, Append, AppendAck
 
-CREDIT_BYTES: Final = 4 * 1024 * 1024
+CREDIT_BYTES = 4 * 1024 * 1024
 LAGGING_CREDIT_BYTES: Final = 256 * 1024
-BATCH_BYTES: Final = 128 * 1024
+BATCH_BYTES = 128 * 1024
 RESEND_AFTER_S: Final = 0.3
 RESEND_AFTER_MAX_S: Final = 1.2
 RETRY_AFTER_S: Final = 0.05

@@ -37,7 +37,7 @@ from gimmal.wire import limits
 from gimmal.wire.codec import encode
 from gimmal.wire.peer_messages import BLANK, Append, SnapshotChunk
 
-_CHUNK_BYTES: Final = 128 * 1024
+_CHUNK_BYTES = 128 * 1024
 _CHUNK_ITEMS: Final = 1_000
 
 
@@ -78,7 +78,7 @@ def copy_of(replica: Replica) -> StoredReplica:
     return copy
 
 
-REWRITE_BYTES: Final = 256 * 1024 * 1024
+REWRITE_BYTES = 256 * 1024 * 1024
 _PACE: Final = 3
 _REPAIR_BYTES: Final = 1024 * 1024
 """The minimum size of a part after damage: a node without clients writes one each second."""

@@ -142,7 +142,7 @@ def _committed_bytes(replica: Replica) -> int:
 
 COMMIT_AFTER_S: Final = 0.05
 LOG_BYTES: Final = 64 * 1024 * 1024
-DELETE_AFTER_S: Final = 2.0
+DELETE_AFTER_S = 2.0
 _CHECK_ISR_EVERY_S: Final = 0.1
 
 

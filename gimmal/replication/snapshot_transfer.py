@@ -25,11 +25,11 @@ from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Wire
 from gimmal.wire.peer_messages import BLANK, SnapshotAck, SnapshotChunk
 
-CHUNK_BYTES: Final = 128 * 1024
-CHUNK_ITEMS: Final = 1_000
+CHUNK_BYTES = 128 * 1024
+CHUNK_ITEMS = 1_000
 """Installing small items costs the follower most: 2 ms for 1,000 items of 100 bytes."""
 
-CHUNKS_AHEAD: Final = 2
+CHUNKS_AHEAD = 2
 """The number of unacknowledged chunks to one node."""
 
 TRANSFERS_MAX: Final = 4  # for each, a log has to keep all entries that are written meanwhile

@@ -40,16 +40,16 @@ SET_MANY_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 1024 * 1024
 REPLY_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 1024 * 1024
 """Size of the result of one operation, which is one message."""
 
-LOAD_MAX: Final = 1_000
+LOAD_MAX = 1_000
 """Keys, messages or dedup ids of a backup that one command loads."""
 
 SKIPPED_NUMBER_MAX: Final = 2**62
 """Highest number that SKIP_NUMBERS may name. 2**62 higher ones remain."""
 
-SCAN_EXAMINED_MAX: Final = 4_096
+SCAN_EXAMINED_MAX = 4_096
 """Keys of a partition that one SCAN or DELETE_PREFIX examines. To delete as many takes up to 9 ms."""
 
-COUNT_EXAMINED_MAX: Final = 16_384
+COUNT_EXAMINED_MAX = 16_384
 """Keys of a partition that one COUNT examines: up to 5 ms."""
 
 SCAN_TURN_MAX: Final = 65_536
@@ -67,7 +67,7 @@ SESSION_REPLIES_MAX: Final = 256
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024
 """Unconfirmed replies, and their bytes, that a partition keeps for one write session."""
 
-SESSIONS_MAX: Final = 10_000
+SESSIONS_MAX = 10_000
 """Write sessions of one partition."""
 
 SESSIONS_PER_CLIENT_MAX: Final = 8
@@ -90,13 +90,13 @@ PUBLICATION_BYTES_MAX: Final = 16 * 1024
 
 ZeroMQ limits the number of messages that wait for a slow subscriber, not their bytes, so messages must be short."""
 
-FAN_OUT_BYTES_MAX: Final = 128 * 1024 * 1024
+FAN_OUT_BYTES_MAX = 128 * 1024 * 1024
 """Bytes of one PUBLISH times the topics that get it: about 0.2 s. The subscribers of further patterns get a gap."""
 
-RECEIVERS_MAX: Final = 100_000
+RECEIVERS_MAX = 100_000
 """Subscriptions of all clients at one node. Each takes up to 3 KB."""
 
-PATTERNS_MAX: Final = 1_000
+PATTERNS_MAX = 1_000
 """Different patterns at one node, which compares each new channel with all of them: in up to 5 ms."""
 
 PATTERNS_PER_CONNECTION_MAX: Final = 100
@@ -104,10 +104,10 @@ PATTERNS_PER_CONNECTION_MAX: Final = 100
 SUBSCRIBE_MAX: Final = 256
 """Events in one Subscribe."""
 
-RELAYED_RECEIVERS_MAX: Final = 10_000
+RELAYED_RECEIVERS_MAX = 10_000
 """Subscriptions of one connection to the client address. A node ends all of them in one turn."""
 
-RELAYED_BYTES_MAX: Final = 64 * 1024 * 1024
+RELAYED_BYTES_MAX = 64 * 1024 * 1024
 """Publications for all such connections that wait for a later turn."""
 
 SHARD_KEY_BYTES_MAX: Final = QUEUE_NAME_BYTES_MAX + 8
@@ -117,7 +117,7 @@ PRIORITY_MAX: Final = 9
 
 PRODUCE_MAX: Final = 1_000
 CONSUME_MAX: Final = 1_000
-DELIVERIES_MAX: Final = 1_000
+DELIVERIES_MAX = 1_000
 """Messages that one command may produce, consume or settle."""
 
 GRANT_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -135,7 +135,7 @@ REASON_BYTES_MAX: Final = 1_024
 FAILURES_MAX: Final = 8
 """Failures of a message that are stored with details: the first one and the latest."""
 
-GROUPS_MAX: Final = 256
+GROUPS_MAX = 256
 """Consumer groups of one queue."""
 
 LISTED_GROUPS_MAX: Final = 2_000
@@ -144,10 +144,10 @@ LISTED_GROUPS_MAX: Final = 2_000
 CLIENT_SILENCE_S: Final = 5.0
 """Time without a keepalive after which a client with messages in flight is lost."""
 
-CLIENTS_HEARD_MAX: Final = 65_536
+CLIENTS_HEARD_MAX = 65_536
 """Clients whose last keepalive a node stores. A client without messages on the node is dropped after that time."""
 
-SILENCES_MAX: Final = 4_096
+SILENCES_MAX = 4_096
 """Clients in one ConsumersLastSeen."""
 
 LAST_SENT_MAX: Final = 4_096
@@ -208,7 +208,7 @@ TEXT_BYTES_MAX: Final = 4_096
 TREE_DEPTH_MAX: Final = 16
 """Depth of nested arrays between nodes. msgpack can decode deeper ones than it can encode."""
 
-NODES_MAX: Final = 4_096
+NODES_MAX = 4_096
 """Nodes of a cluster."""
 
 HEARSAY_MAX: Final = 64

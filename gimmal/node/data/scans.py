@@ -100,8 +100,8 @@ class Scanner:
         return kv.DELETE_FOUND, keys, position, removals
 
 
-CHUNK_BYTES: Final = 128 * 1024
-CHUNK_ITEMS: Final = 1_000
+CHUNK_BYTES = 128 * 1024
+CHUNK_ITEMS = 1_000
 """Limits of a chunk, unless it has a single item. To pack one takes up to 1 ms."""
 
 READERS_MAX: Final = 4
@@ -167,10 +167,10 @@ class StateReaders:
             del self._states[reader]
 
 
-ROWS_PER_TURN: Final = 32_768
+ROWS_PER_TURN = 32_768
 """Table rows that are serialized in one turn, which takes about 50 ms."""
 
-WAITING_MAX: Final = 16_384
+WAITING_MAX = 16_384
 
 
 class TableResponder:

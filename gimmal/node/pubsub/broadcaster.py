@@ -123,7 +123,7 @@ def _cut(groups: tuple[Group, ...]) -> "Iterator[tuple[int, int, tuple[Group, ..
         yield 0, 1, tuple(batch)
 
 
-REPEAT_S: Final = 1.0
+REPEAT_S = 1.0
 """Time from a message to the first repetition of its number, and interval of the heartbeats to subscribers."""
 
 REPEAT_MAX_S: Final = 10.0

@@ -23,7 +23,7 @@ from gimmal.store.queues.shard import Shard
 from gimmal.types import Command
 from gimmal.wire import limits
 
-_SWEEP_FROM: Final = 10_000
+_SWEEP_FROM = 10_000
 
 _Deadline: TypeAlias = tuple[float, int, GroupRef, int, tuple[int, ...]]
 """(time, tie-breaker, group, sequence number of the entry that started the leases, message numbers)."""

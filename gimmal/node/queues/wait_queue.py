@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 from gimmal.node.clients import CONSUME_BYTES, Caller, Usage
 
-CANCELLED_MAX: Final = 10_000
+CANCELLED_MAX = 10_000
 
-_SWEEP_FROM: Final = 10_000
+_SWEEP_FROM = 10_000
 
 
 class GroupRef(NamedTuple):
