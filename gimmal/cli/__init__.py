@@ -2,6 +2,7 @@
 
 `app` has the application, the options that commands share, and the printing of results and errors. The other modules
 have the commands. They import the client, the node and rich only when a command runs, so that `--help` is fast.
+Importing a module adds its commands to the application.
 """
 
 import sys

@@ -184,7 +184,7 @@ def _shown(text: str, stream: TextIO) -> str:
 
 
 def print_text(text: str) -> None:
-    """Print a line to standard output."""
+    """Print a line to standard output and flush it, so that a pipe gets each result at once."""
     sys.stdout.write(f"{_shown(text, sys.stdout)}\n")
     sys.stdout.flush()
 
@@ -226,7 +226,6 @@ def print_problem(text: str) -> None:
 
 
 def print_json(fields: Mapping[str, Any]) -> None:
-    """Print one JSON object."""
     print_text(to_json(fields))
 
 

@@ -1,4 +1,4 @@
-"""`gimmal queue ...`: operations on queues."""
+"""`gimmal queue ...` operates on one queue and its messages. `gimmal queues` lists all queues."""
 
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -287,9 +287,6 @@ def _print_count(name: str, field: str, count: int, *, as_json: bool) -> None:
         print_json({"queue": given(name), field: count})
     else:
         print_text(str(count))
-
-
-# `gimmal queues`, and the commands of `gimmal queue` that change or delete a whole queue.
 
 
 _COLUMNS: Final = ("queue", "group", "pending", "delayed", "in_progress", "dead_letter", "oldest_age")

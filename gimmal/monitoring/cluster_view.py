@@ -44,7 +44,7 @@ class ClusterView:
         }
 
     async def _node(self, row: NodeRow) -> dict[str, Any]:
-        address = row.networks[0][1].client
+        (_, (address, _)), *_ = row.networks  # the address for clients in the default network
         if row.name == self._core.name:
             status = self._core.facts(read_clocks())
         elif row.status == ALIVE:

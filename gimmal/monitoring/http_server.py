@@ -158,7 +158,9 @@ async def _read_request(connection: socket.socket, peer: str) -> Request:
         raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, text)
     while len(body) < length:
         body += await _receive(connection, length - len(body))
-    return Request(start[1], start[2].partition("?")[0], headers, body[:length], peer)
+    method, target = start.group(1, 2)
+    path, _, _ = target.partition("?")
+    return Request(method, path, headers, body[:length], peer)
 
 
 async def _receive(connection: socket.socket, bytes_max: int) -> bytes:

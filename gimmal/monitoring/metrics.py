@@ -125,10 +125,12 @@ def _lag(core: MeteredCore) -> Iterator[str]:
         log = replica.log
         for progress in replica.leader_state.followers if replica.leader_state is not None else ():
             name = progress.member.name
-            has = max(progress.match, progress.aligns_at or 0)
-            entries[name] += log.last - has
-            if has < log.last:
-                logged_ms = log.entries[max(has - log.base, 0)][1] if log.entries else log.now_ms
+            acknowledged = max(progress.match, progress.aligns_at or 0)
+            entries[name] += log.last - acknowledged
+            if acknowledged < log.last:
+                logged_ms = log.now_ms
+                if log.entries:
+                    _, logged_ms, *_ = log.entries[max(acknowledged - log.base, 0)]
                 ages_ms[name] = max(ages_ms[name], now_ms - logged_ms)
     counts = [(_labels(follower=name), entries[name]) for name in entries]
     yield _family("replication_lag_entries", "Log entries that a follower has not acknowledged.", counts)

@@ -97,7 +97,8 @@ def _password_in(request: Request) -> bytes:
 
 def _host_of(address: str) -> str:
     """Return the host of an address whose port may be missing."""
-    return (address[1:].partition("]") if address.startswith("[") else address.partition(":"))[0].lower()
+    host, _, _ = address[1:].partition("]") if address.startswith("[") else address.partition(":")
+    return host.lower()
 
 
 def _is_ip_address(host: str) -> bool:

@@ -106,9 +106,15 @@ def _shortened(text: str) -> str:
 
 def _groups(db: Client) -> dict[str, Any]:
     groups = [(queue.name, group, counts) for queue in db.queues() for group, counts in queue.groups.items()]
-    fullest = heapq.nlargest(_GROUPS_MAX, groups, key=lambda each: (each[2]["dead_letter"], each[2]["pending"]))
+    fullest = heapq.nlargest(_GROUPS_MAX, groups, key=_fullness)
     rows = [{"queue": _name(queue), "group": _name(group), **counts} for queue, group, counts in fullest]
     return {"count": len(groups), "groups": rows}
+
+
+def _fullness(row: tuple[Any, Any, Any]) -> tuple[int, int]:
+    """Order consumer groups by their dead letters, then by their pending messages."""
+    _, _, counts = row
+    return counts["dead_letter"], counts["pending"]
 
 
 def _name(name: str | bytes) -> dict[str, str]:

@@ -27,7 +27,7 @@ class Patterns(NamedTuple):
 
     texts: tuple[str, ...] = ()
     names: frozenset[bytes] = frozenset()
-    prefixes: tuple[bytes, ...] = ()
+    prefixes: tuple[bytes, ...] = ()  # without the `*`; a tuple, so that one `startswith` checks all
 
     @classmethod
     def parse(cls, texts: Iterable[str]) -> "Patterns":
@@ -116,7 +116,7 @@ class Access:
 
     clients: Mapping[str, Client]
     digest: str = ""
-    name_by_key: Mapping[bytes, str] = field(init=False)
+    name_by_key: Mapping[bytes, str] = field(init=False)  # `parse` refuses a key that two clients share
 
     def __post_init__(self) -> None:
         names = {key: client.name for client in self.clients.values() for key in client.keys}

@@ -69,7 +69,8 @@ def _add_key(text: str, name: str, key: str) -> str:
     pattern = rf"(^{re.escape(_table(name))}.*(?:\n(?!\[).*)*?\n{KEYS}\s*=\s*\[[^\]]*?)(\s*,?\s*\])"
 
     def extended(found: re.Match[str]) -> str:
-        separator = "" if found[1].endswith("[") else ", "
-        return f'{found[1]}{separator}"{key}"]'
+        before, _ = found.groups()
+        separator = "" if before.endswith("[") else ", "
+        return f'{before}{separator}"{key}"]'
 
     return re.sub(pattern, extended, text, count=1, flags=re.MULTILINE)

@@ -20,7 +20,7 @@ def listening_options(key: ClusterKey, domain: bytes) -> dict[zmq.SocketOption, 
     """Return the options of a socket on which a node listens."""
     return {
         zmq.CURVE_SERVER: 1,
-        zmq.CURVE_SECRETKEY: key.pairs[0].secret,
+        zmq.CURVE_SECRETKEY: key.served.secret,
         zmq.ZAP_DOMAIN: domain,
         zmq.ZAP_ENFORCE_DOMAIN: 1,
     }

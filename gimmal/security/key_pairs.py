@@ -60,13 +60,17 @@ class ClusterKey:
     pairs: tuple[KeyPair, ...]
 
     @property
+    def served(self) -> KeyPair:
+        """The pair with which a node listens and connects."""
+        return self.pairs[0]
+
+    @property
     def publics(self) -> tuple[bytes, ...]:
-        """The public keys."""
         return tuple([pair.public for pair in self.pairs])
 
     def as_client(self) -> "ClientKey":
         """Return the key with which nodes connect to each other, and operators to the nodes."""
-        return ClientKey(CLUSTER, self.pairs[0], self.publics)
+        return ClientKey(CLUSTER, self.served, self.publics)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +83,7 @@ class ClientKey:
 
 
 def encode(key: bytes) -> str:
-    """Return a key as text."""
+    """Return a key as URL-safe base64 without padding."""
     return base64.urlsafe_b64encode(key).decode("ascii").rstrip("=")
 
 

@@ -2,6 +2,9 @@
 
 `close` ends the nodes and removes their logs and data directories. This also happens when the process that created the
 cluster ends, even if it is killed. Forked processes can use the cluster, but not close it.
+
+The cluster keeps three kinds of files: the logs of its nodes (`NodeLogs`), their keys and access file (`ClusterKeys`),
+and the injected network faults (`FaultLog`).
 """
 
 import atexit
@@ -36,14 +39,11 @@ from gimmal.testing.node_checks import NodeChecks, check_balanced, check_left
 from gimmal.testing.processes import NodeAddresses, ProcessGroup, free_places
 from gimmal.wire.limits import SHARDS_MAX
 
-# The log files of the nodes of a `LocalCluster`.
-
-
 _TAIL_LINES: Final = 20
 
 
 class NodeLogs:
-    """One file for each node, by name."""
+    """The log files of the nodes: one for each name."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -58,7 +58,7 @@ class NodeLogs:
         return file.read_text(errors="backslashreplace") if file.exists() else ""
 
     def tail(self, name: str, lines: int = _TAIL_LINES) -> str:
-        """Return the last lines of a log."""
+        """Return the last lines of the log of a node."""
         return tail_of(self.read(name), lines)
 
     def shown(self, name: str) -> str:
@@ -68,11 +68,8 @@ class NodeLogs:
 
 
 def tail_of(log: str, lines: int = _TAIL_LINES) -> str:
-    """Return the last lines of a log."""
+    """Return the last lines of a text, without the final line break."""
     return "\n".join(log.splitlines()[-lines:])
-
-
-# The keys and the access file of a `LocalCluster`.
 
 
 HTTP_PASSWORD: Final = "gimmal-local-cluster"  # noqa: S105 - for tests on loopback
@@ -115,14 +112,11 @@ class ClusterKeys:
         changed.replace(self.access_file)
 
 
-# Writes the faults of a `LocalCluster` to the file that all its nodes read (`gimmal.node.net.faults`).
-#
-# The file keeps all faults since the cluster was created. So a node that is restarted, or that was paused when a fault
-# was written, applies the same faults as the others.
-
-
 class FaultLog:
-    """A new file of faults. When a method returns, its fault applies to all nodes that were started with `flags`.
+    """A new file of faults, which all nodes that were started with `flags` read (`gimmal.node.net.faults`).
+
+    When a method returns, its fault applies to these nodes. The file keeps all faults since the cluster was created. So
+    a node that is restarted, or that was paused when a fault was written, applies the same faults as the others.
 
     Without `is_enabled`, there are no flags, and each fault raises `InvalidArgument`.
     """
@@ -191,7 +185,7 @@ MOVE_TIMEOUT_S: Final = 120.0
 _PORT_ATTEMPTS: Final = 5
 _LEADERS_LAST_S: Final = 1.0
 _STOP_TIMEOUT_S: Final = 10.0
-_LOOK_AGAIN_S: Final = 0.2
+_POLL_INTERVAL_S: Final = 0.2
 
 
 class LocalCluster:
@@ -388,7 +382,7 @@ class LocalCluster:
         """
         self._check_open()
         with self.connect() as client:
-            self._checks.wait(lambda: check_balanced(client, self.names[0]), timeout, _LOOK_AGAIN_S)
+            self._checks.wait(lambda: check_balanced(client, self.names[0]), timeout, _POLL_INTERVAL_S)
 
     def drain(self, name: str, timeout: float = MOVE_TIMEOUT_S) -> None:
         """Move the replicas and the vote of a running node to the others, and wait for it: then `stop` it.
@@ -419,9 +413,9 @@ class LocalCluster:
         with self.connect() as client:
             (address, *_) = (self._places[other].client for other in self._processes if other != name)
             drain = partial(self._checks.drain_node, client, address, name, is_failed=is_failed)
-            self._checks.wait(drain, timeout, _LOOK_AGAIN_S)
+            self._checks.wait(drain, timeout, _POLL_INTERVAL_S)
             self._drained.add(name)
-            self._checks.wait(lambda: check_left(client, name, is_removed=is_failed), timeout, _LOOK_AGAIN_S)
+            self._checks.wait(lambda: check_left(client, name, is_removed=is_failed), timeout, _POLL_INTERVAL_S)
 
     # -- clients and partitions -----------------------------------------------------------------------------
 
@@ -580,10 +574,10 @@ class LocalCluster:
             InvalidArgument: a node is in both groups, or a group is empty.
         """
         self._check_open()
-        groups = tuple(first), tuple(second)
-        for name in (*groups[0], *groups[1]):
+        first, second = tuple(first), tuple(second)
+        for name in (*first, *second):
             self._check_name(name)
-        self._faults.partition(*groups, one_way=one_way)
+        self._faults.partition(first, second, one_way=one_way)
 
     def slow(self, sender: str, receiver: str, delay: float) -> None:
         """Delay each message from one node to another by `delay` seconds (0 to 60) until `heal`.

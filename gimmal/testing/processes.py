@@ -5,6 +5,8 @@ closes the pipe or ends, the keeper removes the directory and kills the group, i
 
 Ctrl-C in a terminal does not reach the group. If it interrupts `close`, the keeper completes the work. Processes forked
 from the starting one (`os.fork`, `multiprocessing`) close their copy of the pipe, so they do not keep the group alive.
+
+`free_places` finds addresses on which such processes can listen.
 """
 
 import contextlib
@@ -111,11 +113,6 @@ def _let_go_of_all() -> None:
 os.register_at_fork(after_in_child=_let_go_of_all)
 
 
-# Finds free ports on this machine.
-#
-# Another process may bind a port before the node does. `LocalCluster` then retries with other ports.
-
-
 _HOST: Final = "127.0.0.1"
 
 
@@ -140,7 +137,11 @@ def free_places(count: int, *, http: bool = False) -> list[NodeAddresses]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return different ports that are free now."""
+    """Return different ports that are free now.
+
+    Another process may bind one before the node does. `LocalCluster` then retries with other ports.
+    """
+    # All sockets stay bound until the end, so that the kernel cannot return a port twice.
     sockets = [socket.socket() for _ in range(count)]
     try:
         for one in sockets:

@@ -1,6 +1,8 @@
-"""`gimmal drain`, `forget` and `weight` decide how many replicas a node gets.
+"""The commands that decide where replicas are: `gimmal drain`, `forget`, `weight`, `replicas` and `rebalance`.
 
-The leader of the meta group moves the replicas. These commands only set the weight of the node, and show the progress.
+The first three decide how many replicas a node gets. `replicas` sets the replication factor, and `rebalance` controls
+which replicas are moved. The leader of the meta group moves the replicas. The commands only change the cluster's
+metadata, and show the progress.
 """
 
 import math
@@ -227,9 +229,6 @@ def _warn_of_lone_voter(name: str, cluster: "Cluster | None") -> None:
     if left > 1 and voters_wanted(left) == 1:
         text = f"{left} nodes are left, and only one of them votes: if it fails, the cluster refuses all operations"
         print_problem(f"{text} until it returns, or for good if it has no data_dir")
-
-
-# `gimmal rebalance` and `gimmal replicas` control which replicas the cluster moves, and how many it has.
 
 
 _HEADINGS: Final = ("node", "replicas", "after", "leaderships", "after", "to copy")

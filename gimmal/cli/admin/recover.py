@@ -118,11 +118,10 @@ def _elect_most_complete(partitions: list[int], cluster: "Cluster", seeds: str, 
     }
     count, reason = 0, ""
     for number in partitions:
-        commits = {
-            name: replicas_by_node[name].get(number, (0, b""))[0]
-            for name in cluster.partitions[number].holders
-            if name in replicas_by_node
-        }
+        commits: dict[str, int] = {}
+        for name in cluster.partitions[number].holders:
+            if name in replicas_by_node:
+                commits[name], _ = replicas_by_node[name].get(number, (0, b""))
         if not commits:
             reason = f"; partition {number}: none of its nodes is alive"
             continue

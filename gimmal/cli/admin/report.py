@@ -1,4 +1,7 @@
-"""The data of `gimmal status`: a report for each node, and one for the cluster."""
+"""The data of `gimmal status`: a report for each node, and one for the cluster.
+
+`fetch_report` requests the status of all nodes concurrently, and builds the reports from the replies.
+"""
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -129,9 +132,6 @@ class ClusterReport:
         """Return the numbers of the partitions that match."""
         partitions = self.cluster.partitions if self.cluster is not None else ()
         return [number for number, partition in enumerate(partitions) if matches(partition)]
-
-
-# Asks all nodes of a cluster for their status.
 
 
 _CONCURRENT_REQUESTS: Final = 32

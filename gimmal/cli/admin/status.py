@@ -1,4 +1,9 @@
-"""`gimmal status` reports the state of a cluster, and `gimmal health` that of one node."""
+"""The commands that inspect a cluster and change nothing.
+
+- `gimmal status` reports the state of a cluster, and `gimmal health` that of one node.
+- `gimmal doctor` reports what the loss of each node would cost now.
+- `gimmal verify` compares the replicas of all partitions.
+"""
 
 import time
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -161,9 +166,6 @@ def health(
     return DONE if is_healthy else FAILED
 
 
-# `gimmal doctor` reports what the loss of each node would cost now.
-
-
 _TIMEOUT_S: Final = 2.0
 _HEADINGS: Final = ("node lost now", "writes refused", "data lost", "replicas replaced (estimate)")
 
@@ -209,9 +211,6 @@ def _advice(found: list[Loss], report: "ClusterReport") -> list[str]:
     needed = [loss.node for loss in found if not loss.is_harmless]
     texts.append(f"do not stop {', '.join(needed)}" if needed else "each node may fail, one at a time")
     return texts
-
-
-# `gimmal verify` compares the replicas of all partitions.
 
 
 _VERIFY_TIMEOUT_S: Final = 5.0

@@ -76,10 +76,10 @@ def _disk(node: NodeReport) -> list[str]:
     fields = node.as_fields()
     if fields["disk_bytes"] is None:
         return []
-    typical_ms, most_ms = fields["disk_write_us"] / 1_000, fields["disk_write_us_max"] / 1_000
+    typical_ms, max_ms = fields["disk_write_us"] / 1_000, fields["disk_write_us_max"] / 1_000
     text = (
         f"{node.name}: {shown_bytes(fields['disk_bytes'])} on disk, {shown_bytes(fields['disk_free_bytes'])} free, "
-        f"fsync {fields['fsync']}, writes take {typical_ms:.1f} ms, at most {most_ms:.1f} ms"
+        f"fsync {fields['fsync']}, writes take {typical_ms:.1f} ms, at most {max_ms:.1f} ms"
     )
     return [text, *([f"{node.name}: {node.disk_refusal}"] if node.disk_refusal else [])]
 

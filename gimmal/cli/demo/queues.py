@@ -139,12 +139,12 @@ class QueueDemo:
         for consumer in consumers:
             consumer.stop(_TIMEOUT_S)
         delays_s = [later - earlier for earlier, later in pairwise(failed_at_s)]
-        least_s = [_BACKOFF_S / 2 * 2**number for number in range(len(delays_s))]
+        min_delays_s = [_BACKOFF_S / 2 * 2**number for number in range(len(delays_s))]
         say(f"it was redelivered after {', '.join(f'{delay_s:.2f} s' for delay_s in delays_s)}")
         check(
-            f"the delays are at least {', '.join(f'{delay_s:g} s' for delay_s in least_s)}",
-            [True] * len(least_s),
-            [delay_s >= least - _CLOCK_TOLERANCE_S for delay_s, least in zip(delays_s, least_s, strict=True)],
+            f"the delays are at least {', '.join(f'{delay_s:g} s' for delay_s in min_delays_s)}",
+            [True] * len(min_delays_s),
+            [delay_s >= min_s - _CLOCK_TOLERANCE_S for delay_s, min_s in zip(delays_s, min_delays_s, strict=True)],
         )
         letters = queue.dead_letters()
         check(

@@ -68,10 +68,9 @@ class Report:
         self.check(statement, expected, actual)
 
     def bars(self, counts: Mapping[str, int]) -> None:
-        """Print a bar for each count."""
-        most = max(counts.values(), default=0) or 1
+        max_count = max(counts.values(), default=0) or 1
         for name, count in counts.items():
-            bar = "█" * round(_BAR_WIDTH * count / most)
+            bar = "█" * round(_BAR_WIDTH * count / max_count)
             self._console.print(f"   {escape(name)}  [blue]{bar}[/] {count:,}", soft_wrap=True)
 
     def failed(self, failure: CheckFailed) -> None:

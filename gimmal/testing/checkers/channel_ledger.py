@@ -115,7 +115,7 @@ class ChannelLedger:
     def __init__(self) -> None:
         self._lock = Lock()
         self._messages: dict[Hashable, _Message] = {}
-        self._lanes: dict[Hashable, list[Hashable]] = {}
+        self._by_publisher: dict[Hashable, list[Hashable]] = {}
         self._stories: dict[Hashable, _Story] = {}
 
     # -- publishing -------------------------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class ChannelLedger:
         with self._lock:
             if element not in self._messages:
                 self._messages[element] = _Message(len(self._messages))
-                self._lanes.setdefault(publisher, []).append(element)
+                self._by_publisher.setdefault(publisher, []).append(element)
 
     def acknowledge(self, element: Hashable) -> None:
         """Record that `publish` has returned."""
@@ -204,7 +204,7 @@ class ChannelLedger:
         """Return the messages that a subscription did not receive, sorted by `after`, and those out of order."""
         missing: list[_Missing] = []
         late: list[Hashable] = []
-        for elements in self._lanes.values():
+        for elements in self._by_publisher.values():
             last = -1
             absent: list[Hashable] = []
             for element in elements:

@@ -177,5 +177,5 @@ def _explain(history: History, key: Hashable, timeline: Timeline, failure: _Fail
 
 def _line(row: Row) -> str:
     until = f"{row.ended_at:.6f}" if row.ended_at < math.inf else "open"
-    answer = f" -> {row.result!r}" if row.ended_at < math.inf else ""
-    return f"    {row.begun_at:.6f} to {until}  {row.client}: {row.operation}{answer}"
+    result = f" -> {row.result!r}" if row.ended_at < math.inf else ""
+    return f"    {row.begun_at:.6f} to {until}  {row.client}: {row.operation}{result}"

@@ -152,7 +152,7 @@ class QueueLedger:
     def __init__(self) -> None:
         self._lock = Lock()
         self._stories: dict[Hashable, _Story] = {}
-        self._lanes: dict[Hashable, list[Hashable]] = {}
+        self._by_group_key: dict[Hashable, list[Hashable]] = {}
 
     def _story(self, element: Hashable) -> _Story:
         story = self._stories.get(element)
@@ -167,7 +167,7 @@ class QueueLedger:
         with self._lock:
             story = self._story(element)
             if group_key is not None and not story.is_acknowledged:
-                self._lanes.setdefault(group_key, []).append(element)
+                self._by_group_key.setdefault(group_key, []).append(element)
             story.is_acknowledged = True
             story.name(message_id)
 
@@ -273,13 +273,15 @@ class QueueLedger:
     def _out_of_order(self) -> tuple[tuple[Hashable, Hashable], ...]:
         """Return pairs of a group key where the second message was delivered before the last delivery of the first."""
         found: list[tuple[Hashable, Hashable]] = []
-        for elements in self._lanes.values():
-            latest: tuple[int, Hashable] = (0, None)
+        for elements in self._by_group_key.values():
+            latest_token = 0
+            latest: Hashable = None  # the earlier message with the highest token
             for element in elements:
                 story = self._stories[element]
                 if not story.tokens or story.is_redriven:
                     continue
-                if min(story.tokens) <= latest[0]:
-                    found.append((latest[1], element))
-                latest = max(latest, (max(story.tokens), element), key=lambda at: at[0])
+                if min(story.tokens) <= latest_token:
+                    found.append((latest, element))
+                if max(story.tokens) > latest_token:
+                    latest_token, latest = max(story.tokens), element
         return tuple(found)

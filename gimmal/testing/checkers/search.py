@@ -5,6 +5,22 @@ have taken effect, and the state (Lowe). A write takes effect as late as possibl
 returns. A read takes effect as soon as its result matches. So the size of a configuration does not depend on the length
 of the history. `Search` lists the rules that skip configurations.
 
+A state is (value, version); `ABSENT` if the key does not exist. A version is unknown until a result names it. Until
+then, the state has a frozenset of versions that are ruled out, at first `UNKNOWN_VERSION`.
+
+A `Step` is an operation with its result. Its effect is `function(state, argument, result)`, which returns the next
+state, or None if the result is not possible in this state. Operations with an unknown outcome also return None if
+they would change nothing, as they may never take effect. `Search` checks that each version is used only once.
+
+A `Timeline` prepares the history for the search: a list of events, and the operations under way at each.
+An event is the number of an operation at its start, and the complement (`~number`) at its end. Open operations, whose
+outcome is unknown, have no end; open reads are left out. Rules for open writes keep the search small:
+
+- Equal ones are interchangeable after both have begun. They form an `OpenGroup` and are used in order.
+- An open write only takes effect if a later operation can observe it. In a *plain* history, with only unconditional
+  sets and deletes, and reads of values, only a read of its value can. Otherwise the existence of the key and the
+  results of increments count too.
+
 Sources: J. M. Wing and C. Gong, "Testing and Verifying Concurrent Objects", J. Parallel Distrib. Comput. 17 (1993).
 G. Lowe, "Testing for Linearizability", Concurrency and Computation: Practice and Experience 29 (2017).
 """
@@ -15,16 +31,6 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from gimmal.testing.checkers.history import Ending, History, Kind
 from gimmal.testing.checkers.violation import Undecided
-
-# The model of one key: the effect of each operation, and the states that its result permits.
-#
-# A state is (value, version); `ABSENT` if the key does not exist. A version is unknown until a result names it. Until
-# then, the state has a frozenset of versions that are ruled out, at first `UNKNOWN_VERSION`.
-#
-# A `Step` is an operation with its result. Its effect is `function(state, argument, result)`, which returns the next
-# state, or None if the result is not possible in this state. Operations with an unknown outcome also return None if
-# they would change nothing, as they may never take effect. `search` checks that each version is used only once.
-
 
 State: TypeAlias = tuple[Hashable, Hashable]
 Effect: TypeAlias = Callable[[State, Any, Any], State | None]
@@ -38,7 +44,7 @@ class Step(NamedTuple):
 
     effect: Effect
     argument: Any = None
-    answer: Any = None
+    result: Any = None
 
 
 # -- steps that change nothing ----------------------------------------------------------------------------------
@@ -46,24 +52,27 @@ class Step(NamedTuple):
 
 def read(state: State, value: Any, _: Any) -> State | None:
     """GET returned `value`; None if the key did not exist."""
-    return state if state[0] == value else None
+    current, _ = state
+    return state if current == value else None
 
 
 def present(state: State, _: Any, __: Any) -> State | None:
     """The result shows that the key existed."""
-    return None if state[0] is None else state
+    current, _ = state
+    return None if current is None else state
 
 
 def read_version(state: State, value: Any, version: Any) -> State | None:
     """GET_VERSIONED returned `value` and `version`."""
-    return _held(state, version) if state[0] == value else None
+    current, _ = state
+    return _held(state, version) if current == value else None
 
 
 def other_version(state: State, version: Any, _: Any) -> State | None:
     """The result shows that the key had another version."""
-    held = state[1]
+    current, held = state
     if isinstance(held, frozenset):
-        return state if version in held else (state[0], held | {version})
+        return state if version in held else (current, held | {version})
     return None if held == version else state
 
 
@@ -82,12 +91,14 @@ def write(state: State, value: Any, _: Any) -> State | None:
 
 def write_absent(state: State, value: Any, _: Any) -> State | None:
     """The key was set and did not exist before."""
-    return (value, UNKNOWN_VERSION) if state[0] is None else None
+    current, _ = state
+    return (value, UNKNOWN_VERSION) if current is None else None
 
 
 def write_present(state: State, value: Any, _: Any) -> State | None:
     """The key was set and existed before."""
-    return None if state[0] is None else (value, UNKNOWN_VERSION)
+    current, _ = state
+    return None if current is None else (value, UNKNOWN_VERSION)
 
 
 def write_version(state: State, value: Any, version: Any) -> State | None:
@@ -97,18 +108,21 @@ def write_version(state: State, value: Any, version: Any) -> State | None:
 
 def remove(state: State, _: Any, __: Any) -> State | None:
     """The key was deleted."""
-    return None if state[0] is None else ABSENT
+    current, _ = state
+    return None if current is None else ABSENT
 
 
 def add(state: State, amount: Any, _: Any) -> State | None:
     """The counter was incremented to an unknown total."""
-    before = 0 if state[0] is None else state[0]
+    current, _ = state
+    before = 0 if current is None else current
     return (before + amount, UNKNOWN_VERSION) if type(before) is int else None
 
 
 def add_to(state: State, amount: Any, total: Any) -> State | None:
     """The counter was incremented to `total`."""
-    before = 0 if state[0] is None else state[0]
+    current, _ = state
+    before = 0 if current is None else current
     return (total, UNKNOWN_VERSION) if type(before) is int and before + amount == total else None
 
 
@@ -123,15 +137,15 @@ _NAMING: Final = frozenset((read_version, write_version))
 
 def _held(state: State, version: Any) -> State | None:
     """Return the state with this version, or None if it has another one."""
-    held = state[1]
+    current, held = state
     if isinstance(held, frozenset):
-        return None if version in held else (state[0], version)
+        return None if version in held else (current, version)
     return state if held == version else None
 
 
 def named_version(step: Step) -> Hashable:
     """Return the version that the result of a step reveals, or None."""
-    return step.answer if step.effect in _NAMING else None
+    return step.result if step.effect in _NAMING else None
 
 
 def completed_step(kind: Kind, argument: Any, result: Any) -> Step:
@@ -156,7 +170,8 @@ def completed_step(kind: Kind, argument: Any, result: Any) -> Step:
         case Kind.SET_XX:
             return Step(read, None)
         case Kind.SET_IF_VERSION:
-            return Step(present) if argument[1] == 0 else Step(other_version, argument[1])
+            _, version = argument
+            return Step(present) if version == 0 else Step(other_version, version)
         case _:
             return Step(impossible)
 
@@ -164,9 +179,10 @@ def completed_step(kind: Kind, argument: Any, result: Any) -> Step:
 def _get_versioned_step(result: Any) -> Step:
     if result is None:
         return Step(read, None)
-    if not isinstance(result, tuple) or len(result) != 2 or result[0] is None or result[1] in (None, 0):
+    if not isinstance(result, tuple) or len(result) != 2:
         return Step(impossible)
-    return Step(read_version, *result)
+    value, version = result
+    return Step(impossible) if value is None or version in (None, 0) else Step(read_version, value, version)
 
 
 def open_step(kind: Kind, argument: Any) -> Step:
@@ -187,17 +203,6 @@ def open_step(kind: Kind, argument: Any) -> Step:
             return Step(add, argument)
         case _:
             return Step(impossible)
-
-
-# Prepares the history of one key for `search`: a list of events, and the operations under way at each.
-#
-# An event is the number of an operation at its start, and the complement (`~number`) at its end. Open operations, whose
-# outcome is unknown, have no end; open reads are left out. Rules for open writes keep the search small:
-#
-# - Equal ones are interchangeable after both have begun. They form an `OpenGroup` and are used in order.
-# - An open write only takes effect if a later operation can observe it. In a *plain* history, with only unconditional
-#   sets and deletes, and reads of values, only a read of its value can. Otherwise the existence of the key and the
-#   results of increments count too.
 
 
 BUSY: Final = 0
@@ -343,7 +348,7 @@ class Timeline:
         """
         if any(step.effect is add for step in self.steps):
             return {}  # its total is unknown
-        writes = Counter(step.answer if step.effect is add_to else step.argument for step in self._writes())
+        writes = Counter(step.result if step.effect is add_to else step.argument for step in self._writes())
         begun_at: dict[int, int] = {}
         needed: dict[Hashable, int] = {}
         for at, event in enumerate(self.events[:until]):
@@ -360,7 +365,7 @@ class Timeline:
         written = {
             None,
             0,
-            *(step.answer if step.effect is add_to else step.argument for step in self._writes()),
+            *(step.result if step.effect is add_to else step.argument for step in self._writes()),
         }
         for at, event in enumerate(self.events):
             if event < 0 and _wanted_value(self.steps[~event]) not in written:
@@ -376,14 +381,14 @@ class Timeline:
         if self.is_plain:
             steps = (Step(remove) if value is None else Step(write, value) for value in values)
             return [self.open_groups[step] for step in steps if step in self.open_groups]
-        least, most = self._open_sums
+        min_sum, max_sum = self._open_sums
         numbers = [value for value in values if type(value) is int]
 
         def is_wanted(step: Step) -> bool:
             value = step.argument
             if step.effect in (add, remove) or value in values:
                 return True
-            return type(value) is int and any(least <= number - value <= most for number in numbers)
+            return type(value) is int and any(min_sum <= number - value <= max_sum for number in numbers)
 
         groups = list(self.open_groups.values())
         found = [group for group in groups if is_wanted(group.step)]
@@ -399,7 +404,7 @@ def _wanted_value(step: Step) -> Hashable:
     if step.effect in OBSERVING:
         value = step.argument
     elif step.effect is add_to:
-        value = step.answer - step.argument
+        value = step.result - step.argument
     return value
 
 
@@ -445,10 +450,10 @@ class Search:
             Undecided: the search reached `max_steps`.
         """
         while self._stack:
-            configuration = self._stack.pop()
-            if configuration[4]:
-                self._expand(*configuration[:4])
-            elif self._follow(*configuration[:4]):
+            at, state, done, used, is_first_tried = self._stack.pop()
+            if is_first_tried:
+                self._expand(at, state, done, used)
+            elif self._follow(at, state, done, used):
                 return True
         return False
 
@@ -471,7 +476,7 @@ class Search:
             if number >= 0:
                 if is_pure[number]:
                     step = steps[number]
-                    if step.effect(state, step.argument, step.answer) is state:
+                    if step.effect(state, step.argument, step.result) is state:
                         done |= bits[number]
                 at += 1
                 continue
@@ -570,12 +575,13 @@ class Search:
 
     def _apply(self, step: Step, at: int, state: State, done: int, used: int) -> State | None:
         """Return the state after a step, or None if the step is not possible."""
-        after = step.effect(state, step.argument, step.answer)
+        after = step.effect(state, step.argument, step.result)
         if after is None:
             return None
-        if self._needed_until.get(state[0], at) > at and after[0] != state[0]:
+        (value, version_before), (value_after, _) = state, after
+        if self._needed_until.get(value, at) > at and value_after != value:
             return None  # a later operation reads this value, and no other one writes it
-        if self._timeline.has_versions and isinstance(state[1], frozenset):
+        if self._timeline.has_versions and isinstance(version_before, frozenset):
             if step.effect is other_version and self._is_revealed(step.argument, at, done, used):
                 return state  # the version belongs to an earlier write
             version = named_version(step)
@@ -594,7 +600,8 @@ class Search:
     def _with_pure(self, at: int, state: State, done: int, used: int) -> int:
         """Return `done` with all operations under way that can take effect here without changing the state."""
         timeline = self._timeline
-        if state[1] == UNKNOWN_VERSION and self._last_states is None:
+        _, version = state
+        if version == UNKNOWN_VERSION and self._last_states is None:
             for number in (~timeline.events[at], *timeline.others_at[at]):
                 if timeline.is_unread_set[number]:
                     done |= timeline.bits[number]
