@@ -1,6 +1,8 @@
 """Data directories and backups that each release has written. Later versions must read them.
 
 Run `python -m tests.data` for a release, and add the new directory to the repository.
+
+`17d3f2d` is from a real node of that commit. Its data directory is the folder `node`, so `directories` leaves it out.
 """
 
 from io import BytesIO
