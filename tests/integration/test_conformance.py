@@ -1,0 +1,481 @@
+"""The effect of each public call outlives two restarts of all nodes, a join, and a backup with its restore.
+
+Each scenario has a partition of its own, with the same keys and the same queue. Its call is the last write of a new
+client, so the write session keeps the reply. The scenario runs with the client for threads and the one for asyncio.
+
+The join is between the restarts. After the first one, leaders no longer have the entries, so they send snapshots. The
+new node loads each on its own, so a snapshot that cannot be loaded names its call. In the second restart, that
+snapshot would make the whole log of a node unreadable.
+"""
+
+import asyncio
+import inspect
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+import gimmal
+from gimmal import Client, Message
+from gimmal.client.admin.backup import back_up, restore
+from gimmal.client.sync.mapping import KeyMap
+from gimmal.hashing import key_slot, partition_of
+from gimmal.testing import LocalCluster
+
+PARTITIONS = 128
+TIMEOUT_S = 30.0
+HOUR_S, DAY_S = 3_600.0, 86_400.0
+ANY_RESULT = object()
+
+
+class Expiring(NamedTuple):
+    """The value of a key with a TTL, which is rounded to hours."""
+
+    value: object
+    hours: int
+
+
+class Group(NamedTuple):
+    """A consumer group. `open` has the payloads of waiting and delivered messages: a restart may end a delivery."""
+
+    open: str = ""
+    delayed: int = 0
+    completed: int = 0
+    dead: str = ""
+
+
+KEYS: dict[str, object] = {"a": 1, "b": Expiring(2, 1)}
+GROUPS = {"default": Group("xy", dead="d"), "other": Group("dxy")}
+SETTINGS: dict[str, Any] = {"lease": HOUR_S, "backoff": 0.0, "max_retries": 3}
+HELD = Expiring("held", 1)
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """A call, its result, and its changes to `KEYS`, `GROUPS` and `SETTINGS`. None deletes a key or a group.
+
+    `name` starts with the methods that it covers, separated by commas. A text after a colon names a variant.
+    """
+
+    name: str
+    call: Callable[["Caller"], object]
+    result: object = ANY_RESULT
+    keys: Mapping[str, object] = field(default_factory=dict, kw_only=True)
+    groups: Mapping[str, Group | None] = field(default_factory=dict, kw_only=True)
+    settings: Mapping[str, object] | None = field(default_factory=dict, kw_only=True)
+
+
+class Caller:
+    """The client of one scenario, and the names that the scenario may use. All have the hash tag `prefix`."""
+
+    def __init__(self, db: Any, prefix: str) -> None:
+        self.db, self.prefix = db, prefix
+        self.a, self.b, self.c = (prefix + name for name in "abc")
+        self.queue = db.queue(prefix)
+        self.lock = db.lock(prefix, lease=HOUR_S)
+        self.holds_messages = False
+
+    @property
+    def map(self) -> Any:
+        return self.db.map(self.prefix)
+
+    def version(self) -> int:
+        _, version = self.db.get_versioned(self.a)
+        return int(version)
+
+    def hold(self, message: Message) -> Any:
+        """Keep the client open, because `close` would requeue the message; return the payload."""
+        self.holds_messages = True
+        return message.payload
+
+    def take(self) -> Any:
+        return self.queue.consume(timeout=TIMEOUT_S)
+
+    def take_both(self) -> Any:
+        return self.queue.consume_many(2, timeout=TIMEOUT_S)
+
+    def acquired(self) -> Any:
+        assert self.lock.acquire()
+        return self.lock
+
+
+def extend(caller: Caller) -> None:
+    message = caller.take()
+    caller.hold(message)
+    caller.queue.extend(message, 2 * HOUR_S)
+
+
+def handle_both(caller: Caller) -> object:
+    consumer = caller.queue.start_consumer("worker", lambda _: None)
+    until(lambda: caller.queue.stats()["completed"] == 2)
+    return consumer.stop(TIMEOUT_S), consumer.join(TIMEOUT_S)
+
+
+def lock_in_block(caller: Caller) -> object:
+    with caller.lock:
+        return caller.db.exists(f"lock:{caller.prefix}")
+
+
+def publish(caller: Caller) -> object:
+    subscription = caller.db.subscribe(caller.prefix)
+    result = caller.db.publish(caller.prefix, "news"), subscription.get(TIMEOUT_S).payload
+    subscription.unsubscribe()
+    return result
+
+
+def publish_many(caller: Caller) -> object:
+    with caller.db.subscribe(caller.prefix) as subscription:
+        return caller.db.publish_many(caller.prefix, "pq"), [next(iter(subscription)).payload for _ in range(2)]
+
+
+def default(*arguments: Any, **changes: Any) -> dict[str, Group]:
+    """Return the change of the default group."""
+    return {"default": Group(*arguments, **{"dead": "d", **changes})}
+
+
+def added(payloads: str = "", delayed: int = 0) -> dict[str, Group]:
+    """Return the groups with more messages."""
+    return {name: group._replace(open=group.open + payloads, delayed=delayed) for name, group in GROUPS.items()}
+
+
+NO_KEYS = dict.fromkeys(KEYS)
+KEY_SCENARIOS = [
+    Scenario("Client.set", lambda c: c.db.set(c.b, [None, 1.5]), True, keys={"b": [None, 1.5]}),
+    Scenario("Client.set: ttl", lambda c: c.db.set(c.c, 3, ttl=DAY_S, nx=True), True, keys={"c": Expiring(3, 24)}),
+    Scenario("Client.set: keep_ttl", lambda c: c.db.set(c.b, 3, keep_ttl=True), True, keys={"b": Expiring(3, 1)}),
+    Scenario("Client.set: if_version", lambda c: c.db.set(c.a, 3, if_version=c.version()), True, keys={"a": 3}),
+    Scenario("Client.set: not met", lambda c: c.db.set(c.a, 3, nx=True), False),
+    Scenario("Client.set_many", lambda c: c.db.set_many({c.a: b"\xff", c.c: ""}), 2, keys={"a": b"\xff", "c": ""}),
+    Scenario("Client.incr", lambda c: c.db.incr(c.c, 5, ttl=DAY_S), 5, keys={"c": Expiring(5, 24)}),
+    Scenario("Client.incr: not met", lambda c: c.db.incr(c.c, xx=True), None),
+    Scenario("Client.incr: refused", lambda c: c.db.incr(c.a, 2**63 - 1), gimmal.IntegerOverflow),
+    Scenario("Client.decr", lambda c: c.db.decr(c.a, 5), -4, keys={"a": -4}),
+    Scenario("Client.expire", lambda c: c.db.expire(c.a, DAY_S), True, keys={"a": Expiring(1, 24)}),
+    Scenario("Client.persist", lambda c: c.db.persist(c.b), True, keys={"b": 2}),
+    Scenario("Client.pop", lambda c: c.db.pop(c.a), 1, keys={"a": None}),
+    Scenario("Client.delete", lambda c: c.db.delete(c.a), True, keys={"a": None}),
+    Scenario("Client.delete_many", lambda c: c.db.delete_many([c.a, c.b, c.c]), 2, keys=NO_KEYS),
+    Scenario("Client.delete_prefix", lambda c: c.db.delete_prefix(c.prefix), 2, keys=NO_KEYS),
+    Scenario("Client.get", lambda c: c.db.get(c.a), 1),
+    Scenario("Client.get_many", lambda c: c.db.get_many([c.a, c.c]) == {c.a: 1}, True),
+    Scenario("Client.get_versioned", lambda c: c.version() > 0, True),
+    Scenario("Client.exists, Client.ttl", lambda c: (c.db.exists(c.a), c.db.ttl(c.a)), (True, -1)),
+    Scenario("Client.count", lambda c: c.db.count(c.prefix), 2),
+    Scenario("Client.scan", lambda c: sorted(c.db.scan(c.prefix)) == [c.a, c.b], True),
+    Scenario("Client.lock, Lock.acquire", lambda c: c.lock.acquire(), True, keys={"lock": HELD}),
+    Scenario("Lock.extend", lambda c: c.acquired().extend(DAY_S), None, keys={"lock": Expiring("held", 24)}),
+    Scenario("Lock.release", lambda c: c.acquired().release(), None),
+    Scenario("Lock.__enter__, Lock.__exit__", lock_in_block, True),
+]
+MAP_SCENARIOS = [
+    Scenario("Client.map, KeyMap.__setitem__", lambda c: c.map.__setitem__("c", 3), None, keys={"c": 3}),
+    Scenario("KeyMap.__delitem__", lambda c: c.map.__delitem__("a"), None, keys={"a": None}),
+    Scenario("KeyMap.setdefault", lambda c: c.map.setdefault("c", 3), 3, keys={"c": 3}),
+    Scenario("KeyMap.update", lambda c: c.map.update(a=2, c=3), None, keys={"a": 2, "c": 3}),
+    Scenario("KeyMap.pop", lambda c: c.map.pop("a"), 1, keys={"a": None}),
+    Scenario("KeyMap.popitem", lambda c: dict(c.map.popitem() for _ in KEYS), {"a": 1, "b": 2}, keys=NO_KEYS),
+    Scenario("KeyMap.clear", lambda c: c.map.clear(), None, keys=NO_KEYS),
+    Scenario("KeyMap.__getitem__, KeyMap.get", lambda c: (c.map["a"], c.map.get("c")), (1, None)),
+    Scenario("KeyMap.__contains__, KeyMap.__len__", lambda c: ("a" in c.map, len(c.map)), (True, 2)),
+    Scenario("KeyMap.__iter__, KeyMap.keys", lambda c: sorted(c.map.keys()), ["a", "b"]),
+    Scenario("KeyMap.items", lambda c: dict(c.map.items()), {"a": 1, "b": 2}),
+    Scenario("KeyMap.values", lambda c: sorted(c.map.values()), [1, 2]),
+]
+QUEUE_SCENARIOS = [
+    Scenario("Client.queue, Queue.produce", lambda c: c.queue.produce("z"), groups=added("z")),
+    Scenario("Queue.produce: delay", lambda c: c.queue.produce("z", delay=DAY_S), groups=added(delayed=1)),
+    Scenario(
+        "Queue.produce: options",
+        lambda c: c.queue.produce("z", expires=DAY_S, priority=9, group_key="key", headers={"trace": "1"}),
+        groups=added("z"),
+    ),
+    Scenario(
+        "Queue.produce: dedup_id",
+        lambda c: c.queue.produce("z", dedup_id="once") == c.queue.produce("again", dedup_id="once"),
+        True,
+        groups=added("z"),
+    ),
+    Scenario("Queue.produce_many", lambda c: len(c.queue.produce_many(["z", "z"])), 2, groups=added("zz")),
+    Scenario("Queue.cancel", lambda c: c.queue.cancel(c.queue.produce("z")), True),
+    Scenario("Queue.consume", lambda c: c.hold(c.take()), "x"),
+    Scenario("Queue.consume_many", lambda c: [c.hold(message) for message in c.take_both()], ["x", "y"]),
+    Scenario("Client.consume", lambda c: c.hold(c.db.consume([c.prefix], timeout=TIMEOUT_S)), "x"),
+    Scenario("Queue.extend", extend, None),
+    Scenario("Queue.release", lambda c: c.queue.release(c.take()), None),
+    Scenario("Queue.ack", lambda c: c.queue.ack(c.take()), None, groups=default("y", completed=1)),
+    Scenario("Queue.ack_many", lambda c: c.queue.ack_many(c.take_both()), None, groups=default(completed=2)),
+    Scenario("Queue.nack", lambda c: c.queue.nack(c.take(), delay=HOUR_S), None, groups=default("y", delayed=1)),
+    Scenario("Queue.nack: reject", lambda c: c.queue.nack(c.take(), False), None, groups=default("y", dead="dx")),
+    Scenario("Queue.redrive", lambda c: c.queue.redrive(), 1, groups=default("dxy", dead="")),
+    Scenario("Queue.purge", lambda c: c.queue.purge(), 2, groups=default()),
+    Scenario("Queue.purge_dead_letters", lambda c: c.queue.purge_dead_letters(), 1, groups=default("xy", dead="")),
+    Scenario("Queue.create_group", lambda c: c.queue.create_group("new"), True, groups={"new": Group()}),
+    Scenario("Queue.delete_group", lambda c: c.queue.delete_group("other"), True, groups={"other": None}),
+    Scenario("Queue.update", lambda c: c.queue.update(max_retries=9), None, settings={"max_retries": 9}),
+    Scenario("Queue.delete", lambda c: c.queue.delete(), None, groups=dict.fromkeys(GROUPS), settings=None),
+    Scenario("Queue.stats", lambda c: c.queue.stats()["pending"], 2),
+    Scenario("Queue.groups", lambda c: sorted(c.queue.groups()), ["default", "other"]),
+    Scenario("Queue.dead_letters", lambda c: [letter.payload for letter in c.queue.dead_letters()], ["d"]),
+    Scenario("Client.queues", lambda c: c.prefix in [queue.name for queue in c.db.queues()], True),
+    Scenario(
+        "Queue.start_consumer, Consumer.start, Consumer.stop, Consumer.join",
+        handle_both,
+        (True, True),
+        groups=default(completed=2),
+    ),
+]
+CHANNEL_SCENARIOS = [
+    Scenario("Client.publish, Client.subscribe, Subscription.get, Subscription.unsubscribe", publish, (1, "news")),
+    Scenario(
+        "Client.publish_many, Subscription.__enter__, Subscription.__exit__, Subscription.__iter__, "
+        "Subscription.__next__",
+        publish_many,
+        (1, ["p", "q"]),
+    ),
+]
+SCENARIOS = [*KEY_SCENARIOS, *MAP_SCENARIOS, *QUEUE_SCENARIOS, *CHANNEL_SCENARIOS]
+
+EXEMPT = {
+    **dict.fromkeys(("Client.close", "Client.__enter__", "Client.__exit__"), "ends the client of each scenario"),
+    "Client.cluster": "reads the cluster table, not the state of a partition",
+    "Client.counters": "sends nothing",
+    "Consumer.__enter__": "sends nothing",
+    "Consumer.__exit__": "is `stop`",
+    "Subscription.begin": "is a step of `Client.subscribe`",
+    "Subscription.call": "is a step of `Client.subscribe`",
+}
+PROTOCOLS = ("enter", "exit", "iter", "next", "len", "contains", "getitem", "setitem", "delitem", "call")
+"""Special methods that are public calls. Their forms for asyncio have the same scenarios."""
+
+
+def public_methods(kind: type) -> Iterator[str]:
+    """Yield the names of the public methods of a class, as the class for threads has them."""
+    special = {f"__{form}{name}__": f"__{name}__" for name in PROTOCOLS for form in ("", "a")}
+    for name, _ in inspect.getmembers(kind, inspect.isroutine):
+        if name in special or not name.startswith("_"):
+            yield f"{kind.__name__.removeprefix('Async')}.{special.get(name, name)}"
+
+
+def test_each_public_method_has_a_scenario() -> None:
+    names = "Client", "Queue", "Consumer", "Lock", "Subscription"
+    kinds = [Message, KeyMap, *(getattr(gimmal, form + name) for name in names for form in ("", "Async"))]
+    public = {method for kind in kinds for method in public_methods(kind)}
+    covered = {method for scenario in SCENARIOS for method in scenario.name.partition(":")[0].split(", ")}
+    assert not (missing := sorted(public - covered - EXEMPT.keys())), f"add a scenario, or a reason, for {missing}"
+    assert not (unknown := sorted(covered - public)), f"scenarios name methods that do not exist: {unknown}"
+
+
+class Blocking:
+    """An object of the asyncio client with the interface for threads. Each call runs the event loop until it ends."""
+
+    def __init__(self, target: Any, runner: asyncio.Runner) -> None:
+        self._target, self._runner = target, runner
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        async def call(*arguments: Any, **options: Any) -> Any:
+            result = getattr(self._target, name)(*arguments, **options)
+            if name == "scan":
+                return [key async for key in result]
+            result = await result if inspect.isawaitable(result) else result
+            return Blocking(result, self._runner) if type(result).__name__.startswith("Async") else result
+
+        return lambda *arguments, **options: self._runner.run(call(*arguments, **options))
+
+    def __enter__(self) -> Any:
+        return self.__getattr__("__aenter__")()
+
+    def __exit__(self, *error: object) -> None:
+        self.__getattr__("__aexit__")(*error)
+
+    def __iter__(self) -> Any:
+        return self.__getattr__("__aiter__")()
+
+    def __next__(self) -> Any:
+        return self.__getattr__("__anext__")()
+
+
+class Case(NamedTuple):
+    """A scenario with one of the clients. Both cases of a scenario are in the same partition."""
+
+    scenario: Scenario
+    is_async: bool
+    partition: int
+    prefix: str
+
+    def __str__(self) -> str:
+        return self.scenario.name + (" (asyncio)" if self.is_async else "")
+
+
+def make_cases() -> list[Case]:
+    assert len(SCENARIOS) <= PARTITIONS
+    cases = []
+    for partition, scenario in enumerate(SCENARIOS):
+        tag = next(tag for tag in count() if partition_of(key_slot(b"%d" % tag), PARTITIONS) == partition)
+        cases.append(Case(scenario, False, partition, f"{{{tag}}}sync:"))
+        if scenario not in MAP_SCENARIOS:
+            cases.append(Case(scenario, True, partition, f"{{{tag}}}async:"))
+    return cases
+
+
+def until(condition: Callable[[], object]) -> None:
+    """Wait for a condition, at most `TIMEOUT_S`. The caller checks the outcome."""
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while not condition() and time.monotonic() < deadline_s:
+        time.sleep(0.02)
+
+
+@contextmanager
+def naming(case: Case, event: str) -> Iterator[None]:
+    """Add the call and the event to an error."""
+    try:
+        yield
+    except Exception as error:
+        error.add_note(f"in the scenario of {case}, after {event}")
+        raise
+
+
+def prepare(db: Client, prefix: str) -> None:
+    """Create `KEYS`, and a queue with `SETTINGS` and `GROUPS`."""
+    db.set(prefix + "a", 1)
+    db.set(prefix + "b", 2, ttl=HOUR_S)
+    queue = db.queue(prefix, **SETTINGS)
+    for group in GROUPS:
+        queue.create_group(group)
+    queue.produce_many(list("dxy"))
+    message = queue.consume(timeout=TIMEOUT_S)
+    assert message is not None
+    queue.nack(message, requeue=False)
+
+
+def run(case: Case, cluster: LocalCluster, runner: asyncio.Runner, open_clients: ExitStack) -> None:
+    """Make the call with a new client, and check its result."""
+
+    async def connect() -> Blocking:
+        return Blocking(await cluster.connect_async(timeout=TIMEOUT_S), runner)
+
+    with ExitStack() as stack:
+        db = runner.run(connect()) if case.is_async else cluster.connect(timeout=TIMEOUT_S)
+        stack.callback(db.close)
+        caller = Caller(db, case.prefix)
+        try:
+            result = case.scenario.call(caller)
+        except gimmal.CommandError as refusal:
+            result = type(refusal)
+        assert case.scenario.result in (ANY_RESULT, result)
+        if caller.holds_messages:
+            open_clients.push(stack.pop_all())
+
+
+def expected(scenario: Scenario) -> tuple[dict[str, object], dict[str, Group], dict[str, object] | None]:
+    """Return the keys, the groups and the settings after a call."""
+    keys = {name: value for name, value in {**KEYS, **scenario.keys}.items() if value is not None}
+    groups = {name: group for name, group in {**GROUPS, **scenario.groups}.items() if group is not None}
+    return keys, groups, None if scenario.settings is None else {**SETTINGS, **scenario.settings}
+
+
+def counts_of(stats: Mapping[str, int]) -> tuple[int, ...]:
+    """Return the counts of a group, in the order of `Group`."""
+    return stats["pending"] + stats["in_progress"], stats["delayed"], stats["completed"], stats["dead_letter"]
+
+
+def check_state(db: Client, cases: list[Case], event: str) -> dict[str, int]:
+    """Compare the keys and queues with the expected ones, by reads only. Return the version of each key."""
+    stored, summaries = set(db.scan()), {summary.name: summary for summary in db.queues()}
+    versions = {}
+    for case in cases:
+        with naming(case, event):
+            keys, groups, settings = expected(case.scenario)
+            found = {}
+            for key in (key for key in stored if case.prefix in key):
+                name = key.replace(case.prefix, "").rstrip(":")
+                versioned, ttl = db.get_versioned(key), db.ttl(key)
+                assert versioned is not None
+                value, versions[key] = versioned
+                value = "held" if name == "lock" else value
+                found[name] = value if ttl < 0 else Expiring(value, round(ttl / HOUR_S))
+            assert found == keys
+            summary = summaries.get(case.prefix)
+            assert (summary and {name: summary.settings[name] for name in SETTINGS}) == settings
+            assert {name: counts_of(stats) for name, stats in (summary.groups if summary else {}).items()} == {
+                name: (len(group.open), group.delayed, group.completed, len(group.dead))
+                for name, group in groups.items()
+            }
+    return versions
+
+
+def check_payloads(db: Client, case: Case) -> None:
+    """Consume all messages, and compare them and the dead letters with the expected ones."""
+    queue, (_, groups, _) = db.queue(case.prefix), expected(case.scenario)
+    for name, group in groups.items():
+        messages = queue.consume_many(10, timeout=TIMEOUT_S if group.open else 0, group=name)
+        assert "".join(sorted(message.payload for message in messages)) == group.open
+        assert "".join(letter.payload for letter in queue.dead_letters(group=name)) == group.dead
+
+
+def check_replicas(cluster: LocalCluster, db: Client, cases: list[Case], event: str) -> None:
+    """Check that each node has an in-sync replica of each partition, and that the replicas have equal digests."""
+
+    def calls_in(partitions: set[int]) -> list[object]:
+        names = {case.partition: case.scenario.name for case in cases}
+        return [names.get(partition, partition) for partition in sorted(partitions)]
+
+    def under_replicated() -> set[int]:
+        rows = enumerate(db.cluster().partitions)
+        return {number for number, row in rows if not row.leader or set(row.in_sync) != set(cluster.names)}
+
+    until(lambda: not under_replicated())
+    assert not (calls := calls_in(under_replicated())), f"after {event}, replicas are missing for {calls}"
+    until(lambda: not cluster.compare_copies(TIMEOUT_S).unsettled)
+    report = cluster.compare_copies(TIMEOUT_S)
+    assert report.is_good, f"after {event}, replicas differ for {calls_in({*report.differing, *report.unsettled})}"
+
+
+def restart_all(cluster: LocalCluster) -> None:
+    cluster.kill(*cluster.names)
+    for name in cluster.names:
+        cluster.start(name)
+
+
+@pytest.mark.timeout(300)
+def test_each_call_outlives_two_restarts_a_join_and_a_restore(tmp_path: Path) -> None:
+    cases = make_cases()
+    # Two nodes for three replicas: the node that joins gets a replica of every partition.
+    with (
+        LocalCluster(2, partitions=PARTITIONS, replicas=3, data_dir=True) as cluster,
+        asyncio.Runner() as runner,
+        ExitStack() as open_clients,
+    ):
+        with cluster.connect(timeout=TIMEOUT_S) as db:
+            for case in cases:
+                with naming(case, "the start"):
+                    prepare(db, case.prefix)
+                    run(case, cluster, runner, open_clients)
+            # A log stores its commit index with the next entry. So the calls get into the snapshots of a restart only
+            # if other writes follow them.
+            for _ in range(2):
+                db.delete_many([f"{case.prefix}absent" for case in cases])
+            versions = check_state(db, cases, "the call")
+        events: dict[str, Callable[[LocalCluster], object]] = {
+            "the first restart": restart_all,  # reads the entries of the log, and writes snapshots
+            "a join": LocalCluster.add_node,
+            "the second restart": restart_all,  # reads the snapshots
+        }
+        for event, cause in events.items():
+            cause(cluster)
+            cluster.wait_healthy()
+            with cluster.connect(timeout=TIMEOUT_S) as db:
+                check_replicas(cluster, db, cases, event)
+                assert check_state(db, cases, event) == versions
+        with cluster.connect(timeout=TIMEOUT_S) as db:
+            back_up(db, tmp_path / "backup", TIMEOUT_S)
+    with LocalCluster(1, partitions=16) as cluster, cluster.connect(timeout=TIMEOUT_S) as db:
+        restore(db, tmp_path / "backup", TIMEOUT_S)
+        assert check_state(db, cases, "a restore") == versions
+        for case in cases:
+            with naming(case, "a restore"):
+                check_payloads(db, case)
