@@ -97,7 +97,6 @@ class PeerMemory:
 
 _FORGET_AFTER_S: Final = 2 * limits.TIMEOUT_MAX_S
 _SWEEP_EVERY_S: Final = 10.0
-_LOG_EVERY_S: Final = 60.0
 
 
 @dataclass(slots=True)
@@ -113,7 +112,6 @@ class ClientState:
     sent_bytes: int = 0
     read_bytes: int = 0
     sent_bytes_by_receipt: dict[int, int] = field(default_factory=dict)
-    logged_at_s: float | None = None
 
     is_overloaded: bool = False
     """Whether requests are refused until the client has read its replies."""
@@ -178,14 +176,6 @@ class Clients:
         receipt = self._rng.getrandbits(48) | 1  # never 0, which means no receipt
         client.on_sent(size_bytes, receipt)
         return receipt
-
-    def may_log(self, peer: bytes, now: Instant) -> bool:
-        """Return whether to log a malformed message of a client: at most once a minute."""
-        client = self.seen(peer, now)
-        if client.logged_at_s is not None and now.seconds - client.logged_at_s < _LOG_EVERY_S:
-            return False
-        client.logged_at_s = now.seconds
-        return True
 
     def tick(self, now: Instant) -> None:
         """Remove clients without a message for `_FORGET_AFTER_S`: all their operations have timed out."""

@@ -5,7 +5,7 @@ once a minute for each subject. One turn logs at most `_LINES_MAX` lines; furthe
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Final, Literal, TypeAlias
 
 from gimmal.cluster.table import FENCED, Table
@@ -18,6 +18,26 @@ _LINES_MAX: Final = 100
 _NUMBERS_MAX: Final = 8
 
 
+class RateLimit:
+    """Allows one log line a minute for each subject, and `_SUBJECTS_MAX` subjects in a minute.
+
+    Peers choose the subjects, so their number is limited too. The I/O layer uses this class for its own lines.
+    """
+
+    def __init__(self) -> None:
+        self._allowed_at_s: dict[Hashable, float] = {}  # by subject, oldest first
+
+    def allows(self, subject: Hashable, now_s: float) -> bool:
+        """Return whether to log a line about a subject now. If so, the subject is silent for a minute."""
+        allowed_at_s = self._allowed_at_s
+        while allowed_at_s and now_s - allowed_at_s[oldest := next(iter(allowed_at_s))] >= _SILENCE_S:
+            del allowed_at_s[oldest]
+        if subject in allowed_at_s or len(allowed_at_s) >= _SUBJECTS_MAX:
+            return False
+        allowed_at_s[subject] = now_s
+        return True
+
+
 class EventLog:
     """Lines for the log, and counters."""
 
@@ -25,7 +45,7 @@ class EventLog:
         self.counters: Counter[str] = Counter()
         self._lines: list[tuple[Level, str]] = []
         self._left_out = 0
-        self._logged_at: dict[str, float] = {}  # by subject
+        self._rate_limit = RateLimit()
 
     def log(self, level: Level, text: str) -> None:
         """Log a line, for events that are rare by nature."""
@@ -36,15 +56,8 @@ class EventLog:
 
     def log_limited(self, level: Level, subject: str, text: str, now: float) -> None:
         """Log a line unless another one with the same subject was logged in the last minute."""
-        if subject not in self._logged_at and len(self._logged_at) >= _SUBJECTS_MAX:
-            self._logged_at = {known: at for known, at in self._logged_at.items() if now - at < _SILENCE_S}
-        logged_at = self._logged_at.get(subject)
-        if logged_at is not None and now - logged_at < _SILENCE_S:
-            return
-        if logged_at is None and len(self._logged_at) >= _SUBJECTS_MAX:
-            return
-        self._logged_at[subject] = now
-        self.log(level, text)
+        if self._rate_limit.allows(subject, now):
+            self.log(level, text)
 
     def drain(self) -> list[tuple[Level, str]]:
         """Return and clear the lines."""

@@ -23,7 +23,7 @@ from gimmal.errors import GimmalError, LocalProtocolError, RemoteProtocolError
 from gimmal.node.clocks import drained, read_clocks
 from gimmal.node.config import ALWAYS, DISK, MEMORY, NodeConfig
 from gimmal.node.core import NodeCore
-from gimmal.node.event_log import Level
+from gimmal.node.event_log import Level, RateLimit
 from gimmal.node.net.authenticator import AccessControl
 from gimmal.node.net.authorizer import Authorizer
 from gimmal.node.net.connections import ConnectionMonitor, Connections
@@ -45,7 +45,6 @@ from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
 logger = logging.getLogger("gimmal.node")
 
 _SAFETY_TICK_S: Final = 0.1
-_LOG_EVERY_S: Final = 60.0
 _DISK_SPACE_EVERY_S: Final = 1.0
 _SILENCE_EVERY_S: Final = 1.0
 _ACCESS_EVERY_S: Final = 1.0
@@ -104,7 +103,6 @@ class Server:
         self._backlog = SubscriberBacklog(config.subscriber_backlog)
         self._published_bytes = 0
         self._ended_subscribers = 0
-        self._logs_ended_at_s = 0.0
         report = self._on_link_failure
         key = access.key_for_nodes if access is not None else None
         links = PeerLinks(self._context, partial(report, core.on_unreachable), partial(report, core.on_refused), key)
@@ -130,9 +128,8 @@ class Server:
         self._has_left = False
         self._has_replied = False  # in the current turn
         self._malformed = 0
-        self._logs_malformed_at_s = 0.0
         self._too_long = 0
-        self._logs_too_long_at_s = 0.0
+        self._log_limit = RateLimit()
 
     async def run(self) -> None:
         """Serve until `stop` or a signal; raise the error that stopped the node, if any."""
@@ -419,8 +416,7 @@ class Server:
     def _end_subscriber(self, descriptor: int, reason: str, now: Instant) -> None:
         self._connections.end_subscriber(descriptor)
         self._ended_subscribers += 1
-        if now.seconds >= self._logs_ended_at_s:
-            self._logs_ended_at_s = now.seconds + _LOG_EVERY_S
+        if self._log_limit.allows("ended", now.seconds):
             logger.warning("subscriber disconnected (%d since the start): %s", self._ended_subscribers, reason)
 
     def _on_restored(self, log: WriteAheadLog) -> None:
@@ -458,8 +454,7 @@ class Server:
                 yield frame
         except LocalProtocolError as error:
             self._too_long += 1
-            if now.seconds >= self._logs_too_long_at_s:
-                self._logs_too_long_at_s = now.seconds + _LOG_EVERY_S
+            if self._log_limit.allows("too long", now.seconds):
                 logger.error("message dropped (%d since the start): %s", self._too_long, error)
 
     # -- errors -----------------------------------------------------------------------------------------------
@@ -467,8 +462,7 @@ class Server:
     def _on_malformed(self, error: RemoteProtocolError, now: Instant) -> None:
         """Count and log a malformed frame on the peer address. Its sender is unknown, so it gets no reply."""
         self._malformed += 1
-        if now.seconds >= self._logs_malformed_at_s:
-            self._logs_malformed_at_s = now.seconds + _LOG_EVERY_S
+        if self._log_limit.allows("malformed", now.seconds):
             logger.warning("malformed message on the peer address (%d since the start): %s", self._malformed, error)
 
     def _redirect_client(self, peer: bytes, frame: bytes | None) -> None:

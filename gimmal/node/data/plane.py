@@ -21,7 +21,7 @@ from gimmal.node.cluster_clock import HybridClock
 from gimmal.node.data.handler import OperationHandler
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.scans import TableResponder, row_count
-from gimmal.node.event_log import Level
+from gimmal.node.event_log import Level, RateLimit
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer, has_left
@@ -98,6 +98,7 @@ class DataPlane:
         self._table_responder = TableResponder()
         self._outbox: list[tuple[bytes, Message]] = []
         self._log_lines: list[tuple[Level, str]] = []
+        self._log_limit = RateLimit()
         self._knows_connections = False
         self._receivers: dict[type[Message], Callable[[bytes, Any, Instant], None]] = {
             FetchTable: self._on_fetch_table,
@@ -415,7 +416,8 @@ class DataPlane:
 
     def _on_protocol_error(self, peer: bytes, text: str) -> None:
         self.counters["protocol_errors"] += 1
-        if self._clients.may_log(peer, self._now):
+        self._clients.seen(peer, self._now)  # a malformed message counts as a message of the client
+        if self._log_limit.allows(peer, self._now.seconds):
             self._log_lines.append(("warning", f"malformed message from client {peer.hex()}: {text}"))
 
     def _send_error(self, peer: bytes, code: ErrorCode, text: str) -> None:

@@ -16,6 +16,7 @@ import zmq
 
 from gimmal.errors import ConfigError
 from gimmal.node.config import CLUSTER_KEY, NodeConfig
+from gimmal.node.event_log import RateLimit
 from gimmal.node.net.sockets import ReceivingSocket
 from gimmal.security.access import CLUSTER_CLIENT, Access, Client
 from gimmal.security.curve import NODES, SUBSCRIBERS
@@ -161,8 +162,6 @@ _IPV4: Final = "::ffff:"
 _CURVE: Final = b"CURVE"
 _NOBLOCK: Final = int(zmq.NOBLOCK)
 _REQUESTS_PER_TURN: Final = 64
-_LOG_EVERY_S: Final = 60.0
-_LOGGED_MAX: Final = 256
 
 
 class Authenticator(ReceivingSocket):
@@ -174,7 +173,7 @@ class Authenticator(ReceivingSocket):
         socket.bind(_ENDPOINT)
         super().__init__(socket)
         self._admits = admits
-        self._logged_at_s: dict[tuple[str, str, str], float] = {}
+        self._log_limit = RateLimit()
         self.refused = 0
 
     def receive(self) -> bool:
@@ -193,14 +192,7 @@ class Authenticator(ReceivingSocket):
         if version == _VERSION and self._admits(key, domain):
             return [_VERSION, number, b"200", b"", key.encode(), b""]
         self.refused += 1
-        self._log((address.decode("utf-8", "replace").removeprefix(_IPV4), shown(key), domain.decode()))
+        refusal = address.decode("utf-8", "replace").removeprefix(_IPV4), shown(key), domain.decode()
+        if self._log_limit.allows(refusal, time.monotonic()):
+            logger.warning("connection refused: %s, key %s, domain %s (%d in all)", *refusal, self.refused)
         return [_VERSION, number, b"400", b"unknown key", b"", b""]
-
-    def _log(self, refused: tuple[str, str, str]) -> None:
-        """Log a refused connection: each one at most once a minute, and a limited number of them."""
-        now_s = time.monotonic()
-        self._logged_at_s = {one: at_s for one, at_s in self._logged_at_s.items() if now_s - at_s < _LOG_EVERY_S}
-        if refused not in self._logged_at_s and len(self._logged_at_s) < _LOGGED_MAX:
-            self._logged_at_s[refused] = now_s
-            address, key, domain = refused
-            logger.warning("connection refused: %s, key %s, domain %s (%d in all)", address, key, domain, self.refused)

@@ -9,6 +9,8 @@ from typing import Final
 
 import zmq
 
+from gimmal.node.event_log import RateLimit
+
 logger = logging.getLogger("gimmal.node")
 
 _PROTOCOL: Final = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
@@ -17,8 +19,6 @@ _REASONS: Final[dict[int, str]] = {
     zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH: "no key",
     zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC: "it expects another cluster key",
 }
-_LOG_EVERY_S: Final = 60.0
-_LOGGED_MAX: Final = 256
 
 
 class HandshakeLog:
@@ -29,8 +29,7 @@ class HandshakeLog:
         self._failure: tuple[int, int] | None = None
         self._hosts: dict[int, str] = {}
         self._unconfirmed_hosts: dict[int, str] = {}
-        self._logged: set[tuple[str, str]] = set()
-        self._resets_at_s = 0.0
+        self._log_limit = RateLimit()
 
     def on_accepted(self, descriptor: int, host: str) -> None:
         """Record the address of a descriptor. If the connection has ended, it may be that of a later one."""
@@ -53,12 +52,8 @@ class HandshakeLog:
             return
         (kind, code), self._failure = self._failure, None
         reason = _REASONS.get(code, "invalid handshake") if kind == _PROTOCOL else ""
-        if now_s >= self._resets_at_s:
-            self._logged.clear()
-            self._resets_at_s = now_s + _LOG_EVERY_S
-        if (host, reason) in self._logged or len(self._logged) >= _LOGGED_MAX:
+        if not self._log_limit.allows((host, reason), now_s):
             return
-        self._logged.add((host, reason))
         if reason:
             logger.warning("connection refused: %s, %s, domain %s", host, reason, self._domain)
         else:  # a program without a key that disconnects first, or a probe of the port

@@ -105,14 +105,5 @@ def test_only_silent_clients_are_removed(clients: Clients) -> None:
     assert clients.seen(b"busy", at(131)) is busy
 
 
-def test_a_warning_for_a_peer_is_logged_once_a_minute(clients: Clients) -> None:
-    assert clients.may_log(PEER, at(100))
-    assert not clients.may_log(PEER, at(100))
-    assert clients.may_log(b"another", at(101))
-    assert not clients.may_log(PEER, at(159))
-    assert clients.may_log(PEER, at(160))
-    assert not clients.may_log(PEER, at(161))
-
-
 def test_a_new_client_has_no_unread_replies() -> None:
     assert not overloaded(ClientState(0, PEER, PeerMemory().unread))

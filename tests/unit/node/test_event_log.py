@@ -1,6 +1,6 @@
 """The event log of a node limits its lines, whatever other nodes send."""
 
-from gimmal.node.event_log import EventLog
+from gimmal.node.event_log import EventLog, RateLimit
 
 
 def test_a_turn_logs_a_limited_number_of_lines_and_counts_the_rest() -> None:
@@ -31,3 +31,14 @@ def test_the_number_of_remembered_subjects_is_limited() -> None:
     assert logged == 256
     event_log.log_limited("info", "another", "text", 70.0)
     assert event_log.drain() == [("info", "text")]
+
+
+def test_each_subject_has_its_own_minute() -> None:
+    limit = RateLimit()
+    assert limit.allows(b"peer", 100)
+    assert not limit.allows(b"peer", 100)
+    assert limit.allows(b"another", 101)
+    assert not limit.allows(b"peer", 159)
+    assert limit.allows(b"peer", 160)
+    assert not limit.allows(b"another", 160)
+    assert not limit.allows(b"peer", 161)
