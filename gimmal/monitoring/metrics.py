@@ -14,7 +14,8 @@ from gimmal.escaping import escaped
 from gimmal.monitoring.readiness import risk_of_stopping
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
-from gimmal.node.metered_core import BOUNDS_S, TIMED_ONE_IN, MeteredCore
+from gimmal.node.core import NodeCore
+from gimmal.node.meter import BOUNDS_S, TIMED_ONE_IN, Meter
 from gimmal.store.queues.commands import queue_of, shard_number
 from gimmal.wire import commands
 from gimmal.wire.messages import Refusal
@@ -69,9 +70,10 @@ _OF_GROUPS: Final = (
 """In the order of `Group.counts`."""
 
 
-async def render(core: MeteredCore, config: NodeConfig) -> bytes:
+async def render(core: NodeCore, config: NodeConfig) -> bytes:
     """Return all metrics."""
-    return "".join([*_status(core, config), *_commands(core), *_lag(core), *await _queues(core)]).encode()
+    assert core.meter is not None, "a node with HTTP has a meter"
+    return "".join([*_status(core, config), *_commands(core.meter), *_lag(core), *await _queues(core)]).encode()
 
 
 def shown_name(name: bytes) -> str:
@@ -79,7 +81,7 @@ def shown_name(name: bytes) -> str:
     return escaped(name.decode(errors="surrogateescape").replace("\\", "\\\\"))
 
 
-def _status(core: MeteredCore, config: NodeConfig) -> Iterator[str]:
+def _status(core: NodeCore, config: NodeConfig) -> Iterator[str]:
     status = core.facts(read_clocks())
     partitions = core.data.table.partitions if core.data.table is not None else ()
     is_serving = status["state"] == "serving"
@@ -100,24 +102,24 @@ def _status(core: MeteredCore, config: NodeConfig) -> Iterator[str]:
             yield _family(name, text, [("", int(value))])
 
 
-def _commands(core: MeteredCore) -> Iterator[str]:
+def _commands(meter: Meter) -> Iterator[str]:
     names = {
         code: spec.name.replace(" ", "_") for code, spec in sorted(commands.COMMANDS.items()) if not spec.is_internal
     }
-    counts = [(_labels(command=name), core.operations[code]) for code, name in names.items()]
+    counts = [(_labels(command=name), meter.operations[code]) for code, name in names.items()]
     yield _family("commands_total", "Operations received from clients.", counts)
-    refusals = [(_labels(reason=refusal.name.lower()), core.refusals[refusal]) for refusal in Refusal]
+    refusals = [(_labels(reason=refusal.name.lower()), meter.refusals[refusal]) for refusal in Refusal]
     yield _family("refusals_total", "Operations refused.", refusals)
     name = "command_duration_seconds"
     yield _family(name, f"Time from arrival to reply, of one operation in {TIMED_ONE_IN}.", kind="histogram")
-    for code, histogram in core.durations.items():
+    for code, histogram in meter.durations.items():
         for bound, count in zip((*BOUNDS_S, "+Inf"), accumulate(histogram.counts), strict=True):
             yield _sample(f"{name}_bucket", _labels(command=names[code], le=bound), count)
         yield _sample(f"{name}_sum", _labels(command=names[code]), histogram.sum_s)
         yield _sample(f"{name}_count", _labels(command=names[code]), sum(histogram.counts))
 
 
-def _lag(core: MeteredCore) -> Iterator[str]:
+def _lag(core: NodeCore) -> Iterator[str]:
     """Yield the lag of each follower. Its age is a lower bound if the log no longer has the next entry."""
     now_ms = _now_ms(core)
     entries, ages_ms = Counter[str](), Counter[str]()
@@ -138,7 +140,7 @@ def _lag(core: MeteredCore) -> Iterator[str]:
     yield _family("replication_lag_seconds", "Age of the oldest entry that a follower has not acknowledged.", ages_s)
 
 
-async def _queues(core: MeteredCore) -> list[str]:
+async def _queues(core: NodeCore) -> list[str]:
     """Return the metrics of consumer groups. The node has a turn every `_TURN_S`, in which queues may change."""
     families = [[_family(name, text)] for name, text in _OF_GROUPS]
     count, turn_at_s = 0, 0.0
@@ -161,14 +163,14 @@ async def _queues(core: MeteredCore) -> list[str]:
     return [*map("".join, families), _family("queue_groups_omitted", text, [("", max(count - GROUPS_MAX, 0))])]
 
 
-def _groups(core: MeteredCore) -> Iterator[tuple[int, bytes, bytes]]:
+def _groups(core: NodeCore) -> Iterator[tuple[int, bytes, bytes]]:
     for partition, replica in core.data.serving.served.copy().items():
         for key, shard in replica.engine.queues.shards.copy().items():
             for name in list(shard.groups):
                 yield partition, key, name
 
 
-def _now_ms(core: MeteredCore) -> int:
+def _now_ms(core: NodeCore) -> int:
     """Return the time of the cluster, without advancing the clock of the core."""
     last_turn = core.data.serving.now
     return last_turn.unix_ms + int((read_clocks().seconds - last_turn.seconds) * 1000)

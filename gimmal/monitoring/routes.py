@@ -22,7 +22,7 @@ from gimmal.monitoring.queue_view import QueueView
 from gimmal.monitoring.readiness import risk_of_stopping
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
-from gimmal.node.metered_core import MeteredCore
+from gimmal.node.core import NodeCore
 from gimmal.node.net.authenticator import AccessControl
 from gimmal.store.queues.commands import DEAD_LETTERS, REDRIVE
 
@@ -34,7 +34,7 @@ _REUSE_S_MAX: Final = 2.0
 
 
 def open_http(
-    config: NodeConfig, core: MeteredCore, access: AccessControl | None
+    config: NodeConfig, core: NodeCore, access: AccessControl | None
 ) -> Callable[[], Coroutine[None, None, None]]:
     """Listen on the HTTP address of a node, and return the service that serves it.
 
@@ -51,7 +51,7 @@ def open_http(
 class Routes:
     """The handlers of all paths."""
 
-    def __init__(self, config: NodeConfig, core: MeteredCore, access: AccessControl | None) -> None:
+    def __init__(self, config: NodeConfig, core: NodeCore, access: AccessControl | None) -> None:
         key: Callable[[], KeySource] = access.key_for_nodes if access is not None else lambda: NO_KEY
         self._config = config
         self._core = core

@@ -1,11 +1,11 @@
 """A node without its sockets, its disk and its clocks: two planes, and the calls between them.
 
-- `control_plane`: cluster membership, registration and the table. Talks to other nodes.
-- `data_plane`: the partitions that the table assigns to this node. Talks to clients.
+- `control`: cluster membership, registration and the table. Talks to other nodes.
+- `data`: the partitions that the table assigns to this node. Talks to clients.
 
-A turn has two steps. The caller passes events to `receive`, `receive_from_node` and the `on_*` methods. Then it calls
-`end_turn` with its I/O, and sets a timer for `next_deadline`. Only `end_turn` knows the order of saving and sending, so
-the server and the simulator run the same order.
+A turn has two steps. The caller passes events to `receive`, `receive_from_node` and the `on_*` methods; those that
+concern only the data plane go to `data`. Then it calls `end_turn` with its I/O, and sets a timer for `next_deadline`.
+Only `end_turn` knows the order of saving and sending, so the server and the simulator run the same order.
 
 A node that stores its replicas does not register before `on_restored`.
 """
@@ -21,6 +21,7 @@ from gimmal.node.control.plane import ControlPlane
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.event_log import Level
+from gimmal.node.meter import Meter
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.replication.stored_replicas import StoredReplica
@@ -54,7 +55,7 @@ class NodeIo(Protocol):
     def write(self, write: DiskWrite, now: Instant, /) -> tuple[int, Instant]:
         """Write to the log of the replicas. Return the number of the last stored write, or 0, and the time afterwards.
 
-        A write that is stored later is reported to `NodeCore.on_written`.
+        A write that is stored later is reported to `DataPlane.on_written`.
         """
 
     def reply(self, replies: list[tuple[bytes, Message]], now: Instant, /) -> None:
@@ -80,6 +81,7 @@ class NodeCore:
     - `uuid`: 16 random bytes that identify this start of the process.
     - `boot_id`: identifies the time since the machine was started; empty if that is unknown.
     - `log_bytes`: the size of the logs kept for followers that are behind, and again for followers that get snapshots.
+    - `meter`: counts and times operations. Only a node that serves metrics has one.
 
     `transport_facts` returns the figures of its sockets and its disk for the node's status.
 
@@ -97,6 +99,7 @@ class NodeCore:
         uuid: bytes,
         boot_id: str = "",
         log_bytes: int = LOG_BYTES,
+        meter: Meter | None = None,
     ) -> None:
         self.name = config.name
         self.control = ControlPlane(config, journal, rng, now.seconds, uuid=uuid, boot_id=boot_id)
@@ -104,6 +107,7 @@ class NodeCore:
         self.data = DataPlane(config.name, memory_limits, rng, now, log_bytes, config.copy_rate)
         self.had_to_leave = False  # whether there were leaderships to transfer when `leave` was called
         self.transport_facts: Callable[[], dict[str, int | str]] = dict
+        self.meter = meter
         self._started_at_s = now.seconds
         self._now = now
         self._lease_grants: object = None  # as of the last `on_lease` of the data plane
@@ -115,6 +119,8 @@ class NodeCore:
 
     def receive(self, peer: bytes, message: Message, now: Instant) -> None:
         """Process one message from a client."""
+        if self.meter is not None and type(message) is Request:
+            self.meter.on_request(peer, message, now)
         kind = type(message)
         if kind is FetchStatus and message.cluster in (b"", self.control.cluster):
             self.data.send(peer, Status(*self.data.header(), tuple(self.facts(now).items())))
@@ -127,30 +133,6 @@ class NodeCore:
             self.data.refuse(peer, message, reason, now)  # type: ignore[arg-type]
         else:
             self.data.receive(peer, message, now)
-
-    def reject(self, peer: bytes, error: RemoteProtocolError, now: Instant) -> None:
-        """Count a malformed frame from a client, and reply with the error."""
-        self.data.reject(peer, error, now)
-
-    def forbid(self, peer: bytes, refusals: list[tuple[int, str]], now: Instant) -> None:
-        """Refuse operations of a client that has no right to them: (number, reason) for each."""
-        self.data.forbid(peer, refusals, now)
-
-    def watch_connections(self, is_open: Callable[[bytes], bool]) -> None:
-        """Use `is_open`, which returns whether a client is connected. Then `on_connection_ended` has to be called."""
-        self.data.watch_connections(is_open)
-
-    def on_connection_ended(self, peer: bytes, now: Instant) -> None:
-        """Process the end of a client's connection."""
-        self.data.on_connection_ended(peer, now)
-
-    def on_subscription(self, event: bytes) -> None:
-        """Process a subscription event: 1 or 0 for a new or an ended subscription, then the topic."""
-        self.data.on_subscription(event)
-
-    def on_slow_subscriber(self) -> None:
-        """Count a subscriber that has begun to miss messages because its queue is full."""
-        self.data.on_slow_subscriber()
 
     def receive_from_node(self, message: PeerMessage, now: Instant) -> None:
         """Process one message from another node."""
@@ -195,7 +177,7 @@ class NodeCore:
         # What a fast disk stores here is acknowledged in this turn. Otherwise the core holds it until `on_written`.
         self._write(io, now, is_sent=False)
         io.reply(self.drain(), now)
-        io.send(self.drain_for_subscribers(), self.drain_for_nodes(), self.log_lines(), now)
+        io.send(self.data.drain_for_subscribers(), self.drain_for_nodes(), self.log_lines(), now)
         # A leader writes after sending, so that its followers write at the same time.
         if self._write(io, now, is_sent=True):
             io.request_turn()
@@ -249,11 +231,10 @@ class NodeCore:
             for peer, (outcome, value, text) in self.control.drain_for_operators():
                 reply = AdminReply(*self.data.header(), int(outcome), value, text[: limits.TEXT_BYTES_MAX])
                 self.data.send(peer, reply)
-        return self.data.drain()
-
-    def drain_for_subscribers(self) -> list[tuple[bytes, Message]]:
-        """Return and clear the (topic, message) pairs to be published."""
-        return self.data.drain_for_subscribers()
+        replies = self.data.drain()
+        if self.meter is not None:
+            self.meter.on_replies(replies)
+        return replies
 
     def drain_for_nodes(self) -> list[tuple[str, PeerMessage]]:
         """Return and clear the (peer address, message) pairs to be sent. This ends the turn."""
@@ -277,10 +258,6 @@ class NodeCore:
         self.control.has_work = True
         self.control.lifecycle.on_restored(replicas, now.seconds, is_damaged=is_damaged)
 
-    def on_written(self, number: int, now: Instant) -> bool:
-        """Process that the messages up to `DiskWrite.number` are stored. Return whether another turn has work."""
-        return self.data.on_written(number, now)
-
     def on_log_damaged(self) -> None:
         """Write all replicas to the disk again."""
         if self.data.disk is not None:
@@ -289,10 +266,6 @@ class NodeCore:
     def on_disk_time(self, took_s: float, now: Instant) -> None:
         """Record how long a write or sync of the journal or the log took."""
         self.control.meta.disk_grace.on_written(took_s, now.seconds)
-
-    def on_disk_space(self, free_bytes: int, disk_bytes: int, now: Instant) -> None:
-        """Process the free space and the size of the disk, if the node stores its replicas. Call it once a second."""
-        self.data.on_disk_space(free_bytes, disk_bytes, now)
 
     def log_lines(self) -> list[tuple[Level, str]]:
         """Return and clear the lines for the log."""
@@ -343,4 +316,6 @@ class NodeCore:
         facts["protocol_errors"] = (
             self.data.counters["protocol_errors"] + self.control.event_log.counters["protocol_errors"]
         )
+        if self.meter is not None:
+            facts.update(self.meter.facts())
         return facts

@@ -20,7 +20,7 @@ from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.control.lifecycle import check_registration
 from gimmal.node.core import NodeCore
-from gimmal.node.metered_core import MeteredCore
+from gimmal.node.meter import Meter
 from gimmal.node.net.authenticator import AccessControl, open_access
 from gimmal.node.net.faults import FaultFile
 from gimmal.node.server import Server
@@ -61,7 +61,7 @@ _DESCRIPTORS: Final = 65_536
 _COLLECT_EVERY_S: Final = 0.05
 
 _Service: TypeAlias = Callable[[], Coroutine[None, None, None]]
-_OpenHttp: TypeAlias = Callable[[NodeConfig, MeteredCore, AccessControl | None], _Service]
+_OpenHttp: TypeAlias = Callable[[NodeConfig, NodeCore, AccessControl | None], _Service]
 
 
 def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _OpenHttp | None = None) -> None:
@@ -87,10 +87,9 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     # After an error, the page cache may lack data.
     boot_id = _read_boot_id() if log is not None and not log.has_failed else ""
     services: list[_Service] = []
-    if open_http is None:
-        core = NodeCore(config, content, BufferedRandom(), read_clocks(), uuid=uuid, boot_id=boot_id)
-    else:
-        core = MeteredCore(config, content, BufferedRandom(), read_clocks(), uuid=uuid, boot_id=boot_id)
+    meter = Meter() if open_http is not None else None
+    core = NodeCore(config, content, BufferedRandom(), read_clocks(), uuid=uuid, boot_id=boot_id, meter=meter)
+    if open_http is not None:
         services.append(open_http(config, core, access))
     server = Server(core, config, journal, faults, log, access)
     limit_collections()

@@ -118,7 +118,7 @@ class Server:
         }
         self._ended_peers: list[bytes] = []
         self._clients.connections.on_ended = self._on_client_ended
-        core.watch_connections(self._clients.connections.is_open)
+        core.data.watch_connections(self._clients.connections.is_open)
         self._loop: asyncio.AbstractEventLoop
         self._stopped: asyncio.Event
         self._timer: asyncio.TimerHandle | None = None
@@ -224,7 +224,7 @@ class Server:
                     raise RemoteProtocolError("a message with more than one frame")
                 message = decode(frame, FROM_CLIENTS)
             except RemoteProtocolError as error:
-                self._core.reject(peer, error, now)
+                self._core.data.reject(peer, error, now)
                 continue
             if type(message) is KeepAlive:
                 self._connections.requests.on_keepalive(peer, now.seconds)
@@ -275,7 +275,7 @@ class Server:
         elif reason := self._shares.on_event(event, descriptor, name):
             self._publish([(event[1:], ErrorReply(*self._core.data.header(), int(ErrorCode.TOO_MANY), reason))], now)
         else:
-            self._core.on_subscription(event)
+            self._core.data.on_subscription(event)
 
     def _wake_relay(self) -> None:
         self._loop.call_soon(self._on_relay)
@@ -322,7 +322,7 @@ class Server:
             return
         now = read_clocks()
         for peer in self._ended_peers:
-            self._core.on_connection_ended(peer, now)
+            self._core.data.on_connection_ended(peer, now)
             self._relay.on_connection_ended(peer)
         self._ended_peers.clear()
         self._finish_turn(now)
@@ -400,7 +400,7 @@ class Server:
         for topic, publication in publications:
             for part in self._frames_of(publication, now):
                 if not self._subscribers.send(topic, part):
-                    self._core.on_slow_subscriber()
+                    self._core.data.on_slow_subscriber()
                 if self._guard is not None:
                     self._relay.publish(topic, part)
                 self._published_bytes += len(part)
@@ -426,13 +426,13 @@ class Server:
     def _on_stored(self, number: int) -> None:
         if not self._stopped.is_set():
             now = read_clocks()
-            self._core.on_written(number, now)
+            self._core.data.on_written(number, now)
             self._finish_turn(now)
 
     def _check_disk_space(self, log: WriteAheadLog) -> None:
         if not self._stopped.is_set():
             now = read_clocks()
-            self._core.on_disk_space(*log.space(), now)
+            self._core.data.on_disk_space(*log.space(), now)
             self._finish_turn(now)
             self._loop.call_later(_DISK_SPACE_EVERY_S, self._check_disk_space, log)
 

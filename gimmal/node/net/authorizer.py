@@ -116,7 +116,7 @@ class Authorizer:
         refused = [operation for operation in request.operations if not client.may(operation[-1])]
         texts = [(number, self._explain(client, COMMANDS[command[0]].rights)) for number, *_, command in refused]
         if texts:
-            self._core.forbid(peer, texts, now)
+            self._core.data.forbid(peer, texts, now)
         return replace(request, operations=permitted)
 
     def _explain(self, client: Client, rights: Sequence[str]) -> str:

@@ -191,7 +191,7 @@ class Relay:
             is_subscribed = receiver in self._routes
             (self._reported.add if is_subscribed else self._reported.remove)(receiver)
             event = bytes([is_subscribed]) + receiver
-            self._core.on_subscription(event)
+            self._core.data.on_subscription(event)
             effort += topics.effort_of(event)
         while self._unsent and sends < SENDS_PER_TURN:
             topic, frame = self._unsent.popleft()
@@ -208,5 +208,5 @@ class Relay:
             connection = self._connections[peer]
             was_slow, connection.is_slow = connection.is_slow, not self._socket.send(peer, shared)
             if connection.is_slow and not was_slow:
-                self._core.on_slow_subscriber()
+                self._core.data.on_slow_subscriber()
         return len(peers)

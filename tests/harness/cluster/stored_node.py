@@ -116,7 +116,7 @@ class StoredNode:
             self.seconds = min(self.seconds + _STEP_S, until_s)
             if self.seconds >= self.checks_space_at_s:
                 self.checks_space_at_s = self.seconds + _DISK_SPACE_EVERY_S
-                self.core.on_disk_space(*self.log.space(), self.instant())
+                self.core.data.on_disk_space(*self.log.space(), self.instant())
             self.turn()
 
     def turn(self) -> None:
@@ -169,7 +169,7 @@ class StoredNode:
                 self.log.confirm()
             stored = self.schedule.on_done(took_s, self.seconds)
             if stored and not self.is_unconfirmed:
-                has_work = self.core.on_written(stored, self.instant()) or has_work
+                has_work = self.core.data.on_written(stored, self.instant()) or has_work
         return has_work
 
     def begin_call(self) -> bool:

@@ -18,7 +18,7 @@ from gimmal import Client, CommandError
 from gimmal.monitoring.http_server import HttpError
 from gimmal.monitoring.metrics import GROUPS_MAX
 from gimmal.monitoring.queue_view import QueueView
-from gimmal.node.metered_core import TIMED_ONE_IN
+from gimmal.node.meter import TIMED_ONE_IN
 from gimmal.testing import LocalCluster
 from gimmal.testing.local_cluster import HTTP_PASSWORD
 from gimmal.wire.limits import GRANT_BYTES_MAX

@@ -10,7 +10,6 @@ import pytest
 import zmq
 
 from gimmal.client.admin.requests import ask_status
-from gimmal.errors import RemoteProtocolError
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
@@ -18,7 +17,6 @@ from gimmal.node.server import Server
 from gimmal.node.storage.files import LogFiles
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.testing.processes import free_places
-from gimmal.types import Instant
 from gimmal.wire import limits
 from gimmal.wire.messages import Message, Status
 from gimmal.wire.peer_messages import BLANK, PeerMessage, View
@@ -82,25 +80,16 @@ def test_the_free_space_of_the_disk_is_checked_periodically(
     assert any(text.startswith("disk space: new data is refused: the disk is full") for text in caplog.messages)
 
 
-class Listening(NodeCore):
-    """A core that records its clients, and the ends of their connections."""
-
-    def __init__(self) -> None:
-        super().__init__(config_of("a"), b"", random.Random(1), read_clocks(), uuid=bytes(16))
-        self.peers: list[bytes] = []
-        self.ended: list[bytes] = []
-
-    def reject(self, peer: bytes, error: RemoteProtocolError, now: Instant) -> None:
-        self.peers.append(peer)
-
-    def on_connection_ended(self, peer: bytes, now: Instant) -> None:
-        self.ended.append(peer)
-
-
 @pytest.mark.source_only
-def test_the_core_is_told_of_an_end_that_was_found_between_the_events_of_the_loop() -> None:
+def test_the_core_is_told_of_an_end_that_was_found_between_the_events_of_the_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     (place,) = free_places(1)
-    core = Listening()
+    core = NodeCore(config_of("a"), b"", random.Random(1), read_clocks(), uuid=bytes(16))
+    peers: list[bytes] = []
+    ended: list[bytes] = []
+    monkeypatch.setattr(core.data, "reject", lambda peer, error, now: peers.append(peer))
+    monkeypatch.setattr(core.data, "on_connection_ended", lambda peer, now: ended.append(peer))
     server = Server(core, NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub), None)
 
     async def run() -> None:
@@ -108,18 +97,18 @@ def test_the_core_is_told_of_an_end_that_was_found_between_the_events_of_the_loo
         with zmq.Context() as context, context.socket(zmq.DEALER) as client:
             client.connect(f"tcp://{place.client}")
             client.send(b"not a message")
-            while not core.peers:
+            while not peers:
                 await asyncio.sleep(0.01)
-        while server._clients.connections.is_open(core.peers[0]):
+        while server._clients.connections.is_open(peers[0]):
             pass  # without the loop, which would find the event itself
         async with asyncio.timeout(5.0):
-            while not core.ended:
+            while not ended:
                 await asyncio.sleep(0.01)
         server.stop()
         await running
 
     asyncio.run(run())
-    assert core.ended == core.peers
+    assert ended == peers
 
 
 def test_a_node_answers_and_stops_while_it_reads_its_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -256,7 +256,7 @@ class Subscribers:
                 subscriber_counts[topic] -= 1
             if subscriber_counts[topic] == event[0]:  # the first subscription, or the end of the last one
                 self.on_event(host, event)
-                core.on_subscription(event)
+                core.data.on_subscription(event)
         pipe.topics = tuple(known)
         self._world.poke(host)
 

@@ -34,6 +34,11 @@ class ToyTurn:
 
     end_turn: ClassVar[Any] = NodeCore.end_turn
 
+    @property
+    def data(self) -> Any:
+        """A toy core is its own data plane."""
+        return self
+
     def unsaved(self) -> Save | None:
         raise NotImplementedError
 

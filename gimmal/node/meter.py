@@ -6,12 +6,9 @@ leaves, so the time includes replication and the disk. Consume requests are not 
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from random import Random
 from typing import Final
 
 from gimmal.node.clocks import read_clocks
-from gimmal.node.config import NodeConfig
-from gimmal.node.core import NodeCore
 from gimmal.store.queues.commands import CONSUME, LIST_QUEUES
 from gimmal.types import Instant
 from gimmal.wire.commands import CODES
@@ -39,43 +36,34 @@ class Histogram:
         self.sum_s += duration_s
 
 
-class MeteredCore(NodeCore):
-    """A core with `operations` and `durations` by the code of the command, and `refusals` by theirs."""
+class Meter:
+    """`operations` and `durations` by the code of the command, and `refusals` by their code."""
 
-    def __init__(
-        self, config: NodeConfig, journal: bytes, rng: Random, now: Instant, *, uuid: bytes, boot_id: str = ""
-    ) -> None:
-        super().__init__(config, journal, rng, now, uuid=uuid, boot_id=boot_id)
+    def __init__(self) -> None:
         self.operations = [0] * CODES
         self.durations: defaultdict[int, Histogram] = defaultdict(Histogram)
         self.refusals: Counter[int] = Counter()
         self._timed: dict[bytes, dict[int, tuple[int, float]]] = {}  # code and arrival, by client and number
 
-    def receive(self, peer: bytes, message: Message, now: Instant) -> None:
-        """Count and process one message from a client."""
-        if type(message) is Request:
-            counts = self.operations
-            for operation in message.operations:
-                code = operation[5][0]
-                counts[code] = count = counts[code] + 1
-                if count % TIMED_ONE_IN == 1 and code != CONSUME:
-                    self._start_timing(peer, operation[0], code, now)
-        NodeCore.receive(self, peer, message, now)  # `super()` takes longer than the counting
+    def on_request(self, peer: bytes, request: Request, now: Instant) -> None:
+        counts = self.operations
+        for operation in request.operations:
+            code = operation[5][0]  # not unpacked: this loop runs for every operation
+            counts[code] = count = counts[code] + 1
+            if count % TIMED_ONE_IN == 1 and code != CONSUME:
+                self._start_timing(peer, operation[0], code, now)
 
-    def drain(self) -> list[tuple[bytes, Message]]:
-        """Count, return and clear the (client, message) pairs to be sent."""
-        outbox = NodeCore.drain(self)
-        for peer, message in outbox:
+    def on_replies(self, replies: list[tuple[bytes, Message]]) -> None:
+        for peer, message in replies:
             if type(message) is Reply:
                 if message.refusals:
                     self.refusals.update(refusal for _, refusal, _ in message.refusals)
                 if peer in self._timed:
                     self._end_timing(peer, message)
-        return outbox
 
-    def facts(self, now: Instant) -> dict[str, int | str]:
-        """Return the status of the node. The live page causes `queue_listings`, and leaves them out of its rates."""
-        return super().facts(now) | {"queue_listings": self.operations[LIST_QUEUES]}
+    def facts(self) -> dict[str, int]:
+        """Return a part of the node's status. The live page causes `queue_listings`, and omits them from its rates."""
+        return {"queue_listings": self.operations[LIST_QUEUES]}
 
     def _start_timing(self, peer: bytes, number: int, code: int, now: Instant) -> None:
         timed = self._timed.setdefault(peer, {})
