@@ -1,8 +1,11 @@
-"""The files of a node's log: the segments in the folder `log` of its data directory (`wire.segments`).
+"""Files in the data directory: what the journal and the log share, and the segments of the log.
 
-Segments are created, appended to and deleted, never changed. Appended data is on the disk after `sync`; only the last
-segment can have other data. After an error the node has to stop: when fsync fails, the kernel may drop the data, and a
-second fsync succeeds nevertheless. The file `failed` in the data directory says so to the next process.
+After an error of the disk, the node has to stop: when fsync fails, the kernel may drop the data, and a second fsync
+succeeds nevertheless. `DurableFiles` enforces this for both.
+
+The segments (`gimmal.wire.segments`) are in the folder `log`. They are created, appended to and deleted, never changed.
+Appended data is on the disk after `sync`; only the last segment can have other data. The file `failed` in the data
+directory reports an error of the log to the next process.
 """
 
 import contextlib
@@ -12,16 +15,12 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import ClassVar, Final, TypeVar
 
 from gimmal.errors import GimmalError
-
-# A file that occupies space on the disk, so that a few more writes succeed when the disk is full.
-#
-# The space is freed in small parts, because other programs on the same disk can use it too.
-
 
 logger = logging.getLogger("gimmal.node")
 
@@ -37,8 +36,54 @@ DISK_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _Result = TypeVar("_Result")
 
 
+def write_all(write: Callable[[memoryview], int], data: bytes) -> None:
+    """Call `write` until it has taken all data. It returns the number of bytes that it took, as `os.write` does."""
+    rest = memoryview(data)
+    while rest:
+        rest = rest[write(rest) :]
+
+
+def sync_path(path: Path) -> None:
+    """Return when a file, or the names in a directory, are on the disk."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+class DurableFiles:
+    """Files whose first error is final. From then on `is_broken` is set, and every use of them raises `error_type`."""
+
+    _BROKEN: ClassVar[str] = " after an error"
+
+    def __init__(self, error_type: type[GimmalError], name: str) -> None:
+        self.is_broken = False
+        self._error_type = error_type
+        self._name = name  # in errors
+
+    @contextlib.contextmanager
+    def _fatal(self, action: str) -> Iterator[None]:
+        if self.is_broken:
+            raise self._error_type(f"cannot {action} {self._name}{self._BROKEN}. Restart the node")
+        try:
+            yield
+        except OSError as reason:
+            self.is_broken = True
+            self._record_failure()
+            raise self._error_type(
+                f"cannot {action} {self._name}: {reason.strerror}. The node stops. Check the disk, then restart the "
+                "node"
+            ) from reason
+
+    def _record_failure(self) -> None:
+        """Report the error to the next process, if that needs to know."""
+
+
 class DiskReserve:
-    """The file `reserve` in a data directory.
+    """The file `reserve` in a data directory. It occupies space, so that a few more writes succeed on a full disk.
+
+    The space is freed in small parts, because other programs on the same disk can use it too.
 
     Raises:
         OSError: the file cannot be created.
@@ -111,14 +156,14 @@ class DiskFull(LogError):
     """The disk has no space for the data. The call can be repeated. It has only synced the earlier data."""
 
 
-class LogFiles:
-    """The segments in a data directory, by the number of their first frame. `is_broken` after an error."""
+class LogFiles(DurableFiles):
+    """The segments in a data directory, by the number of their first frame."""
 
     def __init__(self, data_dir: Path) -> None:
         self.directory = data_dir / _FOLDER
         self._failed = data_dir / "failed"
         self._last = -1  # the descriptor of the segment that was created last
-        self.is_broken = False
+        super().__init__(LogError, f"the stored replicas in {self.directory}")
 
     def segments(self) -> list[int]:
         """Return the numbers of all segments, in order.
@@ -153,7 +198,7 @@ class LogFiles:
             return False
         with self._fatal("write"):
             self.directory.mkdir(mode=0o700)
-            _sync_file(self.directory.parent)
+            sync_path(self.directory.parent)
         return True
 
     def create(self, first: int, data: bytes) -> None:
@@ -168,9 +213,9 @@ class LogFiles:
             self.close()
             with self._undo_if_full(lambda: self._discard(first)):
                 self._last = os.open(self._path(first), _FLAGS, 0o600)
-                self._write(data)
+                write_all(partial(os.write, self._last), data)
             os.fdatasync(self._last)
-            _sync_file(self.directory)
+            sync_path(self.directory)
 
     def append(self, data: bytes) -> None:
         """Append to the segment that was created last, and return when the operating system has the data.
@@ -182,7 +227,7 @@ class LogFiles:
         with self._fatal("write"):
             size_bytes = os.fstat(self._last).st_size
             with self._undo_if_full(lambda: os.ftruncate(self._last, size_bytes)):
-                self._write(data)
+                write_all(partial(os.write, self._last), data)
 
     def sync(self) -> None:
         """Return when all data is on the disk.
@@ -224,9 +269,9 @@ class LogFiles:
                     continue  # a rewrite has replaced it
                 except OSError:  # a file system without hard links
                     shutil.copy(path, folder)
-                    _sync_file(folder / path.name)
-            _sync_file(folder)
-            _sync_file(folder.parent)
+                    sync_path(folder / path.name)
+            sync_path(folder)
+            sync_path(folder.parent)
         return folder
 
     def has_failed(self) -> bool:
@@ -283,11 +328,6 @@ class LogFiles:
             self._last = -1
             self._path(first).unlink()
 
-    def _write(self, data: bytes) -> None:
-        rest = memoryview(data)
-        while rest:
-            rest = rest[os.write(self._last, rest) :]
-
     def _path(self, first: int) -> Path:
         return self.directory / f"{first:020}"
 
@@ -304,27 +344,7 @@ class LogFiles:
                 f"cannot write the stored replicas in {self.directory}: {reason.strerror}. Free disk space"
             ) from reason
 
-    @contextlib.contextmanager
-    def _fatal(self, action: str) -> Iterator[None]:
-        if self.is_broken:
-            raise LogError(f"cannot {action} the stored replicas in {self.directory} after an error. Restart the node")
-        try:
-            yield
-        except OSError as reason:
-            self.is_broken = True
-            with contextlib.suppress(OSError):
-                self._failed.touch(mode=0o600)
-                _sync_file(self._failed.parent)
-            raise LogError(
-                f"cannot {action} the stored replicas in {self.directory}: {reason.strerror}. The node stops. Check "
-                "the disk, then restart the node"
-            ) from reason
-
-
-def _sync_file(path: Path) -> None:
-    """Return when a file, or the names in a directory, are on the disk."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    def _record_failure(self) -> None:
+        with contextlib.suppress(OSError):
+            self._failed.touch(mode=0o600)
+            sync_path(self._failed.parent)

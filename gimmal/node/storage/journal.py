@@ -3,25 +3,29 @@
 - `append` returns when the data is on the disk. After a crash during the call, the file may end with any prefix of it.
 - `replace` returns when the new content is on the disk. After a crash during the call, the file has the old or the new
   content.
-- After the first error, every call raises `JournalError`, and the node has to stop. When fsync fails, the kernel may
-  drop the data, and a second fsync succeeds nevertheless.
+- After the first error, every call raises `JournalError`, and the node has to stop.
 - On a full disk, writes use the space of a `DiskReserve`.
 
 The lock on the directory is a kernel lock: it ends with the process.
+
+A process reads the page cache, which may have data that is not on the disk: a process was killed before its sync, or a
+sync has failed. In the second case the pages count as written, and another sync of the same file does nothing. So
+`recover_journal` first writes and syncs a new file with everything that it has read.
 """
 
 import contextlib
 import fcntl
 import logging
 import os
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
 from gimmal.cluster.raft import read_journal, rewritten
 from gimmal.errors import ConfigError, GimmalError
 from gimmal.node.control.meta_member import ProcessStarts
-from gimmal.node.storage.files import DiskReserve
+from gimmal.node.storage.files import DiskReserve, DurableFiles, sync_path, write_all
+
+logger = logging.getLogger("gimmal.node")
 
 _JOURNAL: Final = "journal"
 _NEW_JOURNAL: Final = "journal.new"
@@ -33,16 +37,18 @@ class JournalError(GimmalError):
     """The journal cannot be read or written. The node stops."""
 
 
-class JournalFile:
+class JournalFile(DurableFiles):
     """The journal in a data directory. The directory is created if it does not exist.
 
     Raises:
         ConfigError: the directory is in use by another process, or cannot be written.
     """
 
+    _BROKEN = ": its content is uncertain after an earlier error"
+
     def __init__(self, directory: Path) -> None:
+        super().__init__(JournalError, str(directory / _JOURNAL))
         self.directory = directory
-        self._is_broken = False
         with contextlib.ExitStack() as undo:
             try:
                 directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -54,7 +60,7 @@ class JournalFile:
                 (directory / _NEW_JOURNAL).unlink(missing_ok=True)  # left by a crash during `replace`
                 self._journal = self._reserve.spend(lambda: os.open(directory / _JOURNAL, _FLAGS, 0o600))
                 undo.callback(os.close, self._journal)
-                self._sync_directory()
+                sync_path(self.directory)
             except OSError as reason:
                 raise ConfigError(
                     f"cannot use the data directory {directory}: {reason.strerror}. "
@@ -114,7 +120,7 @@ class JournalFile:
                 self._write(journal, data)
                 os.fsync(journal)
                 path.rename(self.directory / _JOURNAL)
-                self._sync_directory()
+                sync_path(self.directory)
             except OSError:
                 os.close(journal)
                 raise
@@ -129,42 +135,7 @@ class JournalFile:
         os.close(self._lock)
 
     def _write(self, descriptor: int, data: bytes) -> None:
-        rest = memoryview(data)
-        while rest:
-            written = self._reserve.spend(lambda rest=rest: os.write(descriptor, rest))  # type: ignore[misc]
-            rest = rest[written:]
-
-    def _sync_directory(self) -> None:
-        directory = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
-
-    @contextlib.contextmanager
-    def _fatal(self, action: str) -> Iterator[None]:
-        path = self.directory / _JOURNAL
-        if self._is_broken:
-            raise JournalError(
-                f"cannot {action} {path}: its content is uncertain after an earlier error. Restart the node"
-            )
-        try:
-            yield
-        except OSError as reason:
-            self._is_broken = True
-            raise JournalError(
-                f"cannot {action} {path}: {reason.strerror}. The node stops. Check the disk, then restart the node"
-            ) from reason
-
-
-# Reads the journal of a node at its start, and writes it again.
-#
-# A process reads the page cache, which may have data that is not on the disk: a process was killed before its sync, or
-# a sync has failed. In the second case the pages count as written, and another sync of the same file does nothing. So a
-# node first writes and syncs a new file with everything that it has read.
-
-
-logger = logging.getLogger("gimmal.node")
+        write_all(lambda rest: self._reserve.spend(lambda: os.write(descriptor, rest)), data)
 
 
 class JournalStorage(Protocol):
