@@ -1,4 +1,4 @@
-"""A node: its core without I/O (`core`), and the shell with sockets, clocks and settings (`server`)."""
+"""A node: its core without I/O (`core`), and the I/O layer with sockets and clocks (`server`)."""
 
 import logging
 

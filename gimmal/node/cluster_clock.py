@@ -1,4 +1,4 @@
-"""The time of the cluster, as one node knows it. With it, leaders stamp log entries (`gimmal.node.cluster_clock`).
+"""The time of the cluster, as one node knows it. With it, leaders stamp log entries.
 
 Nodes compare their clocks with the heartbeats to the leader of the meta group. Its replies contain the time of the
 cluster, which all nodes follow. A node serves no partition before its first such reply, because its own clock may be
@@ -15,21 +15,19 @@ from gimmal.cluster.table import ALIVE, Table
 from gimmal.types import Instant
 from gimmal.wire.peer_messages import Heartbeat, HeartbeatReply, PeerMessage
 
-# The clock by which a leader stamps log entries. It never goes back, stands still or jumps.
-#
-# It advances with the monotonic clock of the machine, at 99 to 101 % of its rate. Within these limits it approaches the
-# wall clock, plus a correction that `gimmal.node.cluster_clock` sets. So a wall clock that is set forward or back
-# neither shortens nor stretches a time to live, a delay or a lease. Decision 0014 has the alternatives.
-#
-# This is a hybrid clock (Kulkarni et al., Logical Physical Clocks, 2014) that advances with the monotonic clock.
-
-
 _SLEW: Final = 0.01
 """How much faster or slower than the monotonic clock this clock runs at most. One hour is corrected in four days."""
 
 
 class HybridClock:
-    """Converts readings of a machine's clocks to the time of a leader."""
+    """The clock by which a leader stamps log entries. It never goes back, stands still or jumps.
+
+    It advances with the monotonic clock of the machine, at 99 to 101 % of its rate. Within these limits it approaches
+    the wall clock, plus a correction that `ClusterClock` sets. So a wall clock that is set forward or back neither
+    shortens nor stretches a time to live, a delay or a lease. Decision 0014 has the alternatives.
+
+    This is a hybrid clock (Kulkarni et al., Logical Physical Clocks, 2014).
+    """
 
     __slots__ = ("_last_ms", "_last_s", "correction_ms")
 

@@ -1,6 +1,6 @@
 """Collects the log lines and counters of a node, with limits on both.
 
-The core does no I/O: the shell writes the lines that `drain` returns. A line that a peer can cause is logged at most
+The core does no I/O: the server writes the lines that `drain` returns. A line that a peer can cause is logged at most
 once a minute for each subject. One turn logs at most `_LINES_MAX` lines; further ones are only counted.
 """
 

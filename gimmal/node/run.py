@@ -28,15 +28,15 @@ from gimmal.node.storage.files import LogFiles
 from gimmal.node.storage.journal import JournalFile, confirm_sync, recover_journal
 from gimmal.node.storage.wal import WriteAheadLog, scrub
 
-# Unpredictable random numbers without a system call for each. Every reply needs one for its receipt.
-
-
 _WORD_BITS: Final = 64
 _BUFFER_BYTES: Final = 4_096
 
 
 class BufferedRandom(SystemRandom):
-    """A `SystemRandom` that reads ahead. Only one thread may use it, and the process must not fork."""
+    """A `SystemRandom` that reads ahead. Only one thread may use it, and the process must not fork.
+
+    Every reply needs an unpredictable number for its receipt. This class saves a system call for each.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -158,6 +158,6 @@ def collect_new_objects(loop: asyncio.AbstractEventLoop) -> None:
 
 def _raise_descriptor_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = _DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS)
-    if soft != resource.RLIM_INFINITY and soft < most:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+    wanted = _DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

@@ -1,4 +1,4 @@
-"""The shell of a node: one asyncio loop that feeds the core with messages and carries out its output.
+"""The I/O layer of a node: one asyncio loop that passes messages to the core, and sends and stores its output.
 
 A turn: drain the socket that is readable, read the clocks, pass each message to the core, and call `NodeCore.end_turn`.
 The server is the `NodeIo` of that call. Then it arms one timer for the core's next deadline.
@@ -91,14 +91,13 @@ class Server:
         listeners = open_listeners(self._context, config, access)
         self._clients, self._nodes, self._subscribers = listeners.clients, listeners.nodes, listeners.subscribers
         served = self._clients, self._subscribers
-        most = config.connections_max, config.connections_per_address
-        self._connections = Connections(served, self._nodes, *most)
-        self._shares = SubscriptionQuota()
-        self._relay = Relay(self._clients, core, self._shares, self._connections.end_client, self._wake_relay)
-        self._guard = (
+        self._connections = Connections(served, self._nodes, config.connections_max, config.connections_per_address)
+        self._quota = SubscriptionQuota()
+        self._relay = Relay(self._clients, core, self._quota, self._connections.end_client, self._wake_relay)
+        self._authorizer = (
             Authorizer(access, listeners, self._connections, core, self._relay) if access is not None else None
         )
-        self._receive = core.receive if self._guard is None else self._guard.receive
+        self._receive = core.receive if self._authorizer is None else self._authorizer.receive
         self._topics = TopicMemory()
         self._backlog = SubscriberBacklog(config.subscriber_backlog)
         self._published_bytes = 0
@@ -114,7 +113,7 @@ class Server:
             "backlog_bytes": self._backlog.size_bytes,
             "storage": DISK if config.stores_replicas else MEMORY,
             **(self._log.facts() if self._log is not None else {}),
-            **(self._guard.facts() if self._guard is not None else {}),
+            **(self._authorizer.facts() if self._authorizer is not None else {}),
         }
         self._ended_peers: list[bytes] = []
         self._clients.connections.on_ended = self._on_client_ended
@@ -122,7 +121,7 @@ class Server:
         self._loop: asyncio.AbstractEventLoop
         self._stopped: asyncio.Event
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at_s = math.inf
+        self._timer_at_s = math.inf  # infinity exactly while `_timer` is None
         self._failure: BaseException | None = None
         self._leaving_because = ""
         self._has_left = False
@@ -143,8 +142,8 @@ class Server:
         self._end_silent_clients()
         if self._log is not None:
             self._log.restore(self._core.control.cluster, self._core.on_loading, self._on_restored)
-        if self._guard is not None:
-            self._update_access(self._guard)
+        if self._authorizer is not None:
+            self._update_access(self._authorizer)
         logger.info("node %s started: client %s, peer %s, pubsub %s", self._core.name, *self._addresses)
         try:
             await self._stopped.wait()
@@ -168,7 +167,7 @@ class Server:
 
     def _readers(self) -> tuple[tuple[ReceivingSocket, Callable[[], None]], ...]:
         return (
-            *(((self._guard.gate, self._on_gate),) if self._guard is not None else ()),
+            *(((self._authorizer.authenticator, self._on_authenticator),) if self._authorizer is not None else ()),
             (self._clients, self._on_clients),
             (self._nodes, self._on_nodes),
             (self._subscribers, self._on_subscribers),
@@ -269,10 +268,12 @@ class Server:
         self._finish_turn(now)
 
     def _on_subscription(self, event: bytes, descriptor: int, now: Instant) -> None:
-        name = self._guard.subscriber_name(descriptor) if self._guard is not None and event[:1] == b"\1" else ""
+        name = (
+            self._authorizer.subscriber_name(descriptor) if self._authorizer is not None and event[:1] == b"\1" else ""
+        )
         if name is None:
             self._end_subscriber(descriptor, "its right was withdrawn", now)
-        elif reason := self._shares.on_event(event, descriptor, name):
+        elif reason := self._quota.on_event(event, descriptor, name):
             self._publish([(event[1:], ErrorReply(*self._core.data.header(), int(ErrorCode.TOO_MANY), reason))], now)
         else:
             self._core.data.on_subscription(event)
@@ -291,20 +292,20 @@ class Server:
         if monitor.receive():
             self._loop.call_soon(self._on_connections, monitor)
 
-    def _on_gate(self) -> None:
-        if self._guard is not None and not self._stopped.is_set() and self._guard.gate.receive():
-            self._loop.call_soon(self._on_gate)
+    def _on_authenticator(self) -> None:
+        if self._authorizer is not None and not self._stopped.is_set() and self._authorizer.authenticator.receive():
+            self._loop.call_soon(self._on_authenticator)
 
-    def _update_access(self, guard: Authorizer) -> None:
+    def _update_access(self, authorizer: Authorizer) -> None:
         if not self._stopped.is_set():
-            secret = guard.update()
+            secret = authorizer.update()
             if secret is not None:
                 for socket, _ in self._readers():
                     self._loop.remove_reader(socket.fileno())
                 for monitor in self._connections.monitors:
                     monitor.use_secret(secret)
                 self._add_readers()
-            self._loop.call_later(_ACCESS_EVERY_S, self._update_access, guard)
+            self._loop.call_later(_ACCESS_EVERY_S, self._update_access, authorizer)
 
     def _end_silent_clients(self) -> None:
         if not self._stopped.is_set():
@@ -401,7 +402,7 @@ class Server:
             for part in self._frames_of(publication, now):
                 if not self._subscribers.send(topic, part):
                     self._core.data.on_slow_subscriber()
-                if self._guard is not None:
+                if self._authorizer is not None:
                     self._relay.publish(topic, part)
                 self._published_bytes += len(part)
         if self._published_bytes >= CHECK_AFTER_BYTES:

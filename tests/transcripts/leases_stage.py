@@ -78,7 +78,7 @@ class Stage:
 
     def stand_soon(self, name: str) -> None:
         control = self.host(name).core.control
-        control.meta.stand()
+        control.meta.campaign()
         control.has_work = True
 
     def clock(self, name: str, rate: str) -> Iterator[str]:
@@ -199,8 +199,8 @@ class Stage:
         return f"{self.world.time:6.3f}"
 
     def show(self) -> Iterator[str]:
-        tables = [host.core.control.tracking.version for host in self.world.hosts]
-        newest = self.world.hosts[tables.index(max(tables))].core.control.tracking.table
+        tables = [host.core.control.table_sync.version for host in self.world.hosts]
+        newest = self.world.hosts[tables.index(max(tables))].core.control.table_sync.table
         fenced = [row.name for row in newest.nodes if row.status == FENCED] if newest is not None else []
         for host in self.world.hosts:
             host.time = self.world.time
@@ -213,5 +213,5 @@ class Stage:
             also = ", leads the meta group" if core.control.meta.is_leader else ""
             also += ", is fenced" if host.name in fenced else ""
             also += ", hangs" if host.hangs else ""
-            also += ", has an older table" if core.control.tracking.version < max(tables) else ""
+            also += ", has an older table" if core.control.table_sync.version < max(tables) else ""
             yield f"{self.when()}  {host.name}: leads {leads or 'nothing'}, {lease}{also}"

@@ -105,17 +105,17 @@ class NodeLifecycle:
 
     def __init__(self, config: NodeConfig, meta: MetaMember, event_log: EventLog, rng: "Random", now: float) -> None:
         self.cluster = b""
-        self.incarnation = 0
+        self.incarnation = 0  # 0 while the node is not registered
         self.loaded_percent: int | None = 0 if config.stores_replicas else None
         self.me = registration_of(config, meta.uuid, meta.voter)
         self.meta_client = MetaClient(self._contact_addresses, rng, now)
-        self.join_responder: JoinResponder | None = None
+        self.join_responder: JoinResponder | None = None  # None exactly while `cluster` is empty
         self._config = config
-        self._ends: tuple[tuple[int, int, int], ...] = ()  # of the restored replicas
+        self._ends: tuple[tuple[int, int, int], ...] = ()  # (partition, epoch, seq) of the last restored entries
         self._meta = meta
         self._event_log = event_log
         self._rng = rng
-        self._bootstrapper: Bootstrapper | None = None
+        self._bootstrapper: Bootstrapper | None = None  # only while `cluster` is empty
         self._table: Table | None = meta.group.table
         self._known_peers: tuple[str, ...] = ()
         self._refusal, self._refused_since = "", math.inf
@@ -187,22 +187,22 @@ class NodeLifecycle:
         """Note that a registered node of this cluster has sent a message."""
         self._cluster_heard_at = now
 
-    def on_founding(self, message: PeerMessage, now: float) -> list[Event]:
+    def on_bootstrap_message(self, message: PeerMessage, now: float) -> list[Event]:
         """Process a Lock, Locked or Release."""
         return self._follow(self._bootstrapper.receive(message, now), now) if self._bootstrapper is not None else []
 
     def on_hello(self, message: messages.Hello, leader: str, now: float) -> list[Event]:
         """Process the Hello of a node without a cluster."""
         if self.join_responder is None:
-            return self.on_founding(message, now)
+            return self.on_bootstrap_message(message, now)
         if self.incarnation or not self._meta.is_blank:  # else this node may still leave the cluster
             self.join_responder.on_hello(message, self._table, leader, now)
         return []
 
-    def on_belonging(self, message: messages.ClusterInfo, now: float) -> list[Event]:
+    def on_cluster_info(self, message: messages.ClusterInfo, now: float) -> list[Event]:
         """Process the reply or the invitation of a node that belongs to a cluster."""
         if not self.cluster:
-            return self.on_founding(message, now)
+            return self.on_bootstrap_message(message, now)
         self._known_peers = self._known_peers or message.peers
         if message.leader and not self.incarnation:  # all nodes that this one knows may have left the cluster
             self.meta_client.on_leader_hint(message.leader, now)
@@ -216,7 +216,7 @@ class NodeLifecycle:
     def on_genesis(self, message: messages.Genesis, now: float) -> list[Event]:
         """Process the first state of a new cluster. A node that knows a later one ignores it."""
         if not self.cluster:
-            return self.on_founding(message, now)
+            return self.on_bootstrap_message(message, now)
         if message.attempt != self.cluster or self.incarnation or self._meta.has_followed:
             return []
         return self._accept_genesis(message, now)
@@ -241,7 +241,7 @@ class NodeLifecycle:
         """Process a reply of the meta group from the node with peer address `source`."""
         found: list[Event] = []
         for answer in self.meta_client.receive(message, source, now):
-            found += self._on_answered(answer, message.table_version, now)
+            found += self._on_completed(answer, message.table_version, now)
         return found
 
     def on_table(self, table: Table, now: float) -> list[Event]:
@@ -374,7 +374,7 @@ class NodeLifecycle:
         names = ", ".join(sorted(node.name for node in members))
         self._event_log.log("info", f"node {self.me.name} bootstraps cluster {ready.cluster.hex()}: {names}")
         found = self._begin(genesis(bootstrap_configuration(members), command), now)
-        self._meta.stand()
+        self._meta.campaign()
         assert self.join_responder is not None
         assert self._table is not None
         self.join_responder.announce(self._table, self.me.name)
@@ -396,7 +396,7 @@ class NodeLifecycle:
         self.join_responder = JoinResponder(self.cluster, origin)
         return [ClusterCreated(self._table)]
 
-    def _on_answered(self, answer: RequestCompleted, version: int, now: float) -> list[Event]:
+    def _on_completed(self, answer: RequestCompleted, version: int, now: float) -> list[Event]:
         command, result = answer
         if command[0] in (commands.ALTER_ISR, commands.TRANSFER_LEADERSHIP):
             return [RequestAnswered(command[3], version)] if command[2] == self.incarnation else []

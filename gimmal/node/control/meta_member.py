@@ -49,14 +49,6 @@ if TYPE_CHECKING:
 
     from gimmal.node.config import NodeConfig
 
-# Knows how much of the acknowledged writes a restored log has, from the processes that have written it.
-#
-# The journal lists the last start of the node's process that was registered, and all later ones: one of them may have
-# been registered without a reply. If the start in the cluster table is not in the list, the directory is an older copy.
-#
-# An acknowledged write is in the page cache at least. So the log of the next process is complete, unless the machine
-# has lost power before the log was synced.
-
 
 class ProcessStarts(NamedTuple):
     """The starts of a node's process, as the journal has them.
@@ -65,6 +57,13 @@ class ProcessStarts(NamedTuple):
       how much of the writes that this start has acknowledged is in the log.
     - `boot_id`: identifies the time since the machine was started; empty if that is unknown.
     - `is_synced`: whether all acknowledged writes are on the disk.
+
+    The journal lists the last start of the node's process that was registered, and all later ones: one of them may have
+    been registered without a reply. If the start in the cluster table is not in the list, the directory is an older
+    copy.
+
+    An acknowledged write is in the page cache at least. So the log of the next process is complete, unless the machine
+    has lost power before the log was synced.
     """
 
     states: tuple[tuple[bytes, int], ...] = ()
@@ -117,7 +116,7 @@ class MetaMember:
     ) -> None:
         found = read_journal(journal)
         self._journal_bytes = self._next_journal_bytes = found.length
-        self._saved_identity = found.identity
+        self._saved_identity = found.identity  # as the journal has it; another identity rewrites the journal
         identity = found.identity or Identity(_NO_CLUSTER, f"{config.name}/{uuid.hex()}")
         self.cluster = identity.cluster if identity.cluster != _NO_CLUSTER else b""
         self.voter = identity.voter
@@ -135,7 +134,7 @@ class MetaMember:
         self._syncs_writes = config.syncs_writes
         self._boot_id = boot_id
         self._rng = rng
-        self._has_new_log = False
+        self._has_new_log = False  # whether `begin` has replaced the Raft log since the last save
         self._campaigns = False
         self._outbox: list[tuple[str, PeerMessage]] = []
 
@@ -197,7 +196,7 @@ class MetaMember:
             self._has_new_log = True
         return table
 
-    def stand(self) -> None:
+    def campaign(self) -> None:
         """Start an election with the next `tick`, without waiting for the election timeout."""
         self._campaigns = True
 
@@ -240,7 +239,7 @@ class MetaMember:
                     self.group.raft.start_round(now)  # a single voter is a quorum
                 self._grant()
                 return
-        self._answer(PendingHeartbeat(node, message.number, address, 0), leader, is_granted=False)
+        self._reply_to_heartbeat(PendingHeartbeat(node, message.number, address, 0), leader, is_granted=False)
 
     def _row_of(self, node: Incarnation) -> NodeRow | None:
         """Return the row of a node if it has this incarnation."""
@@ -259,9 +258,9 @@ class MetaMember:
                 row = self._row_of(heartbeat.node)
                 is_alive = row is not None and row.status == ALIVE
                 is_granted = is_alive and self.autopilot.may_be_granted(*heartbeat.node)
-                self._answer(heartbeat, self._peer, is_granted=is_granted)
+                self._reply_to_heartbeat(heartbeat, self._peer, is_granted=is_granted)
 
-    def _answer(self, heartbeat: PendingHeartbeat, leader: str, *, is_granted: bool) -> None:
+    def _reply_to_heartbeat(self, heartbeat: PendingHeartbeat, leader: str, *, is_granted: bool) -> None:
         if heartbeat.address:
             reply = HeartbeatReply(*BLANK, heartbeat.number, leader, is_granted)
             reply.destination = heartbeat.node.number
@@ -409,13 +408,13 @@ class MetaMember:
             elif isinstance(event, Deposed):
                 self.autopilot.stop()
                 for heartbeat in self._grants.give_up():
-                    self._answer(heartbeat, "", is_granted=False)
+                    self._reply_to_heartbeat(heartbeat, "", is_granted=False)
         return events
 
     def _announce_leader(self) -> None:
         """Send the address of the new leader to all nodes, so that none misses heartbeats while it searches."""
         for row in self.group.table.nodes if self.group.table is not None else ():
-            self._answer(
+            self._reply_to_heartbeat(
                 PendingHeartbeat(Incarnation(row.name, row.incarnation), 0, row.peer, 0), self._peer, is_granted=False
             )
 

@@ -49,12 +49,6 @@ from gimmal.wire.peer_messages import PeerMessage, RaftMessage
 if TYPE_CHECKING:
     from random import Random
 
-# Forwards the commands of operators to the meta group, and returns the results.
-#
-# A client sends an `AdminRequest` to any node, which forwards it to the leader of the meta group. Equal commands that
-# wait at the same time share one result. After `_TIMEOUT_S` without a reply the result is UNDECIDED: the command may
-# still be executed, and can be sent again safely.
-
 
 _TIMEOUT_S: Final = 4.0
 _WAITING_MAX: Final = 64
@@ -63,23 +57,28 @@ _WAITING_MAX: Final = 64
 class _Pending(NamedTuple):
     peer: bytes
     command: tuple[Any, ...]
-    until: float
+    expires_at_s: float
 
 
 class AdminRequests:
-    """The commands that wait for a result. `peer` names the client that gets it."""
+    """The commands that wait for a result. `peer` names the client that gets it.
+
+    A client sends an `AdminRequest` to any node, which forwards it to the leader of the meta group. Equal commands that
+    wait at the same time share one result. After `_TIMEOUT_S` without a reply the result is UNDECIDED: the command may
+    still be executed, and can be sent again safely.
+    """
 
     def __init__(self, meta_client: MetaClient) -> None:
         self._meta_client = meta_client
-        self._waiting: list[_Pending] = []
+        self._waiting: list[_Pending] = []  # ordered by `expires_at_s`: all have the same timeout
         self._outbox: list[tuple[bytes, Result]] = []
 
-    def add(self, peer: bytes, command: tuple[Any, ...], trouble: str, now: float) -> None:
-        """Forward a command. `trouble` is the reason why this node cannot, or empty."""
+    def add(self, peer: bytes, command: tuple[Any, ...], reason: str, now: float) -> None:
+        """Forward a command. `reason` says why this node cannot; empty if it can."""
         if not (is_well_formed(command) and command[0] in commands.FROM_OPERATORS):
             self._outbox.append((peer, Result(Outcome.MALFORMED, 0, "not a command for operators")))
-        elif trouble:
-            self._outbox.append((peer, Result(Outcome.NOT_LEADER, 0, trouble)))
+        elif reason:
+            self._outbox.append((peer, Result(Outcome.NOT_LEADER, 0, reason)))
         elif len(self._waiting) >= _WAITING_MAX:
             self._outbox.append(
                 (peer, Result(Outcome.REFUSED, 0, f"{_WAITING_MAX} commands of operators are waiting; retry"))
@@ -95,11 +94,11 @@ class AdminRequests:
 
     def next_deadline(self) -> float:
         """Return when to call `tick` next."""
-        return self._waiting[0].until if self._waiting else math.inf
+        return self._waiting[0].expires_at_s if self._waiting else math.inf
 
     def tick(self, now: float) -> None:
         """Give up commands whose timeout has passed."""
-        while self._waiting and self._waiting[0].until <= now:
+        while self._waiting and self._waiting[0].expires_at_s <= now:
             peer, command, _ = self._waiting.pop(0)
             if all(pending.command != command for pending in self._waiting):
                 self._meta_client.withdraw(command)
@@ -112,20 +111,17 @@ class AdminRequests:
         return outbox
 
 
-# Resolves the names of nodes and voters to peer addresses.
-#
-# The table is the first source. It can be older than the messages of voters, and it lacks nodes that have not
-# registered yet; for those, Raft messages and gossip are used.
-
-
 class PeerAddresses:
     """Peer addresses as one node knows them. An empty string stands for an unknown address.
 
-    The control plane sets `tracking` and `membership` when it replaces its own.
+    The control plane sets `table_sync` and `membership` when it replaces its own.
+
+    The table is the first source. It can be older than the messages of voters, and it lacks nodes that have not
+    registered yet; for those, Raft messages and gossip are used.
     """
 
-    def __init__(self, lifecycle: NodeLifecycle, meta: MetaMember, tracking: TableSync) -> None:
-        self.tracking = tracking
+    def __init__(self, lifecycle: NodeLifecycle, meta: MetaMember, table_sync: TableSync) -> None:
+        self.table_sync = table_sync
         self.membership: Membership | None = None
         self._me = lifecycle.me
         self._meta_client = lifecycle.meta_client
@@ -151,7 +147,7 @@ class PeerAddresses:
         """Return the address of a node."""
         if name == self._me.name:
             return self._me.peer
-        table = self.tracking.table
+        table = self.table_sync.table
         row = table.node(name) if table is not None else None
         if row is not None:
             return row.peer
@@ -171,7 +167,7 @@ class PeerAddresses:
 
     def of_sender(self, message: PeerMessage) -> str:
         """Return the address of a message's sender; if it has another incarnation than in the table, of the leader."""
-        table = self.tracking.table
+        table = self.table_sync.table
         row = table.node(message.sender) if table is not None else None
         is_current = row is None or row.incarnation == message.source
         return (self.of_node(message.sender) if is_current else "") or self._meta_client.believed
@@ -194,11 +190,11 @@ class ControlPlane:
         self.has_work = True
         self._wakes_at_s = -math.inf  # as of the end of the last turn with work
         self.event_log = EventLog()
-        self.tracking = TableSync(rng)
+        self.table_sync = TableSync(rng)
         self.meta = MetaMember(config, journal, rng, now, uuid=uuid, boot_id=boot_id)
         self.lifecycle = NodeLifecycle(config, self.meta, self.event_log, rng, now)
         self.membership: Membership | None = None
-        self.addresses = PeerAddresses(self.lifecycle, self.meta, self.tracking)
+        self.addresses = PeerAddresses(self.lifecycle, self.meta, self.table_sync)
         self._admin_requests = AdminRequests(self.lifecycle.meta_client)
         self._rng = rng
         self._meta_leader = ""
@@ -209,7 +205,7 @@ class ControlPlane:
         self._to_self: list[PeerMessage] = []  # messages of this node to itself, for the next `tick`
         self._handlers = self._all_handlers()
         if self.meta.group.table is not None:
-            self.tracking.adopt(self.meta.group.table)
+            self.table_sync.adopt(self.meta.group.table)
 
     # -- state ------------------------------------------------------------------------------------------------------
 
@@ -226,7 +222,7 @@ class ControlPlane:
     @property
     def table(self) -> Table | None:
         """The newest table."""
-        return self.tracking.table
+        return self.table_sync.table
 
     def status_reason(self) -> str:
         """Return why this node does not serve; empty if it does."""
@@ -241,7 +237,7 @@ class ControlPlane:
             "why": self.status_reason(),
             "cluster": self.cluster.hex(),
             "incarnation": self.incarnation,
-            "table_version": self.tracking.version,
+            "table_version": self.table_sync.version,
             "meta_role": self.meta.role,
             "meta_term": self.meta.group.raft.term,
             "nodes_alive": sum(row.status != FENCED for row in nodes),
@@ -261,7 +257,7 @@ class ControlPlane:
 
     def lease_until(self) -> float:
         """Return when the lease expires, in seconds; minus infinity without a lease."""
-        return self.lifecycle.meta_client.lease.valid_until(self.tracking.version)
+        return self.lifecycle.meta_client.lease.valid_until(self.table_sync.version)
 
     def accusers(self, name: str) -> tuple[str, ...]:
         """Return the members that suspect a node now, independently of each other."""
@@ -352,10 +348,10 @@ class ControlPlane:
         """Process the header of a message from this cluster: the sender is registered, and has a table."""
         if message.source:
             self.lifecycle.on_heard_cluster(now)
-        if message.table_version > self.tracking.version:
+        if message.table_version > self.table_sync.version:
             self.has_work = True
             source, is_urgent = self.addresses.of_sender(message), type(message) in _FROM_LEADERS
-            self.tracking.on_heard(message.table_version, source, now, is_urgent=is_urgent)
+            self.table_sync.on_heard(message.table_version, source, now, is_urgent=is_urgent)
 
     def on_unreachable(self, address: str, now: float, *, is_refused: bool) -> None:
         """Process that a peer address does not answer any more. If it refuses connections, its process has ended."""
@@ -387,11 +383,11 @@ class ControlPlane:
         return {
             **dict.fromkeys((*gossip, *views), (self._on_gossip, False)),
             **dict.fromkeys((*raft, messages.InstallSnapshot), (self._on_raft, False)),
-            **dict.fromkeys(locks, passes_to(lifecycle.on_founding)),
+            **dict.fromkeys(locks, passes_to(lifecycle.on_bootstrap_message)),
             **dict.fromkeys(replies, (self._on_reply, False)),
             **dict.fromkeys(for_replicas, (lambda message, now: self._for_replicas.append(message), False)),
             messages.Hello: (self._on_hello, True),
-            messages.ClusterInfo: passes_to(lifecycle.on_belonging),
+            messages.ClusterInfo: passes_to(lifecycle.on_cluster_info),
             messages.Genesis: passes_to(lifecycle.on_genesis),
             messages.MetaRequest: (self._on_meta_request, False),
             messages.Heartbeat: (self._on_heartbeat, False),
@@ -413,7 +409,7 @@ class ControlPlane:
             if isinstance(event, Registered | RegistrationLost):
                 self._suggested_transfers, self._request_answers = (), []  # they were for another incarnation
             if isinstance(event, ClusterCreated):
-                self.tracking.adopt(event.table)
+                self.table_sync.adopt(event.table)
             elif isinstance(event, Registered):
                 me = self.lifecycle.me
                 profile = Profile(me.peer, me.zone, me.weight, me.networks)
@@ -425,17 +421,17 @@ class ControlPlane:
                 if event.command[0] in commands.FROM_OPERATORS:
                     self._admin_requests.on_answered(event.command, event.result)
             elif isinstance(event, ClusterAbandoned):
-                self.tracking = self.addresses.tracking = TableSync(self._rng)
+                self.table_sync = self.addresses.table_sync = TableSync(self._rng)
             elif isinstance(event, RegistrationLost):
                 self.membership = self.addresses.membership = None
             elif isinstance(event, RequestAnswered):
                 self._request_answers.append(event)
 
     def _on_fetch_rows(self, message: messages.FetchRows, now: float) -> None:
-        self.tracking.answer(self.addresses.of_node(message.sender), message.since, now)
+        self.table_sync.answer(self.addresses.of_node(message.sender), message.since, now)
 
     def _on_rows(self, message: messages.Rows, now: float) -> None:
-        if self.tracking.on_rows(message, self.addresses.of_sender(message), self.cluster):
+        if self.table_sync.on_rows(message, self.addresses.of_sender(message), self.cluster):
             self._on_table(now)
 
     def _on_table(self, now: float) -> None:
@@ -490,10 +486,10 @@ class ControlPlane:
         for event in events:
             if isinstance(event, TableChanged):
                 table = self.meta.group.table
-                if table is not None and table.version > self.tracking.version:
+                if table is not None and table.version > self.table_sync.version:
                     for level, text in table_changes(self.table, table) if self.meta.is_leader else ():
                         self.event_log.log(level, text)
-                    self.tracking.adopt(table)
+                    self.table_sync.adopt(table)
                     self._on_table(now)
             elif isinstance(event, Elected):
                 self.event_log.log("info", f"elected as leader of the meta group in term {event.term}")
@@ -527,7 +523,7 @@ class ControlPlane:
             self._on_membership(self.membership.tick(now), now)
         if self.meta.next_deadline() <= now:
             self._on_meta(self.meta.tick(self.incarnation, self, now), now)
-        self.tracking.tick(now)
+        self.table_sync.tick(now)
         self._admin_requests.tick(now)
         return True
 
@@ -542,7 +538,7 @@ class ControlPlane:
             self.lifecycle.next_deadline(),
             self.membership.next_deadline() if self.membership is not None else math.inf,
             self.meta.next_deadline(),
-            self.tracking.next_deadline(),
+            self.table_sync.next_deadline(),
             self._admin_requests.next_deadline(),
         )
 
@@ -575,7 +571,7 @@ class ControlPlane:
     def _collect(self, outbox: list[tuple[str, PeerMessage]]) -> None:
         """Append the messages of all components."""
         outbox += self.lifecycle.drain()
-        outbox += self.tracking.drain()
+        outbox += self.table_sync.drain()
         outbox += self.meta.drain()
         for voter, raft_message in self.meta.group.raft.drain():
             raft_message.peer = self.lifecycle.me.peer
@@ -588,7 +584,7 @@ class ControlPlane:
 
     def _with_headers(self, outbox: list[tuple[str, PeerMessage]]) -> list[tuple[str, PeerMessage]]:
         """Write the headers of messages; return those for other nodes, and keep those for this node."""
-        cluster, source, version = self.cluster, self.incarnation, self.tracking.version
+        cluster, source, version = self.cluster, self.incarnation, self.table_sync.version
         here, me = self.lifecycle.me.peer, self.lifecycle.me.name
         for _, message in outbox:
             message.cluster = message.cluster or cluster

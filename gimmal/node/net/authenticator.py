@@ -1,4 +1,4 @@
-"""The keys that a node accepts, and the rights of their owners.
+"""The keys that a node accepts, the rights of their owners, and the socket that admits connections by their keys.
 
 With the key of the cluster, a client has all rights. Other clients have those of the access file. The node reads both
 files again when their content has changed. A file that cannot be used changes nothing.
@@ -150,12 +150,6 @@ def _check_exposure(config: NodeConfig) -> None:
     logger.warning("%s", danger)
 
 
-# Admits connections by their keys: libzmq asks it about each one (ZAP, https://rfc.zeromq.org/spec/27).
-#
-# The gate is a socket in the node's own event loop, bound before the others. While the loop is busy, new connections
-# wait for up to 3 s. The public key of a connection becomes the user id of its messages.
-
-
 _ENDPOINT: Final = "inproc://zeromq.zap.01"
 _VERSION: Final = b"1.0"
 _IPV4: Final = "::ffff:"
@@ -165,7 +159,12 @@ _REQUESTS_PER_TURN: Final = 64
 
 
 class Authenticator(ReceivingSocket):
-    """Answers the requests of libzmq. `admits` gets the public key (text) and the ZAP domain of a connection."""
+    """Answers the requests of libzmq. `admits` gets the public key (text) and the ZAP domain of a connection.
+
+    libzmq asks this socket about each new connection (ZAP, https://rfc.zeromq.org/spec/27). It is in the node's own
+    event loop, and is bound before the other sockets. While the loop is busy, new connections wait for up to 3 s. The
+    public key of a connection becomes the user id of its messages.
+    """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], admits: Callable[[str, bytes], bool]) -> None:
         socket = context.socket(zmq.REP)

@@ -1,6 +1,6 @@
 """Passes the messages of clients with keys to the core, without the operations for which a client has no right.
 
-A key that was withdrawn ends its connections: libzmq asks the gate only about new ones.
+A key that was withdrawn ends its connections: libzmq asks the authenticator only about new ones.
 """
 
 from collections.abc import Sequence
@@ -39,14 +39,14 @@ _FOR_ALL: Final = frozenset([FetchTable, FetchStatus, KeepAlive, Disconnect])
 
 
 class Authorizer:
-    """Checks the rights of clients by the key of each message. The `gate` has to be read when it is signalled."""
+    """Checks the rights of clients by the key of each message. The server reads the `authenticator`."""
 
     def __init__(
         self, access: AccessControl, listeners: Listeners, connections: Connections, core: "NodeCore", relay: Relay
     ) -> None:
         assert isinstance(listeners.clients, KeyedClientSocket), "a node with keys reads them"
-        assert listeners.gate is not None, "and has a gate"
-        self.gate = listeners.gate
+        assert listeners.authenticator is not None, "and has an authenticator"
+        self.authenticator = listeners.authenticator
         self._access = access
         self._clients = listeners.clients
         self._subscribers = listeners.subscribers
@@ -56,7 +56,7 @@ class Authorizer:
 
     def facts(self) -> dict[str, int | str]:
         """Return the part of the node's status about keys and rights."""
-        return {"keys_refused": self.gate.refused, **self._access.facts()}
+        return {"keys_refused": self.authenticator.refused, **self._access.facts()}
 
     def update(self) -> bytes | None:
         """Use the files if they have changed. Return the secret for all sockets if it is another one than before."""

@@ -1,6 +1,6 @@
 """Limits the data that libzmq has received and the node has not processed.
 
-libzmq reads all connections as fast as it can, and the receive queues of the node have no limit (`transport`). So a
+libzmq reads all connections as fast as it can, and the receive queues of the node have no limit (`sockets`). So a
 client could fill the memory of a busy node. And libzmq processes all subscriptions that have arrived in one call, which
 would take seconds for some megabytes.
 
@@ -21,11 +21,9 @@ from typing import Final
 
 from gimmal.node.net.sockets import Progress
 
-# Gives access to the connections of libzmq by their descriptors, without closing them.
-
 
 class DescriptorView:
-    """Gives access to sockets of libzmq by their descriptors."""
+    """Gives access to sockets of libzmq by their descriptors, without closing them."""
 
     def __init__(self) -> None:
         # Python truncates addresses to the size of this family. The descriptor also exists on machines without IPv6.
@@ -141,7 +139,7 @@ class Backpressure:
         self._arrivals = select.epoll()
         self._view = DescriptorView()
         self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name="gimmal-inflow", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="gimmal-backpressure", daemon=True)
         self._thread.start()
 
     def add_client(self, descriptor: int) -> None:

@@ -1,4 +1,4 @@
-"""Reports the connections of the node's sockets to `ConnectionLimits`.
+"""Limits the connections of a node: in all, for each address, and per second.
 
 libzmq accepts every connection, and reports its descriptor. `shutdown` on the descriptor ends the connection. Then
 libzmq closes it, as if the peer had disconnected.
@@ -29,12 +29,6 @@ from gimmal.node.net.handshake_log import FAILURES, HandshakeLog
 from gimmal.node.net.peers import LINKS_MAX
 from gimmal.node.net.sockets import NO_CONNECTION, BoundSocket, ReceivingSocket
 
-# Limits the new connections per second of each address. With keys, a handshake takes about 1 ms of a node's CPU.
-#
-# An address may open the connections of `BURST_S` at once, as its clients do after a restart of the node. Loopback has
-# no limit: health checks and local proxies use it.
-
-
 BURST_S: Final = 10.0
 ADDRESSES_MAX: Final = 16_384
 _PER_SECOND_MIN: Final = 100.0
@@ -42,10 +36,14 @@ _LOOPBACK: Final = ("127.0.0.1", bytes(8))  # as `network_of` names 127.0.0.1 an
 
 
 class ConnectionRates:
-    """A token bucket for each recent address. It holds `most_per_address` connections, and at least 1,000."""
+    """A token bucket for each recent address. It holds `max_per_address` connections, and at least 1,000.
 
-    def __init__(self, most_per_address: int) -> None:
-        self._per_second = max(_PER_SECOND_MIN, most_per_address / BURST_S)
+    With keys, a handshake takes about 1 ms of a node's CPU. An address may open the connections of `BURST_S` at once,
+    as its clients do after a restart of the node. Loopback has no limit: health checks and local proxies use it.
+    """
+
+    def __init__(self, max_per_address: int) -> None:
+        self._per_second = max(_PER_SECOND_MIN, max_per_address / BURST_S)
         self._buckets: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()  # used tokens, and as of when
 
     def admit(self, network: Hashable, now_s: float) -> bool:
@@ -59,13 +57,6 @@ class ConnectionRates:
         if len(self._buckets) > ADDRESSES_MAX:
             self._buckets.popitem(last=False)
         return is_admitted
-
-
-# Limits the connections of clients or nodes, in all and for each address.
-#
-# At a limit, a new connection replaces one that was idle for `IDLE_S`. If there is none, the new one is closed.
-# Heartbeats are sent every second, so only abandoned and hostile connections are idle for that long. They can fill a
-# node, but they do not keep others out.
 
 
 IDLE_S: Final = 3.0
@@ -88,14 +79,19 @@ class Connection(Protocol):
 
 
 class ConnectionLimits:
-    """At most `most` connections, of them `most_per_address` of each address. `closed` counts those over a limit."""
+    """Limits the connections of clients or nodes, in all and for each address. `closed` counts those over a limit.
 
-    def __init__(self, most: int, most_per_address: int) -> None:
-        self._most = most
-        self._most_per_address = most_per_address
-        self._connections: dict[Connection, None] = {}
+    At a limit, a new connection replaces one that was idle for `IDLE_S`. If there is none, the new one is closed.
+    Heartbeats are sent every second, so only abandoned and hostile connections are idle for that long. They can fill a
+    node, but they do not keep others out.
+    """
+
+    def __init__(self, connections_max: int, max_per_address: int) -> None:
+        self._connections_max = connections_max
+        self._max_per_address = max_per_address
+        self._connections: dict[Connection, None] = {}  # an ordered set: the one not checked for longest comes first
         self._by_network: dict[Hashable, dict[Connection, None]] = {}
-        self._rates = ConnectionRates(most_per_address)
+        self._rates = ConnectionRates(max_per_address)
         self.closed = 0
 
     def __len__(self) -> int:
@@ -106,8 +102,8 @@ class ConnectionLimits:
         own = self._by_network.get(connection.network, {})
         if (
             not self._rates.admit(connection.network, now_s)
-            or (len(own) >= self._most_per_address and not self._close_idle(own))
-            or (len(self._connections) >= self._most and not self._close_idle(self._connections))
+            or (len(own) >= self._max_per_address and not self._close_idle(own))
+            or (len(self._connections) >= self._connections_max and not self._close_idle(self._connections))
         ):
             self.closed += 1
             connection.shut_down()
@@ -320,31 +316,31 @@ class Connections:
 
     `for_clients` are the sockets for requests and for subscribers.
 
-    Clients share `most` connections with `most_per_address` of each address. Nodes have connections of their own, so
-    that clients do not keep a node out of its cluster.
+    Clients share `connections_max` connections, with `max_per_address` of each address. Nodes have connections of their
+    own, so that clients do not keep a node out of its cluster.
     """
 
     def __init__(
         self,
         for_clients: tuple[BoundSocket, BoundSocket],
         for_nodes: BoundSocket,
-        most: int,
-        most_per_address: int,
+        connections_max: int,
+        max_per_address: int,
     ) -> None:
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        possible, most_of_nodes = shares(descriptors)
-        if possible < most:
+        possible, max_from_nodes = shares(descriptors)
+        if possible < connections_max:
             logger.warning(
                 "connections limited to %d instead of %d: the process may open %d files. Raise its limit (ulimit -Hn)",
-                *(possible, most, descriptors),
+                *(possible, connections_max, descriptors),
             )
-        self._clients = ConnectionLimits(min(most, possible), most_per_address)
-        self._nodes = ConnectionLimits(most_of_nodes, most_of_nodes)
+        self._clients = ConnectionLimits(min(connections_max, possible), max_per_address)
+        self._nodes = ConnectionLimits(max_from_nodes, max_from_nodes)
         self._view = DescriptorView()
         requests, subscribers = for_clients
-        self._inflow = Backpressure(requests.progress, subscribers.progress)
-        self.requests = ConnectionMonitor(requests, self._clients, self._view, self._inflow.add_client)
-        self._subscribers = ConnectionMonitor(subscribers, self._clients, self._view, self._inflow.add_subscriber)
+        self._backpressure = Backpressure(requests.progress, subscribers.progress)
+        self.requests = ConnectionMonitor(requests, self._clients, self._view, self._backpressure.add_client)
+        self._subscribers = ConnectionMonitor(subscribers, self._clients, self._view, self._backpressure.add_subscriber)
         self._from_nodes = ConnectionMonitor(for_nodes, self._nodes, self._view, lambda descriptor: None)
         self.monitors = self.requests, self._subscribers, self._from_nodes
 
@@ -372,10 +368,10 @@ class Connections:
             "connections": len(self._clients),
             "node_connections": len(self._nodes),
             "connections_refused": self._clients.closed + self._nodes.closed,
-            "connections_paused": self._inflow.pauses,
+            "connections_paused": self._backpressure.pauses,
         }
 
     def close(self) -> None:
         """Stop watching, and close the descriptors that belong to no monitor."""
-        self._inflow.close()
+        self._backpressure.close()
         self._view.close()

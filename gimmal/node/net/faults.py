@@ -23,18 +23,6 @@ from typing import Final
 from gimmal.errors import ConfigError
 from gimmal.node.net.peers import PeerLinks
 
-# Decides which messages a node under test drops or delays; a pure object.
-#
-# `apply` adds one fault, in JSON as `FaultKind` describes. Faults add up until a `heal` ends them all. All nodes of a
-# cluster get the same faults, and each applies those that concern it:
-#
-# - A cut is applied at both ends: the sender sends nothing, and the receiver drops messages that were already sent.
-# - A delay is applied by the sender. Frames keep their order, also when the delay gets shorter.
-# - While either direction is cut, the result of a connection attempt is ignored: it would not have arrived.
-#
-# Connections stay up, as in a network that drops packets. The number of delayed frames is not limited.
-
-
 DELAY_MAX_S: Final = 60.0
 
 
@@ -58,7 +46,17 @@ class FaultKind(StrEnum):
 
 
 class FaultFilter:
-    """The faults that concern node `name`. Times are seconds of any monotonic clock."""
+    """The faults that concern node `name`. Times are seconds of any monotonic clock.
+
+    `apply` adds one fault, in JSON as `FaultKind` describes. Faults add up until a `heal` ends them all. All nodes of a
+    cluster get the same faults, and each applies those that concern it:
+
+    - A cut is applied at both ends: the sender sends nothing, and the receiver drops messages that were already sent.
+    - A delay is applied by the sender. Frames keep their order, also when the delay gets shorter.
+    - While either direction is cut, the result of a connection attempt is ignored: it would not have arrived.
+
+    Connections stay up, as in a network that drops packets. The number of delayed frames is not limited.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name

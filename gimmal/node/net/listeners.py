@@ -1,4 +1,4 @@
-"""Opens the sockets on which a node listens. With keys, the gate comes first: nothing connects before it can answer."""
+"""Opens the sockets on which a node listens."""
 
 from collections.abc import Callable
 from functools import partial
@@ -24,12 +24,12 @@ _Context: TypeAlias = zmq.Context[zmq.Socket[bytes]]
 
 
 class Listeners(NamedTuple):
-    """The sockets for clients, for other nodes and for subscribers. With keys, there is a gate."""
+    """The sockets for clients, for other nodes and for subscribers. With keys, there is an authenticator."""
 
     clients: ClientSocket
     nodes: ClientSocket
     subscribers: SubscriberSocket
-    gate: Authenticator | None = None
+    authenticator: Authenticator | None = None
 
 
 def open_listeners(context: _Context, config: NodeConfig, access: AccessControl | None) -> Listeners:
@@ -58,11 +58,12 @@ def open_listeners(context: _Context, config: NodeConfig, access: AccessControl 
             listen("peer", ClientSocket),
             listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max)),
         )
-    gate = Authenticator(context, access.admits)
+    # Bound first: nothing may connect before it can reply.
+    authenticator = Authenticator(context, access.admits)
     options = partial(listening_options, access.key)
     return Listeners(
         listen("client", partial(KeyedClientSocket, keys=options(CLIENTS))),
         listen("peer", partial(ClientSocket, keys=options(NODES))),
         listen("pubsub", partial(KeyedSubscriberSocket, waiting_max=waiting_max, keys=options(SUBSCRIBERS))),
-        gate,
+        authenticator,
     )

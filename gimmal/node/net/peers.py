@@ -3,10 +3,18 @@
 - A link is one ZeroMQ connection, used in one direction. The other node replies on its own link to this node.
 - Frames may be lost: the protocols above repeat them. A link queues frames only until its connection is established.
 - When a connection fails, its frames are dropped, also new ones for up to 0.2 s. Then the next frame opens a new link.
-- When a connection breaks, the node tests the address once (`gimmal.node.net.peers`), and reports a refusal or no
+- When a connection breaks, the node tests the address once, and reports a refusal or no
   answer. This detects a failed process before gossip does.
 
 Reasons: `docs/decisions/0009-a-link-lives-as-long-as-one-connection.md`.
+
+    Addresses are resolved and tested without blocking the loop. libzmq resolves names in the thread that carries all
+    messages of a node, so a slow name server would stop the node. Here a separate thread resolves them, and libzmq gets
+    numeric addresses.
+
+    Only a refused connection proves that a process has ended: its machine is up, and no process listens. No answer, an
+    unreachable host or an unknown name prove nothing. Addresses come from other nodes, so an invalid one counts as
+    unknown.
 """
 
 import asyncio
@@ -28,16 +36,6 @@ from gimmal.endpoints import NO_ADDRESS, Endpoint, look_up, numeric
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits
-
-# Resolves peer addresses, and tests whether they accept TCP connections, without blocking the loop.
-#
-# libzmq resolves names in the thread that carries all messages of a node, so a slow name server would stop the node.
-# Here a separate thread resolves them, and libzmq gets numeric addresses.
-#
-# Only a refused connection proves that a process has ended: its machine is up, and no process listens. No answer, an
-# unreachable host or an unknown name prove nothing. Addresses come from other nodes, so an invalid one counts as
-# unknown.
-
 
 _ANSWERED_WITHIN_S: Final = 0.25
 """Longer than most round trips. The kernel answers, also for a process that hangs."""

@@ -52,13 +52,13 @@ class Relay:
         self,
         socket: ClientSocket,
         core: "NodeCore",
-        shares: SubscriptionQuota,
+        quota: SubscriptionQuota,
         end_connection: Callable[[int], object],
         wake: Callable[[], object],
     ) -> None:
         self._socket = socket
         self._core = core
-        self._shares = shares
+        self._quota = quota
         self._end_connection = end_connection
         self._wake = wake
         self._is_awake = False
@@ -98,7 +98,7 @@ class Relay:
         for peer, connection in list(self._connections.items()):
             client = access.client_of(connection.key)
             if client is None:
-                self.on_connection_ended(peer)  # the guard ends it
+                self.on_connection_ended(peer)  # the authorizer ends it
             elif client != connection.client:
                 connection.client = client
                 for receiver in list(connection.receivers):
@@ -121,7 +121,7 @@ class Relay:
         elif self._receiver_count >= limits.RECEIVERS_MAX:
             reason = f"the node has reached {limits.RECEIVERS_MAX} subscriptions"
         else:
-            reason = self._shares.add(receiver, connection.descriptor, connection.client.limited_name, peer)
+            reason = self._quota.add(receiver, connection.descriptor, connection.client.limited_name, peer)
         if reason:
             self._refuse(peer, receiver, ErrorCode.TOO_MANY, reason)
             return
@@ -129,7 +129,7 @@ class Relay:
         self._count(peer, receiver, 1)
 
     def _remove(self, peer: bytes, receiver: bytes) -> None:
-        self._shares.remove(receiver, peer)
+        self._quota.remove(receiver, peer)
         self._connections[peer].receivers.remove(receiver)
         self._count(peer, receiver, -1)
 
@@ -158,9 +158,9 @@ class Relay:
         self._refuse(peer, receiver, ErrorCode.FORBIDDEN, text)
         return False
 
-    def _refuse(self, peer: bytes, receiver: bytes, fault: ErrorCode, text: str) -> None:
-        problem = ErrorReply(*self._core.data.header(), int(fault), text)
-        self._reply(peer, Relayed(b"", 0, 0, 0, receiver, encode(problem)))
+    def _refuse(self, peer: bytes, receiver: bytes, code: ErrorCode, text: str) -> None:
+        error = ErrorReply(*self._core.data.header(), int(code), text)
+        self._reply(peer, Relayed(b"", 0, 0, 0, receiver, encode(error)))
 
     def _reply(self, peer: bytes, message: SubscribeReply | Relayed) -> None:
         """Send a message whose loss a client would not detect. If its queue is full, it has to connect again."""

@@ -24,16 +24,6 @@ import zmq
 from gimmal.node.net.handshake_log import FAILURES
 from gimmal.wire import limits, topics
 
-# Knows which peers of a ROUTER are connected.
-#
-# libzmq reports the end of a connection with its descriptor, but messages with the identity of their connection. The
-# first message of a peer is received with both (`add`). Events are read before each answer: so a message that is
-# produced after a worker was killed is not granted to it.
-#
-# If the node was busy or paused, messages of an ended connection may wait while another one has its descriptor. An
-# identity ends with the number of the connection (`docs/decisions/`, 0015), which shows the later one.
-
-
 _NUMBERS: Final = 2**32
 
 
@@ -41,6 +31,13 @@ class OpenConnections:
     """The open connections of one socket that have sent a message: `descriptor_by_peer`.
 
     `read_events` processes the events that wait. `on_ended` is called with each peer whose connection has ended.
+
+    libzmq reports the end of a connection with its descriptor, but messages with the identity of their connection. The
+    first message of a peer is received with both (`add`). Events are read before each answer: so a message that is
+    produced after a worker was killed is not granted to it.
+
+    If the node was busy or paused, messages of an ended connection may wait while another one has its descriptor. An
+    identity ends with the number of the connection (`docs/decisions/`, 0015), which shows the later one.
     """
 
     def __init__(self) -> None:

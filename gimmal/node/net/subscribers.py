@@ -1,9 +1,4 @@
-"""Limits the memory for messages that wait for slow subscribers.
-
-ZeroMQ limits the queue of each subscriber, but not all queues together. If they may take more than twice the limit of
-one, the subscribers that have been slow for longest are disconnected. ZeroMQ does not report the length of a queue, so
-everything that was published while a subscriber was slow counts for it.
-"""
+"""Limits what subscribers take of a node: waiting messages, subscriptions and patterns, and the memory of topics."""
 
 from collections import Counter
 from collections.abc import Hashable, Iterable
@@ -15,12 +10,17 @@ from gimmal.wire import limits, topics
 CHECK_AFTER_BYTES: Final = 4 * 1024 * 1024
 """Published bytes after which the subscribers are checked. Their queues cannot grow by more in this time."""
 
-PATIENCE_S: Final = 1.0
+GRACE_S: Final = 1.0
 """A subscriber that has been slow for a shorter time is not disconnected: it may only be behind after a burst."""
 
 
 class SubscriberBacklog:
-    """The slow subscribers, named by any number. `each_bytes` is the limit of the queue of one of them."""
+    """The slow subscribers, named by any number. `each_bytes` is the limit of the queue of one of them.
+
+    ZeroMQ limits the queue of each subscriber, but not all queues together. If they may take more than twice the limit
+    of one, the subscribers that have been slow for longest are disconnected. ZeroMQ does not report the length of a
+    queue, so everything that was published while a subscriber was slow counts for it.
+    """
 
     def __init__(self, each_bytes: int) -> None:
         self._each_bytes = each_bytes
@@ -44,7 +44,7 @@ class SubscriberBacklog:
         ended: list[int] = []
         excess_bytes = self.size_bytes - 2 * self._each_bytes
         for one, (size_bytes, since_s) in list(self._slow.items()):
-            if excess_bytes <= 0 or now_s - since_s < PATIENCE_S:
+            if excess_bytes <= 0 or now_s - since_s < GRACE_S:
                 break
             excess_bytes -= size_bytes
             del self._slow[one]
@@ -52,17 +52,14 @@ class SubscriberBacklog:
         return ended
 
 
-# Gives each client a share of the subscriptions and patterns of a node, so that it cannot use up those of others.
-#
-# A connection has a limit of patterns. With keys, all connections of one client together have half of the node's
-# limits.
-
-
 class SubscriptionQuota:
     """The receivers (`gimmal.wire.topics`) of connections, by descriptor, and of clients, by name.
 
     A receiver belongs to a `peer` of the client socket. All connections of the XPUB are the empty peer, because it
     reports the end of a receiver without the connection.
+
+    A client must not use up the subscriptions and patterns of others. A connection has a limit of patterns. With keys,
+    all connections of one client together have half of the node's limits.
     """
 
     def __init__(self) -> None:
@@ -88,16 +85,17 @@ class SubscriptionQuota:
             self._patterns.setdefault(holder, Counter())[topic] += 1
         return ""
 
-    def _is_full(self, holder: Hashable, topic: bytes, most: int) -> bool:
+    def _is_full(self, holder: Hashable, topic: bytes, patterns_max: int) -> bool:
         patterns = self._patterns.get(holder, ())
-        return len(patterns) >= most and topic not in patterns
+        return len(patterns) >= patterns_max and topic not in patterns
 
     def remove(self, receiver: bytes, peer: bytes = b"") -> None:
         """Stop counting a receiver, if it counts."""
         holders = self._holders.pop((peer, receiver), None)
         if holders is None:
             return
-        self._receivers[holders[1]] -= 1
+        _, name = holders
+        self._receivers[name] -= 1
         topic = topics.topic_received(receiver)
         for holder in holders if topic[:1] == topics.PATTERN else ():
             patterns = self._patterns[holder]
@@ -116,18 +114,16 @@ class SubscriptionQuota:
         return ""
 
 
-# Counts the memory that libzmq takes for the topics of subscribers, for each connection and in all.
-#
-# libzmq stores a topic before the node sees it, also one that the node refuses or does not know. Each byte that no
-# other topic shares takes about 50 bytes.
-
-
 _BYTES_PER_BYTE: Final = 50
 _NO_CONNECTION: Final = -1
 
 
 class TopicMemory:
-    """The topics of all connections, which are named by their descriptors."""
+    """The topics of all connections, which are named by their descriptors.
+
+    libzmq stores a topic before the node sees it, also one that the node refuses or does not know. Each byte that no
+    other topic shares takes about 50 bytes.
+    """
 
     def __init__(self) -> None:
         self.usage = Usage(limits.TOPICS_BYTES_MAX, limits.TOPICS_TOTAL_BYTES_MAX, limits.TOPICS_SHARE_BYTES)

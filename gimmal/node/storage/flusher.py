@@ -1,7 +1,19 @@
-"""Writes and syncs the log of a node, when `gimmal.node.storage.flusher` says so.
+"""Writes and syncs the log of a node. `LogSchedule` decides when, without I/O, and `Flusher` does it.
 
 Calls that may take long run in a thread, also those that create files. The event loop and the thread never use the log
 at the same time. While the disk is full, the current call is repeated, and other writes wait.
+
+    One call at a time uses the log. The writes that arrive meanwhile wait, and the next call has all of them.
+
+    - fsync `always`: a write is stored when it is synced. The last one is confirmed after `CONFIRM_AFTER_S` without
+      writes.
+    - fsync `interval`: a write is stored when the operating system has it, so it outlives the process. When the oldest
+      unsynced write is `SYNC_AFTER_S` old, the log is synced and confirmed. No write counts as stored while an unsynced
+      one is older than `UNSYNCED_S_MAX`, so a power loss takes the writes of one second at most.
+
+    The event loop writes while the disk is fast: a thread delays each write by one more turn. When writes take longer
+    than `SLOW_WRITE_S` on average, a thread writes until the average was shorter for `SLOW_FOR_S`. Recent writes count
+    most, so one write of 80 ms is enough. One of 20 ms is not: the process may not have been scheduled.
 """
 
 import asyncio
@@ -19,21 +31,6 @@ from gimmal.node.storage.files import DiskFull
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite
 from gimmal.types import Instant
-
-# Decides when the log of a node is written and synced. `gimmal.node.storage.flusher` does it.
-#
-# One call at a time uses the log. The writes that arrive meanwhile wait, and the next call has all of them.
-#
-# - fsync `always`: a write is stored when it is synced. The last one is confirmed after `CONFIRM_AFTER_S` without
-#   writes.
-# - fsync `interval`: a write is stored when the operating system has it, so it outlives the process. When the oldest
-#   unsynced write is `SYNC_AFTER_S` old, the log is synced and confirmed. No write counts as stored while an unsynced
-#   one is older than `UNSYNCED_S_MAX`, so a power loss takes the writes of one second at most.
-#
-# The event loop writes while the disk is fast: a thread delays each write by one more turn. When writes take longer
-# than `SLOW_WRITE_S` on average, a thread writes until the average was shorter for `SLOW_FOR_S`. Recent writes count
-# most, so one write of 80 ms is enough. One of 20 ms is not: the process may not have been scheduled.
-
 
 SYNC_AFTER_S: Final = 0.2
 UNSYNCED_S_MAX: Final = 1.0
@@ -61,8 +58,8 @@ class LogSchedule:
         self.syncs_writes = syncs_writes
         self.write_times_s = deque[float](maxlen=1_000)
         self._waiting: list[DiskWrite] = []
-        self._call: LogCall | None = None
-        self._written = 0
+        self._call: LogCall | None = None  # returned by `next_call`, and not done yet
+        self._written = 0  # the number of the last write that the operating system has
         self._unsynced_since_s = self._confirms_at_s = math.inf
         self._average_s = 0.0
         self._slow_until_s = -math.inf

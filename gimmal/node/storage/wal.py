@@ -4,6 +4,8 @@ A process reads the page cache, which may have data that is not on the disk: `gi
 first writes and syncs all that it has read. The new segments replace the earlier ones when a later header says that
 those are not needed any more. Until then, a start that is interrupted leaves the earlier ones valid, and the next
 start deletes its incomplete copy. Segments that the node could not read are never deleted: it sets them aside.
+
+    `scrub` reads the log of a running node once a day, to find damage while the memory still has all data.
 """
 
 import asyncio
@@ -287,9 +289,6 @@ class WriteAheadLog:
             with contextlib.suppress(GimmalError):
                 self._files.delete([segment for segment in self._files.segments() if segment >= self._rewritten_from])
             raise
-
-
-# Reads the log of a running node once a day, to find damage while the memory still has all data.
 
 
 SCRUB_EVERY_S: Final = 24 * 3600.0

@@ -74,7 +74,7 @@ class NodeInspector:
         return known
 
     def table(self) -> Table | None:
-        return self._control.tracking.table
+        return self._control.table_sync.table
 
     def raft(self) -> RaftState | None:
         if not self._control.lifecycle.cluster:

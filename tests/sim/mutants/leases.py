@@ -63,7 +63,7 @@ def _heard_of_any(_: Any) -> Any:
             share.autopilot.accept(*node, now)
             share._grants.on_heartbeat(PendingHeartbeat(node, message.number, address, share.group.raft.round))
         else:
-            share._answer(PendingHeartbeat(node, message.number, address, 0), leader, is_granted=False)
+            share._reply_to_heartbeat(PendingHeartbeat(node, message.number, address, 0), leader, is_granted=False)
 
     return on_heartbeat
 
@@ -71,7 +71,7 @@ def _heard_of_any(_: Any) -> Any:
 def _granted_to_any(_: Any) -> Any:
     def grant(share: MetaMember) -> None:
         for waiting in share._grants.due(share.group.raft.confirmed_round):
-            share._answer(waiting, share._peer, is_granted=True)
+            share._reply_to_heartbeat(waiting, share._peer, is_granted=True)
 
     return grant
 

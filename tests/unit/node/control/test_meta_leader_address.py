@@ -23,11 +23,11 @@ def test_an_announced_address_overrides_a_newer_table() -> None:
         (3, COMMAND, (commands.BOOTSTRAP, CLUSTER, 3, "refuse", members, ((0, 1, 2), (1, 2, 0)))),
         *((3, COMMAND, (commands.REGISTER, tuple(registration(name)))) for name in "def"),
     )
-    voter, version = node.core.control.meta.voter, node.core.control.tracking.version
+    voter, version = node.core.control.meta.voter, node.core.control.table_sync.version
     append = messages.AppendEntries(*messages.RAFT_BLANK, "b/old", voter, 3, 0, 0, len(entries), 1, entries)
     append.peer = "b-old:7701"
     sent = node.take(append)
-    assert node.core.control.tracking.version > version
+    assert node.core.control.table_sync.version > version
     assert [address for address, message in sent if type(message) is messages.AppendReply] == ["b-old:7701"]
 
 

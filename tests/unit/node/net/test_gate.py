@@ -72,8 +72,8 @@ def gets_in(listeners: Listeners, address: str, kind: int, options: Options) -> 
         with socket.get_monitor_socket(ENDED) as monitor:
             socket.connect(f"tcp://{address}")
             while not monitor.poll(1):
-                assert listeners.gate is not None
-                listeners.gate.receive()
+                assert listeners.authenticator is not None
+                listeners.authenticator.receive()
             event = monitor.recv_multipart()[0]
             socket.disable_monitor()
         return int.from_bytes(event[:2], "little") == SUCCEEDED
@@ -103,9 +103,9 @@ def test_unknown_keys_and_other_mechanisms_get_in_nowhere(listeners: Listeners, 
 
 def test_nobody_gets_in_without_the_gate(listeners: Listeners, config: NodeConfig) -> None:
     """libzmq would admit every key if a socket did not enforce its domain."""
-    assert listeners.gate is not None
-    listeners.gate.close()
-    listeners.gate.receive = lambda: False  # type: ignore[method-assign]
+    assert listeners.authenticator is not None
+    listeners.authenticator.close()
+    listeners.authenticator.receive = lambda: False  # type: ignore[method-assign]
     assert not admitted(listeners, config, key_of(WEB))
     assert not admitted(listeners, config, key_of(KeyPair.create()))
 
@@ -121,8 +121,8 @@ def test_the_longest_message_fits_into_an_encrypted_frame(
         client.send(bytes(limits.MESSAGE_BYTES_MAX))
         received: list[tuple[bytes, bytes | None]] = []
         while not received:
-            assert listeners.gate is not None
-            listeners.gate.receive()
+            assert listeners.authenticator is not None
+            listeners.authenticator.receive()
             received, _ = listeners.clients.receive()
         ((peer, frame),) = received
         assert frame is not None

@@ -1,6 +1,6 @@
 """The messages that wait for slow subscribers are limited in total, and the slowest are disconnected first."""
 
-from gimmal.node.net.subscribers import PATIENCE_S, SubscriberBacklog
+from gimmal.node.net.subscribers import GRACE_S, SubscriberBacklog
 
 MB = 1024 * 1024
 
@@ -9,24 +9,24 @@ def test_the_backlog_of_a_slow_subscriber_is_limited() -> None:
     backlog = SubscriberBacklog(64 * MB)
     sizes = []
     for published in (0, 4, 4, 100):
-        assert backlog.check([7], published * MB, 10 * PATIENCE_S) == []
+        assert backlog.check([7], published * MB, 10 * GRACE_S) == []
         sizes.append(backlog.size_bytes // MB)
     assert sizes == [0, 4, 8, 64]
-    assert backlog.check([], 4 * MB, 20 * PATIENCE_S) == []
+    assert backlog.check([], 4 * MB, 20 * GRACE_S) == []
     assert backlog.size_bytes == 0
 
 
 def test_the_slowest_subscribers_are_disconnected_until_the_others_fit() -> None:
     backlog = SubscriberBacklog(10 * MB)
     assert backlog.check([5], 4 * MB, 0.0) == []
-    assert backlog.check([3, 4, 5], 4 * MB, 0.5 * PATIENCE_S) == []
-    assert backlog.check([2, 3, 4, 5], 4 * MB, PATIENCE_S) == [5]
-    assert backlog.check([2, 3, 4], 4 * MB, 1.2 * PATIENCE_S) == [], "none has been slow for long enough"
-    assert backlog.check([2, 3, 4], 4 * MB, 1.5 * PATIENCE_S) == [3]
+    assert backlog.check([3, 4, 5], 4 * MB, 0.5 * GRACE_S) == []
+    assert backlog.check([2, 3, 4, 5], 4 * MB, GRACE_S) == [5]
+    assert backlog.check([2, 3, 4], 4 * MB, 1.2 * GRACE_S) == [], "none has been slow for long enough"
+    assert backlog.check([2, 3, 4], 4 * MB, 1.5 * GRACE_S) == [3]
     assert backlog.size_bytes <= 20 * MB
 
 
 def test_a_burst_disconnects_no_subscriber() -> None:
     backlog = SubscriberBacklog(64 * MB)
     assert backlog.check(range(1_000), 4 * MB, 0.0) == []
-    assert backlog.check([], 4 * MB, 10 * PATIENCE_S) == []
+    assert backlog.check([], 4 * MB, 10 * GRACE_S) == []
