@@ -6,9 +6,9 @@ leaves, so the time includes replication and the disk. Consume requests are not 
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from typing import Final
 
-from gimmal.node.clocks import read_clocks
 from gimmal.store.queues.commands import CONSUME, LIST_QUEUES
 from gimmal.types import Instant
 from gimmal.wire.commands import CODES
@@ -37,9 +37,13 @@ class Histogram:
 
 
 class Meter:
-    """`operations` and `durations` by the code of the command, and `refusals` by their code."""
+    """`operations` and `durations` by the code of the command, and `refusals` by their code.
 
-    def __init__(self) -> None:
+    `read_clocks` times a reply. The time of the turn would leave out the work of that turn.
+    """
+
+    def __init__(self, read_clocks: Callable[[], Instant]) -> None:
+        self._read_clocks = read_clocks
         self.operations = [0] * CODES
         self.durations: defaultdict[int, Histogram] = defaultdict(Histogram)
         self.refusals: Counter[int] = Counter()
@@ -77,7 +81,7 @@ class Meter:
         timed = self._timed[peer]
         for number in timed.keys() & reply.numbers:
             code, arrived_at_s = timed.pop(number)
-            self.durations[code].add(read_clocks().seconds - arrived_at_s)
+            self.durations[code].add(self._read_clocks().seconds - arrived_at_s)
         for number, _, _ in reply.refusals:
             timed.pop(number, None)
         if not timed:

@@ -87,7 +87,7 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     # After an error, the page cache may lack data.
     boot_id = _read_boot_id() if log is not None and not log.has_failed else ""
     services: list[_Service] = []
-    meter = Meter() if open_http is not None else None
+    meter = Meter(read_clocks) if open_http is not None else None
     core = NodeCore(config, content, BufferedRandom(), read_clocks(), uuid=uuid, boot_id=boot_id, meter=meter)
     if open_http is not None:
         services.append(open_http(config, core, access))
