@@ -12,6 +12,7 @@ import asyncio
 import inspect
 import time
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from itertools import count
@@ -339,6 +340,17 @@ def naming(case: Case, event: str) -> Iterator[None]:
         raise
 
 
+def in_parallel(work: Callable[[Case], object], cases: list[Case], event: str) -> None:
+    """Do the work for all cases in threads: it mostly waits for replies."""
+
+    def named(case: Case) -> None:
+        with naming(case, event):
+            work(case)
+
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(named, cases))
+
+
 def prepare(db: Client, prefix: str) -> None:
     """Create `KEYS`, and a queue with `SETTINGS` and `GROUPS`."""
     db.set(prefix + "a", 1)
@@ -387,24 +399,25 @@ def check_state(db: Client, cases: list[Case], event: str) -> dict[str, int]:
     """Compare the keys and queues with the expected ones, by reads only. Return the version of each key."""
     stored, summaries = set(db.scan()), {summary.name: summary for summary in db.queues()}
     versions = {}
-    for case in cases:
-        with naming(case, event):
-            keys, groups, settings = expected(case.scenario)
-            found = {}
-            for key in (key for key in stored if case.prefix in key):
-                name = key.replace(case.prefix, "").rstrip(":")
-                versioned, ttl = db.get_versioned(key), db.ttl(key)
-                assert versioned is not None
-                value, versions[key] = versioned
-                value = "held" if name == "lock" else value
-                found[name] = value if ttl < 0 else Expiring(value, round(ttl / HOUR_S))
-            assert found == keys
-            summary = summaries.get(case.prefix)
-            assert (summary and {name: summary.settings[name] for name in SETTINGS}) == settings
-            assert {name: counts_of(stats) for name, stats in (summary.groups if summary else {}).items()} == {
-                name: (len(group.open), group.delayed, group.completed, len(group.dead))
-                for name, group in groups.items()
-            }
+
+    def check(case: Case) -> None:
+        keys, groups, settings = expected(case.scenario)
+        found = {}
+        for key in (key for key in stored if case.prefix in key):
+            name = key.replace(case.prefix, "").rstrip(":")
+            versioned, ttl = db.get_versioned(key), db.ttl(key)
+            assert versioned is not None
+            value, versions[key] = versioned
+            value = "held" if name == "lock" else value
+            found[name] = value if ttl < 0 else Expiring(value, round(ttl / HOUR_S))
+        assert found == keys
+        summary = summaries.get(case.prefix)
+        assert (summary and {name: summary.settings[name] for name in SETTINGS}) == settings
+        assert {name: counts_of(stats) for name, stats in (summary.groups if summary else {}).items()} == {
+            name: (len(group.open), group.delayed, group.completed, len(group.dead)) for name, group in groups.items()
+        }
+
+    in_parallel(check, cases, event)
     return versions
 
 
@@ -451,9 +464,9 @@ def test_each_call_outlives_two_restarts_a_join_and_a_restore(tmp_path: Path) ->
         ExitStack() as open_clients,
     ):
         with cluster.connect(timeout=TIMEOUT_S) as db:
+            in_parallel(lambda case: prepare(db, case.prefix), cases, "the start")
             for case in cases:
                 with naming(case, "the start"):
-                    prepare(db, case.prefix)
                     run(case, cluster, runner, open_clients)
             # A log stores its commit index with the next entry. So the calls get into the snapshots of a restart only
             # if other writes follow them.
@@ -476,6 +489,4 @@ def test_each_call_outlives_two_restarts_a_join_and_a_restore(tmp_path: Path) ->
     with LocalCluster(1, partitions=16) as cluster, cluster.connect(timeout=TIMEOUT_S) as db:
         restore(db, tmp_path / "backup", TIMEOUT_S)
         assert check_state(db, cases, "a restore") == versions
-        for case in cases:
-            with naming(case, "a restore"):
-                check_payloads(db, case)
+        in_parallel(lambda case: check_payloads(db, case), cases, "a restore")
