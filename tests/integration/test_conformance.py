@@ -23,7 +23,7 @@ import pytest
 
 import gimmal
 from gimmal import Client, Message
-from gimmal.client.admin.backup import back_up, restore
+from gimmal.client.admin.backup import back_up, restore_backup
 from gimmal.client.sync.mapping import KeyMap
 from gimmal.hashing import key_slot, partition_of
 from gimmal.testing import LocalCluster
@@ -487,6 +487,6 @@ def test_each_call_outlives_two_restarts_a_join_and_a_restore(tmp_path: Path) ->
         with cluster.connect(timeout=TIMEOUT_S) as db:
             back_up(db, tmp_path / "backup", TIMEOUT_S)
     with LocalCluster(1, partitions=16) as cluster, cluster.connect(timeout=TIMEOUT_S) as db:
-        restore(db, tmp_path / "backup", TIMEOUT_S)
+        restore_backup(db, tmp_path / "backup", TIMEOUT_S)
         assert check_state(db, cases, "a restore") == versions
         in_parallel(lambda case: check_payloads(db, case), cases, "a restore")

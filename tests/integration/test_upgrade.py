@@ -7,7 +7,7 @@ session. Then it was restarted once, so its snapshots have the reply of that wri
 import shutil
 
 from gimmal import Client
-from gimmal.client.admin.backup import Backup, restore
+from gimmal.client.admin.backup import Backup, restore_backup
 from gimmal.testing import LocalCluster
 from tests.data import DIRECTORY
 
@@ -60,7 +60,7 @@ def test_a_node_starts_twice_with_the_data_directory() -> None:
 def test_the_backup_is_restored() -> None:
     backup = STORED / "backup"
     with LocalCluster(1, partitions=8) as cluster, cluster.connect(timeout=30) as db:
-        restore(db, backup, 30.0)
+        restore_backup(db, backup, 30.0)
         check(db)
         use(db)
     # A deduplication id expires after five minutes, so only the file still shows it.
