@@ -45,18 +45,16 @@ class Footprint:
         self.pinned_bytes -= other.pinned_bytes
 
 
-# Frees the memory of deleted state in portions, so that no turn of a node takes long.
-#
-# A deleted part, such as a queue with a million messages, is no part of the replicated state any more: clients,
-# snapshots and digests do not see it. Each replica frees it at its own pace. Until then it counts as memory.
-
-
 FREED_PER_TURN: Final = 2_048
 """Items that a node frees in one turn: about 2 ms."""
 
 
 class Deleted:
-    """The deleted `parts` of one partition, each as an iterator: a step frees one item and subtracts its bytes."""
+    """The deleted `parts` of one partition, each as an iterator: a step frees one item and subtracts its bytes.
+
+    A deleted part, such as a queue with a million messages, is no part of the replicated state: clients, snapshots and
+    digests do not see it. Each replica frees it in portions, so that no turn takes long. Until then it is counted.
+    """
 
     __slots__ = ("parts",)
 
@@ -71,11 +69,11 @@ class Deleted:
         """Add the parts of a state that this one replaces."""
         self.parts |= other.parts
 
-    def free(self, most: int = FREED_PER_TURN) -> None:
-        """Free at most `most` items, those deleted first."""
-        while self.parts and most > 0:
+    def free(self, max_count: int = FREED_PER_TURN) -> None:
+        """Free at most `max_count` items, those deleted first."""
+        while self.parts and max_count > 0:
             part = next(iter(self.parts))
-            freed = sum(1 for _ in islice(part, most))
-            if freed < most:
+            freed = sum(1 for _ in islice(part, max_count))
+            if freed < max_count:
                 del self.parts[part]
-            most -= freed
+            max_count -= freed

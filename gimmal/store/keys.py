@@ -57,10 +57,12 @@ class Keys:
     __slots__ = ("expires_at_ms", "footprint", "records", "removals")
 
     def __init__(self, footprint: Footprint) -> None:
+        # Handlers change these only through the methods below, which keep `footprint` equal to their memory.
         self.records: dict[bytes, bytes] = {}
+        # Each of its keys is in `records`. It is empty in most partitions, and then no command looks into it.
         self.expires_at_ms: dict[bytes, int] = {}
-        self.removals = 0
-        self.footprint = footprint
+        self.removals = 0  # never decreases, except in `discard`
+        self.footprint = footprint  # shared with the queues of the partition
 
     def live(self, key: bytes, now_ms: int) -> bytes | None:
         """Return the record of a key, or None. An expired key is removed."""

@@ -57,8 +57,8 @@ class Window:
     __slots__ = ("_reply_bytes", "floor", "highest", "last_ms", "replies", "sweep_at")
 
     def __init__(self, last_ms: int) -> None:
-        self.floor = 0
-        self.highest = 0
+        self.floor = 0  # never decreases: a number below it is never executed again
+        self.highest = 0  # at least each number in `replies`
         self.last_ms = last_ms
         self.replies: dict[int, Any] = {}
         self.sweep_at = 0  # the number of replies at which `sweep` runs before the next one is added

@@ -523,7 +523,7 @@ def _stats(queues: Queues, now_ms: int, command: Command) -> tuple[int, ...] | R
 
 def _stats_steps(queues: Queues, command: Command) -> int:
     found = _group_of(queues, command)
-    return 0 if isinstance(found, Refused) else found[1].lanes.waiting
+    return 0 if isinstance(found, Refused) else found[1].message_groups.waiting
 
 
 QUEUE_STATS: Final = PART.scan(6, "queue stats", _stats, SHARD, GROUP, right=_QUEUE_USER, steps=_stats_steps)

@@ -38,7 +38,7 @@ class GrantRequest(NamedTuple):
     client: bytes
     consumer: bytes
     request: int
-    most: int
+    max_count: int
     lease_ms: int
 
 
@@ -67,7 +67,7 @@ class Group:
         "finished",
         "held",
         "is_claimed",
-        "lanes",
+        "message_groups",
         "ready",
         "redelivered",
     )
@@ -77,7 +77,7 @@ class Group:
         self.is_claimed = is_claimed
         self.ready = ReadyMessages()
         self.delayed = self.expiring = _NO_TIMES
-        self.lanes = MessageGroups()
+        self.message_groups = MessageGroups()
         self.deliveries: dict[int, Delivery] = {}
         self.held: dict[int, Delivery] = {}
         self.by_client: dict[bytes, dict[int, list[int]]] = {}
@@ -92,7 +92,7 @@ class Group:
     @property
     def unsettled_count(self) -> int:
         """The number of messages that are ready, delayed, in a lane or in flight."""
-        return len(self.ready) + len(self.delayed) + self.lanes.waiting + len(self.held)
+        return len(self.ready) + len(self.delayed) + self.message_groups.waiting + len(self.held)
 
     def due_count(self, now_ms: int) -> int:
         """Return the number of delayed messages that are due."""
@@ -105,10 +105,10 @@ class Group:
         are ready, due, or behind another one in a lane.
         """
         due = self.due_count(now_ms)
-        oldest = self.ready.oldest(), self.lanes.oldest_waiting(), self.delayed.oldest_due(now_ms)
+        oldest = self.ready.oldest(), self.message_groups.oldest_waiting(), self.delayed.oldest_due(now_ms)
         heads = [number for number in oldest if number]
         return (
-            len(self.ready) + due + self.lanes.waiting,
+            len(self.ready) + due + self.message_groups.waiting,
             len(self.held),
             self.completed,
             len(self.dead),
@@ -128,7 +128,7 @@ class Group:
         is_fresh = bool(messages) and not messages[0].due_ms and not messages[0].priority
         append = self.ready.open_fresh().append
         for message in messages:
-            if message.group_key and not self.lanes.add(message.group_key, message.number):
+            if message.group_key and not self.message_groups.add(message.group_key, message.number):
                 continue
             if is_fresh:
                 append(message.number)
@@ -149,7 +149,7 @@ class Group:
             self.deliveries[number] = delivery
         if message.expires_ms and not (delivery is not None and delivery.is_redriven):
             self.expire_at(number, message.expires_ms)
-        if message.group_key and not self.lanes.add(message.group_key, number):
+        if message.group_key and not self.message_groups.add(message.group_key, number):
             return
         fresh = self.ready.open_fresh()
         if not (due_ms or delivery or message.priority) and (not fresh or fresh[-1] < number):
@@ -181,8 +181,8 @@ class Group:
         number, key = message.number, message.group_key
         if number in self.held:
             return False
-        if key and self.lanes.waits(key, number):
-            self.lanes.remove(key, number)
+        if key and self.message_groups.waits(key, number):
+            self.message_groups.remove(key, number)
         elif self.delayed.remove(number) or self.ready.remove(number):
             if key:
                 self._advance(message, now_ms)
@@ -193,9 +193,9 @@ class Group:
             self.expiring.remove(number)
         return True
 
-    def expire(self, now_ms: int, most: int) -> list[int]:
-        """Drop at most `most` messages whose expiry time has passed, and return their numbers."""
-        numbers = self.expiring.take(now_ms, most)
+    def expire(self, now_ms: int, max_count: int) -> list[int]:
+        """Drop at most `max_count` messages whose expiry time has passed, and return their numbers."""
+        numbers = self.expiring.take(now_ms, max_count)
         for number in numbers:
             self.withdraw(self._messages[number], now_ms)
         self.expired += len(numbers)
@@ -203,7 +203,7 @@ class Group:
 
     def _advance(self, message: Message, now_ms: int) -> None:
         """Remove the first message of a lane, and make the next one ready or delayed."""
-        number = self.lanes.remove(message.group_key, message.number)
+        number = self.message_groups.remove(message.group_key, message.number)
         if number:
             after = self._messages[number]
             self._put_back(after, after.due_ms if after.due_ms > now_ms else 0)
@@ -215,16 +215,16 @@ class Group:
 
         A consume that already has messages gets the same ones: the client has retried it.
         """
-        client, consumer, request, most, lease_ms = arguments
+        client, consumer, request, max_count, lease_ms = arguments
         before = self.got(client, request)
         if before:
             return tuple(before)
         messages, deliveries, held, take = self._messages, self.deliveries, self.held, self.ready.take
-        for number in self.delayed.take(now_ms, most) if self.delayed else ():
+        for number in self.delayed.take(now_ms, max_count) if self.delayed else ():
             self.ready.add(number, messages[number].priority)
         numbers: list[int] = []
         size_bytes = 0
-        while len(numbers) < most and size_bytes < limits.GRANT_BYTES_MAX:
+        while len(numbers) < max_count and size_bytes < limits.GRANT_BYTES_MAX:
             number = take()
             if not number:
                 break
@@ -336,9 +336,9 @@ class Group:
         delivery = self.held.get(number)
         return delivery is not None and delivery.token == token and delivery.client == client
 
-    def held_by(self, client: bytes, most: int) -> list[int]:
-        """Return the numbers of at most `most` messages that a client has in flight."""
-        return list(islice(chain.from_iterable(self.by_client.get(client, {}).values()), most))
+    def held_by(self, client: bytes, max_count: int) -> list[int]:
+        """Return the numbers of at most `max_count` messages that a client has in flight."""
+        return list(islice(chain.from_iterable(self.by_client.get(client, {}).values()), max_count))
 
     def got(self, client: bytes, request: int) -> Sequence[int]:
         """Return the numbers of the messages that a consume received and that are in flight."""
@@ -360,7 +360,7 @@ class Group:
             delivery.grants, delivery.attempts, delivery.is_redriven = before.grants, before.attempts, True
             self.finished.pop(number, None)
             message = self._messages[number]
-            if not message.group_key or self.lanes.add(message.group_key, number):
+            if not message.group_key or self.message_groups.add(message.group_key, number):
                 self._put_back(message, 0)
         return numbers
 
@@ -380,14 +380,14 @@ class Group:
         """Yield the numbers of all messages that the group needs, some twice: those not settled, and dead letters."""
         yield from self.ready
         yield from self.delayed.times
-        for _, numbers in self.lanes.items():
+        for _, numbers in self.message_groups.items():
             yield from numbers
         yield from self.held
         yield from self.dead
 
     def shrink(self) -> None:
         """Free the memory of empty containers: the shard has no messages left."""
-        self.ready, self.lanes = ReadyMessages(), MessageGroups()
+        self.ready, self.message_groups = ReadyMessages(), MessageGroups()
         self.delayed = self.expiring = _NO_TIMES
         for container in (self.deliveries, self.held, self.by_client, self.dead):
             container.clear()
@@ -403,7 +403,7 @@ class Group:
         kept.deliveries = kept.held.copy()
         for number in kept.held:
             if key := self._messages[number].group_key:
-                kept.lanes.add(key, number)
+                kept.message_groups.add(key, number)
         kept.finished, kept.completed = self.finished, self.completed
         kept.redelivered, kept.expired = self.redelivered, self.expired
         return kept
@@ -413,7 +413,7 @@ class Group:
         while number := self.ready.take():
             yield number
         yield from self.delayed.free()
-        yield from self.lanes.free()
+        yield from self.message_groups.free()
         for _ in self.expiring.free():
             yield 0
         for messages in (self.held, self.dead):

@@ -60,7 +60,12 @@ def content_commands(key: bytes, shard: Shard) -> Iterator[Command]:
     needed = [frozenset(group.numbers()) for group in shard.groups.values()]
     rows: list[Any] = []
     size_bytes = items = 0
-    behind = {number for group in shard.groups.values() for _, numbers in group.lanes.items() for number in numbers[1:]}
+    behind = {
+        number
+        for group in shard.groups.values()
+        for _, numbers in group.message_groups.items()
+        for number in numbers[1:]
+    }
     for number, message in sorted(shard.messages.items(), key=lambda item: (item[0] in behind, item[0])):
         places = tuple(
             _place(position, group, number)

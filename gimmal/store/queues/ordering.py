@@ -1,4 +1,4 @@
-"""The ready messages of a consumer group, in the order of delivery."""
+"""The order of delivery in a consumer group: by priority and age, and one at a time for each group key."""
 
 import heapq
 from bisect import bisect_left
@@ -108,9 +108,6 @@ class ReadyMessages:
         """Return the lowest number; 0 if there is none."""
         heads = [heap[0] for heap in self._heaps.values()]
         return min([*heads, self.fresh[0]] if self.fresh else heads, default=0)
-
-
-# The order of messages that have the same group key.
 
 
 class MessageGroups:

@@ -9,11 +9,9 @@ from gimmal.store.queues.group import Group, backoff_ms
 from gimmal.store.queues.message import CONSUMER_LOST, REJECTED, Failure, Message, Terms
 from gimmal.wire import limits
 
-# The settings of a queue, which each of its shards stores.
-
 
 class Settings(NamedTuple):
-    """The settings of a queue. Times are in milliseconds.
+    """The settings of a queue, which each of its shards stores. Times are in milliseconds.
 
     - `max_retries`, `max_lost_consumers`: a message becomes a dead letter after so many failures of each kind.
     - `max_length` limits the unsettled messages of each consumer group; 0: no limit. Each shard takes an equal part.
@@ -106,15 +104,15 @@ class Shard:
 
     def is_full_for(self, messages: Sequence[tuple[bytes, bytes, bytes]], now_ms: int) -> bool:
         """Return whether a group would exceed the shard's limit with these messages. Duplicates do not count."""
-        most = self.settings.shard_length_max
-        if not most:
+        max_count = self.settings.shard_length_max
+        if not max_count:
             return False
         unsettled, _ = self.longest()
-        if unsettled + len(messages) <= most:
+        if unsettled + len(messages) <= max_count:
             return False
         new_ids = {dedup_id for _, _, dedup_id in messages if dedup_id and self._until_ms(dedup_id) <= now_ms}
         count = sum(not dedup_id for _, _, dedup_id in messages) + len(new_ids)
-        return count > 0 and unsettled + count > most
+        return count > 0 and unsettled + count > max_count
 
     def produce(self, messages: Iterable[tuple[bytes, bytes, bytes]], terms: Terms, now_ms: int) -> tuple[int, ...]:
         """Add messages, given as (payload, group key, dedup id), and return their numbers.

@@ -55,7 +55,7 @@ class FrozenGroup(NamedTuple):
     counts: tuple[int, int, int]
     ready: list[int]
     delayed: list[tuple[int, int]]
-    lanes: list[tuple[bytes, tuple[int, ...]]]
+    message_groups: list[tuple[bytes, tuple[int, ...]]]
     deliveries: list[tuple[Any, ...]]
     dead: list[tuple[int, Delivery]]
     finished: list[tuple[int, int]]
@@ -110,7 +110,7 @@ def _freeze_group(name: bytes, group: Group) -> FrozenGroup:
         (group.completed, group.redelivered, group.expired),
         sorted(group.ready),
         sorted((due_ms, number) for number, due_ms in group.delayed.times.items()),
-        list(group.lanes.items()),
+        list(group.message_groups.items()),
         deliveries,
         list(group.dead.items()),
         list(group.finished.items()),
@@ -156,7 +156,7 @@ def _group_items(group: FrozenGroup) -> Iterator[tuple[Wire, int]]:
         yield (READY, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
     for numbers in _portions(number for at in group.delayed for number in at):
         yield (DELAYED, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
-    for key, lane in group.lanes:
+    for key, lane in group.message_groups:
         for numbers in _portions(lane):
             yield (LANE, key, numbers), _ITEM_BYTES + len(key) + _NUMBER_BYTES * len(numbers)
     dead = (_delivery_tree(number, _IS_DEAD, delivery) for number, delivery in group.dead)
@@ -314,7 +314,7 @@ class Assembly:
         _check(type(key) is bytes and 0 < len(key) <= limits.KEY_BYTES_MAX, "malformed group key")
         for number in numbers:
             _check(self._message(number).group_key == key, "a message in the lane of another group key")
-            if group.lanes.add(key, number):
+            if group.message_groups.add(key, number):
                 self._firsts.add(number)
             else:
                 self._place(number)
@@ -361,7 +361,7 @@ class Assembly:
             self._firsts == {number for number in in_front if self._message(number).group_key},
             "a lane without exactly one first message",
         )
-        behind = [number for _, numbers in group.lanes.items() for number in numbers[1:]]
+        behind = [number for _, numbers in group.message_groups.items() for number in numbers[1:]]
         _check(
             not any(group.deliveries[number].token for number in behind if number in group.deliveries),
             "a delivered message behind another one in its lane",

@@ -75,12 +75,12 @@ class TimeIndex:
         self._on_removed(place)
         return True
 
-    def take(self, now_ms: int, most: int) -> list[int]:
-        """Remove at most `most` messages whose time has come, the earliest first, and return their numbers."""
+    def take(self, now_ms: int, max_count: int) -> list[int]:
+        """Remove at most `max_count` messages whose time has come, the earliest first, and return their numbers."""
         numbers: list[int] = []
-        while self._blocks and len(numbers) < most:
+        while self._blocks and len(numbers) < max_count:
             block = self._blocks[0]
-            count = min(bisect_left(block, now_ms + 1 << _NUMBER_BITS), most - len(numbers))
+            count = min(bisect_left(block, now_ms + 1 << _NUMBER_BITS), max_count - len(numbers))
             if not count:
                 break
             numbers += [item & _NUMBER for item in block[:count]]

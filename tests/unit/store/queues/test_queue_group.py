@@ -430,8 +430,8 @@ def test_an_empty_lane_is_deleted(queue: QueuePartition) -> None:
     for number in (1, 2):
         queue.grant()
         queue.ack(number)
-    assert list(queue.group.lanes.items()) == []
-    assert queue.group.lanes.waiting == 0
+    assert list(queue.group.message_groups.items()) == []
+    assert queue.group.message_groups.waiting == 0
 
 
 def test_a_redriven_message_goes_to_the_end_of_its_lane(queue: QueuePartition) -> None:
