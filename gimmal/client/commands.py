@@ -112,12 +112,12 @@ class Commands:
 
     def get(self, key: object, default: Any, consistency: object) -> Call[Any]:
         """Return the call for the value of a key, or the default."""
-        call = self._one((kv.GET, encode_key(key)), partial(self._value, key, default))
+        call = self.one((kv.GET, encode_key(key)), partial(self._value, key, default))
         return call if consistency == "linearizable" else _with_consistency(call, consistency)
 
     def get_versioned(self, key: object) -> Call[tuple[Any, int] | None]:
         """Return the call for a key's value and version."""
-        return self._one((kv.GET, encode_key(key)), partial(self._versioned, key))
+        return self.one((kv.GET, encode_key(key)), partial(self._versioned, key))
 
     def set(
         self,
@@ -133,39 +133,39 @@ class Commands:
         """Return the call that sets a key."""
         bits = self._flags(ttl, nx=nx, xx=xx, keep_ttl=keep_ttl) if nx or xx or keep_ttl else 0
         ttl_ms, version = _new_ttl_to_ms(ttl), _condition(if_version)
-        return self._one((kv.SET, encode_key(key), self._values.encode(value), ttl_ms, bits, version))
+        return self.one((kv.SET, encode_key(key), self._values.encode(value), ttl_ms, bits, version))
 
     def claim(self, key: object, owner: str, ttl: object) -> Call[int]:
         """Return the call that sets an absent key, and returns its version; 0 if the key exists."""
         command = kv.SET, encode_key(key), pack_value(owner), ttl_to_ms(ttl), kv.NX | kv.VERSION, None
-        return self._one(command, _version)
+        return self.one(command, _version)
 
     def delete(self, key: object, if_version: object = None) -> Call[bool]:
         """Return the call that deletes a key."""
-        return self._one((kv.DELETE, encode_key(key), _condition(if_version)))
+        return self.one((kv.DELETE, encode_key(key), _condition(if_version)))
 
     def exists(self, key: object, consistency: object) -> Call[bool]:
         """Return the call that checks whether a key exists."""
-        return _with_consistency(self._one((kv.EXISTS, encode_key(key))), consistency)
+        return _with_consistency(self.one((kv.EXISTS, encode_key(key))), consistency)
 
     def ttl(self, key: object, consistency: object) -> Call[float]:
         """Return the call for the time to live of a key in seconds: -1 without expiry, -2 without such a key."""
-        return _with_consistency(self._one((kv.TTL, encode_key(key)), _seconds), consistency)
+        return _with_consistency(self.one((kv.TTL, encode_key(key)), _seconds), consistency)
 
     def expire(self, key: object, ttl: object, if_version: object = None) -> Call[bool]:
         """Return the call that sets the time to live of a key."""
-        return self._one((kv.SET_TTL, encode_key(key), ttl_to_ms(ttl), _condition(if_version)))
+        return self.one((kv.SET_TTL, encode_key(key), ttl_to_ms(ttl), _condition(if_version)))
 
     def persist(self, key: object) -> Call[bool]:
         """Return the call that removes the time to live of a key."""
-        return self._one((kv.PERSIST, encode_key(key)))
+        return self.one((kv.PERSIST, encode_key(key)))
 
     def incr(self, key: object, amount: object, ttl: object = None, *, xx: object = False) -> Call[int | None]:
         """Return the call that adds to a counter. `ttl` is for a new one, `xx` creates none."""
         if xx and ttl is not None:
             raise InvalidArgument("xx (only if present) and ttl (of a new counter) exclude each other")
         flags = kv.XX if xx else 0
-        return self._one((kv.INCR, encode_key(key), integer("amount", amount), _new_ttl_to_ms(ttl), flags))
+        return self.one((kv.INCR, encode_key(key), integer("amount", amount), _new_ttl_to_ms(ttl), flags))
 
     def decr(self, key: object, amount: object, ttl: object = None, *, xx: object = False) -> Call[int | None]:
         """Return the call that subtracts from a counter; otherwise as `incr`."""
@@ -236,8 +236,8 @@ class Commands:
 
     # -- shared ---------------------------------------------------------------------------------------------
 
-    def _one(self, command: Command, decode: Callable[[list[Any]], Any] = _first) -> Call[Any]:
-        """Return the call for a command whose first argument is its key."""
+    def one(self, command: Command, decode: Callable[[list[Any]], Any] = _first) -> Call[Any]:
+        """Return the call for a command whose first argument is its only key."""
         return Call(((key_slot(command[1]) // self._slots_per_partition, command),), decode)
 
     def _by_partition(self, keys: Iterable[object]) -> dict[int, dict[bytes, object]]:
