@@ -8,12 +8,13 @@ from typing import Final
 
 from gimmal.cluster.meta.parameters import LOST_AFTER_S
 from gimmal.cluster.table import Table
+from gimmal.node.core import NodeCore
 from gimmal.replication.replica_manager import LOG_BYTES
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.network import Link
 from tests.sim.cluster.stored_log import StoredLog
-from tests.sim.cluster.subject import UNREGISTERED, Core, Identity, Inspector, RaftState, ReplicaState
+from tests.sim.cluster.subject import UNREGISTERED, Identity, Inspector, RaftState, ReplicaState
 
 NEVER: Final = float("inf")
 HOME: Final = "home"
@@ -75,7 +76,7 @@ class Host:
     crash_point: str = ""  # the step of the next write at which the process crashes
 
     # State of the current process:
-    core: Core | None = None
+    core: NodeCore | None = None
     inspector: Inspector | None = None
     uuid: bytes = b""
     inbox: list[object] = field(default_factory=list)

@@ -1,7 +1,8 @@
 """Interface between the simulator and the system under test.
 
-The world drives a node through `Core`, like the real event loop. The checkers read its state through an `Inspector`,
-created for each process. Only `tests/sim/cluster/node_subject.py` knows the internals of a node.
+The world drives a node through its `NodeCore`, like the real event loop. The checkers read its state through an
+`Inspector`, created for each process.
+Only `tests/sim/cluster/node_subject.py` knows the internals of a node.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -9,31 +10,15 @@ from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 from gimmal.cluster.table import Table
-from gimmal.node.core import NodeIo
-from gimmal.node.data.plane import DataPlane
+from gimmal.node.core import NodeCore
 from gimmal.types import Entry as DataEntry
 from gimmal.types import Instant
-from gimmal.wire.messages import Message
-from gimmal.wire.peer_messages import PeerMessage
 
 if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
 
 Entry: TypeAlias = tuple[int, int, Any]
 """An entry in the meta group's log: (term, kind, payload)."""
-
-
-class Core(Protocol):
-    """The methods of `gimmal.node.core.NodeCore` that the world calls."""
-
-    @property
-    def data(self) -> DataPlane: ...
-    def receive(self, peer: bytes, message: Message, now: Instant, /) -> None: ...
-    def receive_from_node(self, message: PeerMessage, now: Instant, /) -> None: ...
-    def on_unreachable(self, address: str, now: Instant, /) -> None: ...
-    def on_refused(self, address: str, now: Instant, /) -> None: ...
-    def end_turn(self, io: NodeIo, now: Instant, /) -> bool: ...
-    def next_deadline(self) -> float | None: ...
 
 
 class Identity(NamedTuple):
@@ -146,5 +131,5 @@ class Inspector(Protocol):
         ...
 
 
-Start: TypeAlias = "Callable[[Host, bytes, Random, Instant], tuple[Core, Inspector]]"
+Start: TypeAlias = "Callable[[Host, bytes, Random, Instant], tuple[NodeCore, Inspector]]"
 """Creates a process from (host, journal, random number generator, now): its core and its inspector."""

@@ -105,7 +105,7 @@ class ToyCore(ToyTurn):
             if row is not None and row.uuid == self.me.uuid:
                 self.identity = Identity(table.cluster, row.incarnation)
 
-    # -- `Core` -----------------------------------------------------------------------------------------------
+    # -- `NodeCore` -------------------------------------------------------------------------------------------
 
     def receive(self, peer: bytes, message: Message, now: Instant) -> None:
         """Ignore messages of clients."""
@@ -267,7 +267,7 @@ class ToyInspector:
         return {"toys": 1}
 
 
-def start_toy(host: "Host", journal: bytes, rng: Random, now: Instant) -> tuple[ToyCore, ToyInspector]:
+def start_toy(host: "Host", journal: bytes, rng: Random, now: Instant) -> tuple[Any, ToyInspector]:
     """Start a toy node on a machine."""
     if host.disk is not None:
         host.disk.replace(journal[: _read(journal)[1]])
