@@ -46,7 +46,7 @@ class ClusterView:
     async def _node(self, row: NodeRow) -> dict[str, Any]:
         (_, (address, _)), *_ = row.networks  # the address for clients in the default network
         if row.name == self._core.name:
-            status = self._core.facts(read_clocks())
+            status = self._core.status(read_clocks())
         elif row.status == ALIVE:
             status = await asyncio.wrap_future(self._threads.submit(self._fetch_status, row.name, address))
         else:

@@ -82,7 +82,7 @@ def shown_name(name: bytes) -> str:
 
 
 def _status(core: NodeCore, config: NodeConfig) -> Iterator[str]:
-    status = core.facts(read_clocks())
+    status = core.status(read_clocks())
     partitions = core.data.table.partitions if core.data.table is not None else ()
     is_serving = status["state"] == "serving"
     values: dict[str, int | str | None] = {

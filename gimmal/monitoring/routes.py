@@ -83,7 +83,7 @@ class Routes:
 
     async def _readiness(self, request: Request) -> Response:
         """Reply without the `why` of the status: it names other nodes, and probes need no password."""
-        status = self._core.facts(read_clocks())
+        status = self._core.status(read_clocks())
         if status["state"] != "serving":
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, str(status["state"]))
         if risk := risk_of_stopping(status):

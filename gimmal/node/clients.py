@@ -86,7 +86,7 @@ class PeerMemory:
         self.consumes = Usage(limits.CONSUMES_BYTES_MAX, limits.CONSUMES_TOTAL_BYTES_MAX, limits.CONSUMES_SHARE_BYTES)
         self.delayed = Usage(limits.DELAYED_BYTES_MAX, limits.DELAYED_TOTAL_BYTES_MAX, limits.DELAYED_SHARE_BYTES)
 
-    def facts(self) -> dict[str, int]:
+    def status(self) -> dict[str, int]:
         """Return the sizes for the status of the node."""
         return {
             "unread_bytes": self.unread.size_bytes,

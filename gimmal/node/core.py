@@ -83,7 +83,7 @@ class NodeCore:
     - `log_bytes`: the size of the logs kept for followers that are behind, and again for followers that get snapshots.
     - `meter`: counts and times operations. Only a node that serves metrics has one.
 
-    `transport_facts` returns the figures of its sockets and its disk for the node's status.
+    `transport_status` returns the figures of its sockets and its disk for the node's status.
 
     Raises:
         JournalCorrupt: synced data in the journal is damaged.
@@ -106,7 +106,7 @@ class NodeCore:
         memory_limits = MemoryLimits(config.max_entries, config.max_memory, config.policy)
         self.data = DataPlane(config.name, memory_limits, rng, now, log_bytes, config.copy_rate)
         self.had_to_leave = False  # whether there were leaderships to transfer when `leave` was called
-        self.transport_facts: Callable[[], dict[str, int | str]] = dict
+        self.transport_status: Callable[[], dict[str, int | str]] = dict
         self.meter = meter
         self._started_at_s = now.seconds
         self._now = now
@@ -123,7 +123,7 @@ class NodeCore:
             self.meter.on_request(peer, message, now)
         kind = type(message)
         if kind is FetchStatus and message.cluster in (b"", self.control.cluster):
-            self.data.send(peer, Status(*self.data.header(), tuple(self.facts(now).items())))
+            self.data.send(peer, Status(*self.data.header(), tuple(self.status(now).items())))
         elif kind is AdminRequest and message.cluster in (b"", self.control.cluster):
             self.control.operate(peer, message.command, now.seconds)  # type: ignore[attr-defined]
         elif kind is FetchTable and self.data.table is None:
@@ -306,16 +306,16 @@ class NodeCore:
             control.event_log.log_limited("warning", "clock", text, now.seconds)
         return clock.is_set
 
-    def facts(self, now: Instant) -> dict[str, int | str]:
+    def status(self, now: Instant) -> dict[str, int | str]:
         """Return the status of the node."""
-        facts = {"name": self.name, **self.control.facts(), **self.data.facts()}
-        facts["has_lease"] = int(now.seconds < self.control.lease_until())
-        facts["uptime_s"] = int(now.seconds - self._started_at_s)
-        facts["clock_offset_ms"] = self._cluster_clock.offset_ms
-        facts |= self.transport_facts()
-        facts["protocol_errors"] = (
+        status = {"name": self.name, **self.control.status(), **self.data.status()}
+        status["has_lease"] = int(now.seconds < self.control.lease_until())
+        status["uptime_s"] = int(now.seconds - self._started_at_s)
+        status["clock_offset_ms"] = self._cluster_clock.offset_ms
+        status |= self.transport_status()
+        status["protocol_errors"] = (
             self.data.counters["protocol_errors"] + self.control.event_log.counters["protocol_errors"]
         )
         if self.meter is not None:
-            facts.update(self.meter.facts())
-        return facts
+            status.update(self.meter.status())
+        return status

@@ -65,7 +65,7 @@ class Meter:
                 if peer in self._timed:
                     self._end_timing(peer, message)
 
-    def facts(self) -> dict[str, int]:
+    def status(self) -> dict[str, int]:
         """Return a part of the node's status. The live page causes `queue_listings`, and omits them from its rates."""
         return {"queue_listings": self.operations[LIST_QUEUES]}
 

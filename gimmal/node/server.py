@@ -106,14 +106,14 @@ class Server:
         key = access.key_for_nodes if access is not None else None
         links = PeerLinks(self._context, partial(report, core.on_unreachable), partial(report, core.on_refused), key)
         self._links = links if faults is None else FaultyLinks(links, faults)
-        core.transport_facts = lambda: {
+        core.transport_status = lambda: {
             "dropped_messages": links.dropped + self._clients.dropped + self._too_long,
-            **self._connections.facts(),
+            **self._connections.status(),
             "subscription_bytes": self._topics.usage.size_bytes,
             "backlog_bytes": self._backlog.size_bytes,
             "storage": DISK if config.stores_replicas else MEMORY,
-            **(self._log.facts() if self._log is not None else {}),
-            **(self._authorizer.facts() if self._authorizer is not None else {}),
+            **(self._log.status() if self._log is not None else {}),
+            **(self._authorizer.status() if self._authorizer is not None else {}),
         }
         self._ended_peers: list[bytes] = []
         self._clients.connections.on_ended = self._on_client_ended

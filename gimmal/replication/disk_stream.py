@@ -245,7 +245,7 @@ class DiskStream:
         """Whether a rewrite continues without new entries: the disk is full, or the log is damaged."""
         return bool(self.refusal) or self.rewrite.is_repairing
 
-    def facts(self) -> dict[str, int | str]:
+    def status(self) -> dict[str, int | str]:
         """Return the part of the node's status that describes this stream."""
         return {"disk_refusal": self.refusal, "disk_writes": self._stored_number, "disk_rewrites": self.rewrite.count}
 

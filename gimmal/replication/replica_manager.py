@@ -365,12 +365,12 @@ class ReplicaManager:
             replica.is_dirty = True
             self._dirty.append(replica)
 
-    def facts(self) -> dict[str, int]:
+    def status(self) -> dict[str, int]:
         """Return the replication metrics of the node's status."""
         return {
             "log_bytes": self._retention.memory.size_bytes,
             "uncommitted_bytes": self.uncommitted_bytes,
-            **self._snapshots.facts(),
+            **self._snapshots.status(),
             "snapshots_taken": self._follower.snapshots_taken,
         }
 

@@ -257,7 +257,7 @@ class SnapshotSender:
             del self._outgoing[progress]
         return message.is_complete
 
-    def facts(self) -> dict[str, int]:
+    def status(self) -> dict[str, int]:
         """Return the metrics of the node's status. `bytes_to_send` is the memory of the partitions to be sent."""
         replicas = [waiting.replica for queue in self._waiting.values() for waiting in queue.values()]
         replicas += [replica for replica, _ in self._outgoing.values()]

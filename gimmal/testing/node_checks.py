@@ -81,15 +81,15 @@ class NodeChecks:
 
     def check_serving(self, name: str) -> dict[str, int | str]:
         """Return the status of a node if it serves."""
-        facts = None
+        status = None
         with contextlib.suppress(GimmalError):
-            facts = ask_status(self._places[name].client, _ASK_TIMEOUT_S, self._key)
+            status = ask_status(self._places[name].client, _ASK_TIMEOUT_S, self._key)
         self.check_lives(name)  # otherwise another process may have replied
-        if facts is None or facts["name"] != name:
+        if status is None or status["name"] != name:
             raise NotYet(name, "did not reply")
-        if facts["state"] != "serving":
-            raise NotYet(name, "did not serve", f"it is {facts['state']}: {facts['why']}")
-        return facts
+        if status["state"] != "serving":
+            raise NotYet(name, "did not serve", f"it is {status['state']}: {status['why']}")
+        return status
 
     def check_access(self, digest: str) -> None:
         """Check that all running nodes use the access file with this digest."""
@@ -102,22 +102,22 @@ class NodeChecks:
         running = list(self._processes)
         for name in running:  # first, as the others wait for a node that has ended
             self.check_lives(name)
-        facts_by_name = {name: self.check_serving(name) for name in running}
-        for name, facts in facts_by_name.items():
-            if facts["nodes_alive"] != len(running):
-                reason = f"it sees {facts['nodes_alive']} nodes as alive, and {len(running)} are running"
+        status_by_name = {name: self.check_serving(name) for name in running}
+        for name, status in status_by_name.items():
+            if status["nodes_alive"] != len(running):
+                reason = f"it sees {status['nodes_alive']} nodes as alive, and {len(running)} are running"
                 raise NotYet(name, "did not detect which nodes are alive", reason)
-            if facts["cluster"] != facts_by_name[running[0]]["cluster"]:
+            if status["cluster"] != status_by_name[running[0]]["cluster"]:
                 raise NotYet(name, f"did not join the cluster of {running[0]}")
-            if facts["table_version"] != facts_by_name[running[0]]["table_version"]:
+            if status["table_version"] != status_by_name[running[0]]["table_version"]:
                 raise NotYet(name, f"did not get the cluster table of {running[0]}")
-        roles = Counter(facts["meta_role"] for facts in facts_by_name.values())
+        roles = Counter(status["meta_role"] for status in status_by_name.values())
         wanted = min(voters_wanted(size), len(running))
         if running and (roles["leader"] != 1 or roles["leader"] + roles["voter"] < wanted):
-            reason = ", ".join(f"{name} is {facts['meta_role']}" for name, facts in facts_by_name.items())
+            reason = ", ".join(f"{name} is {status['meta_role']}" for name, status in status_by_name.items())
             raise NotYet(running[0], f"did not get a meta group of {wanted} voters", reason)
-        for name, facts in facts_by_name.items():
-            if not facts["has_lease"]:
+        for name, status in status_by_name.items():
+            if not status["has_lease"]:
                 raise NotYet(name, "did not get a lease")
 
     def drain_node(self, client: Client, address: str, name: str, *, is_failed: bool) -> None:

@@ -34,16 +34,16 @@ _SHORT_BYTES_MAX: Final = _SHORT + 1  # of an item that the expression reads
 _LENGTHS: Final = bytes([marker & 0x0F if 0x80 <= marker <= 0x9F else 0 for marker in range(256)])
 
 
-def has_more_items(data: bytes, most: int, start: int = 0) -> bool:
-    """Return whether the lists and maps of a msgpack object have or declare more than `most` items.
+def has_more_items(data: bytes, max_count: int, start: int = 0) -> bool:
+    """Return whether the lists and maps of a msgpack object have or declare more than `max_count` items.
 
     Malformed data is read up to the first error, where msgpack stops as well.
     """
     end, position, items, seen = len(data), start, 0, 0
-    if end <= most and not _has_more_long_lists(data, _DECLARED_MAX // max(end, 1)):
+    if end <= max_count and not _has_more_long_lists(data, _DECLARED_MAX // max(end, 1)):
         return False  # an item takes at least one byte
     read = _runs().match
-    while position < end and seen <= items <= most:  # more items than declared follow the object
+    while position < end and seen <= items <= max_count:  # more items than declared follow the object
         begin = position
         run = read(data, position, position + _WINDOW_BYTES)
         assert run is not None, "the expression also matches nothing"
@@ -53,7 +53,9 @@ def has_more_items(data: bytes, most: int, start: int = 0) -> bool:
         items += sum(markers.translate(_LENGTHS)) + 256 * sum(lengths[::2]) + sum(lengths[1::2])
         containers = len(markers) + len(lengths) // 2
         seen += containers + (position - begin - containers - len(lengths)) // _SHORT_BYTES_MAX  # at least as many
-        while position < end and seen <= items <= most and (width := _LONG.get(marker := data[position])) is not None:
+        while (
+            position < end and seen <= items <= max_count and (width := _LONG.get(marker := data[position])) is not None
+        ):
             length = int.from_bytes(data[position + 1 : position + 1 + width], "big")
             if marker == _BINARY and length < _SHORT:
                 break  # the expression reads these
@@ -66,18 +68,18 @@ def has_more_items(data: bytes, most: int, start: int = 0) -> bool:
                 items += _LONG_LEAST if length < _SHORT and marker not in _EXTENSIONS else 0
         if position == begin:
             break
-    return items > most
+    return items > max_count
 
 
-def _has_more_long_lists(data: bytes, most: int) -> bool:
-    """Return whether more than `most` bytes of the data could be markers of long lists."""
-    if most > _SEARCHES_MAX:
-        return data.count(_LIST_16) + data.count(_LIST_32) > most
+def _has_more_long_lists(data: bytes, max_count: int) -> bool:
+    """Return whether more than `max_count` bytes of the data could be markers of long lists."""
+    if max_count > _SEARCHES_MAX:
+        return data.count(_LIST_16) + data.count(_LIST_32) > max_count
     for marker in (_LIST_16, _LIST_32):  # in large data, `count` would take longer than decoding
         position = -1
-        while most >= 0 and (position := data.find(marker, position + 1)) >= 0:
-            most -= 1
-    return most < 0
+        while max_count >= 0 and (position := data.find(marker, position + 1)) >= 0:
+            max_count -= 1
+    return max_count < 0
 
 
 @cache  # it takes 10 ms to compile, and most processes never need it

@@ -214,14 +214,14 @@ define(FetchStatus, 5, FROM_CLIENTS)
 class Status(Message):
     """Node to client: the status as (name, value) pairs, such as name, state and counters."""
 
-    facts: tuple[tuple[str, int | str], ...]
+    status: tuple[tuple[str, int | str], ...]
 
 
 def _are_named_values(pairs: Any) -> bool:
     return all(TEXT.accepts(name) and (TEXT.accepts(value) or type(value) is int) for name, value in pairs)
 
 
-define(Status, 6, TO_CLIENTS, facts=Where(TUPLE, _are_named_values))
+define(Status, 6, TO_CLIENTS, status=Where(TUPLE, _are_named_values))
 
 
 @dataclass(slots=True)

@@ -203,7 +203,7 @@ class Stage:
     def status(self) -> Iterator[str]:
         for label, process in self.processes.items():
             control = process.core.control
-            facts = control.facts()
+            facts = control.status()
             life = f"incarnation {facts['incarnation']}, " if facts["incarnation"] else ""
             hangs = ", hangs" if process.is_paused else ""
             yield f"{label}: {facts['state']}, {life}{facts['meta_role']}{hangs}; {self.table_of(process)}"

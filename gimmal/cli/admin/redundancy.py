@@ -158,9 +158,9 @@ def notes(report: "ClusterReport") -> list[str]:
 
 def _moves(report: "ClusterReport", cluster: "Cluster") -> list[str]:
     """Return the progress of reassignments. The leader of the meta group knows those that have not begun."""
-    facts, reason = _facts_of_leader(report), waits_for(report)
+    status, reason = _status_of_leader(report), waits_for(report)
     moving = sum(bool(partition.adding or partition.removing) for partition in cluster.partitions)
-    planned = int(facts.get("moves_planned", 0))
+    planned = int(status.get("moves_planned", 0))
     if not moving and not planned:
         return [f"no replica moves yet: {reason}"] if reason else []
     filling = sum(len(set(partition.adding) - set(partition.in_sync)) for partition in cluster.partitions)
@@ -172,7 +172,7 @@ def _moves(report: "ClusterReport", cluster: "Cluster") -> list[str]:
     return [f"{counted(moving, 'partition')} in reassignment, {planned:,} more planned, {text}{waiting}"]
 
 
-def _facts_of_leader(report: "ClusterReport") -> "NodeStatus":
+def _status_of_leader(report: "ClusterReport") -> "NodeStatus":
     return next((node.status for node in report.nodes if node.status.get("meta_role") == "leader"), {})
 
 
@@ -181,7 +181,7 @@ def waits_for(report: "ClusterReport") -> str:
     cluster = report.cluster
     if cluster is None or cluster.rebalancing != REBALANCE_ALL:  # `notes` names the setting
         return ""
-    reason = str(_facts_of_leader(report).get("moves_wait_for", ""))
+    reason = str(_status_of_leader(report).get("moves_wait_for", ""))
     for node in cluster.nodes:
         if node.weight and not _is_alive(node) and reason.startswith(f"{node.name} is "):
             return f"{reason}; if it will not return, run gimmal forget {node.name}"

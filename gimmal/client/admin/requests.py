@@ -48,7 +48,7 @@ def ask_status(address: str, timeout: float, key: KeySource = None) -> dict[str,
     """
     message = _ask(address, FetchStatus(b"", 0, 0, 0), timeout, key)
     if isinstance(message, Status):
-        return dict(message.facts)
+        return dict(message.status)
     raise RemoteProtocolError(f"status request to {address}: unexpected reply {message}")
 
 

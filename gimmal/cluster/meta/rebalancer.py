@@ -207,7 +207,7 @@ class Rebalancer:
         """Return when to call `due_command` and `due_transfers` next."""
         return -inf if self._planner.is_planning or self._balancer.is_searching else self._check_at
 
-    def facts(self) -> dict[str, int | str]:
+    def status(self) -> dict[str, int | str]:
         """Return the part of the node's status that describes the moves; empty values if this node does not lead."""
         return {
             "moves_planned": len(self._pending),

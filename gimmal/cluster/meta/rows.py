@@ -201,5 +201,5 @@ def _without(row: PartitionRow, names: Collection[str]) -> PartitionRow:
 
 def in_order(row: PartitionRow, members: Collection[Incarnation]) -> tuple[Incarnation, ...]:
     """Return members in the order of the row's replicas, so that equal sets make equal rows."""
-    holders = row.assigned
-    return tuple(sorted(members, key=lambda member: holders.index(member.name) if member.name in holders else -1))
+    assigned = row.assigned
+    return tuple(sorted(members, key=lambda member: assigned.index(member.name) if member.name in assigned else -1))

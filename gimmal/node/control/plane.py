@@ -228,7 +228,7 @@ class ControlPlane:
         """Return why this node does not serve; empty if it does."""
         return self.lifecycle.status_reason()
 
-    def facts(self) -> dict[str, int | str]:
+    def status(self) -> dict[str, int | str]:
         """Return the part of the node's status that describes its cluster."""
         nodes = self.table.nodes if self.table is not None else ()
         counters = self.event_log.counters
@@ -241,7 +241,7 @@ class ControlPlane:
             "meta_role": self.meta.role,
             "meta_term": self.meta.group.raft.term,
             "nodes_alive": sum(row.status != FENCED for row in nodes),
-            **self.meta.autopilot.rebalancer.facts(),
+            **self.meta.autopilot.rebalancer.status(),
             "rejected_messages": counters["other_cluster"] + counters["other_incarnation"],
         }
 

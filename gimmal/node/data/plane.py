@@ -459,7 +459,7 @@ class DataPlane:
         me = Incarnation(self.name, self.incarnation)
         return sum(self.name in row.adding and me not in row.in_sync for row in rows)
 
-    def facts(self) -> dict[str, int | str]:
+    def status(self) -> dict[str, int | str]:
         """Return the part of the node's status that describes its replicas and clients."""
         replica_manager = self.serving.replica_manager
         footprint = replica_manager.footprint
@@ -481,9 +481,9 @@ class DataPlane:
             "slow_subscribers": self.counters["slow_subscribers"],
             "expired": self.counters[commands.COMMANDS[kv.EXPIRE].name],
             "evicted": self.counters[commands.COMMANDS[kv.EVICT].name],
-            **replica_manager.facts(),
-            **self._clients.memory.facts(),
-            **(self.disk.facts() if self.disk is not None else {}),
+            **replica_manager.status(),
+            **self._clients.memory.status(),
+            **(self.disk.status() if self.disk is not None else {}),
         }
 
 

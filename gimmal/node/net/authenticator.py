@@ -81,7 +81,7 @@ class AccessControl:
             )
         self.key = key
         self._adopt(self._text)
-        logger.info("key of the cluster changed: %s", self.facts()["cluster_keys"])
+        logger.info("key of the cluster changed: %s", self.status()["cluster_keys"])
 
     def _reload_rights(self) -> None:
         text = read_text(self._file, "access file") if self._file is not None else ""
@@ -106,7 +106,7 @@ class AccessControl:
             return client is CLUSTER_CLIENT
         return domain != SUBSCRIBERS or client.may_subscribe_to_all
 
-    def facts(self) -> dict[str, int | str]:
+    def status(self) -> dict[str, int | str]:
         """Return the part of the node's status that describes its key and its access file."""
         return {
             "cluster_keys": " ".join(shown(encode(public)) for public in self.key.publics),

@@ -54,9 +54,9 @@ class Authorizer:
         self._core = core
         self._relay = relay
 
-    def facts(self) -> dict[str, int | str]:
+    def status(self) -> dict[str, int | str]:
         """Return the part of the node's status about keys and rights."""
-        return {"keys_refused": self.authenticator.refused, **self._access.facts()}
+        return {"keys_refused": self.authenticator.refused, **self._access.status()}
 
     def update(self) -> bytes | None:
         """Use the files if they have changed. Return the secret for all sockets if it is another one than before."""

@@ -362,7 +362,7 @@ class Connections:
         for descriptor in self._from_nodes.descriptors:
             self._from_nodes.shut_down(descriptor)
 
-    def facts(self) -> dict[str, int]:
+    def status(self) -> dict[str, int]:
         """Return the counters for the status of the node."""
         return {
             "connections": len(self._clients),

@@ -163,7 +163,7 @@ class Flusher:
         self._schedule.add(write)
         return self._continue()
 
-    def facts(self) -> dict[str, int | str]:
+    def status(self) -> dict[str, int | str]:
         """Return the part of the node's status that describes its log."""
         times_s = sorted(self._schedule.write_times_s) or [0.0]
         return {

@@ -219,11 +219,11 @@ def reply_to(core: DataPlane, message: Message, now: Instant = START, peer: byte
     return back
 
 
-def facts(core: DataPlane, now: Instant = START) -> dict[str, Any]:
+def status_of(core: DataPlane, now: Instant = START) -> dict[str, Any]:
     """Return the status at a time, after due work is done."""
     core.receive(b"monitor", FetchTable(CLUSTER, 0, 0, 1), now)
     core.drain()
-    return core.facts()
+    return core.status()
 
 
 def set_(key: bytes, value: bytes = ONE, ttl_ms: int = 0) -> Command:

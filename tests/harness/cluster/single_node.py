@@ -82,11 +82,11 @@ class Node:
         self.wait(0.2)
         self.take(messages.Rows(*messages.BLANK, table.to_wire()), table_version=table.version)
 
-    def facts(self) -> dict[str, Any]:
+    def status(self) -> dict[str, Any]:
         self.core.receive(b"monitor", FetchStatus(b"", 0, 0, 0), self.instant)
         ((_, status),) = self.core.drain()
         assert isinstance(status, Status)
-        return dict(status.facts)
+        return dict(status.status)
 
 
 def kinds(sent: list[tuple[str, PeerMessage]]) -> list[type[PeerMessage]]:
@@ -108,7 +108,7 @@ def lone() -> Node:
     node = Node()
     node.wait(2)
     node.sent.clear()
-    assert node.facts()["state"] == "serving"
+    assert node.status()["state"] == "serving"
     return node
 
 
@@ -119,5 +119,5 @@ def joined() -> Node:
     meta.register("d")
     node.take(messages.ClusterInfo(*messages.BLANK, "b:7701", ()), cluster=meta.table.cluster)
     node.learn(meta.table)
-    assert node.facts()["state"] == "serving"
+    assert node.status()["state"] == "serving"
     return node

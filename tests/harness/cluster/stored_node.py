@@ -80,7 +80,7 @@ class StoredNode:
             is_leased = self.core.control.lease_until() > self.seconds
             if is_leased and len(self.core.data.serving.served) == PARTITIONS:
                 return
-        raise AssertionError(f"n1 does not serve: {self.core.control.facts()}")
+        raise AssertionError(f"n1 does not serve: {self.core.control.status()}")
 
     def boot(self) -> None:
         """Start a process as `gimmal.node.run` does. It does not read its log before `restore`."""

@@ -148,7 +148,7 @@ class Stranger:
     def log(self) -> str:
         return self._log.read_text()
 
-    def facts(self) -> dict[str, Any]:
+    def status(self) -> dict[str, Any]:
         try:
             return dict(ask_status(self.client, 1.0))
         except GimmalError:
@@ -174,8 +174,8 @@ def test_a_node_of_another_cluster_is_refused_and_both_sides_say_so(
     data_dir = str(tmp_path / "data")
     stranger = Stranger(tmp_path, name="stranger", data_dir=data_dir)
     strangers.append(stranger)
-    wait_until(lambda: stranger.facts().get("state") == "serving", "it has founded a cluster of its own")
-    foreign, ours = stranger.facts()["cluster"], facts_of(cluster, "n1")["cluster"]
+    wait_until(lambda: stranger.status().get("state") == "serving", "it has founded a cluster of its own")
+    foreign, ours = stranger.status()["cluster"], facts_of(cluster, "n1")["cluster"]
     stranger.kill()
     strangers.append(Stranger(tmp_path, name="stranger", data_dir=data_dir, join=",".join(cluster.peers.values())))
     refusal = f"of node 'stranger' from cluster {foreign}"
@@ -197,8 +197,8 @@ def test_a_second_node_of_a_name_is_refused_and_says_so(
     impostor = Stranger(tmp_path, name="n2", join=",".join(cluster.peers.values()))
     strangers.append(impostor)
     wait_until(lambda: "is registered as 'n2'" in impostor.log(), "it is refused, and says so")
-    assert impostor.facts()["state"] == "joining"
-    assert "is registered as 'n2'" in impostor.facts()["why"]
+    assert impostor.status()["state"] == "joining"
+    assert "is registered as 'n2'" in impostor.status()["why"]
     assert facts_of(cluster, "n2")["incarnation"] == before, "and the first one does not notice"
 
 
@@ -238,7 +238,7 @@ def test_nodes_started_in_any_order_found_one_cluster(
             strangers.append(nodes[-1])
             time.sleep(rng.choice([0.0, 0.0, 0.3]))
         measured.append(seconds_until_all_serve(nodes, seed))
-        facts = [one.facts() for one in nodes]
+        facts = [one.status() for one in nodes]
         assert len({fact["cluster"] for fact in facts}) == 1, f"two clusters: seed {seed}"
         assert {fact["nodes_alive"] for fact in facts} == {5}
         for one in nodes:
@@ -248,5 +248,5 @@ def test_nodes_started_in_any_order_found_one_cluster(
 
 def seconds_until_all_serve(nodes: list[Stranger], seed: int) -> float:
     began_at = time.monotonic()
-    wait_until(lambda: all(one.facts().get("state") == "serving" for one in nodes), f"all serve (seed {seed})")
+    wait_until(lambda: all(one.status().get("state") == "serving" for one in nodes), f"all serve (seed {seed})")
     return time.monotonic() - began_at

@@ -80,7 +80,7 @@ def ask(cluster: LocalCluster, *command: object) -> None:
     assert reply.outcome == commands.Outcome.DONE, reply.text
 
 
-def facts(cluster: LocalCluster, fact: str) -> dict[str, int | str]:
+def status_of(cluster: LocalCluster, fact: str) -> dict[str, int | str]:
     """Return a fact of the status of each running node."""
     return {name: ask_status(cluster.addresses[name], 10.0)[fact] for name in cluster.pids}
 
@@ -118,7 +118,7 @@ def test_nodes_join_and_are_drained_under_load(size: Size, report: Report) -> No
         assert moved.keys() == added, "no replica moves between the other nodes"
         report(f"\n  {moved.total()} replicas moved to two nodes in {took_s:.1f} s")
 
-        roles = facts(cluster, "meta_role")
+        roles = status_of(cluster, "meta_role")
         drained = sorted(roles, key=lambda name: roles[name] != "leader")[:2]
         started_s = time.monotonic()
         with ThreadPoolExecutor() as pool:
@@ -166,7 +166,7 @@ def test_a_lost_node_is_replaced(size: Size, value_bytes: int, report: Report) -
 
 def replace_lost(cluster: LocalCluster, client: Client, name: str) -> str:
     """Kill a node for good, wait until all partitions have three replicas, and describe the time that this took."""
-    size_bytes = int(facts(cluster, "memory_bytes")[name])
+    size_bytes = int(status_of(cluster, "memory_bytes")[name])
     cluster.kill(name)
     wait_until(lambda: any(name in row.removing for row in client.cluster().partitions))
     took_s = wait_until(lambda: is_whole(client))
@@ -244,9 +244,9 @@ def test_a_full_node_gets_no_more_replicas(size: Size, report: Report) -> None:
     limit = entries * 100 // 85
     with filled_cluster(size, 4, max_entries=limit, lost_after_s=2) as (cluster, client):
         cluster.kill("n4")
-        wait_until(lambda: "is full" in " ".join(map(str, facts(cluster, "moves_wait_for").values())))
-        wait_until(lambda: not any(facts(cluster, "moves_under_way").values()))
-        used = {name: 100 * int(count) // limit for name, count in facts(cluster, "entries").items()}
+        wait_until(lambda: "is full" in " ".join(map(str, status_of(cluster, "moves_wait_for").values())))
+        wait_until(lambda: not any(status_of(cluster, "moves_under_way").values()))
+        used = {name: 100 * int(count) // limit for name, count in status_of(cluster, "entries").items()}
         report(f"\n  percent of the limit that the nodes use: {used}")
         assert max(used.values()) <= 91
         assert not is_whole(client)

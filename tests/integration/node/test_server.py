@@ -44,7 +44,7 @@ def test_what_is_too_long_is_dropped_and_told_of_once_and_the_node_goes_on(caplo
 
     async def run() -> None:
         running = asyncio.ensure_future(server.run())
-        while int(core.transport_facts()["dropped_messages"]) < 6 and not running.done():
+        while int(core.transport_status()["dropped_messages"]) < 6 and not running.done():
             await asyncio.sleep(0.01)
         server.stop()
         await running

@@ -48,7 +48,7 @@ def test_a_missing_replica_affects_a_partition_on_any_node() -> None:
     planes = DataPlanes()
 
     def lacking() -> list[int | str]:
-        return [planes[name].facts()["partitions_under_replicated"] for name in ("n1", "n2", "n3")]
+        return [planes[name].status()["partitions_under_replicated"] for name in ("n1", "n2", "n3")]
 
     assert lacking() == [0, 0, 0]
     planes.change(in_sync=planes.in_sync("n1", "n2"))

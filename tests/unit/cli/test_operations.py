@@ -59,7 +59,7 @@ class Meta:
         self.reply = (Outcome.DONE, 0, "")
         self.clusters: list[Cluster] = [THREE]
         self.sent: list[tuple[Any, ...]] = []
-        self.facts: dict[str, int] = {}
+        self.status: dict[str, int] = {}
 
     def send(self, address: str, command: tuple[Any, ...], timeout: float) -> AdminReply:
         assert commands.is_well_formed(command)
@@ -97,7 +97,7 @@ def meta(monkeypatch: pytest.MonkeyPatch) -> Meta:
     now = [0.0]
     monkeypatch.setenv("GIMMAL_SEEDS", "n1:1")
     monkeypatch.setattr(requests, "send_admin_command", found.send)
-    monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(THREE, **found.facts))
+    monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(THREE, **found.status))
     monkeypatch.setattr("gimmal.client.sync.client.connect", lambda seeds, timeout: found)
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     monkeypatch.setattr(time, "sleep", lambda seconds: now.__setitem__(0, now[0] + seconds))
@@ -142,7 +142,7 @@ def test_a_refused_drain_shows_the_reason(meta: Meta, capsys: pytest.CaptureFixt
 
 
 def test_a_drain_needs_room_on_the_other_nodes(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
-    meta.facts = {"max_memory_bytes": 5 * MIB}
+    meta.status = {"max_memory_bytes": 5 * MIB}
     text = "cannot drain n3: the other nodes have room for 1.0 MiB of 4.0 MiB. Add a node, or raise max_memory"
     assert run(capsys, "drain", "n3") == (1, [], f"{text}\n")
     assert meta.sent == []

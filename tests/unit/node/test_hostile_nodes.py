@@ -69,7 +69,7 @@ def joined_member() -> Node:
     meta.register("d")
     node.take(messages.ClusterInfo(*messages.BLANK, "b:7701", ()), cluster=meta.table.cluster)
     node.learn(meta.table)
-    assert node.facts()["state"] == "serving"
+    assert node.status()["state"] == "serving"
     return node
 
 
@@ -314,7 +314,7 @@ def check_turn(sent: list[tuple[str, PeerMessage]]) -> None:
 @pytest.mark.parametrize("kind", sorted(FROM_NODES), ids=lambda kind: KINDS[kind].message_class.__name__)
 def test_a_node_survives_hostile_messages_of_one_kind(kind: int, who: str, seed: int) -> None:
     node = NODES[who]()
-    before = node.facts()
+    before = node.status()
     enemy = Enemy(node, f"{kind} {who} {seed}")
     attack(node, lambda: enemy.message(kind))
     if KINDS[kind].message_class not in BELIEVED:
@@ -331,7 +331,7 @@ def test_a_node_survives_hostile_messages_of_all_kinds(who: str, seed: int) -> N
 
 def check_is_the_same(node: Node, before: dict[str, Any]) -> None:
     """Check that the node has kept its name, its incarnation and its keys."""
-    after = node.facts()
+    after = node.status()
     for name in ("state", "cluster", "incarnation"):
         assert after[name] == before[name], name
     if before["meta_role"] == "leader":

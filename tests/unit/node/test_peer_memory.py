@@ -50,11 +50,11 @@ def test_one_client_cannot_use_up_all_waiting_consume_requests() -> None:
 
     most = limits.CONSUMES_BYTES_MAX // 1_024 + 1
     assert consume(b"a", 2 * most) == most
-    assert core.facts()["consume_bytes"] == most * 1_024
+    assert core.status()["consume_bytes"] == most * 1_024
     assert consume(b"b", 100) == 0
     core.adopt(None, 0, START)
-    assert core.facts()["consume_bytes"] == 0
-    assert PeerMemory().facts().keys() <= core.facts().keys()
+    assert core.status()["consume_bytes"] == 0
+    assert PeerMemory().status().keys() <= core.status().keys()
 
 
 def test_one_client_cannot_use_up_all_sessions() -> None:

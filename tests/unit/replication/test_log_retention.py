@@ -29,7 +29,7 @@ def group(monkeypatch: pytest.MonkeyPatch) -> ReplicaGroup:
 def exchange(group: ReplicaGroup) -> list[Packet]:
     """Run one turn of each node and deliver all messages; return them."""
     sent = [packet for name in "abc" for packet in group.turn(name)]
-    counters = group["a"].facts()
+    counters = group["a"].status()
     assert counters["log_bytes"] - counters["uncommitted_bytes"] <= 2 * LOG_BYTES
     group.in_flight.clear()
     for packet in sent:
@@ -71,7 +71,7 @@ def test_a_log_is_compacted_when_the_follower_has_caught_up(group: ReplicaGroup)
     group.run(5.0)
     group.fill("a", 200)
     group.run(0.2)
-    assert group["a"].facts()["log_bytes"] <= LOG_BYTES
+    assert group["a"].status()["log_bytes"] <= LOG_BYTES
 
 
 def test_a_log_is_compacted_when_the_follower_is_fenced(group: ReplicaGroup) -> None:
@@ -80,5 +80,5 @@ def test_a_log_is_compacted_when_the_follower_is_fenced(group: ReplicaGroup) -> 
         group.apply_state(state_of(1, 4, "a", "ab", assigned="ab"), "ab", partition)
     group.fill("a", 200)
     group.run(0.2)
-    assert group["a"].facts()["log_bytes"] <= LOG_BYTES
+    assert group["a"].status()["log_bytes"] <= LOG_BYTES
     assert "c" not in [packet.target for packet in group.turn("a")]

@@ -234,7 +234,7 @@ def check_well_formed(message: Message) -> None:
     elif isinstance(message, TableRows):
         assert message.table is None or type(message.table) is tuple
     elif isinstance(message, Status):
-        assert all(type(name) is str and type(value) in (str, int) for name, value in message.facts)
+        assert all(type(name) is str and type(value) in (str, int) for name, value in message.status)
     elif isinstance(message, ErrorReply):
         assert natural(message.fault)
         assert type(message.text) is str

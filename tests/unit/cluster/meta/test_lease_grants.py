@@ -161,11 +161,11 @@ def test_a_failed_node_gets_no_lease_and_keeps_its_leaderships_until_its_lease_e
     while leader.now < heard_at + LEASE_S - 0.15:
         leader.next_round()
         leader.confirm()
-    assert leader.facts()["nodes_alive"] == 4
+    assert leader.status()["nodes_alive"] == 4
     for _ in range(2):
         leader.next_round()
         leader.confirm()
-    assert leader.facts()["nodes_alive"] == 3
+    assert leader.status()["nodes_alive"] == 3
 
 
 def test_an_unreachable_node_with_heartbeats_is_suspected_and_keeps_its_leaderships(leader: Leader) -> None:
@@ -198,9 +198,9 @@ def test_a_leader_that_requests_its_fencing_is_fenced_when_its_lease_expires(lea
     leader.wait(0.02)
     assert raft.last_index == last + 1
     assert asked_to_leave(leader) == [Outcome.UNDECIDED]
-    assert leader.facts()["nodes_alive"] == 4, "not decided yet"
+    assert leader.status()["nodes_alive"] == 4, "not decided yet"
     leader.confirm()
-    assert leader.facts()["nodes_alive"] == 3
+    assert leader.status()["nodes_alive"] == 3
     assert raft.last_index == last + 1, "fenced once, for any number of requests"
     assert asked_to_leave(leader) == [Outcome.DONE]
 
@@ -209,7 +209,7 @@ def test_a_node_without_leaderships_that_requests_its_fencing_is_fenced_at_once(
     assert asked_to_leave(leader, "c") == [Outcome.UNDECIDED]
     leader.next_round()
     leader.confirm()
-    assert leader.facts()["nodes_alive"] == 3
+    assert leader.status()["nodes_alive"] == 3
 
 
 def test_a_grant_has_the_table_version_at_the_time_it_is_sent(leader: Leader) -> None:

@@ -65,7 +65,7 @@ def test_replicas_of_a_lost_node_are_replaced() -> None:
     cluster.wait(2)
     cluster.fence("b")
     assert cluster.wait(LOST - 1) == 0
-    assert cluster.rebalancer.facts()["moves_wait_for"] == ""
+    assert cluster.rebalancer.status()["moves_wait_for"] == ""
     cluster.wait(10)
     assert cluster.held() == {"a": 16, "c": 16, "d": 16}
     assert cluster.moved == 12
@@ -117,11 +117,11 @@ def test_a_drain_that_needs_a_lost_node_names_it_until_an_operator_gives_it_up()
     cluster.do(commands.SET_WEIGHT, "c", 0, True)
     cluster.wait(10)
     assert cluster.moving() == 16, "one replica is no majority of two"
-    assert cluster.rebalancer.facts()["moves_wait_for"] == "b is fenced"
+    assert cluster.rebalancer.status()["moves_wait_for"] == "b is fenced"
     cluster.do(commands.SET_WEIGHT, "b", 0, True)
     cluster.wait(10)
     assert (cluster.held(), cluster.moving()) == ({"a": 16}, 0)
-    assert cluster.rebalancer.facts()["moves_wait_for"] == ""
+    assert cluster.rebalancer.status()["moves_wait_for"] == ""
 
 
 def test_no_plan_begins_while_a_node_may_return() -> None:
@@ -130,7 +130,7 @@ def test_no_plan_begins_while_a_node_may_return() -> None:
     cluster.fence("b")
     cluster.join("d")
     assert cluster.wait(LOST - 1) == 0
-    assert cluster.rebalancer.facts()["moves_wait_for"] == "b is fenced, and may return"
+    assert cluster.rebalancer.status()["moves_wait_for"] == "b is fenced, and may return"
     cluster.wait(10)
     assert cluster.held() == {"a": 16, "c": 16, "d": 16}
     assert cluster.moved == 16
@@ -236,7 +236,7 @@ def test_64_partitions_move_to_one_node_at_a_time() -> None:
     cluster.join("d")
     cluster.wait(10)
     assert receiving(cluster) == {"d": 64}
-    assert cluster.rebalancer.facts() == {"moves_planned": 128, "moves_under_way": 64, "moves_wait_for": ""}
+    assert cluster.rebalancer.status() == {"moves_planned": 128, "moves_under_way": 64, "moves_wait_for": ""}
 
 
 def test_256_partitions_move_at_a_time() -> None:
@@ -277,11 +277,11 @@ def test_a_node_gets_no_more_replicas_than_it_has_room_for() -> None:
     cluster.replicas_max = {"d": 0}
     cluster.join("d")
     assert cluster.wait(10) == 0
-    assert cluster.rebalancer.facts()["moves_wait_for"] == "d is full"
+    assert cluster.rebalancer.status()["moves_wait_for"] == "d is full"
     cluster.replicas_max = {"d": 5}
     cluster.wait(10)
     assert cluster.held()["d"] == 5
-    assert cluster.rebalancer.facts()["moves_wait_for"] == "d is full"
+    assert cluster.rebalancer.status()["moves_wait_for"] == "d is full"
     cluster.replicas_max = {}
     cluster.wait(2)
     assert cluster.held()["d"] == 12
@@ -292,13 +292,13 @@ def test_rebalancing_can_be_limited_and_disabled() -> None:
     cluster.do(commands.SET_REBALANCING, REBALANCE_NONE)
     cluster.fence("b")
     assert cluster.wait(LOST + 5) == 0
-    assert cluster.rebalancer.facts()["moves_wait_for"] == "rebalancing is disabled"
+    assert cluster.rebalancer.status()["moves_wait_for"] == "rebalancing is disabled"
     cluster.do(commands.SET_REBALANCING, REBALANCE_REPAIRS)
     cluster.wait(5)
     assert cluster.held() == {"a": 16, "c": 16, "d": 16}
     cluster.unfence("b")
     assert cluster.wait(10) == 0
-    assert cluster.rebalancer.facts()["moves_wait_for"] == "rebalancing is limited to repairs"
+    assert cluster.rebalancer.status()["moves_wait_for"] == "rebalancing is limited to repairs"
     cluster.do(commands.SET_REBALANCING, REBALANCE_ALL)
     cluster.wait(5)
     assert cluster.held() == {"a": 12, "b": 12, "c": 12, "d": 12}
@@ -335,7 +335,7 @@ def test_a_rebalancer_that_does_not_lead_is_idle() -> None:
     cluster.wait(2)
     cluster.rebalancer.stop()
     assert cluster.wait(10) == 0
-    assert cluster.rebalancer.facts() == {"moves_planned": 0, "moves_under_way": 0, "moves_wait_for": ""}
+    assert cluster.rebalancer.status() == {"moves_planned": 0, "moves_under_way": 0, "moves_wait_for": ""}
 
 
 def test_an_old_replica_of_a_lost_partition_is_kept() -> None:
@@ -352,4 +352,4 @@ def test_an_old_replica_of_a_lost_partition_is_kept() -> None:
     cluster.do(commands.SET_WEIGHT, old, 0, False)
     cluster.wait(20)
     assert cluster.held()[old] == 1, "an operator may elect it"
-    assert cluster.rebalancer.facts()["moves_wait_for"] == f"partition {number} has no leader"
+    assert cluster.rebalancer.status()["moves_wait_for"] == f"partition {number} has no leader"

@@ -177,11 +177,11 @@ def test_a_removed_node_that_is_alive_registers_again() -> None:
     assert meta.do(commands.REMOVE_NODE, "d", meta.incarnation("d")).outcome == Outcome.DONE
     node.sent.clear()
     node.learn(meta.table)
-    assert node.facts()["state"] == "joining"
+    assert node.status()["state"] == "joining"
     assert registrations(node) > 0
     meta.register("d")
     node.learn(meta.table)
-    assert (node.facts()["state"], node.facts()["incarnation"]) == ("serving", 5)
+    assert (node.status()["state"], node.status()["incarnation"]) == ("serving", 5)
 
 
 def test_a_removed_node_without_replies_registers_again() -> None:

@@ -30,7 +30,7 @@ from tests.harness.cluster.single_node import OTHER_CLUSTER, Node, joined, kinds
 def test_a_single_node_serves_at_once() -> None:
     node = Node()
     node.wait(0.1)
-    facts = node.facts()
+    facts = node.status()
     assert (facts["state"], facts["incarnation"], facts["meta_role"], facts["nodes_alive"]) == (
         "serving",
         1,
@@ -79,9 +79,9 @@ def test_a_node_without_a_cluster_refuses_clients_with_a_reason() -> None:
         ErrorCode.NOT_READY,
         "a belongs to no cluster yet: waiting for 2 more nodes (--expect 3)",
     )
-    assert node.facts()["why"] == problem.text
+    assert node.status()["why"] == problem.text
     assert refusals(node) == [(7, Refusal.MOVED, problem.text)]
-    assert node.facts()["state"] == "founding"
+    assert node.status()["state"] == "founding"
 
 
 def test_a_single_node_with_its_journal_restarts_as_a_new_incarnation() -> None:
@@ -89,14 +89,14 @@ def test_a_single_node_with_its_journal_restarts_as_a_new_incarnation() -> None:
     node.wait(2)
     again = Node(process=2, journal=node.journal, is_durable=True)
     again.wait(6)
-    facts = again.facts()
-    assert facts["cluster"] == node.facts()["cluster"]
+    facts = again.status()
+    assert facts["cluster"] == node.status()["cluster"]
     assert (facts["state"], facts["incarnation"] > 1) == ("serving", True)
     assert facts["partitions_led"] == 8
 
 
 def test_a_single_node_without_its_journal_starts_another_cluster() -> None:
-    assert Node(process=2).facts()["cluster"] != lone().facts()["cluster"]
+    assert Node(process=2).status()["cluster"] != lone().status()["cluster"]
 
 
 # -- which messages count -------------------------------------------------------------------
@@ -106,7 +106,7 @@ def test_a_message_of_another_cluster_is_refused_and_logged_once_a_minute() -> N
     node = lone()
     for _ in range(5):
         assert node.take(messages.Ping(*messages.BLANK, 1, "a", ()), cluster=OTHER_CLUSTER) == []
-    assert node.facts()["rejected_messages"] >= 5
+    assert node.status()["rejected_messages"] >= 5
     rejections = [line for line in node.log if "rejected" in line]
     assert len(rejections) == 1
     assert OTHER_CLUSTER.hex() in rejections[0]
@@ -166,9 +166,9 @@ def test_malformed_messages_are_counted_and_logged_once_a_minute() -> None:
         node.take(messages.Heartbeat(*messages.BLANK, 1), table_version=99)
         node.wait(0.5)
         node.take(messages.Rows(*messages.BLANK, tree))
-    assert node.facts()["protocol_errors"] == 4
+    assert node.status()["protocol_errors"] == 4
     assert len([line for line in node.log if line.startswith("malformed message from node b: ")]) == 1
-    assert node.facts()["state"] == "serving"
+    assert node.status()["state"] == "serving"
 
 
 # -- joining --------------------------------------------------------------------------------
@@ -177,7 +177,7 @@ def test_malformed_messages_are_counted_and_logged_once_a_minute() -> None:
 def test_a_new_node_registers_and_fetches_the_table_from_the_replying_node() -> None:
     node = Node("d", join=("b:7701",))
     meta = Meta()
-    assert node.facts()["state"] == "joining"
+    assert node.status()["state"] == "joining"
     node.take(messages.ClusterInfo(*messages.BLANK, "c:7701", ()), cluster=meta.table.cluster)
     (address, request) = node.wait(0.5)[-1]
     assert isinstance(request, messages.MetaRequest)
@@ -190,7 +190,7 @@ def test_a_new_node_registers_and_fetches_the_table_from_the_replying_node() -> 
     )
     assert [to for to, message in node.wait(0.1) if isinstance(message, messages.FetchRows)] == ["c:7701"]
     node.take(messages.Rows(*messages.BLANK, meta.table.to_wire()), sender="c")
-    facts = node.facts()
+    facts = node.status()
     assert (facts["state"], facts["incarnation"], facts["table_version"]) == ("serving", 2, 2)
 
 
@@ -215,19 +215,19 @@ def test_a_refused_node_keeps_registering_and_logs_the_reason() -> None:
     assert isinstance(request, messages.MetaRequest)
     reply = messages.MetaReply(*messages.BLANK, request.number, int(Outcome.REFUSED), 0, "the name is taken", "c:7701")
     node.take(reply, sender="c")
-    assert node.facts()["why"] == "d is not registered in its cluster: the name is taken"
+    assert node.status()["why"] == "d is not registered in its cluster: the name is taken"
     assert any("the name is taken" in line for line in node.log)
     assert messages.MetaRequest in kinds(node.wait(2))
-    assert node.facts()["cluster"] == OTHER_CLUSTER.hex(), "it bootstraps no cluster"
+    assert node.status()["cluster"] == OTHER_CLUSTER.hex(), "it bootstraps no cluster"
 
 
 def test_a_node_abandons_a_cluster_that_never_replies() -> None:
     node = Node("d", join=("b:7701",))
     node.take(messages.ClusterInfo(*messages.BLANK, "c:7701", ()), cluster=OTHER_CLUSTER)
     node.wait(9)
-    assert node.facts()["cluster"] == OTHER_CLUSTER.hex()
+    assert node.status()["cluster"] == OTHER_CLUSTER.hex()
     assert messages.Hello in kinds(node.wait(5))
-    assert node.facts()["cluster"] == ""
+    assert node.status()["cluster"] == ""
 
 
 def test_a_member_with_its_journal_never_abandons_its_cluster() -> None:
@@ -238,7 +238,7 @@ def test_a_member_with_its_journal_never_abandons_its_cluster() -> None:
     node.learn(meta.table)
     again = Node("d", process=2, journal=node.journal, join=("b:7701",), bootstrap=True, is_durable=True)
     again.wait(600)
-    facts = again.facts()
+    facts = again.status()
     assert (facts["state"], facts["cluster"]) == ("joining", meta.table.cluster.hex())
     assert any("restored from its journal" in line for line in again.log)
     assert messages.Hello in kinds(again.sent), "it asks its seeds for their cluster"
@@ -254,7 +254,7 @@ def test_a_new_node_that_has_voted_stays_in_that_cluster() -> None:
     assert (address, vote.is_granted) == ("b:7701", True)
     again = Node("d", process=2, journal=node.journal, join=("b:7701",), is_durable=True)
     again.wait(60)
-    assert again.facts()["cluster"] == OTHER_CLUSTER.hex()
+    assert again.status()["cluster"] == OTHER_CLUSTER.hex()
     assert again.core.control.meta.group.raft.vote == "b/1"
 
 
@@ -287,7 +287,7 @@ def test_a_leader_of_a_meta_group_without_a_table_keeps_its_registration() -> No
         node.turn()
     assert node.core.control.meta.role == "leader"
     assert node.now > 105.0, "the node does not run without pause"
-    assert node.facts()["incarnation"] == 2
+    assert node.status()["incarnation"] == 2
 
 
 def test_a_malformed_log_entry_is_ignored_in_the_search_for_addresses() -> None:
@@ -303,9 +303,9 @@ def test_a_malformed_log_entry_is_ignored_in_the_search_for_addresses() -> None:
 
 def test_a_registered_node_never_abandons_its_cluster() -> None:
     node = joined()
-    cluster = node.facts()["cluster"]
+    cluster = node.status()["cluster"]
     node.wait(600)
-    assert node.facts()["cluster"] == cluster
+    assert node.status()["cluster"] == cluster
     assert refusals(node) == [(7, Refusal.MOVED, "d is not the leader of partition 0")]
 
 
@@ -319,7 +319,7 @@ def test_a_node_whose_name_was_registered_again_loses_its_registration() -> None
     meta.fence("d")
     meta.register("d", process=2)
     node.learn(meta.table)
-    facts = node.facts()
+    facts = node.status()
     assert (facts["state"], facts["incarnation"], facts["partitions_led"]) == ("joining", 0, 0)
     assert any("lost its registration as incarnation 2" in line for line in node.log)
     ((_, _, text),) = refusals(node)
@@ -336,7 +336,7 @@ def test_a_fenced_node_refuses_operations_and_sends_heartbeats() -> None:
     meta.register("d")
     meta.fence("d")
     node.learn(meta.table)
-    assert (node.facts()["state"], node.facts()["incarnation"]) == ("fenced", 2)
+    assert (node.status()["state"], node.status()["incarnation"]) == ("fenced", 2)
     assert refusals(node) == [(7, Refusal.MOVED, "d is fenced, and serves again after 1 s of regular heartbeats")]
     ((_, refusal, _),) = refusals(node, OTHER_CLUSTER)
     assert refusal == Refusal.WRONG_CLUSTER
@@ -362,8 +362,8 @@ def test_a_single_node_registers_a_new_one() -> None:
     sent = node.take(register, sender="z", source=0)
     ((address, reply),) = [(to, m) for to, m in sent if isinstance(m, messages.MetaReply)]
     assert (address, reply.number, reply.outcome, reply.leader) == ("z:7701", 7, Outcome.DONE, "a:7701")
-    assert reply.value == node.facts()["table_version"]
-    assert node.facts()["nodes_alive"] == 2
+    assert reply.value == node.status()["table_version"]
+    assert node.status()["nodes_alive"] == 2
 
 
 @pytest.mark.parametrize(
@@ -390,7 +390,7 @@ def test_a_new_meta_leader_applies_earlier_entries_before_it_refuses_a_node() ->
     for is_pre_vote in (True, False):
         term = [message.term for _, message in node.sent if isinstance(message, messages.VoteRequest)][-1]
         node.take(messages.Vote(*messages.RAFT_BLANK, voters[1], voters[0], term, is_pre_vote, True))
-    assert node.facts()["meta_role"] == "leader"
+    assert node.status()["meta_role"] == "leader"
     request = messages.MetaRequest(*messages.BLANK, 7, (commands.REGISTER, again))
     assert messages.MetaReply not in kinds(node.take(request, sender="d", source=4))
     raft = node.core.control.meta.group.raft
@@ -406,7 +406,7 @@ def test_the_meta_leader_fences_a_node_that_refuses_connections() -> None:
     node.take(messages.MetaRequest(*messages.BLANK, 7, (commands.REGISTER, tuple(registration("z")))), source=0)
     node.core.on_refused("z:7701", node.instant)
     node.wait(0.2)
-    assert node.facts()["nodes_alive"] == 1
+    assert node.status()["nodes_alive"] == 1
     assert any("z (incarnation" in line and "fenced" in line for line in node.log)
 
 

@@ -25,7 +25,7 @@ def test_a_newer_table_is_fetched_from_the_present_address_of_its_sender() -> No
     meta.register("d")
     meta.fence("a")
     node.take(messages.Rows(*messages.BLANK, meta.table.to_wire()), source=9, table_version=9)
-    assert node.facts()["table_version"] == meta.table.version
+    assert node.status()["table_version"] == meta.table.version
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_a_newer_table_is_fetched_from_the_present_address_of_its_sender() -> No
 )
 def test_a_newer_table_of_the_meta_leader_is_fetched_at_once(message: messages.PeerMessage, *, is_urgent: bool) -> None:
     node = joined()
-    sent = node.take(message, table_version=node.facts()["table_version"] + 1)
+    sent = node.take(message, table_version=node.status()["table_version"] + 1)
     assert any(isinstance(message, messages.FetchRows) for _, message in sent) is is_urgent
 
 

@@ -32,7 +32,6 @@ from tests.harness.cluster.data_planes import (
     TABLE,
     TWO_NODES,
     execute,
-    facts,
     get,
     home,
     incr,
@@ -42,6 +41,7 @@ from tests.harness.cluster.data_planes import (
     reply_to,
     request,
     set_,
+    status_of,
 )
 
 
@@ -96,7 +96,7 @@ def test_a_request_to_another_incarnation_is_moved(core: DataPlane) -> None:
     assert execute(core, incr(b"k"), incr(b"k"), destination=core.incarnation + 1) == [Refusal.MOVED] * 2
     assert execute(core, get(b"k")) == [None]
     assert execute(core, incr(b"k"), destination=core.incarnation) == [1]
-    assert facts(core)["moved"] == 2
+    assert status_of(core)["moved"] == 2
 
 
 def test_a_request_with_another_epoch_is_moved(core: DataPlane) -> None:
@@ -117,7 +117,7 @@ def test_a_partition_of_another_node_is_moved() -> None:
         leader = TWO_NODES.partitions[home(command)].leader
         for name, core in cores.items():
             assert execute(core, command) == [1 if name == leader else Refusal.MOVED]
-    assert {facts(core)["partitions_led"] for core in cores.values()} == {PARTITIONS // 2}
+    assert {status_of(core)["partitions_led"] for core in cores.values()} == {PARTITIONS // 2}
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_a_partition_of_another_node_is_moved() -> None:
 def test_a_key_of_another_partition_is_invalid(core: DataPlane, command: Command) -> None:
     elsewhere = (home(command) + 1) % PARTITIONS
     assert execute(core, command, **operation_with(command, elsewhere)) == [Refusal.INVALID]
-    assert facts(core)["entries"] == 0
+    assert status_of(core)["entries"] == 0
 
 
 def test_one_key_of_many_in_another_partition_makes_all_invalid(core: DataPlane) -> None:
@@ -144,7 +144,7 @@ def test_one_key_of_many_in_another_partition_makes_all_invalid(core: DataPlane)
         (kv.DELETE_MANY, (b"k", stray)),
     ):
         assert execute(core, command) == [Refusal.INVALID]
-    assert facts(core)["entries"] == 0
+    assert status_of(core)["entries"] == 0
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_an_unexpected_message_gets_a_problem_reply(core: DataPlane, message: Me
     assert isinstance(problem, ErrorReply)
     assert problem.fault == ErrorCode.UNEXPECTED
     assert type(message).__name__ in problem.text
-    assert facts(core)["protocol_errors"] == 1
+    assert status_of(core)["protocol_errors"] == 1
 
 
 def test_a_malformed_frame_gets_a_reply_and_is_logged_once_a_minute(core: DataPlane) -> None:
@@ -180,7 +180,7 @@ def test_a_malformed_frame_gets_a_reply_and_is_logged_once_a_minute(core: DataPl
         assert isinstance(problem, ErrorReply)
         assert problem.fault == ErrorCode.MALFORMED
         assert [decode(frame) for _, frame in frames(problem)] == [problem]
-    assert facts(core, later(61))["protocol_errors"] == 6
+    assert status_of(core, later(61))["protocol_errors"] == 6
 
 
 # -- replies -----------------------------------------------------------------------------
@@ -299,12 +299,12 @@ def test_the_table_is_sent_to_clients_with_an_older_one(
 def test_each_key_of_a_get_is_a_hit_or_a_miss(core: DataPlane) -> None:
     many = (kv.GET_MANY, (b"{k}1", b"{k}2", b"{k}3"))
     execute(core, set_(b"{k}1"), get(b"{k}1"), get(b"{k}2"), many, (kv.EXISTS, b"{k}1"))
-    assert (facts(core)["hits"], facts(core)["misses"]) == (2, 3)
+    assert (status_of(core)["hits"], status_of(core)["misses"]) == (2, 3)
 
 
 def test_the_status_has_all_facts(core: DataPlane) -> None:
     execute(core, set_(b"k"), set_(b"l", ttl_ms=500), get(b"k"))
-    status = facts(core, later(7.9))
+    status = status_of(core, later(7.9))
     assert status.pop("memory_bytes") > 2 * record_bytes(b"k", NEW + ONE)
     assert status.pop("log_bytes") > 0
     assert status.pop("unread_bytes") > 0
@@ -327,13 +327,13 @@ def test_the_status_has_all_facts(core: DataPlane) -> None:
 def test_keys_expire_without_being_read(core: DataPlane) -> None:
     execute(core, set_(b"k", ttl_ms=100), set_(b"l", ttl_ms=200), set_(b"m"))
     core.tick(later(0.099))
-    assert facts(core, later(0.099))["entries"] == 3
+    assert status_of(core, later(0.099))["entries"] == 3
     core.tick(later(0.1))
-    status = facts(core, later(0.1))
+    status = status_of(core, later(0.1))
     assert (status["entries"], status["expired"]) == (2, 1)
     core.tick(later(1))
-    assert facts(core, later(1))["entries"] == 1
-    assert facts(core, later(1))["memory_bytes"] == record_bytes(b"m", NEW + ONE)
+    assert status_of(core, later(1))["entries"] == 1
+    assert status_of(core, later(1))["memory_bytes"] == record_bytes(b"m", NEW + ONE)
     assert core.next_deadline() == inf
 
 
@@ -351,10 +351,10 @@ def test_reading_an_expired_key_expires_it_first(core: DataPlane, command: Comma
     execute(core, set_(b"k", ttl_ms=100))
     assert execute(core, command, now=later(0.099)) != [result]
     assert execute(core, command, now=later(0.1)) == [result]
-    status = facts(core, later(0.1))
+    status = status_of(core, later(0.1))
     assert (status["expired"], status["entries"]) == (1, 0)
     core.tick(later(5))
-    assert facts(core, later(5))["expired"] == 1, "the timer finds no expired key"
+    assert status_of(core, later(5))["expired"] == 1, "the timer finds no expired key"
 
 
 def test_a_scan_omits_expired_keys(core: DataPlane) -> None:
@@ -382,10 +382,10 @@ def test_many_expiries_are_spread_over_turns(core: DataPlane) -> None:
     while (deadline := core.next_deadline()) < inf:
         assert deadline <= START.seconds + 1
         core.tick(later(1))
-        left.append(facts(core, later(1))["entries"])
+        left.append(status_of(core, later(1))["entries"])
     assert left == sorted(left, reverse=True)
     assert len(left) > 1
-    assert (left[-1], facts(core, later(1))["expired"]) == (0, 1_200)
+    assert (left[-1], status_of(core, later(1))["expired"]) == (0, 1_200)
 
 
 def test_reads_and_writes_expire_the_same_keys_if_the_clock_goes_back(core: DataPlane) -> None:
@@ -409,18 +409,18 @@ def test_lru_evicts_the_oldest_key_of_all_partitions() -> None:
     assert [name for name in names if execute(core, (kv.EXISTS, name)) == [True]] == [
         *(names[0], names[2], names[3], names[4])
     ]
-    status = facts(core)
+    status = status_of(core)
     assert (status["entries"], status["evicted"], status["expired"]) == (4, 1, 0)
 
 
 def test_a_write_refused_for_memory_changes_nothing() -> None:
     core = new_core(MemoryLimits(max_entries=2))
     execute(core, set_(b"a"), set_(b"b"))
-    before = facts(core)
+    before = status_of(core)
     assert execute(core, set_(b"c"), incr(b"c"), get(b"c"), get(b"a"))[:3] == [
         *(Refusal.OUT_OF_MEMORY, Refusal.OUT_OF_MEMORY, None)
     ]
-    after = facts(core)
+    after = status_of(core)
     assert (after["entries"], after["memory_bytes"], after["evicted"]) == (2, before["memory_bytes"], 0)
     execute(core, (kv.DELETE, b"a", None))
     assert execute(core, set_(b"c")) == [True]

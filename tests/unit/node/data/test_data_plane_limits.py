@@ -29,7 +29,6 @@ from tests.harness.cluster.data_planes import (
     CLUSTER,
     START,
     execute,
-    facts,
     get,
     home,
     incr,
@@ -38,6 +37,7 @@ from tests.harness.cluster.data_planes import (
     reply_to,
     request,
     set_,
+    status_of,
 )
 
 
@@ -52,7 +52,7 @@ def test_requests_of_another_cluster_are_refused(core: DataPlane) -> None:
     assert isinstance(problem, ErrorReply)
     assert problem.fault == ErrorCode.WRONG_CLUSTER
     assert CLUSTER.hex() in problem.text
-    assert facts(core)["protocol_errors"] == 2
+    assert status_of(core)["protocol_errors"] == 2
     table = reply_to(core, FetchTable(bytes(16), 0, 0, 9))
     assert isinstance(table, TableRows)
     assert table.table is not None, "the client may have to continue here"

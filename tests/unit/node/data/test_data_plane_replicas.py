@@ -81,8 +81,8 @@ def test_a_replaced_leader_reports_writes_as_unknown_and_refuses_delayed_operati
     planes.change(leader="n3")
     planes.adopt()
     assert [planes.replies[number] for number in waiting] == [Refusal.MOVED] * 2
-    assert planes["n1"].facts()["moved"] == 0
-    assert planes["n2"].facts()["moved"] == 2
+    assert planes["n1"].status()["moved"] == 0
+    assert planes["n2"].status()["moved"] == 2
 
 
 def test_a_leader_that_is_elected_again_reports_earlier_writes_as_unknown(planes: DataPlanes) -> None:
@@ -174,9 +174,9 @@ def test_a_read_of_an_expired_key_returns_when_the_expiry_is_committed(planes: D
     assert number not in planes.replies
     planes.settle()
     assert planes.replies[number] is None
-    assert planes["n1"].facts()["expired"] == 1
+    assert planes["n1"].status()["expired"] == 1
     planes.run(0.1)
-    assert [planes[name].facts()["entries"] for name in ("n1", "n2", "n3")] == [0, 0, 0]
+    assert [planes[name].status()["entries"] for name in ("n1", "n2", "n3")] == [0, 0, 0]
 
 
 def test_only_the_leader_expires_keys(planes: DataPlanes) -> None:
@@ -184,8 +184,8 @@ def test_only_the_leader_expires_keys(planes: DataPlanes) -> None:
     planes.run(0.1)
     planes.cuts = {"n1"}
     planes.run(2)
-    assert planes["n2"].facts()["entries"] == 1
-    assert planes["n2"].facts()["expired"] == 0
+    assert planes["n2"].status()["entries"] == 1
+    assert planes["n2"].status()["expired"] == 0
 
 
 def test_a_new_leader_expires_earlier_keys(planes: DataPlanes) -> None:
@@ -193,8 +193,8 @@ def test_a_new_leader_expires_earlier_keys(planes: DataPlanes) -> None:
     planes.change(leader="n2")
     planes.adopt()
     planes.run(2)
-    assert planes["n2"].facts()["expired"] == 1
-    assert [planes[name].facts()["entries"] for name in ("n1", "n2", "n3")] == [0, 0, 0]
+    assert planes["n2"].status()["expired"] == 1
+    assert [planes[name].status()["entries"] for name in ("n1", "n2", "n3")] == [0, 0, 0]
 
 
 def test_no_more_keys_are_evicted_than_necessary() -> None:
@@ -202,17 +202,17 @@ def test_no_more_keys_are_evicted_than_necessary() -> None:
     planes.run(0.1)
     for turn in range(5):
         assert planes.call("n1", *(set_(b"%d-%d" % (turn, number)) for number in range(6))) == [True] * 6
-    facts = planes["n1"].facts()
+    facts = planes["n1"].status()
     assert (facts["entries"], facts["evicted"]) == (10, 20)
     planes.run(0.1)
-    assert [planes[name].facts()["entries"] for name in ("n2", "n3")] == [10, 10]
+    assert [planes[name].status()["entries"] for name in ("n2", "n3")] == [10, 10]
 
 
 def test_the_writes_of_one_turn_evict_one_key_each() -> None:
     planes = DataPlanes(memory=MemoryLimits(max_entries=10, policy="lru"))
     planes.run(0.1)
     planes.call("n1", *(set_(b"k%d" % number) for number in range(100)))
-    facts = planes["n1"].facts()
+    facts = planes["n1"].status()
     assert (facts["entries"], facts["evicted"]) == (10, 90)
 
 
@@ -278,12 +278,12 @@ def test_an_isolated_leader_does_not_expire_sessions() -> None:
     planes.change(in_sync=planes.in_sync("n1"), eligible=planes.in_sync("n2", "n3"))
     planes.cuts |= {"n2", "n3"}
     planes.adopt("n1")
-    before = planes["n1"].facts()["log_bytes"]
+    before = planes["n1"].status()["log_bytes"]
     planes.now += limits.SESSION_IDLE_MS_MAX / 1000
     for _ in range(10):
         planes.now += 11.0
         planes.run(0.1)
-    assert planes["n1"].facts()["log_bytes"] == before
+    assert planes["n1"].status()["log_bytes"] == before
     for name in ("n2", "n3"):
         planes.unfence(name)
     planes.cuts.clear()
@@ -349,10 +349,10 @@ def test_the_status_counts_replicas_that_are_being_added() -> None:
     planes = DataPlanes()
     planes.change(replicas=("n1", "n2"), adding=("n3",), in_sync=planes.in_sync("n1", "n2"))
     planes.adopt()
-    assert [planes[name].facts()["replicas_filling"] for name in ("n1", "n2", "n3")] == [0, 0, PARTITIONS]
+    assert [planes[name].status()["replicas_filling"] for name in ("n1", "n2", "n3")] == [0, 0, PARTITIONS]
     planes.change(in_sync=planes.in_sync("n1", "n2", "n3"))
     planes.adopt()
-    assert planes["n3"].facts()["replicas_filling"] == 0
+    assert planes["n3"].status()["replicas_filling"] == 0
 
 
 def test_an_unassigned_leader_refuses_its_requests() -> None:
@@ -363,7 +363,7 @@ def test_an_unassigned_leader_refuses_its_requests() -> None:
     planes.adopt("n1")
     assert planes.replies[number] == Refusal.UNDECIDED
     assert planes.call("n1", set_(b"k"), get(b"k")) == [Refusal.MOVED, Refusal.MOVED]
-    assert planes["n1"].facts()["partitions_held"] == 0
+    assert planes["n1"].status()["partitions_held"] == 0
 
 
 def test_the_digests_omit_unassigned_followers() -> None:
@@ -373,4 +373,4 @@ def test_the_digests_omit_unassigned_followers() -> None:
     planes.change(replicas=("n1", "n2"), in_sync=planes.in_sync("n1", "n2"))
     planes.adopt()
     assert planes["n3"].serving.digest_responder.digests(0) == (-1, ())
-    assert planes["n3"].facts()["partitions_held"] == 0
+    assert planes["n3"].status()["partitions_held"] == 0

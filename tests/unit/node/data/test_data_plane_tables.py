@@ -44,7 +44,7 @@ BACK_TABLE = changed(FENCED_TABLE, leader="n1", in_sync=(Incarnation("n1", 1),),
 
 def test_a_node_without_a_table_leads_no_partition() -> None:
     plane = DataPlane("n1", MemoryLimits(), random.Random(1), later(0))
-    assert plane.facts()["partitions_led"] == 0
+    assert plane.status()["partitions_led"] == 0
     assert execute(plane, get(b"k")) == [Refusal.MOVED]
 
 
@@ -53,8 +53,8 @@ def test_a_partition_without_a_leader_is_kept_and_not_served() -> None:
     execute(plane, set_(b"k"), set_(b"l", ttl_ms=50))
     plane.adopt(FENCED_TABLE, 1, START)
     assert execute(plane, set_(b"k")) == [Refusal.MOVED]
-    assert (plane.facts()["partitions_led"], plane.facts()["partitions_held"]) == (0, PARTITIONS)
-    assert plane.facts()["entries"] == 2
+    assert (plane.status()["partitions_led"], plane.status()["partitions_held"]) == (0, PARTITIONS)
+    assert plane.status()["entries"] == 2
 
 
 def test_a_leader_that_is_elected_again_has_its_data() -> None:
@@ -71,10 +71,10 @@ def test_keys_of_a_partition_that_is_led_again_expire() -> None:
     execute(plane, set_(b"k", ttl_ms=500))
     plane.adopt(FENCED_TABLE, 1, START)
     plane.tick(later(1))  # only a leader expires keys
-    assert plane.facts()["entries"] == 1
+    assert plane.status()["entries"] == 1
     plane.adopt(BACK_TABLE, 1, START)
     plane.tick(later(1))
-    assert plane.facts()["entries"] == 0
+    assert plane.status()["entries"] == 0
 
 
 def test_keys_of_a_partition_that_is_led_again_can_be_evicted() -> None:
@@ -83,7 +83,7 @@ def test_keys_of_a_partition_that_is_led_again_can_be_evicted() -> None:
     plane.adopt(FENCED_TABLE, 1, START)
     plane.adopt(BACK_TABLE, 1, START)
     execute(plane, set_(b"{t}c"))
-    assert plane.facts()["evicted"] == 1
+    assert plane.status()["evicted"] == 1
     assert execute(plane, (kv.EXISTS, b"{t}a")) == [False], "the oldest key is evicted"
 
 
@@ -104,7 +104,7 @@ def test_a_new_incarnation_starts_without_data() -> None:
     reborn = changed(TABLE, incarnation=5, in_sync=(Incarnation("n1", 5),))
     plane.adopt(reborn, 5, START)
     assert execute(plane, get(b"k")) == [None]
-    assert plane.facts()["entries"] == 0
+    assert plane.status()["entries"] == 0
 
 
 def test_a_leader_row_for_an_older_incarnation_is_not_served() -> None:

@@ -31,7 +31,7 @@ def test_a_node_has_room_for_replicas_up_to_90_percent_of_a_limit(limits: Memory
     planes.run(0.1)
     planes.call("n1", *(set_(b"%d" % number, pack_value(bytes(900))) for number in range(9)))
     planes.run(0.1)
-    found = [planes[name].facts()["replicas_max"] for name in ("n1", "n2")]
+    found = [planes[name].status()["replicas_max"] for name in ("n1", "n2")]
     assert found == [replicas_max, replicas_max], "the limits count all replicas"
 
 
@@ -49,6 +49,6 @@ def test_a_node_reports_itself() -> None:
     operation: Any = (1, partition_of(key_slot(b"k"), 8), 0, 0, 0, set_(b"k"))
     node.core.receive(b"client", client_messages.Request(b"", 0, 0, 0, 0, 1_000, (operation,)), node.instant)
     node.turn()
-    assert node.facts()["entries"] == 1
+    assert node.status()["entries"] == 1
     node.wait(2)
     assert node.core.control.meta.replicas_max == {"a": 7}, "of 8 partitions"

@@ -31,7 +31,7 @@ class LimitedTrio(Trio):
         self.most = max(self.most, self.entries(core))
 
     def entries(self, core: DataPlane) -> int:
-        return int(core.facts()["entries"])
+        return int(core.status()["entries"])
 
     def stored(self) -> list[int]:
         """Return the number of keys of each node."""
@@ -98,7 +98,7 @@ def test_refuse_admits_no_more_bytes_than_the_limit_from_many_writers() -> None:
     outcomes = trio.set_all(client, [f"key{number}" for number in range(3_000)], bytes(4_000))
     trio.run(5.0)
     assert 2_400 < refused(outcomes) < 2_530
-    sizes = [int(core.facts()["memory_bytes"]) for core in trio.cores.values()]
+    sizes = [int(core.status()["memory_bytes"]) for core in trio.cores.values()]
     assert all(1_990_000 < size <= 2_000_000 for size in sizes)
 
 

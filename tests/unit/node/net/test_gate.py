@@ -188,5 +188,5 @@ def test_a_key_file_that_skips_a_step_changes_nothing(tmp_path: Path) -> None:
     ):
         file.write_text(cluster_key_text(ClusterKey(pairs)))
         assert access.reload() == is_next
-        assert ("skips a step" in str(access.facts()["access_problem"])) != is_next
+        assert ("skips a step" in str(access.status()["access_problem"])) != is_next
     assert access.client_of(encode(old.public)) is None

@@ -15,7 +15,7 @@ def test_a_node_votes_and_answers_before_it_has_read_its_log() -> None:
         node.wait(20.0)
         node.core.on_loading(45)
         assert node.core.control.meta.role == "leader"
-        facts = node.core.control.facts()
+        facts = node.core.control.status()
         assert (facts["state"], facts["why"]) == ("loading", "n1 is loading its stored replicas, 45 %")
         assert node.ask(incr()) == Refusal.MOVED
     node.start()

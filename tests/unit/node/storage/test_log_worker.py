@@ -146,7 +146,7 @@ def test_writes_are_repeated_after_a_full_disk(tmp_path: Path, monkeypatch: pyte
         worker = Flusher(WriteAheadLog(files, b""), LogSchedule(syncs_writes=True), stored.put_nowait)
         for write in (ONE, TWO, THREE):  # the first one creates a file in a thread
             assert (worker.write(CLUSTER, write) or await asyncio.wait_for(stored.get(), 60)) == write.number
-        facts = worker.facts()
+        facts = worker.status()
         assert (facts["fsync"], facts["disk_bytes"]) == ("always", len(files.read(1)))
         assert 0 < int(facts["disk_write_us"]) <= int(facts["disk_write_us_max"])
         worker.close()

@@ -447,7 +447,7 @@ def test_a_node_starts_without_space_for_new_data(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(WriteAheadLog, "space", lambda _: (10, 1_000))
     node = StoredNode()
     assert node.ask(incr()) == Refusal.OUT_OF_DISK
-    assert str(node.core.data.facts()["disk_refusal"]).startswith("the disk is full")
+    assert str(node.core.data.status()["disk_refusal"]).startswith("the disk is full")
 
 
 @pytest.mark.parametrize("seed", range(6))
