@@ -9,7 +9,6 @@ import pytest
 
 from gimmal.cluster.raft import HardState, JournalCorrupt, Save, journal, read_journal
 from gimmal.node.storage import journal as journal_recovery
-from gimmal.node.storage.journal import JournalFile
 from tests.changes import Change, changed
 from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.journal_history import Lost, Storage, run_processes
@@ -89,7 +88,7 @@ def test_each_rule_is_necessary(mutation: Change, error: tuple[type[Exception], 
 
 
 @pytest.mark.parametrize(
-    ("mutation", "error"), [*MUTANTS, ((JournalFile, "_sync_directory", lambda _: lambda _journal: None), (Lost,))]
+    ("mutation", "error"), [*MUTANTS, ((journal_recovery, "sync_path", lambda _: lambda _path: None), (Lost,))]
 )
 def test_each_rule_is_necessary_with_real_files(
     mutation: Change, error: tuple[type[Exception], ...], tmp_path: Path

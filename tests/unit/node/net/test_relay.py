@@ -26,13 +26,12 @@ class Node:
     """A relay, with this object as its socket, its core and its access file."""
 
     name = "n1"
-    data = SimpleNamespace(header=lambda: (b"", 0, 0, 0))
 
     def __init__(self) -> None:
         self.connections = OpenConnections()
         self.connections.descriptor_by_peer = {b"a": 1, b"b": 2}
         self.events: list[bytes] = []
-        self.on_subscription = self.events.append
+        self.data = SimpleNamespace(header=lambda: (b"", 0, 0, 0), on_subscription=self.events.append)
         self.sent: list[tuple[bytes, bytes]] = []
         self.ended: list[int] = []
         self.is_full = False

@@ -223,16 +223,16 @@ def test_an_id_is_valid_while_this_client_has_the_message(world: QueueWorld, cli
     message_id = queue.now(queue.produce("a"))
     for held in (queue, other):
         with pytest.raises(InvalidArgument, match="holds no message"):
-            held.ack(message_id)
+            held.now(held.ack(message_id))
     queue.now(queue.consume())
     with pytest.raises(InvalidArgument, match="holds no message"):
-        other.ack(message_id)
+        other.now(other.ack(message_id))
     queue.now(queue.nack(message_id))
     with pytest.raises(InvalidArgument, match="holds no message"):
-        queue.nack(message_id)
+        queue.now(queue.nack(message_id))
     no_message: Any = 7
     with pytest.raises(TypeError, match="int"):
-        queue.ack(no_message)
+        queue.now(queue.ack(no_message))
 
 
 def test_an_id_that_is_in_flight_in_two_groups_requires_the_message(world: QueueWorld, client: QueueClient) -> None:
@@ -243,7 +243,7 @@ def test_an_id_that_is_in_flight_in_two_groups_requires_the_message(world: Queue
     (one,), (other,) = queue.now(queue.consume()), queue.now(queue.consume(group="g"))
     assert one == other
     with pytest.raises(InvalidArgument, match="in groups 'default', 'g'"):
-        queue.ack(one.id)
+        queue.now(queue.ack(one.id))
     queue.now(queue.ack(other))
     queue.now(queue.ack(one.id))
     assert queue.counts() == queue.counts("g") == (0, 0, 1, 0)
@@ -255,7 +255,7 @@ def test_a_message_of_another_queue_is_refused(client: QueueClient) -> None:
     (message,) = queue.now(queue.consume())
     other.now(other.produce("b"))
     with pytest.raises(InvalidArgument, match="of queue 'q', not of 'other'"):
-        other.ack(message)
+        other.now(other.ack(message))
     with pytest.raises(InvalidArgument, match="of queue 'q', not of 'other'"):
         other.now(other.cancel(message))
     assert other.now(other.cancel(message.id)), "both queues have a message with this id"
