@@ -50,10 +50,11 @@ _NO_LIMIT = 10**9
 
 OF_CLIENTS = [spec for spec in specs() if not spec.is_internal]
 WRITES = [spec for spec in specs() if spec.is_write]
+IN_SESSIONS = [spec for spec in WRITES if spec.code != OPEN_SESSION]
 ARRIVALS = [
     pytest.param(spec, way, id=f"{spec.name}, {way}")
     for spec in specs()
-    for way in (("alone", "last of its session", "repeated") if spec.is_write else ("alone",))
+    for way in (("alone", "last of its session", "repeated") if spec in IN_SESSIONS else ("alone",))
 ]
 
 
@@ -337,12 +338,19 @@ def test_followers_a_new_replica_and_a_new_leader_have_the_state(spec: Spec, way
     for_each_example(spec, check)
 
 
-@pytest.mark.parametrize("spec", WRITES, ids=name_of)
+@pytest.mark.parametrize("spec", IN_SESSIONS, ids=name_of)
 def test_a_number_of_another_command_gets_that_reply_and_has_no_effect(spec: Spec) -> None:
     for first in ((queue_commands.CREATE_GROUP, SHARD, b"new"), (kv.DELETE_PREFIX, b"none", 0, 0)):
         target = Replicated()
         reply = target.send(first, target.session, NUMBER)
         for_each_example(spec, functools.partial(target.check_retry, reply=reply))
+
+
+def test_a_session_is_not_opened_inside_another_one() -> None:
+    target = Replicated()
+    for _ in range(20):
+        assert target.send((OPEN_SESSION,), target.session, NUMBER) == Refusal.INVALID
+    assert type(target.send((OPEN_SESSION,))) is int
 
 
 @pytest.mark.parametrize("spec", WRITES, ids=name_of)

@@ -557,6 +557,10 @@ class OperationHandler:
             and not replica.engine.sessions.is_over(session, number)  # a retry needs only its reply
         ):
             self._replies.refuse(caller.peer, number, Refusal.OUT_OF_DISK, f"{self.me.name}: {disk.refusal}")
+        elif command[0] == OPEN_SESSION and session:  # as a duplicate, it would hold its place in the quota for ever
+            self._replies.refuse(
+                caller.peer, number, Refusal.INVALID, "a write session cannot be opened inside another"
+            )
         elif command[0] == OPEN_SESSION and not self._session_quota.may_open(replica.partition, caller.peer):
             self._refuse_overloaded(caller, number, _TOO_MANY_SESSIONS)
         else:
