@@ -94,7 +94,7 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     server = Server(core, config, journal, faults, log, access)
     limit_collections()
     if config.stores_replicas and config.data_dir is not None:
-        services.append(partial(scrub, LogFiles(config.data_dir), core.on_log_damaged))
+        services.append(partial(scrub, config.data_dir, core.on_log_damaged))
     asyncio.run(_serve(server, services))
     if log is not None and config.data_dir is not None and not config.syncs_writes:
         with suppress(ConfigError), closing(JournalFile(config.data_dir)) as journal:  # the next process may have it

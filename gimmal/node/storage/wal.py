@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from gimmal.errors import ConfigError, GimmalError
-from gimmal.node.storage.files import DiskFull, LogFiles
+from gimmal.node.storage.files import DiskFull, LogError, LogFiles
 from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
 from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
 from gimmal.wire.segments import HEADER_BYTES, MARK_BYTES, LogReader, LogWriter, read_header
@@ -295,18 +295,18 @@ SCRUB_EVERY_S: Final = 24 * 3600.0
 _BYTES_PER_S: Final = 8 * 1024 * 1024
 
 
-async def scrub(files: LogFiles, on_damage: Callable[[], None]) -> None:
+async def scrub(data_dir: Path, on_damage: Callable[[], None]) -> None:
     """Check the segments every `SCRUB_EVERY_S`, until the task is cancelled."""
     while True:
         await asyncio.sleep(SCRUB_EVERY_S)
+        files = LogFiles(data_dir)
         segment, damage = await find_damage(files.paths())
         if damage:
-            folder = await asyncio.to_thread(files.set_aside, [segment])
-            logger.error(
-                "log damaged, all replicas are written anew: %s. The segment is kept in %s. Check the disk",
-                damage,
-                folder,
-            )
+            logger.error("log damaged, all replicas are written anew: %s. Check the disk", damage)
+            try:
+                logger.error("damaged segment kept in %s", await asyncio.to_thread(files.set_aside, [segment]))
+            except LogError as error:  # the memory may have the only intact replica, so the repair matters more
+                logger.error("damaged segment not kept: %s", error.__cause__)
             on_damage()
 
 

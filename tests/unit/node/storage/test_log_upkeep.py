@@ -1,6 +1,7 @@
 """The log keeps neither the copies of interrupted starts, nor damage that the node has found while it runs."""
 
 import asyncio
+import errno
 from pathlib import Path
 
 import pytest
@@ -82,8 +83,15 @@ def test_a_scrub_finds_damage_and_ignores_a_write_in_progress(tmp_path: Path, mo
         raise LookupError
 
     with pytest.raises(LookupError):
-        asyncio.run(log_scrub.scrub(files, on_damage))
+        asyncio.run(log_scrub.scrub(tmp_path, on_damage))
     assert b"flame" in (tmp_path / "unreadable-1" / path.name).read_bytes()
+
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.ENOSPC, "no space")
+
+    monkeypatch.setattr(Path, "mkdir", refuse)
+    with pytest.raises(LookupError):  # the log is repaired also if the segment cannot be kept
+        asyncio.run(log_scrub.scrub(tmp_path, on_damage))
 
 
 def test_a_restart_logs_no_warning(node: StoredNode) -> None:
