@@ -11,7 +11,7 @@ Everything else is derived from the row:
     partition   the arguments of the shape `Key`; all of them have to belong to the partition of the operation
     rights      `right` for each key, or for a `Prefix`; a command without either needs it for all names
     memory      `growth`; without it, a write counts as new keys that are as large as its arguments
-    expiry      the leader watches the keys of each write that adds data, unless its `Ttl` argument is 0
+    expiry      the leader watches the keys of each write that adds data, unless it has one key and a `Ttl` of 0
     log         the size of the entry, for flow control
 
 Codes are part of the protocol and of stored logs: they never change, and are never used again. Their value has no
@@ -24,7 +24,7 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.schema import Bytes, Int, Many, Maybe, Row, Shape
+from gimmal.wire.schema import Bytes, Int, Many, Maybe, Row, Shape, Where
 
 Read: TypeAlias = Callable[[Any, int, Command], Any]
 """`read(state, now_ms, command)` returns a result: a tree of plain values, or a `Refused`."""
@@ -108,6 +108,11 @@ class Spec:
         assert 0 < code < CODES, f"the code of {name!r} is out of range"
         assert code not in COMMANDS, f"{name!r} has the code of another command"
         assert not any(map(_hides_key, shapes)), f"a key of {name!r} is neither an argument nor in a list that is one"
+        is_prefixed = bool(shapes) and isinstance(shapes[0], Prefix)
+        others = Row(*shapes[1:]) if is_prefixed else Row(*shapes)
+        assert not _has(others, Prefix) and not (is_prefixed and _has(others, Key)), (  # noqa: PT018
+            f"the rights of {name!r} cannot be derived: a prefix is the first argument, and there is no key beside it"
+        )
         self.part = part
         self.kind = kind
         self.code = code
@@ -173,7 +178,8 @@ class Spec:
         for index in self._ttl_indexes:
             if command[index]:
                 return True
-        return self.growth is not None and not self._ttl_indexes
+        # With several keys, one may inherit the time of another.
+        return self.growth is not None and not (self._ttl_indexes and self.has_one_key)
 
     def size_bytes(self, command: Command) -> int:
         """Return the approximate size of a command in a log."""
@@ -204,16 +210,16 @@ def _key_places(shapes: tuple[Shape, ...]) -> list[tuple[Key, int, int, int]]:
 def _hides_key(shape: Shape) -> bool:
     """Return whether an argument has a key that `_key_places` does not find. Rights would not apply to it."""
     if isinstance(shape, Many):
-        return any(_has_key(item) for item in shape.shapes if not isinstance(item, Key))
-    return not isinstance(shape, Key) and _has_key(shape)
+        return any(_has(item, Key) for item in shape.shapes if not isinstance(item, Key))
+    return not isinstance(shape, Key) and _has(shape, Key)
 
 
-def _has_key(shape: Shape) -> bool:
-    if isinstance(shape, Maybe):
-        return _has_key(shape.shape)
+def _has(shape: Shape, wanted: type[Shape]) -> bool:
+    if isinstance(shape, (Maybe, Where)):
+        return _has(shape.shape, wanted)
     if isinstance(shape, (Row, Many)):
-        return any(map(_has_key, shape.shapes))
-    return isinstance(shape, Key)
+        return any(_has(item, wanted) for item in shape.shapes)
+    return isinstance(shape, wanted)
 
 
 def _as_large_as_its_arguments(state: Any, command: Command) -> tuple[int, int]:

@@ -35,6 +35,7 @@ from gimmal.types import Command
 from gimmal.wire import rights
 from gimmal.wire.codec import decode, encode, pack_integer, pack_tree, unpack_tree
 from gimmal.wire.commands import Spec, is_entry, is_request
+from gimmal.wire.limits import SESSION_REPLY_BYTES_MAX, VALUE_BYTES_MAX
 from gimmal.wire.messages import FROM_CLIENTS, Refusal, Request
 from tests.examples import CLIENT, GROUPS, KEYS, SHARD, command_of, name_of, specs
 from tests.harness.cluster.data_planes import CLUSTER, DataPlanes
@@ -50,6 +51,7 @@ _NO_LIMIT = 10**9
 
 OF_CLIENTS = [spec for spec in specs() if not spec.is_internal]
 WRITES = [spec for spec in specs() if spec.is_write]
+OF_KEYS = [spec for spec in WRITES if spec.part is kv.PART]
 IN_SESSIONS = [spec for spec in WRITES if spec.code != OPEN_SESSION]
 ARRIVALS = [
     pytest.param(spec, way, id=f"{spec.name}, {way}")
@@ -375,12 +377,36 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
     for_each_example(spec, check)
 
 
-@pytest.mark.parametrize("spec", WRITES, ids=name_of)
-def test_keys_expire_without_a_read(spec: Spec) -> None:
+@pytest.mark.parametrize("spec", [spec for spec in OF_KEYS if spec.write], ids=name_of)
+def test_a_write_that_meets_the_largest_values_leaves_a_state_that_loads(spec: Spec) -> None:
+    def check(command: Command) -> None:
+        engine = Engine(Footprint())
+        for seq, key in enumerate(KEYS[:-1], 1):
+            engine.apply(seq, (1, 0, 0, 0, 0, (kv.SET, key, largest, 0, 0, None)))
+        before = usage_of(engine).size_bytes
+        _, size_bytes = growth(engine.keys, engine.queues, command)
+        result = engine.apply(len(KEYS), (1, 0, 0, 0, 0, command))
+        assert usage_of(engine).size_bytes - before <= max(0, size_bytes), "a write that copies data needs a `growth`"
+        assert len(pack_tree(result)) <= SESSION_REPLY_BYTES_MAX, (
+            "a session keeps the reply, and is one item of a chunk"
+        )
+        assembly = snapshot.Assembly()
+        for chunk in snapshot.chunks(engine.freeze(), 256):
+            assembly.take(chunk)
+
+    largest = bytes(VALUE_BYTES_MAX)
+    for_each_example(spec, check)
+
+
+@pytest.mark.parametrize("inherits", [False, True])
+@pytest.mark.parametrize("spec", OF_KEYS, ids=name_of)
+def test_keys_expire_without_a_read(spec: Spec, inherits: bool) -> None:
     def check(command: Command) -> None:
         target = Replicated()
+        for key in KEYS:  # a write may pass on the time of another key
+            target.send((kv.SET_TTL, key, 1_050 if inherits else 600_000, None))
         target.send(command)
-        target.planes.run(1.2)
+        target.planes.run(1.3)
         now_ms = target.planes.instant().unix_ms
         assert [key for key, at_ms in target.engine.keys.expires_at_ms.items() if at_ms < now_ms - 100] == []
 

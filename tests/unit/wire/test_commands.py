@@ -146,6 +146,9 @@ def test_a_row_cannot_reuse_a_code_or_hide_a_key_from_the_rights() -> None:
     for hidden in (Row(commands.KEY), Maybe(commands.KEY), Many(Row(commands.KEY), high=1)):
         with pytest.raises(AssertionError, match="neither an argument nor"):
             kv.PART.on_leader(commands.CODES - 1, "hidden", hidden, right="read")
+    for shapes in ((commands.KEY, commands.PREFIX), (commands.PREFIX, commands.KEY), (Row(commands.PREFIX),)):
+        with pytest.raises(AssertionError, match="cannot be derived"):
+            kv.PART.on_leader(commands.CODES - 1, "hidden", *shapes, right="read")
 
 
 def test_loaded_keys_are_limited() -> None:
