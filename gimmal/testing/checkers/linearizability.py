@@ -3,7 +3,7 @@
 Each key is checked separately. All keys must be absent before their first recorded operation. The cost can double with
 each concurrent operation on a key. A search that exceeds `max_steps` leaves its key undecided, which is not a pass.
 
-`register` defines correct results of one key, `timeline` prepares its events, and `search` looks for a valid order.
+`search` defines correct results of one key, prepares its events, and looks for a valid order.
 
 Sources: M. Herlihy and J. Wing, "Linearizability: A Correctness Condition for Concurrent Objects", ACM TOPLAS 12
 (1990). A. Horn and D. Kroening, "Faster Linearizability Checking via P-Compositionality", FORTE 2015.
