@@ -26,7 +26,7 @@ from tests.integration.node.test_node_process import node
 from tests.integration.security.test_connections import GREETING
 from tests.integration.security.test_hostile import LONG_MS, LONG_S
 from tests.integration.waiting import wait_until
-from tests.unit.node.net.test_gate import Options
+from tests.unit.node.net.test_authenticator import Options
 
 DOMAINS = {"client": "clients", "peer": "nodes", "pubsub": "subscribers"}
 WRITE = codec.encode(Request(b"", 0, 0, 0, 0, LONG_MS, ((1, home(set_(b"key")), 0, 0, 0, set_(b"key")),)))
