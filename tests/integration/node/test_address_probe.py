@@ -8,7 +8,7 @@ import time
 import pytest
 
 from gimmal.endpoints import Endpoint, numeric
-from gimmal.node.net import peers as address_probe
+from gimmal.node.net import peers
 from gimmal.node.net.peers import ProbeResult, probe_address
 from tests.integration.node.test_peer_transport import free_address
 
@@ -34,7 +34,7 @@ def test_only_a_machine_that_refuses_is_proof(monkeypatch: pytest.MonkeyPatch) -
             async def resolve(_address: str, found: list[Endpoint] = endpoints) -> list[Endpoint]:
                 return found
 
-            monkeypatch.setattr(address_probe, "resolve", resolve)
+            monkeypatch.setattr(peers, "resolve", resolve)
             assert asyncio.run(probe_address("name:1")) is answer
             assert asyncio.run(probe_address("name:1", ends[0])) is answer  # not refused if it lives elsewhere by now
             assert asyncio.run(probe_address("name:1", ends[1])) is accepted
@@ -42,7 +42,7 @@ def test_only_a_machine_that_refuses_is_proof(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_a_node_that_is_too_busy_to_look_still_learns_what_became_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(address_probe, "_ANSWERED_WITHIN_S", 0.01)
+    monkeypatch.setattr(peers, "_ANSWERED_WITHIN_S", 0.01)
 
     async def knock_and_be_busy(address: str) -> ProbeResult:
         knocking_there = asyncio.create_task(probe_address(address))
@@ -75,7 +75,7 @@ def test_a_name_server_that_is_slow_does_not_hold_up_the_news_of_a_death(monkeyp
         await asyncio.sleep(60.0)
         return []
 
-    monkeypatch.setattr(address_probe, "resolve", resolve)
+    monkeypatch.setattr(peers, "resolve", resolve)
     assert asyncio.run(probe_address("name:1", numeric(free_address()))) is ProbeResult.REFUSED
 
 
@@ -84,5 +84,5 @@ def test_numbers_are_not_looked_up_and_become_what_zeromq_takes() -> None:
         endpoint = numeric(address)
         assert endpoint is not None
         assert endpoint.url == url
-        assert asyncio.run(address_probe.resolve(address)) == [endpoint]
+        assert asyncio.run(peers.resolve(address)) == [endpoint]
     assert numeric("localhost:7701") is None

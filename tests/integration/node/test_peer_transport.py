@@ -14,8 +14,7 @@ import pytest
 import zmq
 
 from gimmal.endpoints import Endpoint, numeric
-from gimmal.node.net import peers as address_probe
-from gimmal.node.net import peers as peer_transport
+from gimmal.node.net import peers
 from gimmal.node.net.peers import PeerLinks
 from gimmal.node.net.sockets import ClientSocket, ListeningSocket
 from tests.integration.waiting import PATIENCE_S
@@ -127,7 +126,7 @@ def test_frames_for_a_name_wait_until_it_is_looked_up(context: Context, monkeypa
         await asyncio.sleep(0.05)
         return [nobody, somebody]
 
-    monkeypatch.setattr(peer_transport, "resolve", resolve)
+    monkeypatch.setattr(peers, "resolve", resolve)
 
     async def scenario(links: PeerLinks, _refused: list[str]) -> None:
         with Receiver(context, address) as receiver:
@@ -221,13 +220,13 @@ def test_a_container_that_was_killed_is_reported_though_its_name_has_gone_with_i
     async def find_nobody(_address: str) -> list[Endpoint]:
         return []
 
-    monkeypatch.setattr(peer_transport, "resolve", find)
-    monkeypatch.setattr(address_probe, "resolve", find_nobody)
+    monkeypatch.setattr(peers, "resolve", find)
 
     async def scenario(links: PeerLinks, refused: list[str]) -> None:
         process = start_listener(address)
         links.send("name.invalid:1", b"frame")
         await until(lambda: links._peer_by_address["name.invalid:1"].is_connected)
+        monkeypatch.setattr(peers, "resolve", find_nobody)
         process.kill()
         process.communicate()
         await until(lambda: refused == ["name.invalid:1"])
@@ -242,10 +241,10 @@ def test_who_does_not_answer_where_a_connection_stood_is_reported_but_not_as_ref
     address = free_address()
     unreachable: list[str] = []
 
-    async def find_nobody(_address: str, _broken: object) -> address_probe.ProbeResult:
-        return address_probe.ProbeResult.NONE
+    async def find_nobody(_address: str, _broken: object) -> peers.ProbeResult:
+        return peers.ProbeResult.NONE
 
-    monkeypatch.setattr(peer_transport, "probe_address", find_nobody)
+    monkeypatch.setattr(peers, "probe_address", find_nobody)
 
     async def scenario(links: PeerLinks, refused: list[str]) -> None:
         def is_connected() -> bool:
@@ -312,7 +311,7 @@ def test_refusals_are_reported_again_but_not_all_the_time(context: Context, monk
             return links._peer_by_address[address].attempts >= attempts
 
         await until(lambda: has_tried(1) and len(refused) == 2)
-        monkeypatch.setattr(peer_transport, "_REFUSAL_EVERY_S", 1_000.0)
+        monkeypatch.setattr(peers, "_REFUSAL_EVERY_S", 1_000.0)
         await until(lambda: has_tried(1) and len(refused) == 3)
         attempts = links._peer_by_address[address].attempts
         await until(lambda: has_tried(attempts + 5))
@@ -323,7 +322,7 @@ def test_refusals_are_reported_again_but_not_all_the_time(context: Context, monk
 
 def test_a_process_that_hangs_is_not_reported(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     """It accepts connections, as a stopped process does, and says nothing."""
-    monkeypatch.setattr(peer_transport, "_HANDSHAKE_TIMEOUT_MS", 100)
+    monkeypatch.setattr(peers, "_HANDSHAKE_TIMEOUT_MS", 100)
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
 
@@ -374,7 +373,7 @@ def test_a_connection_that_is_not_acknowledged_ends_by_a_timer_of_the_kernel(con
         with Receiver(context, address) as receiver:
             links.send(address, b"frame")
             await until(lambda: receiver.received() == [b"frame"])
-            assert peer_transport._UNACKNOWLEDGED_MS in timeouts_ms_of_all_connections()
+            assert peers._UNACKNOWLEDGED_MS in timeouts_ms_of_all_connections()
 
     run_with_links(context, scenario)
 
@@ -384,7 +383,7 @@ def test_a_full_link_drops_what_it_cannot_take(context: Context) -> None:
         address = f"127.0.0.1:{server.getsockname()[1]}"
 
         async def scenario(links: PeerLinks, _refused: list[str]) -> None:
-            for _ in range(peer_transport.WAITING_FRAMES_MAX + 7):
+            for _ in range(peers.WAITING_FRAMES_MAX + 7):
                 links.send(address, b"frame")
             assert links.dropped == 7
 
@@ -393,7 +392,7 @@ def test_a_full_link_drops_what_it_cannot_take(context: Context) -> None:
 
 def test_what_waits_for_a_connection_is_bounded_in_bytes_too(context: Context) -> None:
     mebibyte = bytes(1024 * 1024)
-    room = peer_transport.WAITING_BYTES_MAX // len(mebibyte)
+    room = peers.WAITING_BYTES_MAX // len(mebibyte)
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
 
@@ -411,7 +410,7 @@ def test_what_a_connection_takes_is_not_counted_as_waiting(context: Context) -> 
 
     async def scenario(links: PeerLinks, _refused: list[str]) -> None:
         with Receiver(context, address) as receiver:
-            for _ in range(peer_transport.WAITING_BYTES_MAX // len(mebibyte) + 3):
+            for _ in range(peers.WAITING_BYTES_MAX // len(mebibyte) + 3):
                 receiver.frames.clear()
                 links.send(address, mebibyte)
                 await until(lambda: receiver.received() == [mebibyte])
@@ -446,7 +445,7 @@ def test_who_answers_is_no_node_and_is_named_once(context: Context, caplog: pyte
 def test_there_are_never_more_links_than_the_limit_and_unused_ones_go_first(
     context: Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peer_transport, "LINKS_MAX", 3)
+    monkeypatch.setattr(peers, "LINKS_MAX", 3)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         addresses = [f"127.0.0.{number}:{port}" for number in range(1, 6)]

@@ -15,12 +15,12 @@ from gimmal.cluster.raft import (
     rewritten,
     save_of,
 )
-from gimmal.node.storage import journal as journal_recovery
+from gimmal.node.storage import journal
 
 _N1 = Identity(b"0123456789abcdef", "n1/00ff")
 
 
-class Storage(journal_recovery.JournalStorage, Protocol):
+class Storage(journal.JournalStorage, Protocol):
     """A `Disk` or a `RealDisk`."""
 
     def write(self, save: Save) -> None: ...
@@ -47,7 +47,7 @@ def run_processes(disk: Storage, rng: Random) -> None:
         if found.identity is not None and rng.random() < 0.2:
             disk.write(rewritten(found.identity, found.stored))
             _crash(disk, rng)  # while it starts
-        content = journal_recovery.recover_journal(disk, "n1")
+        content = journal.recover_journal(disk, "n1")
         stored = read_journal(content).stored
         has_vote = stored.term > relied_on.term or (stored.term, stored.vote) == (relied_on.term, relied_on.vote)
         if not has_vote or stored.entries[: len(relied_on.entries)] != relied_on.entries:

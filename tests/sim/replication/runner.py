@@ -4,9 +4,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from gimmal.replication import append_pipeline, replica_manager, snapshot_transfer
-from gimmal.replication import disk_stream as disk_frames
-from gimmal.replication import disk_stream as log_rewrite
+from gimmal.replication import append_pipeline, disk_stream, replica_manager, snapshot_transfer
 from gimmal.replication.log import Log
 from tests.changes import Change, changed
 from tests.sim.replication.ledger import CompactedEntries
@@ -25,8 +23,8 @@ def _sizes(plan: Plan) -> tuple[Change, ...]:
         (snapshot_transfer, "CHUNK_BYTES", plan.chunk_bytes),
         (append_pipeline, "BATCH_BYTES", plan.portion_bytes),
         (append_pipeline, "CREDIT_BYTES", plan.credit_bytes),
-        (disk_frames, "_CHUNK_BYTES", plan.chunk_bytes),
-        (log_rewrite, "REWRITE_BYTES", plan.rewrite_bytes),
+        (disk_stream, "_CHUNK_BYTES", plan.chunk_bytes),
+        (disk_stream, "REWRITE_BYTES", plan.rewrite_bytes),
         (replica_manager, "DELETE_AFTER_S", plan.delete_after_s),
     )
     return tuple((module, name, lambda _, size=size: size) for module, name, size in sizes)

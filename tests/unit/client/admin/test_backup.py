@@ -14,7 +14,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow
 from gimmal.errors import CommandError, DataLost
-from gimmal.node.data import scans as state_readers
+from gimmal.node.data import scans
 from gimmal.store import keys as kv
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_QUEUE
@@ -132,7 +132,7 @@ def test_later_versions_are_higher_than_those_of_writes_after_the_backup(source:
 def test_a_state_that_is_not_kept_any_more_is_read_again(
     source: FakeClient, monkeypatch: pytest.MonkeyPatch, items: int
 ) -> None:
-    monkeypatch.setattr(state_readers, "CHUNK_ITEMS", items)
+    monkeypatch.setattr(scans, "CHUNK_ITEMS", items)
     file = BytesIO()
     writer = BackupWriter(file.write, CLUSTER, MARK, 1_000)
     plan = read_states(source.core, READER, writer)
@@ -142,7 +142,7 @@ def test_a_state_that_is_not_kept_any_more_is_read_again(
         for turn in range(10_000):
             if turn in (4, 5, 9, 20, 35):  # as after a change of leaders
                 for node in source.world.cores.values():
-                    node.serving._state_readers = state_readers.StateReaders()
+                    node.serving._state_readers = scans.StateReaders()
             assert isinstance(call, Call)
             results = run(source, call)
             began_again += results.count(None)

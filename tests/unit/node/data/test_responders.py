@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.node.data import scans as responders
+from gimmal.node.data import scans
 from gimmal.node.data.scans import TableResponder
 from gimmal.wire.messages import FetchTable, TableRows
 from tests.harness.cluster.data_planes import CLUSTER, START, TABLE, later, new_core
@@ -15,7 +15,7 @@ def peers(responder: TableResponder) -> list[bytes]:
 
 
 def test_a_turn_sends_a_limited_number_of_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(responders, "ROWS_PER_TURN", 2 * ROWS)
+    monkeypatch.setattr(scans, "ROWS_PER_TURN", 2 * ROWS)
     responder = TableResponder()
     for peer in (b"a", b"b", b"c", b"d", b"e"):
         responder.add(peer, 0)
@@ -30,7 +30,7 @@ def test_a_turn_sends_a_limited_number_of_rows(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_client_with_the_current_table_gets_an_empty_reply(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(responders, "ROWS_PER_TURN", 1)
+    monkeypatch.setattr(scans, "ROWS_PER_TURN", 1)
     responder = TableResponder()
     for peer in (b"a", b"b"):
         responder.add(peer, TABLE.version)
@@ -39,7 +39,7 @@ def test_a_client_with_the_current_table_gets_an_empty_reply(monkeypatch: pytest
 
 
 def test_the_number_of_waiting_requests_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(responders, "WAITING_MAX", 2)
+    monkeypatch.setattr(scans, "WAITING_MAX", 2)
     responder = TableResponder()
     for peer in (b"a", b"b", b"c"):
         responder.add(peer, 0)
@@ -47,7 +47,7 @@ def test_the_number_of_waiting_requests_is_limited(monkeypatch: pytest.MonkeyPat
 
 
 def test_many_requests_are_spread_over_consecutive_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(responders, "ROWS_PER_TURN", 10 * ROWS)
+    monkeypatch.setattr(scans, "ROWS_PER_TURN", 10 * ROWS)
     core = new_core()
     for number in range(25):
         core.receive(b"%d" % number, FetchTable(CLUSTER, 0, 0, 0), START)

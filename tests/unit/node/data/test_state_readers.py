@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.node.data import scans as state_readers
+from gimmal.node.data import scans
 from gimmal.node.data.scans import KEPT_S, READERS_MAX, StateReaders
 from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
@@ -18,7 +18,7 @@ from tests.harness.cluster.data_planes import DataPlanes
 
 @pytest.fixture(autouse=True)
 def _small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state_readers, "CHUNK_ITEMS", 1)
+    monkeypatch.setattr(scans, "CHUNK_ITEMS", 1)
 
 
 def replica_of(keys: int) -> Replica:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import zmq
 
-from gimmal.node.net import backpressure as inflow
+from gimmal.node.net import backpressure
 from gimmal.node.net.backpressure import Backpressure
 from gimmal.node.net.sockets import BoundSocket, ClientSocket, SubscriberSocket
 
@@ -59,7 +59,7 @@ def wait_for_pause(watcher: Backpressure, events: zmq.Socket[bytes], add: Callab
 
 
 def test_a_client_that_sends_too_much_is_paused_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inflow, "CLIENT_BYTES_MAX", 2_000_000)
+    monkeypatch.setattr(backpressure, "CLIENT_BYTES_MAX", 2_000_000)
     with zmq.Context() as context, listening(ClientSocket, context) as (clients, port):
         watcher = Backpressure(clients.progress, clients.progress)
         with connected(clients, zmq.DEALER, port) as (peer, events):
@@ -73,7 +73,7 @@ def test_a_client_that_sends_too_much_is_paused_and_loses_nothing(monkeypatch: p
 
 
 def test_a_subscriber_that_sends_too_much_is_paused_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inflow, "SUBSCRIBER_BYTES_MAX", 10_000)
+    monkeypatch.setattr(backpressure, "SUBSCRIBER_BYTES_MAX", 10_000)
     with zmq.Context() as context, listening(SubscriberSocket, context, waiting_max=9) as (subscribers, port):
         watcher = Backpressure(subscribers.progress, subscribers.progress)
         with connected(subscribers, zmq.SUB, port) as (peer, events):

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from gimmal.store import footprint as deleted
+from gimmal.store import footprint
 from gimmal.store.queues import Settings
 from gimmal.store.queues import commands as q
 from gimmal.wire.messages import Refusal
@@ -77,7 +77,7 @@ def test_deleted_messages_are_freed_over_several_turns(monkeypatch: pytest.Monke
     for _ in range(20):
         queue.produce(*[b"x"] * 100)
     manager = queue.planes["n1"].serving.replica_manager
-    monkeypatch.setattr(deleted.Deleted.free, "__defaults__", (300,))
+    monkeypatch.setattr(footprint.Deleted.free, "__defaults__", (300,))
     full = manager.footprint.size_bytes
     queue.planes.send("n1", (code, SHARD) if code == q.DELETE_QUEUE else (code, SHARD, b"default"))
     sizes = [full]

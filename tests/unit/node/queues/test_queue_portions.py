@@ -5,8 +5,7 @@ from typing import Any
 import pytest
 
 from gimmal.client.queues import admin
-from gimmal.node.queues import timers as message_leases
-from gimmal.node.queues import wait_queue
+from gimmal.node.queues import timers, wait_queue
 from gimmal.store.queues import commands as q
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -105,7 +104,7 @@ def test_many_leases_expire_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_settled_and_delivered_messages_leave_the_timers_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(message_leases, "_SWEEP_FROM", 8)
+    monkeypatch.setattr(timers, "_SWEEP_FROM", 8)
     monkeypatch.setattr(wait_queue, "_SWEEP_FROM", 8)
     queue = ReplicatedQueue(lease_ms=limits.LEASE_MS_MAX)
     desk = queue.planes[queue.leader].serving.queue_dispatcher

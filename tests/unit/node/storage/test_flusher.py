@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.node.storage import flusher as log_schedule
-from gimmal.node.storage import flusher as log_worker
+from gimmal.node.storage import flusher
 from gimmal.node.storage.files import DiskFull, LogError, LogFiles
 from gimmal.node.storage.flusher import CONFIRM_AFTER_S, SYNC_AFTER_S, UNSYNCED_S_MAX, Flusher, LogCall, LogSchedule
 from gimmal.node.storage.wal import WriteAheadLog
@@ -114,8 +113,8 @@ class Files(LogFiles):
 
 
 def test_a_thread_creates_files_and_syncs_at_an_interval(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_schedule, "SYNC_AFTER_S", 0.0)
-    monkeypatch.setattr(log_worker, "RETRY_AFTER_S", 0.0)
+    monkeypatch.setattr(flusher, "SYNC_AFTER_S", 0.0)
+    monkeypatch.setattr(flusher, "RETRY_AFTER_S", 0.0)
     files, stored = Files(tmp_path), list[tuple[int, int]]()
 
     async def run() -> None:
@@ -137,8 +136,8 @@ def test_a_thread_creates_files_and_syncs_at_an_interval(tmp_path: Path, monkeyp
 
 
 def test_writes_are_repeated_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_worker, "RETRY_AFTER_S", 0.0)
-    monkeypatch.setattr(log_schedule, "SLOW_WRITE_S", 60.0)
+    monkeypatch.setattr(flusher, "RETRY_AFTER_S", 0.0)
+    monkeypatch.setattr(flusher, "SLOW_WRITE_S", 60.0)
     files = Files(tmp_path)
 
     async def run() -> None:
@@ -156,8 +155,8 @@ def test_writes_are_repeated_after_a_full_disk(tmp_path: Path, monkeypatch: pyte
 
 
 def test_the_creation_of_a_file_does_not_count_as_a_slow_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_worker, "RETRY_AFTER_S", 0.0)
-    monkeypatch.setattr(log_schedule, "SLOW_WRITE_S", 0.0)
+    monkeypatch.setattr(flusher, "RETRY_AFTER_S", 0.0)
+    monkeypatch.setattr(flusher, "SLOW_WRITE_S", 0.0)
     files = Files(tmp_path)
 
     async def run() -> None:
@@ -177,8 +176,8 @@ def test_the_creation_of_a_file_does_not_count_as_a_slow_write(tmp_path: Path, m
 
 
 def test_an_error_in_the_thread_reaches_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_schedule, "SYNC_AFTER_S", 0.0)
-    monkeypatch.setattr(log_worker, "RETRY_AFTER_S", 0.0)
+    monkeypatch.setattr(flusher, "SYNC_AFTER_S", 0.0)
+    monkeypatch.setattr(flusher, "RETRY_AFTER_S", 0.0)
     files = Files(tmp_path)
     files.fails = True
 

@@ -4,8 +4,7 @@ from itertools import count, islice
 
 import pytest
 
-from gimmal.replication import disk_stream as disk_frames
-from gimmal.replication import disk_stream as log_rewrite
+from gimmal.replication import disk_stream
 from gimmal.replication.disk_stream import DiskStream, DiskWrite, append_frame, state_parts
 from gimmal.replication.log import LogMemory
 from gimmal.replication.replica import Replica
@@ -23,8 +22,8 @@ class Stored:
     """Partition 3 of one node, and its log on the disk."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
-        patch.setattr(disk_frames, "_CHUNK_BYTES", 60)
-        patch.setattr(log_rewrite, "REWRITE_BYTES", 1_000)
+        patch.setattr(disk_stream, "_CHUNK_BYTES", 60)
+        patch.setattr(disk_stream, "REWRITE_BYTES", 1_000)
         self.disk = DiskStream({})
         self.replicas = {3: self.disk.open(3, Incarnation("n1", 1), LogMemory())}
         self.writes = list[DiskWrite]()

@@ -6,11 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.node.storage import wal as log_scrub
-from gimmal.node.storage import wal as replica_log
+from gimmal.node.storage import wal
 from gimmal.node.storage.files import LogFiles
 from gimmal.replication.disk_stream import DiskWrite
-from gimmal.wire import segments as log_writer
+from gimmal.wire import segments
 from tests.harness.cluster.stored_node import StoredNode, read_log, restore_log
 from tests.sim.cluster.disk import NEVER, Killed
 from tests.unit.node.storage.test_stored_node import set_large
@@ -19,8 +18,8 @@ from tests.unit.node.storage.test_stored_node import set_large
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> StoredNode:
     """A node with 100 KB of keys in several segments."""
-    monkeypatch.setattr(log_writer, "SEGMENT_BYTES", 30_000)
-    monkeypatch.setattr(replica_log, "_WRITE_BYTES", 1_000)
+    monkeypatch.setattr(segments, "SEGMENT_BYTES", 30_000)
+    monkeypatch.setattr(wal, "_WRITE_BYTES", 1_000)
     node = StoredNode()
     for number in range(100):
         node.ask(set_large(number))
@@ -69,21 +68,21 @@ def test_an_idle_node_writes_a_damaged_log_anew(node: StoredNode) -> None:
 
 
 def test_a_scrub_finds_damage_and_ignores_a_write_in_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_scrub, "SCRUB_EVERY_S", 0.0)
+    monkeypatch.setattr(wal, "SCRUB_EVERY_S", 0.0)
     files = LogFiles(tmp_path)
     log = restore_log(files, b"")
     log.append(bytes(16), DiskWrite(1, [b"frame"]))
     log.close()
     (path,) = files.paths().values()
     path.write_bytes(path.read_bytes() + b"a part of the next one")
-    assert asyncio.run(log_scrub.find_damage(files.paths())) == (0, "")
+    assert asyncio.run(wal.find_damage(files.paths())) == (0, "")
     path.write_bytes(path.read_bytes().replace(b"frame", b"flame"))
 
     def on_damage() -> None:
         raise LookupError
 
     with pytest.raises(LookupError):
-        asyncio.run(log_scrub.scrub(tmp_path, on_damage))
+        asyncio.run(wal.scrub(tmp_path, on_damage))
     assert b"flame" in (tmp_path / "unreadable-1" / path.name).read_bytes()
 
     def refuse(*_: object, **__: object) -> None:
@@ -91,7 +90,7 @@ def test_a_scrub_finds_damage_and_ignores_a_write_in_progress(tmp_path: Path, mo
 
     monkeypatch.setattr(Path, "mkdir", refuse)
     with pytest.raises(LookupError):  # the log is repaired also if the segment cannot be kept
-        asyncio.run(log_scrub.scrub(tmp_path, on_damage))
+        asyncio.run(wal.scrub(tmp_path, on_damage))
 
 
 def test_a_restart_logs_no_warning(node: StoredNode) -> None:

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.store.queues import time_index as timetable
+from gimmal.store.queues import time_index
 from gimmal.store.queues.time_index import TimeIndex
 
 NUMBERS, TIMES = st.integers(1, 30), st.integers(0, 12)
@@ -21,7 +21,7 @@ STEPS = st.lists(
 @pytest.fixture(autouse=True, scope="module")
 def _small_blocks() -> object:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(timetable, "_BLOCK_MAX", 3)
+        patch.setattr(time_index, "_BLOCK_MAX", 3)
         yield
 
 
