@@ -55,6 +55,7 @@ def skip_replacements(items: list[pytest.Item]) -> None:
 
     def replace_or_skip(patch: pytest.MonkeyPatch, target: Any, *arguments: Any, **options: Any) -> None:
         if is_compiled(target) and not is_patchable(target, *arguments):
+            patch.undo()  # an object that patches in its constructor is not torn down
             pytest.skip(_REASON)
         replace(patch, target, *arguments, **options)
 

@@ -72,12 +72,11 @@ def test_a_queue_with_an_idle_ttl_has_one_shard(queue: ReplicatedQueue) -> None:
 
 
 @pytest.mark.parametrize("code", [q.DELETE_QUEUE, q.DELETE_GROUP, q.PURGE])
-def test_deleted_messages_are_freed_over_several_turns(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+def test_deleted_messages_are_freed_over_several_turns(code: int) -> None:
     queue = ReplicatedQueue("n1")
-    for _ in range(20):
+    for _ in range(7 * footprint.FREED_PER_TURN // 100):
         queue.produce(*[b"x"] * 100)
     manager = queue.planes["n1"].serving.replica_manager
-    monkeypatch.setattr(footprint.Deleted.free, "__defaults__", (300,))
     full = manager.footprint.size_bytes
     queue.planes.send("n1", (code, SHARD) if code == q.DELETE_QUEUE else (code, SHARD, b"default"))
     sizes = [full]
@@ -86,6 +85,6 @@ def test_deleted_messages_are_freed_over_several_turns(monkeypatch: pytest.Monke
         queue.planes["n1"].drain_for_nodes(queue.planes.instant())
         sizes.append(manager.footprint.size_bytes)
     assert len(sizes) > 6
-    assert all(0 <= before - after <= 300 * 400 for before, after in itertools.pairwise(sizes))
+    assert all(0 <= before - after <= footprint.FREED_PER_TURN * 400 for before, after in itertools.pairwise(sizes))
     assert sizes[-1] < 5_000
     assert queue.got(queue.consume()) in (NOTHING, [], Refusal.NO_QUEUE, Refusal.NO_GROUP)
