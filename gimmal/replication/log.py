@@ -14,7 +14,7 @@ Invariants: epochs never decrease along the log; no entry at or below `base` is 
 from typing import Final, TypeAlias
 
 from gimmal.types import Entry
-from gimmal.wire.commands import size_of
+from gimmal.wire.commands import COMMANDS
 
 History: TypeAlias = tuple[tuple[int, int], ...]
 """`(epoch, sequence number of its last entry)` of each epoch of a log, in order; the base counts as an entry."""
@@ -76,7 +76,7 @@ class Log:
     def append(self, entry: Entry) -> int:
         """Append an entry; return its sequence number."""
         epoch, now_ms, _session, _number, floor, command = entry
-        size_bytes = size_of(command) if type(floor) is int else _size_of(entry)  # saves a call for most entries
+        size_bytes = COMMANDS[command[0]].size(command) if type(floor) is int else _size_of(entry)  # saves two calls
         self.entries.append(entry)
         self.size_bytes += size_bytes
         self.memory.size_bytes += size_bytes
@@ -97,7 +97,7 @@ class Log:
         for end in range(start, len(self.entries)):
             entry = self.entries[end]
             _epoch, _now_ms, _session, _number, floor, command = entry
-            size_bytes = size_of(command) if type(floor) is int else _size_of(entry)
+            size_bytes = COMMANDS[command[0]].size(command) if type(floor) is int else _size_of(entry)
             if total + size_bytes > bytes_max and end > start:
                 return tuple(self.entries[start:end]), total
             total += size_bytes
@@ -163,7 +163,7 @@ def epoch_of(entry: Entry) -> int:
 def _size_of(entry: Entry) -> int:
     """Return the approximate size of an entry in bytes. Nearly all have a single number as their floor."""
     _epoch, _now_ms, _session, _number, floor, command = entry
-    return size_of(command) + (_NUMBER_BYTES * len(floor) if isinstance(floor, tuple) else 0)
+    return COMMANDS[command[0]].size(command) + (_NUMBER_BYTES * len(floor) if isinstance(floor, tuple) else 0)
 
 
 def _bytes_of(entries: list[Entry]) -> int:

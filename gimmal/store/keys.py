@@ -31,6 +31,12 @@ NX: Final = 1  # flag of SET: only if the key does not exist
 XX: Final = 2  # flag of SET and INCR: only if the key exists
 KEEP_TTL: Final = 4  # flag of SET: keep the expiry time
 VERSION: Final = 8  # flag of SET: the result is the new version instead of True
+_ALL_FLAGS: Final = NX | XX | KEEP_TTL | VERSION
+
+# Every replica checks every SET, and a global name is faster than an attribute.
+_KEY_BYTES_MAX: Final = limits.KEY_BYTES_MAX
+_VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX
+_TTL_MS_MAX: Final = limits.TTL_MS_MAX
 
 PART: Final = Part("keys")
 
@@ -177,14 +183,27 @@ def _growth(keys: Keys, key: bytes, value: bytes, ttl_ms: int) -> tuple[int, int
     return (1, size_bytes + record_bytes(key, b"")) if old is None else (0, size_bytes - len(old))
 
 
+def _is_set(command: Command) -> bool:
+    if len(command) != 6:
+        return False
+    _, key, value, ttl_ms, flags, if_version = command
+    return (
+        type(key) is type(value) is bytes
+        and type(ttl_ms) is type(flags) is int
+        and 0 < len(key) <= _KEY_BYTES_MAX
+        and 0 < len(value) <= _VALUE_BYTES_MAX
+        and 0 <= ttl_ms <= _TTL_MS_MAX
+        and 0 <= flags <= _ALL_FLAGS
+        and (if_version is None or NATURAL.accepts(if_version))
+    )
+
+
 def _set_size(command: Command) -> int:
     return ENTRY_BYTES + len(command[1]) + len(command[2])
 
 
-_SET_FLAGS: Final = Int(0, NX | XX | KEEP_TTL | VERSION)
-SET: Final = PART.write(
-    16, "set", _set, KEY, VALUE, TTL_MS, _SET_FLAGS, _IF_VERSION, right=WRITE, growth=_set_growth, size=_set_size
-)
+_SET: Final = KEY, VALUE, TTL_MS, Int(0, _ALL_FLAGS), _IF_VERSION
+SET: Final = PART.write(16, "set", _set, *_SET, right=WRITE, growth=_set_growth, check=_is_set, size=_set_size)
 
 
 def _has_version(record: bytes | None, if_version: int | None) -> bool:
@@ -387,7 +406,11 @@ def _get(keys: Keys, now_ms: int, command: Command) -> bytes | None:
     return keys.records.get(command[1])
 
 
-GET: Final = PART.read(1, "get", _get, KEY, right=READ)
+def _is_get(command: Command) -> bool:
+    return len(command) == 2 and type(command[1]) is bytes and 0 < len(command[1]) <= _KEY_BYTES_MAX
+
+
+GET: Final = PART.read(1, "get", _get, KEY, right=READ, check=_is_get)
 
 
 def _get_many(keys: Keys, now_ms: int, command: Command) -> tuple[bytes | None, ...]:

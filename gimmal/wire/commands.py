@@ -128,7 +128,9 @@ class Spec:
         self.steps: Steps | None = None
         self.growth: Growth | None = None  # None if the command adds no data
         self.may_free = False  # whether it may remove keys or messages
-        self.size: Callable[[Command], int] | None = None
+        # A hot command replaces these with functions that are written out. A test compares them with the shapes.
+        self.accepts: Rule = self._has_shapes  # whether the arguments of a command with this code are well-formed
+        self.size: Callable[[Command], int] = self._size_of_shapes  # the approximate bytes of a command in a log
         self.restricted: Callable[[Command], Command] | None = None
         self.added: list[Shape] = []  # of the arguments that the leader appends before it logs the command
         self._key_places = _key_places(shapes)
@@ -138,8 +140,7 @@ class Spec:
         self.has_one_key = len(self._key_places) == 1 and isinstance(shapes[0], Key)
         COMMANDS[code] = self
 
-    def accepts(self, command: Command) -> bool:
-        """Return whether the arguments of a command with this code are well-formed."""
+    def _has_shapes(self, command: Command) -> bool:
         shapes = self.shapes
         if len(command) != len(shapes) + 1:
             return False
@@ -181,8 +182,7 @@ class Spec:
         # With several keys, one may inherit the time of another.
         return self.growth is not None and not (self._ttl_indexes and self.has_one_key)
 
-    def size_bytes(self, command: Command) -> int:
-        """Return the approximate size of a command in a log."""
+    def _size_of_shapes(self, command: Command) -> int:
         size_bytes = ENTRY_BYTES
         for index, shape in self._sized:
             size_bytes += shape.size_bytes(command[index])
@@ -236,9 +236,12 @@ class Part:
     def __init__(self, name: str) -> None:
         self.name = name
 
-    def read(self, code: int, name: str, handler: Read, *shapes: Shape, right: Rights) -> int:
-        """Add a read whose time is bounded by its arguments."""
-        Spec(self, Kind.READ, code, name, shapes, right=right, rule=None).read = handler
+    def read(
+        self, code: int, name: str, handler: Read, *shapes: Shape, right: Rights, check: Rule | None = None
+    ) -> int:
+        """Add a read whose time is bounded by its arguments. `check` is as for `write`."""
+        spec = Spec(self, Kind.READ, code, name, shapes, right=right, rule=None)
+        spec.read, spec.accepts = handler, check or spec.accepts
         return code
 
     def scan(self, code: int, name: str, handler: Read, *shapes: Shape, right: Rights, steps: Steps) -> int:
@@ -262,6 +265,7 @@ class Part:
         right: Rights,
         growth: Growth | None = _as_large_as_its_arguments,
         rule: Rule | None = None,
+        check: Rule | None = None,
         size: Callable[[Command], int] | None = None,
         added: tuple[Shape, ...] = (),
         restricted: Callable[[Command], Command] | None = None,
@@ -276,12 +280,14 @@ class Part:
             right: what a client needs for it.
             growth: None if it adds no data. A full node then still accepts it.
             rule: a further check.
+            check: replaces the check of shapes and rule by a faster one.
             size: its size in a log, if the shapes do not give it or take too long.
             added: the shapes of arguments that the leader appends before it logs the command.
             restricted: returns what is executed instead for a client without the right `admin`.
         """
         spec = Spec(self, Kind.WRITE, code, name, shapes, right=right, rule=rule)
-        spec.write, spec.growth, spec.size = handler, growth, size
+        spec.write, spec.growth = handler, growth
+        spec.accepts, spec.size = check or spec.accepts, size or spec.size
         spec.added, spec.restricted = list(added), restricted
         spec.may_free = growth is None and bool(_key_places(shapes))
         return code
@@ -320,5 +326,4 @@ def name_of(command: Command) -> str:
 
 def size_of(command: Command) -> int:
     """Return the approximate size of a command in a log in bytes."""
-    spec = COMMANDS[command[0]]
-    return spec.size_bytes(command) if spec.size is None else spec.size(command)
+    return COMMANDS[command[0]].size(command)

@@ -20,6 +20,9 @@ class Shape:
         """Return whether the value has this shape. No value raises an error."""
         raise NotImplementedError
 
+    def accepts_all(self, values: tuple[object, ...]) -> bool:
+        return all(map(self.accepts, values))
+
     def size_bytes(self, value: Any) -> int:
         """Return the approximate memory of the parts of an accepted value that have no fixed size."""
         return 0
@@ -34,6 +37,13 @@ class Bytes(Shape):
 
     def accepts(self, value: object) -> bool:
         return type(value) is bytes and self.low <= len(value) <= self.high
+
+    def accepts_all(self, values: tuple[object, ...]) -> bool:
+        low, high = self.low, self.high
+        for value in values:  # noqa: SIM110 - a call for each key of a batch costs more than its check
+            if type(value) is not bytes or not low <= len(value) <= high:
+                return False
+        return True
 
     def size_bytes(self, value: Any) -> int:
         return len(value)
@@ -102,10 +112,9 @@ class Many(Shape):
         width = len(self.shapes)
         if type(value) is not tuple or len(value) % width or not self.low <= len(value) // width <= self.high:
             return False
-        for column, shape in enumerate(self.shapes):
-            for item in value[column::width]:
-                if not shape.accepts(item):
-                    return False
+        for column, shape in enumerate(self.shapes):  # noqa: SIM110
+            if not shape.accepts_all(value[column::width]):
+                return False
         return True
 
     def size_bytes(self, value: Any) -> int:

@@ -12,7 +12,7 @@ from gimmal.store.queues.commands import Outcome
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Command
 from gimmal.wire import commands, limits
-from gimmal.wire.schema import Many, Maybe, Row
+from gimmal.wire.schema import Bytes, Int, Many, Maybe, Row
 from tests.examples import command_of, entry_of, name_of, specs, spoiled
 
 K, L = b"k", b"l"
@@ -127,6 +127,16 @@ def test_a_command_with_one_spoiled_place_is_refused(spec: commands.Spec) -> Non
             for other in spoiled(shape, arguments[index]):
                 changed = (code, *arguments[:index], other, *arguments[index + 1 :])
                 assert not spec.accepts(changed), repr(changed)[:200]
+
+
+@pytest.mark.parametrize("spec", [spec for spec in specs() if spec.rule is None], ids=name_of)
+def test_an_inlined_check_accepts_the_bounds_of_its_shapes(spec: commands.Spec) -> None:
+    code, *arguments = command_of(spec)
+    for index, shape in enumerate(spec.shapes):
+        if isinstance(shape, Bytes | Int):
+            for bound in (shape.low, shape.high):
+                value = bytes(bound) if isinstance(shape, Bytes) else bound
+                assert spec.accepts((code, *arguments[:index], value, *arguments[index + 1 :]))
 
 
 @pytest.mark.parametrize("spec", specs(), ids=name_of)
