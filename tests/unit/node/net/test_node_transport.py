@@ -72,14 +72,15 @@ def test_a_turn_receives_few_bytes_however_many_have_arrived(context: zmq.Contex
     assert max(turns) <= 2
 
 
+@pytest.mark.parametrize("padding", [256, 257])  # with one of them, the message begins at the start of a frame
 @pytest.mark.parametrize("bind", [ClientSocket, ListeningSocket, partial(SubscriberSocket, waiting_max=10)])
 def test_a_connection_without_a_greeting_is_ended(
-    context: zmq.Context[Socket], bind: Callable[[zmq.Context[Socket], str], ClientSocket]
+    context: zmq.Context[Socket], bind: Callable[[zmq.Context[Socket], str], ClientSocket], padding: int
 ) -> None:
     """A web page can send a POST to loopback. In ZMTP 1.0 its headers are frames, and its body is a message."""
     (place,) = free_places(1)
     host, port = place.client.split(":")
-    body = b"\x01" * 256 + b"\x01\x00\x07\x00\x01hello"
+    body = b"\x01" * padding + b"\x01\x00\x07\x00\x01hello"
     with closing(bind(context, place.client)) as node, create_connection((host, int(port)), timeout=30) as page:
         page.sendall(b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % len(body) + body)
         with suppress(ConnectionResetError):
