@@ -27,7 +27,6 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.memory import MemoryUsage
 from gimmal.types import Command, Incarnation, Instant, Origin
-from gimmal.wire.commands import size_of
 from gimmal.wire.peer_messages import (
     Append,
     AppendAck,
@@ -304,13 +303,16 @@ class ReplicaManager:
     ) -> "Iterable[Committed]":
         """Append a command to the log of a leader; return what has committed at once, if there are no followers."""
         self._is_touched = True
+        log_bytes = replica.log.size_bytes
         committed = replica.propose(ticket, origin, command, now_ms)
         self._on_logged(replica)
         if committed and replica.is_alone:
             replica.compact_if_long()
             return committed
         if not committed:
-            self.uncommitted_bytes += size_of(command)
+            self.uncommitted_bytes += (
+                replica.log.size_bytes - log_bytes
+            )  # as the log counts it, and `_advance` subtracts it
         if not replica.is_dirty:
             replica.is_dirty = True
             self._dirty.append(replica)

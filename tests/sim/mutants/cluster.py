@@ -253,7 +253,7 @@ CLUSTER: Final = (
     Mutant(
         "commit without the acks of a replica that is joining the in-sync set",
         ((LeaderState, "_update_required_acks", _without_pending_isr),),
-        seeds=[7],
+        seeds=[8],
         detected_by=_LOST_WRITES,
         workload=_replica_faults,
     ),
