@@ -22,7 +22,7 @@ from gimmal.store.memory import MemoryUsage
 from gimmal.store.numbers import NOOP
 from gimmal.types import Command, Entry, Incarnation, Origin
 
-# A log without followers is kept for nobody. Compacting it only from this size on spreads the cost over many entries.
+# No follower reads the log of a lone leader. Compacting it only from this size on spreads the cost over many entries.
 _UNFOLLOWED_BYTES: Final = 32 * 1024
 # After accepted data loss, sequence numbers continue at `reset_epoch` times this, above all that were used before.
 _NUMBERS_PER_EPOCH: Final = 2**40
