@@ -11,7 +11,13 @@ An error message names the operation that failed, the reason, and what to do.
 """
 
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, Final
+
+# The last sentence of each error about a lost majority of voters or a damaged journal.
+WAY_OUT: Final = (
+    "If a majority of the voters cannot return, stop all nodes, run `gimmal backup FILE --from-data-dir DIR...` "
+    'and restore FILE into a new cluster: see the page "Recovery" (docs/recovery.md).'
+)
 
 
 class GimmalError(Exception):
