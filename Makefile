@@ -17,7 +17,7 @@ RUN := $(if $(COMPILED),PYTHONSAFEPATH=1 PYTHONPATH='$(CURDIR)/$(INSTALLED):$(CU
 unexport PYTHONDONTWRITEBYTECODE
 
 # `make test` skips tests marked as slow; `make test-all` runs all.
-PURE_TESTS := tests/unit tests/transcripts tests/sim tests/test_compiled.py
+PURE_TESTS := tests/unit tests/transcripts tests/sim tests/fuzz tests/test_compiled.py
 # These tests start processes and mostly wait for them, so three run in parallel. The longest are first.
 PROCESS_TESTS := tests/test_docs.py tests/integration tests/contrib
 CONTAINER_TESTS := tests/docker/test_containers.py

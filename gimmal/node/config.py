@@ -411,5 +411,5 @@ def _read_toml(file: Path) -> dict[str, Any]:
         return tomllib.loads(file.read_text())
     except OSError as reason:
         raise ConfigError(f"cannot read the configuration file {file}: {reason.strerror}") from None
-    except ValueError as reason:
+    except (ValueError, RecursionError) as reason:
         raise ConfigError(f"the configuration file {file} is not TOML: {reason}") from None

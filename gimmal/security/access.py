@@ -129,7 +129,10 @@ class Access:
         Raises:
             ValueError: it is not TOML, or has an unknown or invalid field. The message names the client.
         """
-        tree = tomllib.loads(text)
+        try:
+            tree = tomllib.loads(text)
+        except RecursionError:
+            raise ValueError("its lists or tables are nested too deeply") from None
         unknown = tree.keys() - {"clients"}
         if unknown:
             raise ValueError(f"unknown field {min(unknown)!r}: clients are tables such as [clients.web]")

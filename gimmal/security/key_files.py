@@ -96,7 +96,7 @@ def _parse(text: str, source: str) -> ClientKey | ClusterKey:
             (name,) = _texts([tree["name"]])
             (secret,) = _texts([tree["secret"]])
             return ClientKey(name, KeyPair.parse(secret), tuple(map(decode_public, _texts(tree["cluster"]))))
-    except tomllib.TOMLDecodeError:  # its message may repeat a part of the content
+    except (tomllib.TOMLDecodeError, RecursionError):  # the message may repeat a part of the content
         raise ConfigError(f"{source} is not TOML: make a key with `gimmal keys new`") from None
     except ValueError as reason:
         raise ConfigError(f"{source} has no valid key: {reason}") from None

@@ -1,7 +1,7 @@
 """Runs random schedules on all cores, and prints the command that replays a failed one.
 
 A schedule is determined by its seed. `tests/sim/cluster`, `tests/sim/cluster/leases` and `tests/sim/replication` each
-have an instance of `Schedules`, whose `main` is their command line.
+have an instance of `Schedules`, whose `main` is their command line. So has each fuzzer of `tests/fuzz`.
 """
 
 import argparse
@@ -69,10 +69,10 @@ class Totals:
         self.cpu_s += outcome.cpu_s
         self.counts += outcome.counts
 
-    def text(self) -> str:
+    def text(self, noun: str = "schedules") -> str:
         counted = ", ".join(f"{name} {count:,}" for name, count in sorted(self.counts.items()))
         counted = textwrap.fill(counted, 118, break_on_hyphens=False)
-        return f"{counted}\n{self.seeds} schedules, {1000 * self.cpu_s / max(1, self.seeds):.2f} CPU ms each"
+        return f"{counted}\n{self.seeds} {noun}, {1000 * self.cpu_s / max(1, self.seeds):.2f} CPU ms each"
 
 
 @dataclass(frozen=True)
@@ -80,12 +80,13 @@ class Schedules(Generic[T]):
     """The schedules of one world.
 
     `python -m package` is its command line. `play` runs the schedule of a seed, with some functions of the product
-    replaced, and raises `Violation` if a check fails.
+    replaced, and raises `Violation` if a check fails. `noun` is the word for schedules in the output.
     """
 
     package: str
     play: Callable[[int, T | None, tuple[Change, ...]], Counter[str]]
     new_trace: Callable[[Show | None], T]
+    noun: str = "schedules"
 
     def run_one(self, seed: int, changes: tuple[Change, ...] = ()) -> Outcome:
         """Run one schedule. An exception in the product is a violation, too."""
@@ -163,7 +164,7 @@ class Schedules(Generic[T]):
     def digest_elsewhere(self, seed: int, hash_seed: str) -> str:
         """Return the digest line that another process prints for a schedule, with another seed for `hash()`."""
         run = subprocess.run(
-            [sys.executable, "-m", self.package, "--seed", str(seed)],
+            [sys.executable, "-m", *self.package.split(), "--seed", str(seed)],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,
@@ -215,8 +216,8 @@ class Schedules(Generic[T]):
             if now_s - shown_s >= _PROGRESS_EVERY_S:
                 shown_s = now_s
                 pace = totals.seeds / (now_s - started_s)
-                print(f"{totals.seeds} schedules, {len(failures)} violated, {pace:.1f} a second", flush=True)
-        print(totals.text())
+                print(f"{totals.seeds} {self.noun}, {len(failures)} violated, {pace:.1f} a second", flush=True)
+        print(totals.text(self.noun))
         print(f"seeds {arguments.first} to {arguments.first + totals.seeds - 1}: {len(failures)} violated")
         if failures:
             print(self.report(failures[0]))

@@ -190,3 +190,10 @@ def test_a_key_file_that_skips_a_step_changes_nothing(tmp_path: Path) -> None:
         assert access.reload() == is_next
         assert ("skips a step" in str(access.status()["access_problem"])) != is_next
     assert access.client_of(encode(old.public)) is None
+
+
+def test_an_access_file_with_deeply_nested_lists_changes_nothing(access: AccessControl, tmp_path: Path) -> None:
+    (tmp_path / "access.toml").write_text("clients = " + "[" * 2_000)
+    assert not access.reload()
+    assert access.client_of(encode(WEB.public)) is not None
+    assert "nested too deeply" in str(access.status()["access_problem"])
