@@ -25,7 +25,7 @@ from gimmal.types import Command, Entry, Incarnation, Origin
 # No follower reads the log of a lone leader. Compacting it only from this size on spreads the cost over many entries.
 _UNFOLLOWED_BYTES: Final = 32 * 1024
 # After accepted data loss, sequence numbers continue at `reset_epoch` times this, above all that were used before.
-_NUMBERS_PER_EPOCH: Final = 2**40
+NUMBERS_PER_EPOCH: Final = 2**40
 
 Committed: TypeAlias = tuple["Replica", Any, Command | None, Any]
 """An event, `(replica, ticket, command, result)`: this leader has committed and applied a command.
@@ -152,7 +152,7 @@ class Replica:
         """
         if view.reset_epoch <= self.log.last_epoch or view.survivor == self.me.name:
             return
-        base = view.reset_epoch * _NUMBERS_PER_EPOCH
+        base = view.reset_epoch * NUMBERS_PER_EPOCH
         # With a survivor, the log only has to be aligned again. Without one, all replicas start empty at the same base,
         # so they match without a snapshot.
         if view.survivor:
@@ -171,7 +171,7 @@ class Replica:
         for seq in range(self.commit + 1, log.last + 1):
             apply(seq, log.entries[seq - log.base - 1])
         log.compact(log.last)
-        self.log = Log(epoch * _NUMBERS_PER_EPOCH, epoch, log.now_ms, log.memory)  # `epoch` marks the log as valid
+        self.log = Log(epoch * NUMBERS_PER_EPOCH, epoch, log.now_ms, log.memory)  # `epoch` marks the log as valid
         self.commit = self.log.base
         self._store_after(-1)
         self.engine.queues.number_from(self.log.base + self.engine.numbers.offset)

@@ -19,6 +19,7 @@ from gimmal.cluster.raft import (
     BecameLeader,
     Committed,
     Configuration,
+    Entry,
     Installed,
     Raft,
     RaftParameters,
@@ -95,6 +96,29 @@ def read_genesis(configuration: Any, state: Any) -> Snapshot:
         return Snapshot(GENESIS_INDEX, GENESIS_TERM, read_configuration(configuration), state)
     except (ValueError, TypeError) as reason:
         raise RemoteProtocolError(f"malformed voters of a new cluster: {reason}") from None
+
+
+def replayed(stored: Stored) -> MetaState:
+    """Return the state after all entries of a journal, also those that may not be committed.
+
+    Raises:
+        RemoteProtocolError: the snapshot is malformed.
+    """
+    if not stored.snapshot.index:
+        return MetaState()
+    check_state(stored.snapshot.state)
+    state = MetaState.from_wire(stored.snapshot.state)
+    for index, entry in enumerate(stored.entries, stored.snapshot.index + 1):
+        _apply_entry(state, index, entry)
+    return state
+
+
+def _apply_entry(state: MetaState, index: int, entry: Entry) -> Result:
+    if entry.kind == COMMAND:
+        return apply(state, index, entry.payload)
+    if entry.kind == CONFIGURATION:
+        state.on_configuration(index, Configuration(*entry.payload).voters)
+    return Result(Outcome.DONE)
 
 
 class MetaGroup:
@@ -195,11 +219,7 @@ class MetaGroup:
         index, entry = committed
         assert index == self._applied + 1, f"entry {index} was committed after {self._applied}"
         self._applied = index
-        result = Result(Outcome.DONE)
-        if entry.kind == COMMAND:
-            result = apply(self.state, index, entry.payload)
-        elif entry.kind == CONFIGURATION:
-            self.state.on_configuration(index, Configuration(*entry.payload).voters)
+        result = _apply_entry(self.state, index, entry)
         waiting = self._waiting.pop(index, None)
         if waiting is not None:
             term, ticket, command = waiting

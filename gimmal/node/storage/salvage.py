@@ -1,0 +1,296 @@
+"""Chooses the best replica of each partition from the data directories of stopped nodes, without a meta group.
+
+    survey           what one directory has, without the states: these may not fit into the memory together
+    choose_replicas  the directory for each partition, and the partitions that may lack acknowledged writes
+    final_state      the state of a chosen replica
+
+**The choice** needs no journal. The best replica has the greatest end: the epoch of its last entry, then its number.
+The leader of that epoch had all earlier acknowledged writes. So the best replica has every acknowledged write that
+another one has, unless data loss was accepted in between. Its uncommitted entries count, because a follower learns of
+a commit after the client. Some of them may be writes without a reply, which may take effect as after any timeout.
+
+**The doubts** need the cluster table, which is replayed from the newest intact journal. A partition is complete if that
+table has one of the given replicas in its ISR or ELR, and the directory has all that this replica has acknowledged.
+Without the journals of half of the voters, the others may have continued with later tables: see `Salvage.is_current`.
+
+This module does no I/O. `gimmal.node.storage.stopped_node` reads the files.
+"""
+
+from collections.abc import Mapping, Sequence
+from enum import Enum
+from itertools import chain
+from typing import Final, NamedTuple
+
+from gimmal.cluster.meta.group import replayed
+from gimmal.cluster.raft import Stored, read_journal
+from gimmal.cluster.table import COMPLETE, DAMAGED, UNSYNCED, PartitionRow, Table
+from gimmal.errors import ConfigError, GimmalError
+from gimmal.hashing import SLOTS, key_slot, partition_of
+from gimmal.node.control.meta_member import ProcessStarts
+from gimmal.replication.log import History, LogMemory
+from gimmal.replication.replica import NUMBERS_PER_EPOCH
+from gimmal.replication.stored_replicas import StoredReplica
+from gimmal.store.engine import Engine
+from gimmal.types import Incarnation
+
+_PARTITION_COUNTS: Final = tuple(2**power for power in range(SLOTS.bit_length()))
+
+
+class Doubt(Enum):
+    """Why a partition may lack acknowledged writes. The value is the text for operators."""
+
+    MISSING = "missing: no directory has a replica"
+    DIVERGED = "may lack writes: the replicas contradict each other, and only one is used"
+    ABANDONED = "may lack writes: data loss was accepted, and another directory has an earlier replica"
+    DAMAGED = "may lack writes: the log of the replica is damaged, cut or an older copy"
+    UNSYNCED = "may lack the writes of the last second: the log was not synced"
+    NOT_IN_SYNC = "may lack writes: no directory has a replica that is known to have been in sync"
+    UNKNOWN = "may lack writes: no intact journal says which replicas were in sync at the end"
+
+
+class ReplicaEnd(NamedTuple):
+    """The end of a stored replica. `history` has the epochs from entry `commit` on; `now_ms` is its last time."""
+
+    commit: int
+    history: History
+    now_ms: int
+
+    @property
+    def end(self) -> tuple[int, int]:
+        """The epoch and the number of the last entry."""
+        return self.history[-1]
+
+    @property
+    def commit_epoch(self) -> int:
+        """The epoch of entry `commit`."""
+        return self.history[0][0]
+
+    @property
+    def resets(self) -> int:
+        """A number that rises with each accepted data loss."""
+        return self.end[1] // NUMBERS_PER_EPOCH
+
+    def lacks_commits_of(self, other: "ReplicaEnd") -> bool:
+        """Return whether this replica is known to lack an entry that another one has committed."""
+        if other.commit < self.commit or other.commit % NUMBERS_PER_EPOCH == 0:
+            return False
+        epoch = next((epoch for epoch, last in self.history if last >= other.commit), None)
+        return epoch != other.commit_epoch
+
+
+class Membership(NamedTuple):
+    """What an intact journal says about its node.
+
+    - `states`: by the uuid of each start, how much of its acknowledged writes the log has, such as `COMPLETE`.
+    - `position`: the term and the index of the last entry.
+    - `table`: the cluster table after that entry; None if the node has never been a voter.
+    """
+
+    voter: str
+    states: dict[bytes, int]
+    position: tuple[int, int]
+    table: Table | None
+
+    @property
+    def name(self) -> str:
+        """The name of the node."""
+        return self.voter.rpartition("/")[0]
+
+
+class Survey(NamedTuple):
+    """What a data directory has. `label` names it for operators.
+
+    - `partition_count`: as its keys show; 0 if they do not.
+    - `membership`: None if the journal is of no use. Then `journal_fault` says why.
+    """
+
+    label: str
+    cluster: bytes
+    ends: dict[int, ReplicaEnd]
+    is_damaged: bool
+    partition_count: int
+    membership: Membership | None
+    journal_fault: str
+
+
+class Salvage(NamedTuple):
+    """The replicas for a backup of `cluster`.
+
+    - `sources`: by partition, the index of the directory with the best replica. Missing partitions have none.
+    - `doubts`: the partitions that are missing or may lack acknowledged writes.
+    - `partition_count`: a lower bound unless `is_count_known`.
+    - `journals`, `voters`: how many voters have an intact journal here, and how many there were; 0 without a table.
+    - `last_write_ms`: the Unix time of the newest entry.
+    """
+
+    cluster: bytes
+    sources: dict[int, int]
+    doubts: dict[int, Doubt]
+    partition_count: int
+    is_count_known: bool
+    journals: int
+    voters: int
+    last_write_ms: int
+
+    @property
+    def is_current(self) -> bool:
+        """Whether each majority of the voters includes one of the journals, so that there was no later table."""
+        return 2 * self.journals >= self.voters > 0
+
+
+def survey(
+    label: str,
+    cluster: bytes,
+    journal: bytes,
+    replicas: Mapping[int, StoredReplica],
+    *,
+    is_damaged: bool = False,
+    boot_id: str = "",
+) -> Survey:
+    """Return what a directory has. `replicas` and `is_damaged` are those of a `WriteAheadLog` after `read`.
+
+    `cluster` is the id in the log, or empty without one. `journal` may be empty or damaged. `boot_id` is that of this
+    machine if its page cache has all that was written to the log.
+    """
+    ends = {}
+    for partition, replica in replicas.items():
+        log = replica.log(LogMemory())
+        ends[partition] = ReplicaEnd(replica.commit, log.history(), log.now_ms)
+    membership, fault = None, ""
+    try:
+        cluster, membership = _read_membership(journal, cluster, boot_id, is_damaged=is_damaged)
+    except GimmalError as error:
+        fault = str(error).partition(". ")[0]  # the rest is advice for the start of a node
+    return Survey(label, cluster, ends, is_damaged, _partition_count(replicas), membership, fault)
+
+
+def _read_membership(journal: bytes, cluster: bytes, boot_id: str, *, is_damaged: bool) -> tuple[bytes, Membership]:
+    found = read_journal(journal)
+    identity = found.identity
+    if identity is None:
+        raise ConfigError("the journal is missing or empty")
+    if cluster not in (b"", identity.cluster):
+        raise ConfigError("the journal does not belong to the cluster of the log")
+    starts = ProcessStarts.from_wire(identity.starts)
+    starts = starts.followed_by(b"", boot_id, syncs_writes=True, is_damaged=is_damaged)  # as a restart judges them
+    table = replayed(found.stored).table
+    return identity.cluster, Membership(identity.voter, dict(starts.states[:-1]), _position(found.stored), table)
+
+
+def _position(stored: Stored) -> tuple[int, int]:
+    term = stored.entries[-1].term if stored.entries else stored.snapshot.term
+    return term, stored.snapshot.index + len(stored.entries)
+
+
+def _partition_count(replicas: Mapping[int, StoredReplica]) -> int:
+    """Return the only number of partitions with which a key is in its partition. Partition 0 fits several."""
+    for partition, replica in replicas.items():
+        key = next(chain(replica.engine.keys.records, replica.engine.queues.shards), None)
+        if partition and key is not None:
+            return next((count for count in _PARTITION_COUNTS if partition_of(key_slot(key), count) == partition), 0)
+    return 0
+
+
+def choose_replicas(surveys: Sequence[Survey]) -> Salvage:
+    """Return the best replica of each partition. Of equal ones, it is that of the later directory.
+
+    Raises:
+        ConfigError: no directory has a replica, or the replicas belong to several clusters.
+    """
+    cluster = _only_cluster(surveys)
+    members = [one.membership for one in surveys if one.membership is not None and one.cluster == cluster]
+    newest = max((one for one in members if one.table is not None), key=lambda one: one.position, default=None)
+    table = newest.table if newest is not None else None
+    known = len(table.partitions) if table is not None else max(one.partition_count for one in surveys)
+    highest = max(partition for one in surveys for partition in one.ends)
+    count = max(known, 1 << highest.bit_length())
+    sources, doubts, last_write_ms = {}, {}, 0
+    for partition in range(count):
+        ends = {index: one.ends[partition] for index, one in enumerate(surveys) if partition in one.ends}
+        if not ends:
+            doubts[partition] = Doubt.MISSING
+            continue
+        sources[partition] = _best(ends)
+        best = ends[sources[partition]]
+        last_write_ms = max(last_write_ms, best.now_ms)
+        replicas = [(surveys[index], replica) for index, replica in ends.items()]
+        if doubt := _conflict(best, list(ends.values())) or _incompleteness(partition, best, replicas, table):
+            doubts[partition] = doubt
+    voters = table.voters if table is not None else ()
+    journals = {one.voter for one in members if one.voter in voters and not _is_older_copy(one, table)}
+    return Salvage(cluster, sources, doubts, count, known == count, len(journals), len(voters), last_write_ms)
+
+
+def _only_cluster(surveys: Sequence[Survey]) -> bytes:
+    labels: dict[bytes, list[str]] = {}
+    for one in surveys:
+        if one.ends:
+            labels.setdefault(one.cluster, []).append(one.label)
+    if not labels:
+        raise ConfigError(
+            "cannot make a backup: no directory has a readable replica in its folder `log`. Name the data directories "
+            "of the nodes. A node with storage 'memory' stores no replicas"
+        )
+    if len(labels) > 1:
+        found = "; ".join(f"{', '.join(names)} to {cluster.hex()}" for cluster, names in labels.items())
+        raise ConfigError(
+            f"cannot make a backup: the directories belong to several clusters: {found}. Name those of one cluster"
+        )
+    return next(iter(labels))
+
+
+def _best(ends: Mapping[int, ReplicaEnd]) -> int:
+    """Return the key of the replica with the greatest end.
+
+    If the meta group has lost entries, an epoch may have been used twice or too late. Then the greatest end may be an
+    uncommitted tail that contradicts committed entries, and these count for more.
+    """
+    committed = max(ends.values(), key=lambda replica: (replica.commit_epoch, replica.commit))
+    return max((replica.end, key) for key, replica in ends.items() if not replica.lacks_commits_of(committed))[1]
+
+
+def _is_older_copy(member: Membership, table: Table | None) -> bool:
+    """Return whether the table has a start of the node that its journal does not have."""
+    node = table.node(member.name) if table is not None else None
+    return node is not None and bool(member.states) and node.uuid not in member.states
+
+
+def _conflict(best: ReplicaEnd, replicas: Sequence[ReplicaEnd]) -> Doubt | None:
+    """Return the doubt if a replica is no predecessor of the best one."""
+    if any(other.resets < best.resets and other.end[1] % NUMBERS_PER_EPOCH for other in replicas):
+        return Doubt.ABANDONED
+    return Doubt.DIVERGED if any(other.end > best.end or best.lacks_commits_of(other) for other in replicas) else None
+
+
+def _incompleteness(
+    partition: int, best: ReplicaEnd, replicas: Sequence[tuple[Survey, ReplicaEnd]], table: Table | None
+) -> Doubt | None:
+    """Return the doubt unless one of the replicas has all acknowledged writes. Then the best one has them too."""
+    if table is None or partition >= len(table.partitions) or table.partitions[partition].epoch < best.end[0]:
+        return Doubt.DAMAGED if all(one.is_damaged for one, _ in replicas) else Doubt.UNKNOWN
+    states = set()
+    for one, replica in replicas:
+        state = _state_of(one.membership, table.partitions[partition], table) if one.membership is not None else None
+        if state is not None:
+            # A log that was cut at a frame, or copied while its node ran, shows no damage by itself.
+            states.add(DAMAGED if replica.end[1] < best.commit else state)
+    if not states:
+        return Doubt.NOT_IN_SYNC
+    return {COMPLETE: None, UNSYNCED: Doubt.UNSYNCED, DAMAGED: Doubt.DAMAGED}[min(states)]
+
+
+def _state_of(member: Membership, row: PartitionRow, table: Table) -> int | None:
+    """Return how much a node's replica has of the acknowledged writes; None if it did not have to have all."""
+    node = table.node(member.name)
+    if node is None:
+        return None
+    states = dict.fromkeys((*row.in_sync, *row.eligible), COMPLETE)
+    states |= {replica.incarnation: replica.state for replica in row.returned}
+    state = states.get(Incarnation(node.name, node.incarnation))
+    return None if state is None else max(state, member.states.get(node.uuid, DAMAGED))
+
+
+def final_state(replica: StoredReplica) -> Engine:
+    """Apply the uncommitted entries of a replica, and return its state."""
+    replica.append(replica.last, replica.last_epoch, (), replica.last)
+    return replica.engine
