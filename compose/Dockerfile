@@ -27,7 +27,8 @@ ENV PATH=/opt/gimmal/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 USER 10001
 EXPOSE 7700 7701 7702
 # Docker 20.10 does not end a check after its timeout. On a busy machine, checks would accumulate.
-HEALTHCHECK --interval=10s --timeout=10s --start-period=30s CMD ["timeout", "-s", "KILL", "8", "gimmal", "health"]
+# Swarm and ECS replace a container whose check fails. A node that waits for a majority must stay, so the check is --live.
+HEALTHCHECK --interval=10s --timeout=10s --start-period=30s CMD ["timeout", "-s", "KILL", "8", "gimmal", "health", "--live"]
 # No shell, so that the node receives SIGTERM and transfers its leaderships before it exits.
 ENTRYPOINT ["gimmal"]
 CMD ["node"]

@@ -19,6 +19,9 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 10s
   mem_limit: ${NODE_MEMORY_LIMIT:-2g}
+  # Compose does not restart an unhealthy container, so this check also fails without a majority.
+  healthcheck:
+    test: [CMD, timeout, -s, KILL, "8", gimmal, health]
   depends_on:
     keys:
       condition: service_completed_successfully

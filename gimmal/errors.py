@@ -20,6 +20,11 @@ WAY_OUT: Final = (
 )
 
 
+def with_way_out(text: str) -> str:
+    """Return a text with `WAY_OUT` as its last sentence, and nowhere else: it may quote another error."""
+    return f"{text.replace(f'. {WAY_OUT}', '')}. {WAY_OUT}"
+
+
 class GimmalError(Exception):
     """Base class of all errors of gimmal.
 

@@ -9,13 +9,14 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.client.options import KeySource
 from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow
 from gimmal.errors import GimmalError
+from gimmal.monitoring.readiness import outage, shown_state
 from gimmal.node.clocks import read_clocks
 from gimmal.node.core import NodeCore
 
 _TIMEOUT_S: Final = 1.0
 _CONCURRENT_REQUESTS: Final = 8
 _SHOWN: Final = (
-    *("state", "meta_role", "uptime_s", "operations", "queue_listings"),
+    *("meta_role", "uptime_s", "operations", "queue_listings"),
     *("connections", "entries", "memory_bytes", "max_memory_bytes"),
 )
 
@@ -37,7 +38,7 @@ class ClusterView:
             "name": core.name,
             "at_s": now.seconds,
             "why": core.control.status_reason(),
-            "has_lease": now.seconds < core.control.lease_until(),
+            "outage": outage([core.status(now)]),
             "needs_key": bool(self._key()),
             "partitions": [_partition(row) for row in partitions],
             "nodes": await asyncio.gather(*map(self._node, nodes)),
@@ -51,7 +52,8 @@ class ClusterView:
             status = await asyncio.wrap_future(self._threads.submit(self._fetch_status, row.name, address))
         else:
             status = {"state": row.status}
-        return {"name": row.name, "address": address, "zone": row.zone, **{key: status.get(key) for key in _SHOWN}}
+        shown = {key: status.get(key) for key in _SHOWN}
+        return {"name": row.name, "address": address, "zone": row.zone, "state": shown_state(status), **shown}
 
     def _fetch_status(self, name: str, address: str) -> dict[str, int | str]:
         try:

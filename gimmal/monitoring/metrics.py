@@ -11,7 +11,7 @@ from itertools import accumulate
 from typing import Final
 
 from gimmal.escaping import escaped
-from gimmal.monitoring.readiness import risk_of_stopping
+from gimmal.monitoring.readiness import is_serving, risk_of_stopping
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
@@ -25,11 +25,11 @@ GROUPS_MAX: Final = 5_000
 _TURN_S: Final = 0.002
 
 _FROM_STATUS: Final = {
-    "serving": ("serving", "1 if the node serves."),
+    "serving": ("serving", "1 if the node serves and has a lease."),
     "ready": ("ready", "1 if /readyz succeeds."),
     "has_lease": ("has_lease", "1 if the node has a lease of the meta group."),
     "uptime_s": ("uptime_seconds", "Time since the start of the process."),
-    "nodes_alive": ("nodes_alive", "Nodes of the cluster that are not fenced."),
+    "nodes_alive": ("nodes_alive", "Nodes of the cluster that are not fenced. Needs a majority to change."),
     "hits": ("hits_total", "Keys that get and get_many have found."),
     "misses": ("misses_total", "Keys that get and get_many have not found."),
     "expired": ("expired_keys_total", "Keys deleted at their expiry time."),
@@ -84,11 +84,10 @@ def shown_name(name: bytes) -> str:
 def _status(core: NodeCore, config: NodeConfig) -> Iterator[str]:
     status = core.status(read_clocks())
     partitions = core.data.table.partitions if core.data.table is not None else ()
-    is_serving = status["state"] == "serving"
     values: dict[str, int | str | None] = {
         **status,
-        "serving": is_serving,
-        "ready": is_serving and not risk_of_stopping(status),
+        "serving": is_serving(status),
+        "ready": is_serving(status) and not risk_of_stopping(status),
         "max_entries": config.max_entries,
         "max_memory": config.max_memory,
         "connections_max": config.connections_max,

@@ -1,9 +1,48 @@
-"""The rule of `/readyz` and of `gimmal health --in-sync`."""
+"""Decides from the status of nodes whether a cluster is available, and whether a node may be stopped.
+
+`health`, `status`, `doctor`, `recover`, `/readyz`, the metrics and the live page all use these rules. The cluster table
+is no evidence: without a majority it does not change, so it still shows all nodes alive and all replicas in sync.
+
+The texts name no nodes, because probes need no password.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from gimmal.errors import with_way_out
 
 
-def risk_of_stopping(status: dict[str, int | str]) -> str:
-    """Return why a node must not be stopped now, as the end of a sentence; empty if it may."""
-    if not status["has_lease"]:
-        return ", but it has no lease: the meta group has no majority"
+def outage(statuses: Iterable[Mapping[str, int | str]]) -> str:
+    """Return why none of these nodes has a lease; empty if one has, or if none belongs to a cluster.
+
+    A lease proves that a majority of the voters has replied within the last second.
+    """
+    members = [status for status in statuses if status.get("voters")]
+    if not members or any(status["has_lease"] for status in members):
+        return ""
+    if any(status["has_meta_leader"] for status in members):
+        return "no lease: the leader of the meta group has not granted one. Retry; if this lasts, check the network"
+    if all(status["state"] == "loading" for status in members):
+        return "no lease: the stored replicas are not loaded yet"
+    best = max(members, key=lambda status: (status["table_version"], status["voters_reachable"]))
+    reachable, voters = int(best["voters_reachable"]), int(best["voters"])
+    counts = f"{reachable} of {voters} voters reachable"
+    if reachable > voters // 2:
+        return with_way_out(f"no leader of the meta group: {counts}. Retry; if this lasts, read the logs of the voters")
+    return with_way_out(f"no majority: {counts}. Start the other voters, or repair the network")
+
+
+def is_serving(status: Mapping[str, int | str]) -> bool:
+    """Return whether a node is an active member of an available cluster."""
+    return status["state"] == "serving" and not outage([status])
+
+
+def shown_state(status: Mapping[str, int | str]) -> str:
+    """Return the state of a node; "no-lease" if only its cluster table says that it serves."""
+    state = str(status["state"])
+    return "no-lease" if state == "serving" and not is_serving(status) else state
+
+
+def risk_of_stopping(status: Mapping[str, int | str]) -> str:
+    """Return why a serving node must not be stopped now, as the end of a sentence; empty if it may."""
     lacking, held = status["partitions_under_replicated"], status["partitions_held"]
     return f", {lacking} of its {held} partitions lack an in-sync replica" if lacking else ""

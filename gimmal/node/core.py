@@ -309,7 +309,7 @@ class NodeCore:
     def status(self, now: Instant) -> dict[str, int | str]:
         """Return the status of the node."""
         status = {"name": self.name, **self.control.status(), **self.data.status()}
-        status["has_lease"] = int(now.seconds < self.control.lease_until())
+        status |= self.control.majority_status(now.seconds)
         status["uptime_s"] = int(now.seconds - self._started_at_s)
         status["clock_offset_ms"] = self._cluster_clock.offset_ms
         status |= self.transport_status()

@@ -127,7 +127,10 @@ class NodeChecks:
             NotYet: the meta group has no leader at the moment, or the client has an older table than the node.
             InvalidArgument: the cluster refuses it.
         """
-        reply = send_admin_command(address, (SET_WEIGHT, name, 0, is_failed), _ADMIN_TIMEOUT_S, self._key)
+        try:
+            reply = send_admin_command(address, (SET_WEIGHT, name, 0, is_failed), _ADMIN_TIMEOUT_S, self._key)
+        except OperationTimeout as error:
+            raise NotYet(name, "was not drained", str(error)) from None
         if reply.outcome == Outcome.UNDECIDED:
             raise NotYet(name, "was not drained", reply.text)
         cluster = _cluster(client, name)

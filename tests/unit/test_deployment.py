@@ -112,3 +112,17 @@ def test_the_probes_of_the_kubernetes_example_reach_the_http_port() -> None:
     assert [probe["path"] for probe in probes] == ["/healthz", "/readyz", "/healthz"]
     for probe in probes:
         assert {"name": "GIMMAL_HTTP", "value": f"0.0.0.0:{ports[probe['port']]}"} in container["env"]
+
+
+def test_nodes_that_are_not_ready_find_each_other_in_kubernetes() -> None:
+    """No node is ready without a majority, so nothing that forms one may wait for readiness."""
+    *others, stateful_set = resources()
+    assert stateful_set["spec"]["podManagementPolicy"] == "Parallel"
+    assert {one["spec"].get("publishNotReadyAddresses") for one in others if one["kind"] == "Service"} == {True}
+
+
+def test_only_a_check_that_restarts_no_container_needs_a_majority() -> None:
+    assert '"health", "--live"]' in (COMPOSE / "Dockerfile").read_text(encoding="utf-8")
+    for name in ("node1", "extra"):
+        assert services()[name]["healthcheck"]["test"][-2:] == ["gimmal", "health"]
+        assert list(services()[name]["depends_on"]) == ["keys"]

@@ -3,13 +3,18 @@
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cli.app import DONE, FAILED, print_json, print_problem, print_text
-from gimmal.errors import NoRoute
+from gimmal.errors import WAY_OUT, NoRoute, OperationTimeout, with_way_out
 
 if TYPE_CHECKING:
     from gimmal.client.cluster_info import Cluster
     from gimmal.wire.messages import AdminReply
 
 TIMEOUT_S: Final = 5.0
+
+_UNKNOWN: Final = (
+    "the result is unknown: the command may still take effect, also when a lost majority returns. "
+    "Check with gimmal status; it is safe to repeat the command"
+)
 
 
 def fetch_cluster(seeds: str, timeout: float) -> "Cluster":
@@ -21,10 +26,11 @@ def fetch_cluster(seeds: str, timeout: float) -> "Cluster":
 
 
 def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "AdminReply":
-    """Send a command to one node after the other; return the first reply of a cluster member.
+    """Send a command to one node after the other; return the decision of the meta group.
 
     Raises:
-        NoRoute: no node is reachable and a member.
+        NoRoute: no node is reachable and a member. The command has no effect.
+        OperationTimeout: a node has the command, and the meta group has not decided in time.
     """
     from gimmal.client.admin.requests import send_admin_command  # noqa: PLC0415
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
@@ -32,17 +38,24 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
     from gimmal.cluster.meta.commands import Outcome  # noqa: PLC0415
 
     check_timeout(timeout)
-    problems = []
+    problems, is_sent = [], False
     for address in parse_seeds(seeds):
         try:
             reply = send_admin_command(address, command, timeout)
-        except NoRoute as error:
+        except (NoRoute, OperationTimeout) as error:
             problems.append(str(error))
-        else:
-            if reply.outcome != Outcome.NOT_LEADER:
-                return reply
-            problems.append(f"{address}: {reply.text}")
-    raise NoRoute("; ".join(problems))
+            is_sent = is_sent or isinstance(error, OperationTimeout)
+            continue
+        if reply.outcome not in (Outcome.NOT_LEADER, Outcome.UNDECIDED):
+            return reply
+        problems.append(f"{address}: {reply.text}")
+        if reply.outcome == Outcome.UNDECIDED:
+            is_sent = True
+            break
+    text = "; ".join(problems)
+    if is_sent:
+        raise OperationTimeout(with_way_out(f"{text}; {_UNKNOWN}"), maybe_applied=True)
+    raise NoRoute(with_way_out(text) if WAY_OUT in text else text)
 
 
 def print_result(text: str, *, is_done: bool, as_json: bool, **fields: Any) -> int:

@@ -14,7 +14,7 @@ import typer
 
 from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
 from gimmal.cli.admin.redundancy import replica_bytes, shown_bytes, waits_for, why_not_drained
-from gimmal.cli.admin.report import fetch_report
+from gimmal.cli.admin.report import fetch_outage, fetch_report
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
     DONE,
@@ -108,6 +108,7 @@ def forget(
     if row is not None and row.state != FENCED:
         text = f"cannot forget {node}: the cluster has not declared it failed. If it has just failed, retry"
         text += f"; if it runs, run gimmal drain {node} and stop it"
+        text = fetch_outage(seeds, timeout) or text  # without a majority, the cluster declares no node failed
         return print_result(text, is_done=False, as_json=as_json, node=node, removed=False)
     reply = send_command(seeds, (SET_WEIGHT, node, 0, True), timeout)
     if reply.outcome != Outcome.DONE:
@@ -213,9 +214,10 @@ def _obstacle(cluster: "Cluster", seeds: str, timeout: float) -> str:
         state = "paused" if cluster.rebalancing == REBALANCE_NONE else "limited to repairs"
         return f"; rebalancing is {state}: run gimmal rebalance --resume"
     try:
-        reason = waits_for(fetch_report(parse_seeds(seeds), min(timeout, _STATUS_TIMEOUT_S)))
+        report = fetch_report(parse_seeds(seeds), min(timeout, _STATUS_TIMEOUT_S))
     except (NoRoute, OperationTimeout):
         return ""
+    reason = report.outage or waits_for(report)
     return f"; waiting: {reason}" if reason else ""
 
 
@@ -308,6 +310,8 @@ def _show_plan(report: "ClusterReport", *, as_json: bool) -> int:
 
     if report.cluster is None:
         raise NoRoute("the nodes have not formed a cluster yet: gimmal status shows what they wait for")
+    if report.outage:
+        raise NoRoute(report.outage)
     nodes, size = planned(report.cluster), replica_bytes(report)
     copied = sum(node.copied for node in nodes)
     if as_json:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
+from gimmal.cli.admin.report import fetch_outage
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
     DONE,
@@ -46,6 +47,8 @@ def recover(
     """
     from gimmal.cluster.meta.commands import RECOVER, Outcome  # noqa: PLC0415 - see gimmal.cli
 
+    if outage := fetch_outage(seeds, timeout):
+        return print_result(outage, is_done=False, as_json=as_json, outage=outage)
     cluster = fetch_cluster(seeds, timeout)
     lost = [number for number, partition in enumerate(cluster.partitions) if partition.is_lost]
     waiting = {number: row.returned for number, row in enumerate(cluster.partitions) if not row.leader and row.returned}

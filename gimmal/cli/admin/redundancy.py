@@ -47,18 +47,18 @@ class Loss:
 
 
 def losses(report: "ClusterReport") -> list[Loss]:
-    """Return the cost of losing each node that replied. Nodes that did not reply count as lost already."""
+    """Return the cost of losing each node. The `absent_nodes` count as lost already."""
     assert report.cluster is not None, "only a cluster has partitions"
     return [_loss_of(node, node.row, report) for node in report.nodes if node.row is not None and _has_replied(node)]
 
 
 def _has_replied(node: "NodeReport") -> bool:
-    return node.row is not None and _is_alive(node.row) and bool(node.status)
+    return node.row is not None and _is_alive(node.row) and node.is_registered
 
 
-def silent_nodes(report: "ClusterReport") -> list[str]:
-    """Return the nodes that did not reply, although the cluster has not fenced them."""
-    return [node.name for node in report.nodes if node.row is not None and _is_alive(node.row) and not node.status]
+def absent_nodes(report: "ClusterReport") -> "list[NodeReport]":
+    """Return the nodes that the cluster has not fenced, although their registered process did not reply."""
+    return [node for node in report.nodes if node.row is not None and _is_alive(node.row) and not node.is_registered]
 
 
 def _loss_of(node: "NodeReport", row: "NodeInfo", report: "ClusterReport") -> Loss:
@@ -125,7 +125,7 @@ def _is_alive(row: "NodeInfo") -> bool:
 def notes(report: "ClusterReport") -> list[str]:
     """Return what a cluster lacks, what it does about it, and what an operator can do."""
     cluster = report.cluster
-    if cluster is None:
+    if cluster is None or report.outage:  # the table is out of date, and no command can change it
         return []
     usable = [node for node in cluster.nodes if node.weight]
     alive = [node for node in usable if _is_alive(node)]

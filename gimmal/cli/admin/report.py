@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cli.admin.meta_group import fetch_cluster
 from gimmal.errors import GimmalError, NoRoute
+from gimmal.monitoring.readiness import outage, shown_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,7 +46,7 @@ class NodeReport:
 
         A fenced node that does not reply is "failed"; another one without a reply is "unreachable".
         """
-        row, own = self.row, str(self.status.get("state", "unreachable"))
+        row, own = self.row, shown_state(self.status) if self.status else "unreachable"
         if row is None or own == "loading":
             return own
         if row.state not in ("alive", "unreachable"):
@@ -55,6 +56,11 @@ class NodeReport:
         if not row.weight:
             return "draining" if row.partitions_held or row.role else "drained"
         return "catching-up" if row.partitions_in_sync < row.partitions_held else own
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the process that replied is the one in the cluster table, and not another one with its name."""
+        return self.row is not None and self.status.get("incarnation") == self.row.incarnation
 
     @property
     def reason(self) -> str:
@@ -111,10 +117,17 @@ class ClusterReport:
     cluster: "Cluster | None"
     nodes: tuple[NodeReport, ...]
 
+    @property
+    def outage(self) -> str:
+        """Why the cluster is unavailable, although it has a table; else empty."""
+        own = self.cluster.id if self.cluster is not None else None
+        return outage(node.status for node in self.nodes if node.status.get("cluster") == own)
+
     def as_fields(self) -> dict[str, Any]:
         """Return the fields for `--json`."""
         cluster = self.cluster
         return {
+            "outage": self.outage,
             "cluster": cluster.id if cluster else None,
             "table_version": cluster.table_version if cluster else 0,
             "voters": cluster.voters if cluster else (),
@@ -136,6 +149,19 @@ class ClusterReport:
 
 _CONCURRENT_REQUESTS: Final = 32
 _ROUNDS_MAX: Final = 3
+_OUTAGE_TIMEOUT_S: Final = 2.0
+
+
+def fetch_outage(seeds: str, timeout: float) -> str:
+    """Return why a cluster is unavailable, or an empty text. Its table is out of date then.
+
+    Raises:
+        NoRoute: no node replied.
+    """
+    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
+    from gimmal.client.options import parse_seeds  # noqa: PLC0415
+
+    return fetch_report(parse_seeds(seeds), min(check_timeout(timeout), _OUTAGE_TIMEOUT_S)).outage
 
 
 def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:

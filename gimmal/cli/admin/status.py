@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from gimmal.cli.admin.redundancy import Loss, losses, notes, silent_nodes
+from gimmal.cli.admin.redundancy import Loss, absent_nodes, losses, notes
 from gimmal.cli.admin.report import ClusterReport, fetch_report
 from gimmal.cli.app import (
     DEFAULT_ADDRESS,
@@ -27,9 +27,9 @@ from gimmal.cli.app import (
     print_table,
     print_text,
 )
-from gimmal.errors import GimmalError, NoRoute
+from gimmal.errors import GimmalError, InvalidArgument, NoRoute
 from gimmal.escaping import escaped
-from gimmal.monitoring.readiness import risk_of_stopping
+from gimmal.monitoring.readiness import is_serving, outage, risk_of_stopping, shown_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -62,8 +62,8 @@ def status(
     """Show the nodes of a cluster and their state.
 
     A node that does not reply within the timeout is shown as unreachable. A narrow terminal shows fewer columns. With
-    --watch and --json, each report is one line. Exit status 1: no node replied, or the nodes have not formed a cluster
-    yet.
+    --watch and --json, each report is one line. Exit status 1: no node replied, the nodes have not formed a cluster
+    yet, or none of them has a lease.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -83,7 +83,7 @@ def status(
 
         output = console()
         output.print(rendered(report, output.width))
-    return DONE if report.cluster is not None else FAILED
+    return DONE if report.cluster is not None and not report.outage else FAILED
 
 
 def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, as_json: bool) -> int:
@@ -131,14 +131,17 @@ def health(
         bool,
         typer.Option("--in-sync", help="Also require that no partition on the node lacks a replica."),
     ] = False,
+    live: Annotated[
+        bool, typer.Option("--live", help="Require only a reply. For checks that restart the node if they fail.")
+    ] = False,
     timeout: Timeout = _STATUS_TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
-    """Check whether one node is serving.
+    """Check whether one node serves, and has a lease of the meta group.
 
-    For health checks of containers: the command contacts no other node. With --in-sync, it checks whether the node may
-    be stopped: the meta group has a majority, and all replicas of its partitions are in sync, here and on other nodes.
-    Exit status 1: the node is not serving, not reachable, or must not be stopped.
+    The command contacts no other node. With --in-sync, it checks whether the node may be stopped: all replicas of its
+    partitions are in sync, here and on other nodes. Exit status 1: the node does not reply, does not serve, does not
+    reach a majority of the voters, or must not be stopped.
     """
     from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
     from gimmal.client.net.diagnosis import explain  # noqa: PLC0415
@@ -148,6 +151,8 @@ def health(
         parse_seeds,
     )
 
+    if live and in_sync:
+        raise InvalidArgument("choose either --live or --in-sync")
     (address, *_) = parse_seeds(node)
     host, _, port = address.rpartition(":")
     if host in ("*", "0.0.0.0"):  # noqa: S104 - GIMMAL_CLIENT of a node may be a wildcard address
@@ -156,13 +161,15 @@ def health(
         node_status = ask_status(address, check_timeout(timeout))
     except NoRoute as error:
         raise NoRoute(f"{error} ({explain(address, find_key(None))})") from None
-    risk = risk_of_stopping(node_status) if in_sync else ""
-    is_healthy = node_status["state"] == "serving" and not risk
+    problem, risk = outage([node_status]), risk_of_stopping(node_status) if in_sync else ""
+    is_healthy = live or (is_serving(node_status) and not risk)
     if as_json:
-        print_json({"healthy": is_healthy, "address": address, **node_status})
+        print_json({"healthy": is_healthy, "outage": problem, "address": address, **node_status})
     else:
+        if problem:
+            print_text(problem)
         reason = f" ({node_status['why']})" if node_status.get("why") else ""
-        print_text(f"node {node_status['name']} at {address}: {node_status['state']}{reason}{risk}")
+        print_text(f"node {node_status['name']} at {address}: {shown_state(node_status)}{reason}{risk}")
     return DONE if is_healthy else FAILED
 
 
@@ -175,7 +182,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
     """Report for each node what its loss would cost now, and whether other nodes could replace its replicas.
 
     Times are estimates for 20 MiB/s to each node, from the moment at which the cluster gives up the lost node. Exit
-    status 1: the loss of a node would stop writes or lose data, so no node must be stopped.
+    status 1: the cluster has no majority, or the loss of a node would stop writes or lose data. Stop no node then.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -184,10 +191,13 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
     if report.cluster is None:
         raise NoRoute("the nodes have not formed a cluster yet: gimmal status shows what they wait for")
     found = losses(report)
-    is_safe = all(loss.is_harmless for loss in found)
+    is_safe = not report.outage and bool(found) and all(loss.is_harmless for loss in found)
     if as_json:
-        print_json({"safe": is_safe, "nodes": [loss.as_fields() for loss in found], "notes": notes(report)})
+        nodes = [loss.as_fields() for loss in found]
+        print_json({"safe": is_safe, "outage": report.outage, "nodes": nodes, "notes": notes(report)})
     else:
+        if report.outage:
+            print_text(report.outage)
         print_table([_HEADINGS, *(_row(loss) for loss in found)])
         for text in _advice(found, report):
             print_text(text)
@@ -204,7 +214,13 @@ def _partitions(count: int) -> str:
 
 
 def _advice(found: list[Loss], report: "ClusterReport") -> list[str]:
-    texts = [f"{name} does not reply, and counts as lost" for name in silent_nodes(report)] + notes(report)
+    texts = [
+        f"{node.name} {'is not registered' if node.status else 'does not reply'}, and counts as lost"
+        for node in absent_nodes(report)
+    ]
+    texts += notes(report)
+    if report.outage or not found:
+        return [*texts, "do not stop any node, and do not delete any data directory"]
     for loss in found:
         if loss.majority_lost:
             texts.append(f"{loss.node} must not be stopped: the meta group would have no majority")

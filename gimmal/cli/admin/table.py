@@ -49,7 +49,7 @@ def _report_or_error(report: ClusterReport | GimmalError, width: int) -> Rendera
 
 
 def rendered(report: ClusterReport, width: int) -> RenderableType:
-    """Return a report as text: a line for each node, what some of them wait for, the cluster, and what it lacks.
+    """Return a report as text: an outage, a line for each node, what they wait for, the cluster, and what it lacks.
 
     The last columns are left out if the table is wider than `width` characters.
     """
@@ -66,9 +66,9 @@ def rendered(report: ClusterReport, width: int) -> RenderableType:
     reasons = [f"{node.name}: {node.reason}" for node in report.nodes if node.reason and node.state != "serving"]
     clocks = [f"{node.name}: wall clock {node.clock}" for node in report.nodes if node.clock]
     disks = [text for node in report.nodes for text in _disk(node)]
-    return Group(
-        table, *(Text(escaped(text)) for text in [*reasons, *clocks, *disks, _summary(report), *notes(report)])
-    )
+    below = [*reasons, *clocks, *disks, _summary(report), *notes(report)]
+    above = [Text(report.outage)] if report.outage else []
+    return Group(*above, table, *(Text(escaped(text)) for text in below))
 
 
 def _disk(node: NodeReport) -> list[str]:

@@ -18,9 +18,9 @@ from typing import Any, Final
 
 import zmq
 
-from gimmal.client.net.sockets import NodeSockets
+from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.options import KeySource, find_key
-from gimmal.errors import NoRoute, PermissionDenied, RemoteProtocolError
+from gimmal.errors import NoRoute, OperationTimeout, PermissionDenied, RemoteProtocolError
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import (
@@ -81,7 +81,8 @@ def send_admin_command(address: str, command: tuple[Any, ...], timeout: float, k
     """Have the meta group decide on a command, and return the result.
 
     Raises:
-        NoRoute: the node did not reply within `timeout` seconds.
+        NoRoute: the node was not reachable within `timeout` seconds. The command has no effect.
+        OperationTimeout: the command was sent, and the node did not reply in time.
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
     message = _ask(address, AdminRequest(b"", 0, 0, 0, command), timeout, key)
@@ -93,29 +94,36 @@ def send_admin_command(address: str, command: tuple[Any, ...], timeout: float, k
 def _ask(address: str, request: Message, timeout: float, key: KeySource = None) -> Message:
     client_key = find_key(key)
     options = {zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES}
-    is_found = threading.Event()
+    has_effect = isinstance(request, AdminRequest)
+    if has_effect:
+        options[zmq.IMMEDIATE] = 1  # without a connection, the command is certainly not sent
+    is_found, give_up_at = threading.Event(), time.monotonic() + timeout
     sockets = NodeSockets(zmq.DEALER, options, is_found.set, client_key)
     try:
-        frame = _exchange(sockets, address, encode(request), time.monotonic() + timeout, is_found)
-        if frame is not None:
-            return _checked(address, decode(frame, TO_CLIENTS))
+        socket = _send(sockets, address, encode(request), give_up_at, is_found)
+        if socket is not None and socket.poll(_left_ms(give_up_at)):
+            return _checked(address, decode(socket.recv(), TO_CLIENTS))
     finally:
         sockets.close_all()
-    raise NoRoute(f"no reply from {address} within {timeout:g} s: check that the node runs")
+    text = f"no reply from {address} within {timeout:g} s"
+    if socket is not None and has_effect:
+        raise OperationTimeout(text, maybe_applied=True)
+    raise NoRoute(f"{text}: check that the node runs")
 
 
-def _exchange(
+def _send(
     sockets: NodeSockets, address: str, frame: bytes, give_up_at: float, is_found: threading.Event
-) -> bytes | None:
-    """Send a frame over a new socket, and return the reply; None if there is none in time."""
+) -> "Socket | None":
+    """Send a frame over a new socket, and return the socket; None if it is not writable in time."""
     socket = sockets.open(address)
     if address in sockets.found_by_address and is_found.wait(_left_ms(give_up_at) / 1000):
         sockets.connect_found()
-    if socket.poll(_left_ms(give_up_at), zmq.POLLOUT):
-        socket.send(frame)
-        if socket.poll(_left_ms(give_up_at)):
-            return socket.recv()
-    return None
+    socket.poll(_left_ms(give_up_at), zmq.POLLOUT)
+    try:
+        socket.send(frame, zmq.NOBLOCK)
+    except zmq.Again:
+        return None
+    return socket
 
 
 def _checked(address: str, reply: Message) -> Message:

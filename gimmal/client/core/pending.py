@@ -86,6 +86,7 @@ class PendingOperations:
         """End one operation with an error; return its call if that was its last operation."""
         call = self.call_by_number[number]
         self._abandon(call, number)
+        self._errors.explain_outage(error)
         return [call] if call.fail(number, error) else []
 
     def forget(self, call: Call[Any], now: float) -> None:

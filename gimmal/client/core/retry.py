@@ -24,6 +24,7 @@ from gimmal.client.core.routing import NOWHERE, Link, Routes
 from gimmal.client.core.write_sessions import WriteSession
 from gimmal.cluster.table import NodeRow
 from gimmal.errors import (
+    WAY_OUT,
     DataLost,
     GimmalError,
     GroupNotFound,
@@ -43,6 +44,7 @@ from gimmal.errors import (
     RemoteProtocolError,
     TooLarge,
     Unavailable,
+    with_way_out,
 )
 from gimmal.wire import commands, limits
 from gimmal.wire.messages import Refusal
@@ -200,6 +202,13 @@ class ErrorBuilder:
             return OperationTimeout(f"{self.describe(call, number)}: {text}; retry", maybe_applied=False)
         text = f"{self.describe(call, number)}: {text}; {_maybe_applied(call)}"
         return OperationTimeout(text, maybe_applied=True)
+
+    def explain_outage(self, error: GimmalError) -> None:
+        """End the text of an error with the way out, if a lost majority of the voters may be its cause."""
+        if isinstance(error, Unavailable | OperationTimeout):
+            text, missing = str(error), self._routes.describe_missing_majority()
+            if missing or WAY_OUT in text:
+                error.args = (with_way_out(f"{text}; {missing}" if missing else text),)
 
     # -- when time is up ----------------------------------------------------------------------------------------
 

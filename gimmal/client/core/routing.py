@@ -99,6 +99,15 @@ class Routes:
         rows = [row for row in table.nodes if row.name in names]
         return [addresses.client for row in rows if (addresses := row.addresses(self._network)) is not None]
 
+    def describe_missing_majority(self) -> str:
+        """Return how many voters are reachable, if some node is and most voters are not; else an empty text."""
+        table = self._table
+        if table is None or not any(link.is_ready for link in self.links.values()):
+            return ""
+        links = [self._link_by_name.get(row.name) for row in table.nodes if row.voter in table.voters]
+        reachable, voters = sum(link is not None and link.is_ready for link in links), len(table.voters)
+        return "" if reachable > voters // 2 else f"this client reaches only {reachable} of {voters} voters"
+
     def describe_node(self, address: str) -> str:
         """Return the name, if known, and the address of a node, for error texts."""
         name = self._node_name_by_address.get(address)

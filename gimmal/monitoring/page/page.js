@@ -90,9 +90,9 @@ function showHealth(level, text) {
   update($("health"), [new Text(text)]);
 }
 
-function healthOf({ name, why, has_lease, nodes, partitions }) {
+function healthOf({ name, why, outage, nodes, partitions }) {
+  if (outage) return ["bad", `Unavailable on ${name}: ${outage}`];
   if (why) return ["bad", `Not serving: ${why}`];
-  if (!has_lease) return ["bad", `No majority: ${name} has no lease of the meta group. Its view may be out of date`];
   const problems = nodes.filter((node) => node.state !== "serving").map((node) => `${node.name} is ${node.state}`);
   const tests = {
     "lost": (one) => one.is_lost,

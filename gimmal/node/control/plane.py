@@ -38,6 +38,7 @@ from gimmal.node.control.lifecycle import (
     peer_of,
 )
 from gimmal.node.control.meta_member import MetaMember
+from gimmal.node.control.voter_contact import VoterContact
 from gimmal.node.event_log import EventLog, table_changes
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
@@ -102,7 +103,7 @@ class AdminRequests:
             peer, command, _ = self._waiting.pop(0)
             if all(pending.command != command for pending in self._waiting):
                 self._meta_client.withdraw(command)
-            text = f"no reply from the leader of the meta group within {_TIMEOUT_S:g} s; retry"
+            text = f"no reply from the leader of the meta group within {_TIMEOUT_S:g} s"
             self._outbox.append((peer, Result(Outcome.UNDECIDED, 0, text)))
 
     def drain(self) -> list[tuple[bytes, Result]]:
@@ -174,6 +175,7 @@ class PeerAddresses:
 
 
 _REQUEST_FENCING_EVERY_S: Final = 1.0
+_LEADER_HEARD_WITHIN_S: Final = 1.0
 
 _FROM_LEADERS: Final = (messages.Append, messages.ConsumersLastSeen)
 """Messages of leaders that wait for this node. With an older table it cannot accept them."""
@@ -195,6 +197,7 @@ class ControlPlane:
         self.lifecycle = NodeLifecycle(config, self.meta, self.event_log, rng, now)
         self.membership: Membership | None = None
         self.addresses = PeerAddresses(self.lifecycle, self.meta, self.table_sync)
+        self.voter_contact = VoterContact(self.meta.voter)
         self._admin_requests = AdminRequests(self.lifecycle.meta_client)
         self._rng = rng
         self._meta_leader = ""
@@ -243,6 +246,17 @@ class ControlPlane:
             "nodes_alive": sum(row.status != FENCED for row in nodes),
             **self.meta.autopilot.rebalancer.status(),
             "rejected_messages": counters["other_cluster"] + counters["other_incarnation"],
+        }
+
+    def majority_status(self, now: float) -> dict[str, int | str]:
+        """Return the part of the node's status that says whether it reaches a majority of the voters."""
+        voters = self.table.voters if self.table is not None else ()
+        has_leader = self.voter_contact.silence(self.meta.leader, now) <= _LEADER_HEARD_WITHIN_S
+        return {
+            "has_lease": int(now < self.lease_until()),
+            "has_meta_leader": int(has_leader or bool(self.lifecycle.meta_client.leader(now))),
+            "voters": len(voters),
+            "voters_reachable": len(voters) - len(self.voter_contact.missing(voters, now)),
         }
 
     @property
@@ -361,6 +375,7 @@ class ControlPlane:
         for row in self.table.nodes if self.table is not None else ():
             if row.peer == address and row.name != self.lifecycle.me.name:
                 self.meta.on_unreachable(row, now, is_gone=is_refused)
+                self.voter_contact.on_unreachable(row.voter)
                 if self.membership is not None and row.status != FENCED:
                     self._on_membership(self.membership.on_unreachable(row.name, now), now)
 
@@ -402,6 +417,9 @@ class ControlPlane:
         self._on_lifecycle(self.lifecycle.on_hello(message, self.addresses.of_meta_leader(now), now), now)
 
     def _on_reply(self, message: messages.MetaReply | messages.HeartbeatReply, now: float) -> None:
+        row = self.table.node(message.sender) if self.table is not None else None
+        if row is not None and row.incarnation == message.source:  # another process of this name may lack the journal
+            self.voter_contact.on_heard(row.voter, now)
         self._on_lifecycle(self.lifecycle.on_answer(message, self.addresses.of_node(message.sender), now), now)
 
     def _on_lifecycle(self, events: Sequence[Event], now: float) -> None:
@@ -466,6 +484,7 @@ class ControlPlane:
 
     def _on_raft(self, message: messages.RaftMessage, now: float) -> None:
         self.addresses.on_raft_message(message)
+        self.voter_contact.on_heard(message.voter, now)
         if self.meta.is_leader and isinstance(message, messages.VoteRequest):
             self.lifecycle.on_vote_request(message, self.addresses.of_meta_leader(now), now)
         self._on_meta(self.meta.receive(message, now), now)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from gimmal.cluster.lease import LEASE_S
 from gimmal.cluster.table import Table
+from gimmal.errors import with_way_out
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.node.clients import Caller, Replies, WriteTicket
 from gimmal.node.cluster_clock import HybridClock
@@ -698,6 +699,8 @@ class OperationHandler:
             if count < state.min_in_sync
             else f"{self.me.name} cannot confirm that it leads partition {partition}: it does not reach the other nodes"
         )
+        if self.now.seconds >= self.lease_until_s:
+            text = with_way_out(text)
         self._replies.refuse(caller.peer, number, Refusal.NOT_ENOUGH_REPLICAS, text)
 
 

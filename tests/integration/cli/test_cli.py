@@ -319,7 +319,7 @@ def test_no_node_may_be_stopped_while_the_meta_group_has_no_majority(
     health = "health", "--in-sync", "--node", pair.addresses[other]
     assert gimmal(*health)[0] == 0
     pair.kill(voter)  # no table says so
-    wait_until(lambda: "the meta group has no majority" in gimmal(*health)[1], "the lease has expired")
+    wait_until(lambda: gimmal(*health)[1].startswith("no majority"), "the lease has expired")
     assert gimmal(*health)[0] == 1
 
 

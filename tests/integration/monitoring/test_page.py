@@ -81,7 +81,7 @@ def test_the_page_follows_a_killed_node_and_a_filling_queue(browser: Chrome) -> 
         cluster.start("n3")
         wait_for_text(browser, "#health", "Healthy")
         cluster.kill("n2", "n3")
-        wait_for_text(browser, "#health", "No majority")
+        wait_for_text(browser, "#health", "Unavailable on n1: no majority: 1 of 3 voters")
         wait_for_text(browser, "#queues-note", "Out of date")
         cluster.kill("n1")
         wait_for_text(browser, "#health", "Out of date: no reply")

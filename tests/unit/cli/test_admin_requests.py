@@ -80,7 +80,7 @@ def test_an_admin_request_times_out_and_is_not_retried() -> None:
     assert replies(node) == []
     node.wait(2)
     ((peer, outcome, _, text),) = replies(node)
-    assert (peer, outcome, "retry" in text) == (b"ops", Outcome.UNDECIDED, True)
+    assert (peer, outcome, "no reply" in text) == (b"ops", Outcome.UNDECIDED, True)
     node.sent.clear()
     node.wait(10)
     assert requests(node) == [], "requests that have timed out are not retried"
@@ -156,6 +156,7 @@ def test_a_command_skips_nodes_outside_the_cluster(monkeypatch: pytest.MonkeyPat
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     cluster = Cluster()
+    monkeypatch.setattr(command, "fetch_outage", lambda seeds, timeout: "")
     monkeypatch.setattr(command, "fetch_cluster", cluster.fetch)
     monkeypatch.setattr(command, "send_command", cluster.operate)
     return cluster

@@ -14,6 +14,10 @@ FACTS = {
     "state": "serving",
     "why": "",
     "has_lease": 1,
+    "has_meta_leader": 1,
+    "voters": 3,
+    "voters_reachable": 2,
+    "table_version": 7,
     "partitions_held": 8,
     "partitions_under_replicated": 0,
 }
@@ -31,15 +35,30 @@ def test_a_serving_node_is_healthy(monkeypatch: pytest.MonkeyPatch, capsys: pyte
     assert capsys.readouterr().out.endswith("joining (it waits)\n")
 
 
+@pytest.mark.parametrize(
+    ("facts", "first"),
+    [
+        ({}, "no lease: the leader of the meta group has not granted one"),
+        ({"has_meta_leader": 0}, "no leader of the meta group: 2 of 3 voters reachable"),
+        ({"has_meta_leader": 0, "voters": 4}, "no majority: 2 of 4 voters reachable"),
+        ({"has_meta_leader": 0, "voters_reachable": 0, "state": "loading"}, "no lease: the stored replicas"),
+    ],
+)
+def test_a_node_without_a_lease_is_only_live(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], facts: dict[str, Any], first: str
+) -> None:
+    assert health(monkeypatch, has_lease=0, **facts) == 1
+    assert capsys.readouterr().out.startswith(first)
+    assert health(monkeypatch, "--live", has_lease=0, **facts) == 0
+    assert health(monkeypatch, "--live", "--in-sync") == 2
+
+
 def test_with_in_sync_the_node_may_be_stopped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert health(monkeypatch, "--in-sync") == 0
     assert health(monkeypatch, "--in-sync", partitions_under_replicated=3) == 1
     assert capsys.readouterr().out.endswith("serving, 3 of its 8 partitions lack an in-sync replica\n")
-    assert health(monkeypatch, has_lease=0) == 0, "it serves while the other replicas confirm that it leads"
-    assert health(monkeypatch, "--in-sync", has_lease=0) == 1
-    assert capsys.readouterr().out.endswith("serving, but it has no lease: the meta group has no majority\n")
     assert health(monkeypatch, "--in-sync", "--json", partitions_under_replicated=3) == 1
     assert json.loads(capsys.readouterr().out)["healthy"] is False
 

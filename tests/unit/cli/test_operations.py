@@ -84,7 +84,8 @@ def reported(cluster: Cluster, **facts: int | str) -> ClusterReport:
             NodeReport(
                 f"{row.name}:1",
                 row,
-                {"partitions_held": row.partitions_held, "memory_bytes": row.partitions_held * MIB, **facts},
+                {"state": "serving", "incarnation": row.incarnation, "partitions_held": row.partitions_held}
+                | {"memory_bytes": row.partitions_held * MIB, **facts},
             )
             for row in cluster.nodes
         ),
@@ -98,6 +99,8 @@ def meta(monkeypatch: pytest.MonkeyPatch) -> Meta:
     monkeypatch.setenv("GIMMAL_SEEDS", "n1:1")
     monkeypatch.setattr(requests, "send_admin_command", found.send)
     monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(THREE, **found.status))
+    for module in ("nodes", "recover"):
+        monkeypatch.setattr(f"gimmal.cli.admin.{module}.fetch_outage", lambda seeds, timeout: "")
     monkeypatch.setattr("gimmal.client.sync.client.connect", lambda seeds, timeout: found)
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     monkeypatch.setattr(time, "sleep", lambda seconds: now.__setitem__(0, now[0] + seconds))

@@ -1,0 +1,35 @@
+"""What clients, commands, probes and the log say when two of three real nodes are killed."""
+
+from pathlib import Path
+
+import pytest
+
+from gimmal.errors import WAY_OUT, GimmalError
+from gimmal.testing import LocalCluster
+from tests.integration.monitoring.http_client import fetch, metric
+from tests.integration.shell import Shell
+from tests.integration.waiting import wait_until
+
+
+@pytest.mark.slow
+def test_each_error_points_to_the_way_out(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    gimmal = Shell(capsys)
+    with LocalCluster(3, partitions=8, http=True) as cluster, cluster.connect(timeout=30) as db:
+        url, seeds = cluster.urls["n1"], ("--seeds", cluster.addresses["n1"], "--timeout", "2")
+        keys = {cluster.owner_of(f"key{number}"): f"key{number}" for number in range(40)}.values()
+        db.set_many(dict.fromkeys(keys, 1))
+        cluster.kill("n2", "n3")
+        wait_until(lambda: fetch(url, "/readyz")[1].startswith("no majority: 1 of 3 voters"), "n1 has no majority")
+        assert [fetch(url, path)[0] for path in ("/readyz", "/healthz")] == [503, 200]
+        wait_until(lambda: metric(url, "serving") == metric(url, "ready") == 0, "the metrics show the outage")
+        wait_until(lambda: "no majority: 1 of 3 voters" in fetch(url, "/api/cluster")[1], "the page shows the outage")
+        for key in keys:
+            for call, arguments in ((db.get, ()), (db.set, (2,))):
+                with pytest.raises(GimmalError) as caught:
+                    call(key, *arguments, timeout=1)  # type: ignore[operator]
+                assert (str(caught.value).endswith(WAY_OUT), str(caught.value).count(WAY_OUT)) == (True, 1)
+        for words in (("backup", str(tmp_path / "backup")), ("count",), ("drain", "n1"), ("rebalance", "--pause")):
+            status, _, error = gimmal(*words, *seeds)
+            assert (status, WAY_OUT in error) == (1, True), error
+        assert "the result is unknown" in error
+        assert "NoRoute" in gimmal("rebalance", "--pause", "--seeds", "127.0.0.1:1", "--timeout", "0.2")[2]

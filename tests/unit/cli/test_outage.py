@@ -1,0 +1,129 @@
+"""The commands of operators without a majority of the voters, on whole nodes in simulated time."""
+
+import random
+from collections.abc import Sequence
+
+import pytest
+
+from gimmal.cli.admin import report
+from gimmal.cli.admin.report import NodeStatus
+from gimmal.client.admin import requests
+from gimmal.client.cluster_info import Cluster, cluster_info
+from gimmal.client.core.machine import ClientCore
+from gimmal.cluster.meta.commands import Outcome
+from gimmal.errors import WAY_OUT, GimmalError, NoRoute, OperationTimeout
+from gimmal.wire.messages import AdminReply, TableRows
+from tests.integration.shell import Shell
+from tests.transcripts.nodes_stage import Stage
+
+CHECKS = [("health",), ("health", "--in-sync"), ("status",), ("doctor",), ("recover",), ("recover", "--accept-loss")]
+
+
+class Nodes:
+    """Simulated nodes that reply to the requests of the command line."""
+
+    def __init__(self) -> None:
+        self.stage = Stage()
+
+    def do(self, *lines: str) -> list[str]:
+        return [text for line in lines for text in self.stage.perform(line.split()[0], line.split()[1:])]
+
+    def start(self, count: int) -> None:
+        self.do("copies 3", *(f"start n{number} expect 3 join n1 n2 n3" for number in (1, 2, 3)), "run 5")
+        self.do(*(f"start n{number} join n1" for number in range(4, count + 1)), "run 10")
+
+    def status(self, address: str, timeout: float = 0.0) -> NodeStatus:
+        return self.stage.processes[address.partition(":")[0]].core.status(self.stage.instant())
+
+    def statuses(self, addresses: Sequence[str], timeout: float) -> dict[str, NodeStatus]:
+        return {one: self.status(one) for one in addresses if one.partition(":")[0] in self.stage.processes}
+
+    def cluster(self, address: str, timeout: float) -> Cluster:
+        table = self.stage.processes[address.partition(":")[0]].core.control.table
+        assert table is not None
+        client = ClientCore([address], None, random.Random(1), 0.0)
+        client.receive(address, TableRows(table.cluster, 0, 0, table.version, table.to_wire()), 0.0)
+        return cluster_info(client)
+
+
+@pytest.fixture
+def nodes(monkeypatch: pytest.MonkeyPatch) -> Nodes:
+    nodes = Nodes()
+    monkeypatch.setenv("GIMMAL_SEEDS", "n1:7700")
+    monkeypatch.setenv("GIMMAL_CLIENT", "n1:7700")
+    monkeypatch.setattr(requests, "ask_status", nodes.status)
+    monkeypatch.setattr(report, "_fetch_status", nodes.statuses)
+    for module in ("report", "nodes", "recover"):
+        monkeypatch.setattr(f"gimmal.cli.admin.{module}.fetch_cluster", nodes.cluster)
+    return nodes
+
+
+@pytest.fixture
+def gimmal(capsys: pytest.CaptureFixture[str]) -> Shell:
+    return Shell(capsys)
+
+
+def first_line(gimmal: Shell, *words: str) -> tuple[int, str]:
+    status, output, errors = gimmal(*words)
+    return status, (output or errors).splitlines()[0]
+
+
+@pytest.mark.parametrize("fault", ["kill", pytest.param("cut", marks=pytest.mark.slow)])
+def test_all_checks_name_a_lost_majority_first(nodes: Nodes, gimmal: Shell, fault: str) -> None:
+    nodes.start(3)
+    nodes.do(f"{fault} n2", f"{fault} n3", "run 10")
+    for words in (*CHECKS, ("forget", "n2")):
+        status, line = first_line(gimmal, *words)
+        assert (status, line.startswith("no majority: 1 of 3 voters"), line.endswith(WAY_OUT)) == (1, True, True), words
+    for command in ("health", "status", "doctor", "recover"):
+        assert gimmal.json(command)[1]["outage"] == line
+    assert "serving" not in gimmal("status")[1] + gimmal("health")[1]
+    assert gimmal("health", "--live")[0] == 0
+
+
+def test_the_checks_succeed_when_the_majority_is_back(nodes: Nodes, gimmal: Shell) -> None:
+    nodes.start(3)
+    nodes.do("cut n2", "cut n3", "run 10", "mend", "run 20")
+    assert [gimmal(*words)[0] for words in CHECKS] == [0] * len(CHECKS)
+
+
+def test_empty_nodes_with_the_names_of_lost_voters_do_not_count(nodes: Nodes, gimmal: Shell) -> None:
+    nodes.start(3)
+    nodes.do("kill n2", "kill n3", *(f"start {name} expect 3 join n1 n2 n3" for name in ("n2", "n3")), "run 15")
+    status, output, _ = gimmal("doctor")
+    assert (status, output.startswith("no majority: 1 of 3 voters")) == (1, True)
+    assert "n2 is not registered, and counts as lost\nn3 is not registered, and counts as lost\n" in output
+
+
+def test_a_node_without_a_vote_counts_the_voters_that_it_reaches(nodes: Nodes, gimmal: Shell) -> None:
+    nodes.start(4)
+    nodes.do("kill n2", "kill n3", "run 10")
+    assert first_line(gimmal, "health", "--node", "n4:7700")[1].startswith("no majority: 1 of 3 voters")
+
+
+def test_a_node_that_cannot_receive_is_not_healthy_in_an_available_cluster(nodes: Nodes, gimmal: Shell) -> None:
+    nodes.start(3)
+    nodes.do("cut n2->n1 n3->n1", "run 10")
+    assert (gimmal("health")[0], gimmal("health", "--node", "n2:7700")[0], gimmal("status")[0]) == (1, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("result", "kind"),
+    [
+        (AdminReply(b"", 0, 0, 0, int(Outcome.UNDECIDED), 0, "no reply from the leader"), "OperationTimeout"),
+        (OperationTimeout("no reply from n1:7700", maybe_applied=True), "OperationTimeout"),
+        (NoRoute("no reply from n1:7700"), "NoRoute"),
+    ],
+)
+def test_a_command_that_was_sent_and_not_decided_has_an_unknown_result(
+    monkeypatch: pytest.MonkeyPatch, gimmal: Shell, result: AdminReply | GimmalError, kind: str
+) -> None:
+    def send(*_: object) -> AdminReply:
+        if isinstance(result, GimmalError):
+            raise result
+        return result
+
+    monkeypatch.setattr(requests, "send_admin_command", send)
+    status, error = gimmal.json("rebalance", "--pause", "--seeds", "n1:7700")
+    assert (status, error["error"]) == (1, kind)
+    assert ("the result is unknown" in error["message"]) == error["message"].endswith(WAY_OUT) == (kind != "NoRoute")
