@@ -282,7 +282,9 @@ class NodeCore:
                 self._lease_grants = grants
                 data.on_lease(control.lease_until())
             control.lifecycle.meta_client.replicas_max = data.replicas_max
-            incarnation = control.incarnation if self._update_clock(now) else 0
+            # A table from before the registration may lack replicas of this node, and the data plane would drop them.
+            is_current = table is not None and table.version >= control.incarnation
+            incarnation = control.incarnation if self._update_clock(now) and is_current else 0
             if table is not data.table or incarnation != data.incarnation:
                 data.adopt(table, incarnation, now)
             for number, version in control.take_request_answers():
