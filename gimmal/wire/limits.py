@@ -138,6 +138,9 @@ FAILURES_MAX: Final = 8
 GROUPS_MAX = 256
 """Consumer groups of one queue."""
 
+GROUP_WORK_MAX: Final = 16_000
+"""Messages times consumer groups that a leader adds or drops in one turn: about 20 ms. One command may exceed it."""
+
 LISTED_GROUPS_MAX: Final = 2_000
 """Consumer groups in one result of LIST_QUEUES, unless one queue has more."""
 

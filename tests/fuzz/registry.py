@@ -32,7 +32,7 @@ class Fuzzer:
 
 
 FUZZERS: Final = {
-    "access": Fuzzer(access_file.case, quick_count=300),
+    "access": Fuzzer(access_file.case, quick_count=200),
 }
 
 

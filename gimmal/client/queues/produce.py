@@ -4,7 +4,7 @@ The shard depends on the hash of the group key, so that messages with one key st
 depends on the dedup id, which the shard stores. Messages without both are spread round-robin.
 
 A command has at most 1,000 messages and 4 MiB. A shard receives the next command after its reply to the one before,
-so its messages keep their order.
+so its messages keep their order. A shard with many consumer groups may take only the first messages of a command.
 """
 
 import re
@@ -159,7 +159,9 @@ def _send(
                 failed |= dict.fromkeys([*batch, *(index for later in batches[shard] for index in later)], reply)
                 batches[shard] = []
             else:
-                ids.update(zip(batch, [f"{shard}-{number}" for number in reply], strict=True))
+                ids.update(zip(batch, [f"{shard}-{number}" for number in reply], strict=False))
+                if rest := batch[len(reply) :]:
+                    batches[shard].insert(0, rest)
         batches = {shard: left for shard, left in batches.items() if left}
     return ids, failed
 

@@ -25,9 +25,10 @@ from gimmal.hashing import SLOTS, key_slot
 from gimmal.node.clients import Caller, Replies, WriteTicket
 from gimmal.node.cluster_clock import HybridClock
 from gimmal.node.data.expiry import Expiry, expire_if_due
+from gimmal.node.data.group_work import GroupWork, portion_of
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
 from gimmal.node.data.partition_states import partition_states
-from gimmal.node.data.purgatory import FREE_MEMORY, NEXT_TURN, Purgatory
+from gimmal.node.data.purgatory import FREE_MEMORY, GROUP_WORK, NEXT_TURN, Purgatory
 from gimmal.node.data.scans import DigestResponder, Scanner, StateReaders
 from gimmal.node.data.sessions import IdleSessions, SessionQuota
 from gimmal.node.pubsub.broadcaster import Broadcaster
@@ -59,7 +60,7 @@ _CHECK_WALL_CLOCK_S: Final = 1.0
 """Expiry is due by the wall clock, and the timer runs by another one. So the timer never waits longer than this."""
 
 _RETRY_WRITES_EVERY_S: Final = 0.01
-"""Interval at which writes that wait for free memory are checked."""
+"""Interval at which writes that wait for free memory, or for other writes, are checked."""
 
 _NO_ORIGIN: Final = (0, 0, 0)
 """The session, number and floor of a command that no client has sent."""
@@ -67,6 +68,7 @@ _NO_ORIGIN: Final = (0, 0, 0)
 _TOO_MANY_SCANS: Final = "the limit of scans in one turn is reached; retry"
 _TOO_MANY_WRITES: Final = "too many writes wait for followers or the disk; retry"
 _TOO_MANY_FOR_MEMORY: Final = "too many writes wait for free memory; retry"
+_TOO_MANY_FOR_GROUPS: Final = "too many messages wait to be added to consumer groups; retry"
 _TOO_MANY_SESSIONS: Final = "this client opens too many write sessions; retry"
 _TOO_MANY_PUBLISHED: Final = "too many messages wait to be compared with patterns; retry"
 _TOO_MANY_DELAYED: Final = "the new leader is not ready and its queue of delayed operations is full; retry"
@@ -124,7 +126,8 @@ class OperationHandler:
 
         memory_usage = replica_manager.memory_usage or MemoryUsage()
         self.memory = MemoryLimiter(memory_limits, memory_usage, self._keys, self.me.name)
-        self.queue_dispatcher = QueueDispatcher(self._queues, replies)
+        self._group_work = GroupWork()
+        self.queue_dispatcher = QueueDispatcher(self._queues, replies, self._group_work.has_room)
         self.digest_responder = DigestResponder(replica_manager)
         self._purgatory = Purgatory(replies.memory.delayed)
         self._expiry = Expiry(self._keys)
@@ -172,7 +175,7 @@ class OperationHandler:
         """Drop all replicas, and refuse the operations that wait for them: the incarnation has ended."""
         for partition in list(self.replica_manager.replicas):
             self._stop_and_refuse(partition, self.replica_manager.drop(partition))
-        for condition in (FREE_MEMORY, NEXT_TURN):
+        for condition in (FREE_MEMORY, GROUP_WORK, NEXT_TURN):
             for delayed in self._purgatory.take(condition):
                 number, partition, _, _, _, _ = delayed.operation
                 self._refuse_moved(delayed.caller, number, partition)
@@ -321,6 +324,7 @@ class OperationHandler:
         if self.replica_manager.freeing:
             self.replica_manager.free_deleted()
         if self._purgatory.waiting:
+            self._produce_delayed()
             self._retry_writes()
             self._publish_delayed()
 
@@ -329,7 +333,9 @@ class OperationHandler:
         if NEXT_TURN in self._purgatory.waiting or self.replica_manager.freeing:
             return -math.inf
         due_s = self.queue_dispatcher.next_deadline()
-        if FREE_MEMORY in self._purgatory.waiting:
+        if GROUP_WORK in self._purgatory.waiting and self._group_work.has_room():
+            return -math.inf
+        if FREE_MEMORY in self._purgatory.waiting or GROUP_WORK in self._purgatory.waiting:
             due_s = min(due_s, self.now.seconds + _RETRY_WRITES_EVERY_S)
         if self.is_open:
             if self.replica_manager.alter_queue.is_due:
@@ -354,6 +360,7 @@ class OperationHandler:
 
     def reset_turn_limits(self) -> None:
         self._scanner.reset_turn_limits()
+        self._group_work.end_turn(self._may_commit)
         self.digest_responder.reset_turn_limits()
         self._broadcaster.reset_turn_limits()
 
@@ -564,6 +571,8 @@ class OperationHandler:
             )
         elif command[0] == OPEN_SESSION and not self._session_quota.may_open(replica.partition, caller.peer):
             self._refuse_overloaded(caller, number, _TOO_MANY_SESSIONS)
+        elif command[0] == queue_commands.PRODUCE and replica.engine.queues.receiver_count(command[1]) > 1:
+            self._produce_for_groups(replica, caller, operation)
         else:
             logged: Command | None = command
             if command[0] == kv.DELETE_PREFIX:
@@ -574,6 +583,25 @@ class OperationHandler:
                 self._refuse_overloaded(caller, number, _TOO_MANY_SCANS)
             else:
                 self._propose(replica, (caller, number), (session, number, floor), logged)
+
+    def _produce_for_groups(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        """Propose the first messages of a PRODUCE for several groups, or delay it until there is room for its work."""
+        number, _, _, session, floor, command = operation
+        is_next = GROUP_WORK not in self._purgatory.waiting or self._purgatory.first(GROUP_WORK).operation is operation
+        if is_next and self._group_work.has_room():  # messages keep their order
+            group_count = replica.engine.queues.receiver_count(command[1])
+            logged = portion_of(command, group_count)
+            self._group_work.add(replica, len(logged[-1]) * group_count)
+            self._propose(replica, (caller, number), (session, number, floor), logged)
+        elif not self._purgatory.add(GROUP_WORK, caller, operation, self.now.seconds):
+            self._refuse_overloaded(caller, number, _TOO_MANY_FOR_GROUPS)
+
+    def _produce_delayed(self) -> None:
+        while GROUP_WORK in self._purgatory.waiting and self._group_work.has_room():
+            caller, operation, _ = self._purgatory.first(GROUP_WORK)
+            if self.now.seconds < caller.deadline_s:
+                self.on_operation(caller, operation)
+            self._purgatory.pop(GROUP_WORK)
 
     def _admits(self, replica: Replica, caller: Caller, operation: Operation, waited_s: float) -> bool:
         """Return whether a write fits into the memory limits. If not, it is delayed or refused."""
@@ -617,6 +645,9 @@ class OperationHandler:
             )
         )
 
+    def _may_commit(self, replica: Replica) -> bool:
+        return self.served.get(replica.partition) is replica and self._may_write(replica)
+
     @property
     def _is_congested(self) -> bool:
         return self.replica_manager.uncommitted_bytes > limits.UNCOMMITTED_BYTES_MAX
@@ -639,6 +670,8 @@ class OperationHandler:
                 self._proposals.pop()
             else:
                 partition, ticket, command = proposal
+                if command[0] == queue_commands.MESSAGES_EXPIRED:
+                    self._group_work.add_expiry(self.served[partition], command, self.now.unix_ms)
                 self._propose(self.served[partition], ticket, _NO_ORIGIN, command)
 
     def _on_committed(self, replica: Replica, ticket: Ticket, command: Command | None, result: Any) -> None:

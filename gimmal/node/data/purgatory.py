@@ -3,6 +3,7 @@
     condition            operations                                         until
     a partition number   all that are for this partition                    its new leader knows what is committed
     FREE_MEMORY          writes that may fit after the writes under way     `MemoryLimiter` accepts or refuses them
+    GROUP_WORK           PRODUCE for several consumer groups                `GroupWork` has room for them
     NEXT_TURN            PUBLISH, once the limit of a turn is used up       a later turn has time for them
 
 Operations with the same condition leave in the order of their arrival. All count towards one memory limit of their
@@ -18,6 +19,7 @@ from gimmal.types import Operation
 Condition: TypeAlias = int | str
 
 FREE_MEMORY: Final = "free memory"
+GROUP_WORK: Final = "group work"
 NEXT_TURN: Final = "next turn"
 
 OPERATION_BYTES_MIN: Final = 4_096

@@ -10,7 +10,7 @@ takes the next one, and calls `on_committed` afterwards.
 
 import heapq
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
 from gimmal.node.clients import Caller, Replies, WriteTicket
@@ -35,19 +35,23 @@ _RETRY_AFTER_S: Final = 0.2
 
 
 class QueueDispatcher:
-    """The consumers of one incarnation. `led` maps each partition that is served here to its queues."""
+    """The consumers of one incarnation. `led` maps each partition that is served here to its queues.
 
-    def __init__(self, led: Mapping[int, Queues], replies: Replies) -> None:
+    `may_expire` returns whether this turn has time to drop expired messages of another group.
+    """
+
+    def __init__(self, led: Mapping[int, Queues], replies: Replies, may_expire: Callable[[], bool]) -> None:
         self.now = Instant(0.0, 0)  # `DataPlane` sets it before each call
         self._led = led
         self._replies = replies
+        self._may_expire = may_expire
         self._waiting = WaitQueue(replies.memory.consumes)
         self._leases = MessageLeases(led)
         self._consumer_liveness = ConsumerLiveness(led)
         self._idle_queues = IdleQueues(led, self._waiting.is_shard_waited_for)
         self._due: list[tuple[int, GroupRef]] = []  # when delayed messages are due, and messages expire; Unix ms
         self._awaited: set[tuple[int, GroupRef]] = set()  # the elements of `_due`
-        self._stalled: dict[GroupRef, None] = {}  # groups with ready messages in partitions that refuse writes
+        self._stalled: dict[GroupRef, None] = {}  # groups with ready or expired messages that have to wait
         self._retry_stalled_at_s = math.inf
 
     # -- partitions -----------------------------------------------------------------------------------------------
@@ -239,7 +243,7 @@ class QueueDispatcher:
     def _expire_messages(self, group_ref: GroupRef, group: Group, *, may_write: bool) -> Iterator[QueueProposal]:
         """Propose to drop messages that have expired. If there are many, others follow in the next turn."""
         if self._has_expired(group):
-            if may_write:
+            if may_write and self._may_expire():
                 yield group_ref.partition, None, (queue_commands.MESSAGES_EXPIRED, group_ref.shard, group_ref.group)
             else:
                 self._stall(group_ref)

@@ -232,7 +232,10 @@ DELETE_IDLE: Final = PART.internal(72, "delete idle queue (timer)", _delete_idle
 
 
 def _produce(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
-    """Return the numbers of the messages. Their terms are (delay_ms, expires_ms, priority)."""
+    """Return the numbers of the messages. Their terms are (delay_ms, expires_ms, priority).
+
+    For a queue with many groups, the leader logs only the first messages of a request (`gimmal.node.data.group_work`).
+    """
     _, key, given, messages = command
     shard = queues.shards.get(key)
     if shard is None:
@@ -251,10 +254,10 @@ def _terms_at(now_ms: int, delay_ms: int, expires_ms: int, priority: int) -> Ter
 
 
 def _produce_growth(queues: Queues, command: Command) -> tuple[int, int]:
-    _, _, _, messages = command
-    size_bytes = 0
+    _, key, _, messages = command
+    size_bytes, group_count = 0, queues.receiver_count(key)
     for payload, group_key, dedup_id in messages:
-        size_bytes += message_bytes(payload, group_key) + (dedup_bytes(dedup_id) if dedup_id else 0)
+        size_bytes += message_bytes(payload, group_key, group_count) + (dedup_bytes(dedup_id) if dedup_id else 0)
     return 0, size_bytes
 
 

@@ -171,7 +171,7 @@ def _delivery(counts: tuple[int, ...], failures: tuple[Any, ...]) -> Delivery | 
 
 def _messages_growth(queues: Queues, command: Command) -> tuple[int, int]:
     _, _, _, rows = command
-    return 0, sum(message_bytes(payload, group_key) for _, payload, group_key, *_ in rows)
+    return 0, sum(message_bytes(payload, group_key, len(places)) for _, payload, group_key, _, _, places in rows)
 
 
 def _messages_size(command: Command) -> int:

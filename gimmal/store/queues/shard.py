@@ -55,11 +55,16 @@ class Settings(NamedTuple):
 
 DEFAULT_GROUP: Final = b"default"
 MESSAGE_OVERHEAD_BYTES: Final = 320
-"""Approximate memory of a message besides its payload and group key, the same in every state.
+"""Approximate memory of a message in one group besides its payload and group key, the same in every state.
 
 Measured with 100,000 messages of 100 bytes in one group: 215 bytes if ready (250 if produced one by one), 90 more with
 a unique group key; in flight 430 if granted by hundreds, 660 one by one. Most messages of a long queue are ready.
 """
+
+PER_GROUP_BYTES: Final = 200
+"""The part of it that each further group takes again: about that of a delivery, or of a delay and an expiry time."""
+
+_SHARED_BYTES: Final = MESSAGE_OVERHEAD_BYTES - PER_GROUP_BYTES
 
 SHARD_BYTES: Final = 620
 GROUP_BYTES: Final = 800
@@ -141,14 +146,14 @@ class Shard:
         receivers = self.receivers()
         if not receivers:
             return
-        self.keep(messages)
         for message in messages:
             message.needed_by = len(receivers)
+        self.keep(messages)
         for group in receivers.values():
             group.add(messages)
 
     def keep(self, messages: Sequence[Message]) -> None:
-        """Store messages, without adding them to a group."""
+        """Store messages, and count them for the groups in their `needed_by`. They are not added to any group."""
         size_bytes = 0
         for message in messages:
             self.messages[message.number] = message
@@ -180,6 +185,7 @@ class Shard:
         for number in numbers:
             message = messages[number]
             message.needed_by -= 1
+            size_bytes += PER_GROUP_BYTES
             if not message.needed_by:
                 del messages[number]
                 size_bytes += size_of(message)
@@ -311,6 +317,11 @@ class Queues:
         shard.add_group(DEFAULT_GROUP, is_claimed=False)
         return shard
 
+    def receiver_count(self, key: bytes) -> int:
+        """Return how many groups of a shard receive a new message; 1 if there is none, or no such shard."""
+        shard = self.shards.get(key)
+        return 1 if shard is None or len(shard.groups) <= 1 else len(shard.receivers()) or 1
+
     def number_from(self, base: int) -> None:
         """Number new messages above `base`: the next numbers may belong to messages that were lost."""
         self.deleted_last = max(self.deleted_last, base)
@@ -333,13 +344,13 @@ class Queues:
 
 
 def size_of(message: Message) -> int:
-    """Return the approximate memory of a message in bytes."""
-    return len(message.payload) + len(message.group_key) + MESSAGE_OVERHEAD_BYTES
+    """Return the approximate memory of a message in bytes, in all groups that need it."""
+    return len(message.payload) + len(message.group_key) + _SHARED_BYTES + PER_GROUP_BYTES * message.needed_by
 
 
-def message_bytes(payload: bytes, group_key: bytes) -> int:
-    """Return the approximate memory, in bytes, of a message with this payload and group key."""
-    return len(payload) + len(group_key) + MESSAGE_OVERHEAD_BYTES
+def message_bytes(payload: bytes, group_key: bytes, group_count: int = 1) -> int:
+    """Return the approximate memory, in bytes, of a message with this payload and group key in so many groups."""
+    return len(payload) + len(group_key) + _SHARED_BYTES + PER_GROUP_BYTES * group_count
 
 
 def dedup_bytes(dedup_id: bytes) -> int:

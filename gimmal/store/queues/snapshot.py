@@ -23,7 +23,7 @@ from gimmal.store.queues.commands import SETTING_RANGES
 from gimmal.store.queues.commands import SHARD as SHARD_KEY
 from gimmal.store.queues.group import FINISHED_MAX, Group
 from gimmal.store.queues.message import CAUSES, Delivery, Failure, Message, Terms
-from gimmal.store.queues.shard import Queues, Settings, Shard
+from gimmal.store.queues.shard import PER_GROUP_BYTES, Queues, Settings, Shard
 from gimmal.wire import limits
 from gimmal.wire.messages import Wire
 from gimmal.wire.schema import Row
@@ -252,6 +252,7 @@ class Assembly:
         self._shard = None
         for message in shard.messages.values():
             _check(message.needed_by > 0, "a message without a group")
+            shard.footprint.pin(PER_GROUP_BYTES * message.needed_by)  # `keep` saw it before its groups
         for dedup_id, (number, _) in shard.dedup.items():
             if number in shard.messages:
                 shard.messages[number].dedup_id = dedup_id

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 from gimmal.store.queues.group import backoff_ms
-from gimmal.store.queues.shard import GROUP_BYTES, MESSAGE_OVERHEAD_BYTES, SHARD_BYTES
+from gimmal.store.queues.shard import GROUP_BYTES, MESSAGE_OVERHEAD_BYTES, PER_GROUP_BYTES, SHARD_BYTES
 from gimmal.wire import limits
 
 WAITING, HELD, DEAD, ACKED, PURGED, DROPPED = "waiting", "held", "dead", "acked", "purged", "dropped"
@@ -89,14 +89,15 @@ class Shard:
         return group.lanes.get(self.sent[number].key, [number])[0] == number
 
     def footprint(self) -> int:
-        kept = {
+        needed = [
             number
             for group in self.groups.values()
             for number in group.having(WAITING) + group.having(HELD) + group.dead
-        }
+        ]
+        kept = set(needed)
         messages = sum(len(self.sent[number].payload) + len(self.sent[number].key) for number in kept)
         ids = sum(len(dedup_id) + MESSAGE_OVERHEAD_BYTES // 2 for dedup_id in self.dedup)
-        return messages + MESSAGE_OVERHEAD_BYTES * len(kept) + ids
+        return messages + MESSAGE_OVERHEAD_BYTES * len(kept) + PER_GROUP_BYTES * (len(needed) - len(kept)) + ids
 
     def bare_bytes(self) -> int:
         """What is left when nothing is in it."""

@@ -1,0 +1,53 @@
+"""Limits the work that one turn does for queues with several consumer groups.
+
+Each group has entries of its own for a message. So a command of a few kilobytes that adds or drops 1,000 messages can
+change 256,000 entries. Work is counted in messages times groups.
+
+Every replica does this work when the command has committed, and many commands may commit in one turn. So a command
+counts from its proposal until the end of the turn in which it commits.
+"""
+
+from collections.abc import Callable
+
+from gimmal.replication.replica import Replica
+from gimmal.types import Command
+from gimmal.wire import limits
+
+
+class GroupWork:
+    """The work under way in the partitions that one incarnation leads."""
+
+    def __init__(self) -> None:
+        self._under_way: list[tuple[Replica, int, int]] = []  # replica, sequence number, work
+        self._total = 0
+
+    def has_room(self) -> bool:
+        """Return whether another command may be proposed."""
+        return self._total < limits.GROUP_WORK_MAX
+
+    def add(self, replica: Replica, work: int) -> None:
+        """Count the command that is proposed to a replica next."""
+        self._under_way.append((replica, replica.log.last + 1, work))
+        self._total += work
+
+    def add_expiry(self, replica: Replica, command: Command, now_ms: int) -> None:
+        """Count the MESSAGES_EXPIRED that is proposed to a replica next."""
+        _, key, name = command
+        group = replica.engine.queues.shards[key].groups[name]
+        self.add(replica, min(group.expiring.due_count(now_ms), limits.DELIVERIES_MAX))
+
+    def end_turn(self, may_commit: Callable[[Replica], bool]) -> None:
+        """Stop counting committed commands, and those of partitions that are stuck: they must not block the others."""
+        if self._under_way:
+            self._under_way = [
+                (replica, seq, work)
+                for replica, seq, work in self._under_way
+                if replica.commit < seq and may_commit(replica)
+            ]
+            self._total = sum(work for _, _, work in self._under_way)
+
+
+def portion_of(produce: Command, group_count: int) -> Command:
+    """Return a PRODUCE with as many of its first messages as fit into one turn. The client sends the others again."""
+    code, key, terms, messages = produce
+    return code, key, terms, messages[: limits.GROUP_WORK_MAX // group_count]

@@ -1,0 +1,102 @@
+"""The memory and the work that consumer groups multiply."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from gimmal.client.queues import admin
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.store.queues import Settings
+from gimmal.store.queues import commands as q
+from gimmal.store.queues.shard import GROUP_BYTES, PER_GROUP_BYTES, message_bytes
+from gimmal.types import Command
+from gimmal.wire import limits
+from gimmal.wire.messages import Refusal
+from tests.harness.cluster.data_planes import DataPlanes, home
+from tests.harness.cluster.queue_world import QueueWorld, payloads
+
+SHARD = b"{tasks/0}"
+GROUPS = 80
+PORTION = limits.GROUP_WORK_MAX // GROUPS
+
+
+def with_groups(planes: DataPlanes) -> DataPlanes:
+    planes.call("n1", (q.DECLARE, SHARD, (None,) * len(Settings._fields)))
+    planes.call("n1", *[(q.CREATE_GROUP, SHARD, b"%d" % number) for number in range(GROUPS)])
+    return planes
+
+
+def produce(count: int, expires_ms: int = 0) -> Command:
+    return q.PRODUCE, SHARD, (0, expires_ms, 0), ((b"\1", b"", b""),) * count
+
+
+def entries(planes: DataPlanes, name: str) -> int:
+    shard = planes[name].serving.replica_manager.replicas[home(produce(1))].engine.queues.shards[SHARD]
+    return sum(group.unsettled_count for group in shard.groups.values())
+
+
+def changes(planes: DataPlanes, rounds: int) -> Iterator[int]:
+    """Yield how many entries each node has added or dropped while the leader ran five turns without an answer."""
+    for _ in range(rounds):
+        before = {name: entries(planes, name) for name in planes.planes}
+        for _ in range(5 if len(before) > 1 else 0):
+            planes.now += 0.01
+            planes["n1"].tick(planes.instant())
+            planes.send("n1")
+            planes.flush()
+        planes.run(0.05)
+        yield from (abs(entries(planes, name) - count) for name, count in before.items())
+
+
+def test_a_message_counts_for_each_group_that_needs_it() -> None:
+    planes = with_groups(DataPlanes("n1", memory=MemoryLimits(max_memory_bytes=1_000_000)))
+
+    def used() -> int:
+        return int(planes["n1"].status()["memory_bytes"])
+
+    empty = used()
+    assert planes.call("n1", produce(100)) == [Refusal.OUT_OF_MEMORY]
+    planes.call("n1", produce(10))
+    assert used() - empty == 10 * message_bytes(b"\1", b"", GROUPS) > 10 * GROUPS * PER_GROUP_BYTES
+    full = used()
+    planes.call("n1", (q.CREATE_GROUP, SHARD, b"late"))
+    assert used() - full == GROUP_BYTES, "a new group has none of the earlier messages"
+    planes.call("n1", (q.DELETE_GROUP, SHARD, b"late"), (q.PURGE, SHARD, b"0"))
+    planes.run(0.1)
+    assert full - used() == 10 * PER_GROUP_BYTES
+
+
+@pytest.mark.parametrize("names", [("n1",), ("n1", "n2", "n3")])
+def test_a_turn_adds_a_limited_number_of_entries_and_messages_keep_their_order(names: tuple[str, ...]) -> None:
+    planes = with_groups(DataPlanes(*names))
+    numbers = planes.send("n1", *[produce(1_000)] * 4)
+    assert entries(planes, "n1") <= limits.GROUP_WORK_MAX
+    numbers += planes.send("n1", produce(1))
+    assert max(changes(planes, 8)) <= 2 * limits.GROUP_WORK_MAX
+    results = [planes.replies[number] for number in numbers]
+    assert list(map(len, results)) == [PORTION] * 4 + [1]
+    assert results == sorted(results)
+
+
+@pytest.mark.parametrize("names", [("n1",), ("n1", "n2", "n3")])
+def test_a_turn_drops_a_limited_number_of_expired_entries(names: tuple[str, ...]) -> None:
+    planes = with_groups(DataPlanes(*names))
+    for _ in range(3):
+        planes.call("n1", produce(PORTION, expires_ms=1_000))
+        planes.run(0.05)
+    planes.now += 1.0
+    assert max(changes(planes, 14)) <= 2 * limits.GROUP_WORK_MAX
+    assert [entries(planes, name) for name in names] == [0] * len(names)
+
+
+def test_a_client_sends_the_messages_again_that_the_leader_left_out() -> None:
+    world = QueueWorld()
+    client = world.client()
+    queue = client.queue("q")
+    for number in range(20):
+        queue.now(queue.begin(admin.create_group(queue.shards, b"%d" % number)))
+    ids = queue.now(queue.produce_many(range(1_000)))
+    assert [len(operation[5][-1]) for _, operation in client.sent_operations(q.PRODUCE)] == [1_000, 200]
+    messages = queue.now(queue.consume(most=1_000, group="7"))
+    assert payloads(messages) == list(range(1_000))
+    assert [message.id for message in messages] == ids
