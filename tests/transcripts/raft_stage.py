@@ -30,6 +30,8 @@ from gimmal.cluster.raft import (
     Configuration,
     Entry,
     Event,
+    FollowerDiverged,
+    FollowerLostEntries,
     Installed,
     RaftParameters,
     SteppedDown,
@@ -243,6 +245,10 @@ def meaning_of(event: Event) -> str:
             return f"leads term {term}"
         case SteppedDown(term):
             return f"leads term {term} no more"
+        case FollowerLostEntries(voter, acknowledged):
+            return f"finds that {voter} has lost entry {acknowledged}"
+        case FollowerDiverged(voter, committed):
+            return f"lacks entry {committed}, which {voter} has committed"
 
 
 def described(message: RaftMessage) -> str:

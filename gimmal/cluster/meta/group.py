@@ -20,6 +20,8 @@ from gimmal.cluster.raft import (
     Committed,
     Configuration,
     Entry,
+    FollowerDiverged,
+    FollowerLostEntries,
     Installed,
     Raft,
     RaftParameters,
@@ -69,7 +71,7 @@ class Deposed(NamedTuple):
     term: int
 
 
-Event: TypeAlias = Decided | TableChanged | Elected | Deposed
+Event: TypeAlias = Decided | TableChanged | Elected | Deposed | FollowerLostEntries | FollowerDiverged
 
 
 def genesis(configuration: Configuration, bootstrap: tuple[Any, ...]) -> Snapshot:
@@ -208,6 +210,8 @@ class MetaGroup:
             elif isinstance(event, SteppedDown):
                 self._give_up(events)
                 events.append(Deposed(event.term))
+            else:
+                events.append(event)
         if self.state.version != version_before:
             events.append(TableChanged())
         if self._applied - self._compacted >= _ENTRIES_KEPT:

@@ -6,7 +6,17 @@ saved, and `journal` is the file format.
 """
 
 from gimmal.cluster.raft.configuration import NO_MEMBERS, Configuration, is_single_change, read_configuration
-from gimmal.cluster.raft.events import BecameLeader, Committed, Event, HardState, Installed, SteppedDown, Unsaved
+from gimmal.cluster.raft.events import (
+    BecameLeader,
+    Committed,
+    Event,
+    FollowerDiverged,
+    FollowerLostEntries,
+    HardState,
+    Installed,
+    SteppedDown,
+    Unsaved,
+)
 from gimmal.cluster.raft.journal import Identity, Journal, JournalCorrupt, Save, read_journal, rewritten, save_of
 from gimmal.cluster.raft.log import COMMAND, CONFIGURATION, EMPTY, NOOP, Entry, Log, Snapshot, Stored
 from gimmal.cluster.raft.machine import Raft, Role
@@ -23,6 +33,8 @@ __all__ = [
     "Configuration",
     "Entry",
     "Event",
+    "FollowerDiverged",
+    "FollowerLostEntries",
     "HardState",
     "Identity",
     "Installed",

@@ -30,7 +30,24 @@ class SteppedDown(NamedTuple):
     term: int
 
 
-Event: TypeAlias = Committed | Installed | BecameLeader | SteppedDown
+class FollowerLostEntries(NamedTuple):
+    """A follower has acknowledged entry `acknowledged`, and lacks it now. The leader sends the entries again."""
+
+    voter: str
+    acknowledged: int
+
+
+class FollowerDiverged(NamedTuple):
+    """A follower has committed entry `committed`, which this leader lacks. The follower keeps its log.
+
+    Raft excludes this, unless a voter that has elected this leader had lost a part of its journal.
+    """
+
+    voter: str
+    committed: int
+
+
+Event: TypeAlias = Committed | Installed | BecameLeader | SteppedDown | FollowerLostEntries | FollowerDiverged
 
 
 class HardState(NamedTuple):

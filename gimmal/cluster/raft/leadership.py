@@ -6,6 +6,7 @@
 - **Confirm.** Messages have the number of the latest round. When a quorum has replied to a round, no other leader had
   been elected when the round started, as with ReadIndex (Ongaro's thesis, section 6.4). Heartbeats start rounds.
 - **CheckQuorum.** A leader without replies of a quorum for an election timeout steps down (thesis, section 6.2).
+- **Repair.** A follower that restarts with an older journal gets the entries again that it had acknowledged.
 
 The leader uses the latest configuration of its log. If that removes the leader, its own log does not count any more.
 """
@@ -16,6 +17,7 @@ from enum import Enum
 from math import inf
 from typing import NamedTuple
 
+from gimmal.cluster.raft.events import Event, FollowerDiverged, FollowerLostEntries
 from gimmal.cluster.raft.log import Entry, Log
 from gimmal.cluster.raft.parameters import RaftParameters
 from gimmal.cluster.raft.quorum import Value, reached_by_quorum
@@ -46,7 +48,10 @@ class Progress:
     __slots__ = (
         "_in_flight",
         "_installing",
+        "_lost_in_round",
+        "_matched_in_round",
         "acked_round",
+        "caught_up_at",
         "heard_at",
         "is_waiting",
         "match",
@@ -57,8 +62,11 @@ class Progress:
     )
 
     def __init__(self, next_index: int, now: float) -> None:
-        # The follower has saved the leader's log up to here. It never decreases, because commits rely on it.
+        # The follower has saved the leader's log up to here. It decreases only if the follower has lost entries.
         self.match = 0
+        self.caught_up_at = -inf  # the time of the last reply that showed all committed entries
+        self._matched_in_round = 0  # the leader's round when `match` last rose
+        self._lost_in_round = -1  # the leader's round when it last detected that the follower has lost entries
         # The next index to send; `match < next`. While probing, it is a guess that each refusal lowers.
         self.next = next_index
         self.pace = Pace.PROBING
@@ -93,9 +101,12 @@ class Progress:
         self._installing = (index, round_number)
         self._in_flight.clear()
 
-    def on_accepted(self, index: int, acked_round: int) -> None:
-        """Record that the logs match up to `index`, from a reply to that round."""
-        self.match = max(self.match, index)
+    def on_accepted(self, index: int, acked_round: int, present_round: int) -> None:
+        """Record that the logs match up to `index`, from a reply to `acked_round`."""
+        if acked_round <= self._lost_in_round:
+            return  # the reply may be older than the loss
+        if index > self.match:
+            self.match, self._matched_in_round = index, present_round
         while self._in_flight and self._in_flight[0] <= self.match:
             self._in_flight.popleft()
         if self.pace is Pace.INSTALLING:
@@ -115,6 +126,18 @@ class Progress:
         is_old = match_max < self.match or match_max >= self.next - 1
         if self.pace is not Pace.INSTALLING and not is_old:
             self._probe_after(match_max)
+
+    def has_lost_entries(self, match_max: int, acked_round: int) -> bool:
+        """Return whether a refusal proves that the follower lacks entries that it has acknowledged.
+
+        The refusal is not late if its round started after the acknowledgement had arrived.
+        """
+        return match_max < self.match and acked_round > self._matched_in_round
+
+    def on_lost_entries(self, match_max: int, present_round: int) -> None:
+        """Forget all acknowledgements of the follower. Entries that have committed with them stay committed."""
+        self.match, self.caught_up_at, self._lost_in_round = 0, -inf, present_round
+        self._probe_after(match_max)
 
     def _probe_after(self, index: int) -> None:
         self.pace = Pace.PROBING
@@ -196,18 +219,37 @@ class Leadership:
 
     # -- replies
 
-    def on_reply(self, reply: AppendReply, now: float) -> None:
-        """Handle a follower's reply of this term."""
+    def on_reply(self, reply: AppendReply, commit: int, now: float) -> list[Event]:
+        """Handle a follower's reply of this term; return the faults that it shows."""
         follower = self.followers[reply.voter]
         # A faulty reply must not confirm a round that has not started, nor an entry that does not exist.
         acked_round = min(reply.round, self.round)
         follower.on_heard(acked_round, now)
         self._update_lost_at()
-        if not reply.is_accepted:
-            follower.on_refused(self._log.find_conflict_by_term(reply.index, reply.index_term))
-        elif reply.index <= self._log.last_index:
-            follower.on_accepted(reply.index, acked_round)
         self._confirm()
+        if not reply.is_accepted:
+            return self._on_refusal(reply, follower, acked_round)
+        if reply.index > self._log.last_index or self._log.term_at(reply.index) not in (None, reply.index_term):
+            return [FollowerDiverged(reply.voter, reply.index)]
+        follower.on_accepted(reply.index, acked_round, self.round)
+        if follower.match >= commit:
+            follower.caught_up_at = now
+        return []
+
+    def _on_refusal(self, reply: AppendReply, follower: Progress, acked_round: int) -> list[Event]:
+        match_max = self._log.find_conflict_by_term(reply.index, reply.index_term)
+        if not follower.has_lost_entries(match_max, acked_round):
+            follower.on_refused(match_max)
+            return []
+        event = FollowerLostEntries(reply.voter, follower.match)
+        follower.on_lost_entries(match_max, self.round)
+        return [event]
+
+    def voters_behind(self) -> list[str]:
+        """Return the voters that have not shown all committed entries within an election timeout."""
+        since = self.confirmed_since - self._parameters.election_timeout_s - self._parameters.disk_grace.seconds
+        voters = self._log.configuration.voters
+        return [voter for voter in voters if voter != self._me and self.followers[voter].caught_up_at <= since]
 
     def committed(self, saved_index: int) -> int:
         """Return the highest index that a quorum has on disk, or 0; `saved_index` is the leader's own."""

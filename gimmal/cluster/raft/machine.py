@@ -103,6 +103,7 @@ class Raft:
         self._parameters = parameters
         self._rng = rng
         self._heard_leader_at = self._approached_at = -inf
+        self._leader_commit = 0  # the highest commit index that the leader of `term` has sent
         # The role follows from `_campaign` and `_leadership`, of which at most one is set.
         self._campaign: Campaign | None = None
         self._campaigns = 0  # since this node last knew a leader
@@ -161,6 +162,17 @@ class Raft:
     def has_committed_in_term(self) -> bool:
         """Whether this is a leader with a committed entry of its own term. It then knows all committed entries."""
         return self._leadership is not None and self.log.term_at(self.commit_index) == self.term
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether this member knows a leader, and has all entries that it knows this leader to have committed."""
+        is_current = self.log.term_at(self.commit_index) == self.term
+        return self.leader is not None and is_current and self.last_index >= self._leader_commit
+
+    @property
+    def voters_behind(self) -> list[str]:
+        """The voters that are silent or lack committed entries, for an election timeout. Empty if this is no leader."""
+        return self._leadership.voters_behind() if self._leadership else []
 
     @property
     def is_change_pending(self) -> bool:
@@ -394,7 +406,7 @@ class Raft:
         assert term > self.term, f"the term cannot go back from {self.term} to {term}"
         self._step_down(now)
         self._campaign = None
-        self.term, self.vote, self.leader = term, None, None
+        self.term, self.vote, self.leader, self._leader_commit = term, None, None, 0
 
     def _approach_term(self, message: RaftMessage, now: float) -> None:
         """Raise the term by a limited step towards that of a message, and ignore the message.
@@ -456,7 +468,7 @@ class Raft:
         if reply.term > self.term:
             self._enter_term(reply.term, now)
         elif reply.term == self.term:
-            self._leadership.on_reply(reply, now)
+            self._events += self._leadership.on_reply(reply, self.commit_index, now)
             self._advance_commit(now)
 
     def _advance_commit(self, now: float) -> None:
@@ -493,6 +505,7 @@ class Raft:
         if append.term < self.term:
             self._reply_to_leader(append, _OUTDATED)
         elif self._follow(append.voter, append.term, now):
+            self._leader_commit = max(self._leader_commit, append.commit)
             result = self._raft_log.write_after(append.prev_index, append.prev_term, entries)
             if result.is_accepted:
                 # The log is known to match only up to `upto_index`. Entries after it may be those of an earlier leader.

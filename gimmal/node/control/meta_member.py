@@ -158,6 +158,22 @@ class MetaMember:
         """The voter that leads, if this member knows it; else empty."""
         return self.group.raft.leader or ""
 
+    def status(self) -> dict[str, int | str]:
+        """Return the part of the node's status that describes this member.
+
+        `meta_caught_up` is 1 if it follows a leader, or is one, and has the committed entries. Only the leader fills
+        `meta_voters_behind`: the names of the nodes, with commas, whose voters are silent or lack committed entries.
+        """
+        raft = self.group.raft
+        return {
+            "meta_role": self.role,
+            "meta_term": raft.term,
+            "meta_last_index": raft.last_index,
+            "meta_commit_index": raft.commit_index,
+            "meta_caught_up": int(raft.is_caught_up),
+            "meta_voters_behind": ",".join(sorted(map(node_name, raft.voters_behind))),
+        }
+
     # -- start -----------------------------------------------------------------------------------------------------
 
     @property
@@ -423,6 +439,11 @@ class MetaMember:
         if address:
             text = result.text[: limits.TEXT_BYTES_MAX]
             self._outbox.append((address, MetaReply(*BLANK, number, int(result.outcome), result.value, text, leader)))
+
+
+def node_name(voter: str) -> str:
+    """Return the name of the node in a voter id."""
+    return voter.rpartition("/")[0]
 
 
 def _is_allowed(message: MetaRequest) -> bool:

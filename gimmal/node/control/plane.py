@@ -22,10 +22,10 @@ from gimmal.cluster.meta.client import MetaClient, RequestCompleted
 from gimmal.cluster.meta.commands import Outcome, Result, is_well_formed
 from gimmal.cluster.meta.group import Deposed, Elected, TableChanged
 from gimmal.cluster.meta.group import Event as MetaEvent
-from gimmal.cluster.raft import Save
+from gimmal.cluster.raft import FollowerDiverged, FollowerLostEntries, Save
 from gimmal.cluster.table import FENCED, Table
 from gimmal.cluster.table_sync import TableSync
-from gimmal.errors import RemoteProtocolError
+from gimmal.errors import WAY_OUT, RemoteProtocolError
 from gimmal.node.config import NodeConfig
 from gimmal.node.control.lifecycle import (
     ClusterAbandoned,
@@ -37,7 +37,7 @@ from gimmal.node.control.lifecycle import (
     RequestAnswered,
     peer_of,
 )
-from gimmal.node.control.meta_member import MetaMember
+from gimmal.node.control.meta_member import MetaMember, node_name
 from gimmal.node.control.voter_contact import VoterContact
 from gimmal.node.event_log import EventLog, table_changes
 from gimmal.replication.alter_partition import AlterPartitionRequest
@@ -157,7 +157,7 @@ class PeerAddresses:
     def of_voter(self, voter: str) -> str:
         """Return the address of a voter; if it is unknown, that of the node whose name the voter has."""
         known = self._address_by_voter.get(voter) or self._meta.group.address_of(voter)
-        return known or self.of_node(voter.rpartition("/")[0])
+        return known or self.of_node(node_name(voter))
 
     def of_meta_leader(self, now: float) -> str:
         """Return the address of the meta group's leader, from this node's Raft member or a recent reply of it."""
@@ -241,8 +241,7 @@ class ControlPlane:
             "cluster": self.cluster.hex(),
             "incarnation": self.incarnation,
             "table_version": self.table_sync.version,
-            "meta_role": self.meta.role,
-            "meta_term": self.meta.group.raft.term,
+            **self.meta.status(),
             "nodes_alive": sum(row.status != FENCED for row in nodes),
             **self.meta.autopilot.rebalancer.status(),
             "rejected_messages": counters["other_cluster"] + counters["other_incarnation"],
@@ -518,6 +517,9 @@ class ControlPlane:
                 self.event_log.log("info", f"lost the leadership of the meta group in term {event.term}")
                 if join_responder is not None:
                     join_responder.stop_inviting()
+            elif isinstance(event, FollowerLostEntries | FollowerDiverged):
+                subject = f"{type(event).__name__} {event.voter}"
+                self.event_log.log_limited("error", subject, _journal_fault(event), now)
         for level, text in self.meta.autopilot.rebalancer.take_lines():
             self.event_log.log(level, text)
         if self.meta.leader != self._meta_leader:
@@ -612,3 +614,19 @@ class ControlPlane:
             message.sender = me
         self._to_self += [message for address, message in outbox if address == here]
         return [(address, message) for address, message in outbox if address and address != here]
+
+
+def _journal_fault(event: FollowerLostEntries | FollowerDiverged) -> str:
+    """Return the log line about a follower whose journal contradicts what the leader of the meta group knows."""
+    name = node_name(event.voter)
+    if isinstance(event, FollowerLostEntries):
+        return (
+            f"the journal of node {name} has gone back: it lacks entry {event.acknowledged} of the meta group, which "
+            "it had acknowledged. The node gets the entries again. Check its disk, and never put back a copy of a "
+            "data directory"
+        )
+    return (
+        f"node {name} has committed entry {event.committed} of the meta group, which this leader lacks: the journal "
+        f"of another voter has gone back. Node {name} may have acknowledged writes that the others lack: keep its "
+        f"data directory. {WAY_OUT}"
+    )
