@@ -358,7 +358,7 @@ class Server:
     def save(self, save: Save, now: Instant) -> Instant:
         if self._journal is not None:
             began_at_s = read_clocks().seconds
-            (self._journal.replace if save.replaces else self._journal.append)(save.data)
+            self._journal.save(save)
             now = read_clocks()  # the disk may have taken long
             self._core.on_disk_time(now.seconds - began_at_s, now)
         return now

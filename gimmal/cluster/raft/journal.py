@@ -3,13 +3,14 @@
 A record is `length u32, CRC-32 u32, payload`, big-endian. The payload is a msgpack array:
 
     FORMAT      format, length                  starts a file: its format, and the bytes written together with it
-    SYNCED      length                          starts an append: the length of the file before it
+    SYNCED      length                          follows the sync of an append: the length of the file before it
     IDENTITY    cluster id, voter id, starts    the starts of the node's process: `gimmal.node.control.meta_member`
     HARD_STATE  term, vote
     SNAPSHOT    index, term, configuration, state
     ENTRY       index, term, kind, payload      replaces the entry at this index and all later ones
 
 FORMAT and SYNCED distinguish an incomplete write from damage: `docs/consensus.md`. Files of format 1 have neither.
+SYNCED means the same wherever it is, so files in which it starts the next append have the same format.
 """
 
 import re
@@ -45,10 +46,19 @@ class JournalCorrupt(ConfigError):
 
 
 class Save(NamedTuple):
-    """A write to the journal file, followed by a sync: append `data`, or replace the whole file by it."""
+    """A write to the journal file, followed by a sync: append `data`, or replace the whole file by it.
+
+    `confirmation` is appended after the sync has succeeded, and needs no sync of its own. It proves to a reader that an
+    invalid record before it is damage.
+    """
 
     data: bytes
     replaces: bool
+    confirmation: bytes = b""
+
+    def length_after(self, length: int) -> int:
+        """Return the length that a file of `length` bytes has after this write."""
+        return (0 if self.replaces else length) + len(self.data) + len(self.confirmation)
 
 
 class Identity(NamedTuple):
@@ -73,7 +83,7 @@ class Journal(NamedTuple):
 def save_of(identity: Identity, unsaved: Unsaved, length: int) -> Save:
     """Return the write that saves the unsaved data of a `Raft`. A snapshot replaces the whole file.
 
-    `length` is that of the file, all of which must be synced.
+    `length` is that of the file.
     """
     parts = []
     if unsaved.snapshot is not None:
@@ -83,7 +93,7 @@ def save_of(identity: Identity, unsaved: Unsaved, length: int) -> Save:
     parts += [encode_entry(index, entry) for index, entry in enumerate(unsaved.entries, unsaved.first_index)]
     records = b"".join(parts)
     if unsaved.snapshot is None:
-        return Save(_record((SYNCED, length)) + records, replaces=False)
+        return Save(records, replaces=False, confirmation=_record((SYNCED, length + len(records))))
     return Save(_record((FORMAT, _NEWEST_FORMAT, len(records))) + records, replaces=True)
 
 
@@ -147,7 +157,7 @@ def read_journal(data: bytes) -> Journal:
 def _is_synced(data: bytes, damaged_at: int, format_number: int) -> bool:
     """Return whether the invalid record at an offset had been synced, according to what follows it.
 
-    An append starts with SYNCED, which proves that everything before it was synced. The other records prove nothing,
+    SYNCED is written after a sync, so it proves that everything before it was synced. The other records prove nothing,
     because the pages of an append reach the disk in any order. Files of format 1 have no SYNCED: there, each valid
     record counts. A file gets its name after it was synced, so its first record is never an incomplete write.
     """
@@ -228,7 +238,7 @@ class _Reader:
 
     def _take_synced(self, length: Any) -> None:
         if length != self._start:
-            raise ValueError(f"an append to a file of {length} bytes")
+            raise ValueError(f"the sync of a file of {length} bytes")
 
     def _take_identity(self, cluster: Any, voter: Any, starts: Any = ()) -> None:
         if not (UUID.accepts(cluster) and NAME.accepts(voter) and TUPLE.accepts(starts)):

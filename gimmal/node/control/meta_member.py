@@ -18,6 +18,7 @@ from gimmal.cluster.meta.lease_grants import LeaseGrants, PendingHeartbeat
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.raft import (
     Identity,
+    JournalCorrupt,
     RaftParameters,
     Role,
     Save,
@@ -29,7 +30,7 @@ from gimmal.cluster.raft import (
 )
 from gimmal.cluster.raft.parameters import DiskGrace
 from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, UNSYNCED, NodeRow, Table
-from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.errors import RemoteProtocolError
 from gimmal.types import Incarnation
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import (
@@ -75,7 +76,7 @@ class ProcessStarts(NamedTuple):
         """Return the starts in the journal of a node.
 
         Raises:
-            ConfigError: they are malformed.
+            JournalCorrupt: they are malformed.
         """
         try:
             starts = cls(*tree)
@@ -83,7 +84,7 @@ class ProcessStarts(NamedTuple):
         except (ValueError, TypeError):
             is_valid = False
         if not is_valid:
-            raise ConfigError("the journal is damaged: the starts of the process are malformed")
+            raise JournalCorrupt("the journal is damaged: the starts of the process are malformed")
         return starts
 
     def followed_by(self, uuid: bytes, boot_id: str, *, syncs_writes: bool, is_damaged: bool) -> "ProcessStarts":
@@ -389,7 +390,7 @@ class MetaMember:
             save = rewritten(identity, raft.stored)
         else:
             save = save_of(identity, unsaved, self._journal_bytes)
-        self._next_journal_bytes = len(save.data) + (0 if save.replaces else self._journal_bytes)
+        self._next_journal_bytes = save.length_after(self._journal_bytes)
         return save
 
     def _identity(self) -> Identity:

@@ -20,9 +20,9 @@ import os
 from pathlib import Path
 from typing import Final, Protocol
 
-from gimmal.cluster.raft import read_journal, rewritten
-from gimmal.errors import ConfigError, GimmalError
-from gimmal.node.control.meta_member import ProcessStarts
+from gimmal.cluster.raft import JournalCorrupt, Save, read_journal, rewritten
+from gimmal.errors import WAY_OUT, ConfigError, GimmalError
+from gimmal.node.control.meta_member import ProcessStarts, node_name
 from gimmal.node.storage.files import DiskReserve, DurableFiles, sync_path, write_all
 
 logger = logging.getLogger("gimmal.node")
@@ -96,8 +96,19 @@ class JournalFile(DurableFiles):
                 position += len(part)
         return b"".join(parts)
 
-    def append(self, data: bytes) -> None:
-        """Append data, and return when it is on the disk.
+    def save(self, save: Save) -> None:
+        """Execute a write of the core, and return when its data is on the disk.
+
+        Raises:
+            JournalError: the data may not be on the disk.
+        """
+        if save.replaces:
+            self.replace(save.data)
+        else:
+            self.append(save.data, save.confirmation)
+
+    def append(self, data: bytes, confirmation: bytes = b"") -> None:
+        """Append data and sync it. Then append `confirmation`, which the kernel or the next sync writes to the disk.
 
         Raises:
             JournalError: the data may not be on the disk.
@@ -105,6 +116,7 @@ class JournalFile(DurableFiles):
         with self._fatal("append to"):
             self._write(self._journal, data)
             os.fdatasync(self._journal)
+            self._write(self._journal, confirmation)
             self._reserve.fill()
 
     def replace(self, data: bytes) -> None:
@@ -158,10 +170,18 @@ def recover_journal(journal: JournalStorage, name: str) -> bytes:
         JournalError: the journal cannot be read or written.
     """
     content = journal.read()
-    found = read_journal(content)
-    if found.identity is None:
-        return b""
-    owner = found.identity.voter.rpartition("/")[0]
+    try:
+        found = read_journal(content)
+        if found.identity is None:
+            return b""
+        ProcessStarts.from_wire(found.identity.starts)
+    except JournalCorrupt as damage:
+        raise JournalCorrupt(
+            f"node {name} cannot use the data directory {journal.directory}: {damage}. If the other nodes have a "
+            "majority of the voters (`gimmal status` shows it), move the content of this directory to another place, "
+            f"and start the node with --join: it gets its replicas from the others. {WAY_OUT}"
+        ) from None
+    owner = node_name(found.identity.voter)
     if owner != name:
         raise ConfigError(
             f"node {name} cannot use the data directory {journal.directory}: it belongs to node {owner}. Start node "

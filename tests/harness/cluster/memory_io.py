@@ -20,7 +20,7 @@ class MemoryIo:
         self.is_turn_requested = False
 
     def save(self, save: Save, now: Instant) -> Instant:
-        self.journal = save.data if save.replaces else self.journal + save.data
+        self.journal = save.data if save.replaces else self.journal + save.data + save.confirmation
         return now
 
     def write(self, write: DiskWrite, now: Instant) -> tuple[int, Instant]:

@@ -145,7 +145,7 @@ class Group:
         unsaved = voter.live.unsaved()
         if unsaved is not None:
             save = save_of(Identity(CLUSTER, voter.name), unsaved, len(voter.disk))
-            voter.disk = save.data if save.replaces else voter.disk + torn(save.data)
+            voter.disk = save.data if save.replaces else voter.disk + torn(save.data + save.confirmation)
 
     def note(self, voter: Voter, events: list[Event]) -> None:
         """Apply committed entries and installed snapshots."""

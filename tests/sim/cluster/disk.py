@@ -26,6 +26,8 @@ class Save(Protocol):
     def data(self) -> bytes: ...
     @property
     def replaces(self) -> bool: ...
+    @property
+    def confirmation(self) -> bytes: ...
 
 
 class Write(NamedTuple):
@@ -33,6 +35,7 @@ class Write(NamedTuple):
 
     data: bytes
     replaces: bool = False
+    confirmation: bytes = b""
 
 
 def after_power_loss(content: bytes, synced_bytes: int, rng: Random) -> bytes:
@@ -84,6 +87,7 @@ class Disk:
         if save is not None:
             self._cache(save, len(save.data))
             self._files[-1].sync()
+            self._files[-1].content += save.confirmation  # in the page cache only
             if save.replaces:
                 del self._files[:-1]
 

@@ -61,7 +61,7 @@ def run_processes(disk: Storage, rng: Random) -> None:
                     disk.fail_sync()
                 break
             disk.sync()
-            relied_on, length = stored, len(save.data) + (0 if save.replaces else length)
+            relied_on, length = stored, save.length_after(length)
         _crash(disk, rng)
 
 

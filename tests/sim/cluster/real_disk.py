@@ -53,7 +53,7 @@ class RealDisk:
     def sync(self) -> None:
         save, self._unsynced = self._unsynced, None
         if save is not None:
-            (self._journal.replace if save.replaces else self._journal.append)(save.data)
+            self._journal.save(save)
 
     def fail_sync(self) -> None:
         self._is_failing = True

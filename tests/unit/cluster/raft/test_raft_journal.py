@@ -27,6 +27,7 @@ ENTRIES = (Entry(1, COMMAND, ("x", 1)), Entry(2, CONFIGURATION, ABC), Entry(2, C
 
 
 def append(data: bytes, *entries: Entry, first_index: int, hard_state: HardState | None = None) -> bytes:
+    """Return a journal with an append whose sync has not returned."""
     save = save_of(ME, Unsaved(hard_state, None, first_index, entries), len(data))
     assert not save.replaces
     return data + save.data
@@ -70,12 +71,19 @@ def test_what_a_crash_left_behind_the_last_record_is_cut(rest: bytes) -> None:
 def test_synced_data_that_is_damaged_is_detected() -> None:
     start = rewritten(ME, Stored(1)).data
     voted = append(start, first_index=1, hard_state=HardState(2, "n2/00"))
-    data = append(voted, ENTRIES[0], first_index=1)
+    confirmation = save_of(ME, Unsaved(HardState(2, "n2/00"), None, 1, ()), len(start)).confirmation
     vote_at = len(voted) - len(records.encode_hard_state(HardState(2, "n2/00")))
     for damaged in (voted[:vote_at].ljust(len(voted), b"\0"), voted[:vote_at] + b"\x7f" + voted[vote_at + 1 :]):
         assert read_journal(damaged).stored.term == 1, "an incomplete write"
         with pytest.raises(JournalCorrupt, match=f"damaged at byte {vote_at}"):
-            read_journal(damaged + data[len(voted) :])
+            read_journal(damaged + confirmation)
+
+
+def test_a_lost_confirmation_before_an_incomplete_write_is_no_damage() -> None:
+    start = rewritten(ME, Stored(1)).data
+    save = save_of(ME, Unsaved(HardState(2, "n2/00"), None, 1, ()), len(start))
+    data = append(start + save.data + bytes(len(save.confirmation)), *ENTRIES, first_index=1)
+    assert read_journal(data) == (ME, Stored(2, "n2/00"), len(start + save.data))
 
 
 def test_pages_of_an_append_may_be_lost_in_any_order() -> None:

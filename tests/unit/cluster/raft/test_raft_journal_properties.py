@@ -48,8 +48,9 @@ def histories(draw: st.DrawFn) -> tuple[list[bytes], list[Stored]]:
         if entries:
             stored = stored._replace(entries=(*stored.entries[:kept], *entries))
         first_index = stored.snapshot.index + kept + 1
-        parts.append(save_of(ME, Unsaved(hard_state, None, first_index, tuple(entries)), sum(map(len, parts))).data)
-        states.append(stored)
+        save = save_of(ME, Unsaved(hard_state, None, first_index, tuple(entries)), sum(map(len, parts)))
+        parts += [save.data, save.confirmation]
+        states += [stored, stored]
     return parts, states
 
 
@@ -78,7 +79,7 @@ def test_a_crash_leaves_what_was_saved_before_it(
 
 @given(histories(), st.data())
 def test_no_changed_byte_goes_unseen(history: tuple[list[bytes], list[Stored]], data: st.DataObject) -> None:
-    parts, _ = history
+    parts, states = history
     whole = b"".join(parts)
     place = data.draw(st.integers(0, len(whole) - 1))
     changed = bytearray(whole)
@@ -87,9 +88,8 @@ def test_no_changed_byte_goes_unseen(history: tuple[list[bytes], list[Stored]], 
         journal = read_journal(bytes(changed))
     except JournalCorrupt:
         return
-    last_append_at = len(whole) - len(parts[-1])
-    assert last_append_at <= journal.length <= place, "only the last append can be taken for an incomplete write"
-    assert read_journal(whole[: journal.length]) == journal
+    assert len(whole) - len(parts[-1]) == journal.length <= place, "only the last confirmation may be dropped"
+    assert journal.stored == states[-1]
 
 
 @given(st.binary(min_size=1, max_size=200))

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from gimmal.cluster.raft import Save
 from gimmal.errors import ConfigError
 from gimmal.node.storage.journal import JournalError, JournalFile
 
@@ -104,8 +105,8 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def test_files_and_directories_are_synced_in_an_order_that_survives_a_crash(
     journal: JournalFile, calls: list[str]
 ) -> None:
-    journal.append(b"one")
-    assert calls == ["write", "fdatasync"]
+    journal.save(Save(b"one", replaces=False, confirmation=b"synced"))
+    assert calls == ["write", "fdatasync", "write"]
     calls.clear()
     journal.replace(b"two")
     assert calls == ["write", "fsync", "rename", "fsync of the directory"]

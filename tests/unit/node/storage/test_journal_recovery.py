@@ -5,8 +5,9 @@ from pathlib import Path
 import pytest
 
 from gimmal.cluster.raft import HardState, Identity, Stored, Unsaved, read_journal, rewritten, save_of
-from gimmal.errors import ConfigError
+from gimmal.errors import WAY_OUT, ConfigError
 from gimmal.node.storage.journal import recover_journal
+from tests.harness.cluster.single_node import Node
 
 N1 = Identity(b"0123456789abcdef", "n1/00ff")
 
@@ -46,4 +47,18 @@ def test_the_journal_of_another_node_is_not_changed() -> None:
     storage = Storage(rewritten(N1, Stored(1)).data + b"torn")
     with pytest.raises(ConfigError, match="it belongs to node n1"):
         recover_journal(storage, "n2")
+    assert not storage.replacements
+
+
+def test_damage_to_the_last_append_stops_the_node_and_the_error_has_the_remedy() -> None:
+    node = Node(is_durable=True)
+    node.wait(2)
+    node.core.control.meta.group.raft.propose(("the last entry",), node.now)
+    node.wait(2)
+    storage = Storage(node.journal.replace(b"the last entry", b"the lost entry"))
+    with pytest.raises(
+        ConfigError, match=r"data: the journal is damaged at byte .* move the content"
+    ) as error:
+        recover_journal(storage, "a")
+    assert str(error.value).endswith(WAY_OUT)
     assert not storage.replacements
