@@ -6,7 +6,7 @@ when its log entry is applied, and its handler checks the state again. The autop
 
 A node is removed from the table if it is fenced and has neither replicas nor a vote:
 
-- after `forget_after_s`;
+- after `forget_after_s`, unless the cluster needs it to keep three voters;
 - if an operator has given it weight 0: when its process has ended, or after `remove_after_s`.
 
 A removed node may return: it registers as a new node.
@@ -33,13 +33,15 @@ def removal_commands(
     """Return the REMOVE_NODE commands to propose now."""
     if not view.is_settled:  # an earlier proposal may be in progress
         return []
+    live = sum(row.status == ALIVE and row.effective_weight > 0 for row in view.table.nodes)
+    lacks_voters = live < 3 and len(configuration.voters) > 1
 
     def is_due(row: NodeRow) -> bool:
         if row.status != FENCED or row.voter in configuration.members:
             return False
         fenced_for_s = now - fencing.fenced_since.get(row.name, now)
         if row.effective_weight:
-            return fenced_for_s >= parameters.forget_after_s
+            return fenced_for_s >= parameters.forget_after_s and not lacks_voters
         return fencing.has_ended(row) or fenced_for_s >= parameters.remove_after_s
 
     return [

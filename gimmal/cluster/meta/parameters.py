@@ -21,7 +21,7 @@ class AutopilotParameters:
     - `answers_within_s`: count on a voter if it has replied within this time. At least two Raft heartbeats.
     - `learns_within_s`: replace a learner that has not caught up within this time.
     - `forget_after_s`: ignore a node that has been fenced for this long when counting the cluster's size, and remove it
-      from the cluster table if it has neither replicas nor a vote.
+      from the cluster table if it has neither replicas nor a vote. Neither reduces the voters below three.
     - `remove_after_s`: remove it after this long if an operator has given it weight 0. Shorter could forget the weight
       of a node that is only unreachable.
     - `settles_after_s`: balance leaderships when no leader has changed for this long, and repeat suggested transfers

@@ -1,4 +1,4 @@
-"""Decides, on the leader of the meta group, which nodes vote: 1 below three nodes, 3 from three, 5 from ten.
+"""Decides, on the leader of the meta group, which nodes vote: 1, 3 or 5 of them (`voters_wanted`).
 
     live voters are missing -> add a learner -> wait until it has caught up -> exchange it for the lost voter
 
@@ -8,7 +8,8 @@ silent voter leaves before the learner joins, and one that still replies leaves 
 
 A voter is lost if its node has registered with another voter id (it has lost its disk), or has been fenced for
 `replace_after_s`. It also has to leave if its node has weight 0: such a node does not count for the size of the cluster
-and does not become a voter. The leader removes itself last. Reasons: `docs/consensus.md`.
+and does not become a voter. The leader removes itself last. A failure never reduces the voters below three. Reasons:
+`docs/consensus.md`.
 """
 
 from collections import Counter
@@ -39,7 +40,7 @@ class Voters:
         for learner in learners:
             if not _may_vote(row_by_voter.get(learner)) or self._is_too_slow(raft, learner, now):
                 return Configuration(voters, _without(learners, learner))
-        wanted = voters_wanted(sum(self._counts(row, now) for row in table.nodes))
+        wanted = self._wanted(voters, table, now)
         leaving = [voter for voter in voters if self._has_to_leave(row_by_voter.get(voter), now)]
         staying = [voter for voter in voters if voter not in leaving and _is_alive(row_by_voter.get(voter))]
         if len(voters) > wanted and (leaving or len(staying) > wanted):
@@ -62,10 +63,18 @@ class Voters:
         is_safe = self._has_majority(raft, step.voters, now)
         return self._with_one_less(raft, silent, now) or (step if is_safe else None)
 
-    def _counts(self, row: NodeRow, now: float) -> bool:
-        """Return whether a node counts for the size of the cluster: not if it has weight 0 or was fenced long ago."""
-        since = self._fenced_since.get(row.name, now) if row.status == FENCED else now
-        return row.effective_weight > 0 and now - since < self._parameters.forget_after_s
+    def _wanted(self, voters: Sequence[str], table: Table, now: float) -> int:
+        """Return the number of voters to reach. Nodes that were fenced long ago count only to keep three voters.
+
+        The disk of a single voter is a single point of failure. So only an operator reduces the voters to one.
+        """
+        nodes = [row for row in table.nodes if row.effective_weight > 0]
+        wanted = voters_wanted(sum(not self._is_long_fenced(row, now) for row in nodes), table.replication_factor)
+        is_drained = any(row.voter in voters and row.effective_weight == 0 for row in table.nodes)
+        return max(wanted, 3) if len(voters) > 1 and len(nodes) >= 3 and not is_drained else wanted
+
+    def _is_long_fenced(self, row: NodeRow, now: float) -> bool:
+        return row.status == FENCED and now - self._fenced_since.get(row.name, now) >= self._parameters.forget_after_s
 
     def _is_too_slow(self, raft: Raft, learner: str, now: float) -> bool:
         """Return whether a learner has not caught up in time. Other nodes are then tried first."""
@@ -110,11 +119,14 @@ class Voters:
         return order[0].voter if order else None
 
 
-def voters_wanted(nodes: int) -> int:
-    """Return how many nodes of a cluster of this size should vote."""
+def voters_wanted(nodes: int, replicas: int = 1) -> int:
+    """Return how many nodes should vote in a cluster of this size, with so many replicas of each partition.
+
+    With more than three replicas, the voters tolerate two failures. An even number tolerates no more than one less.
+    """
     if nodes < 3:
         return 1
-    return 3 if nodes < 10 else 5
+    return 5 if nodes >= 10 or (nodes >= 5 and replicas > 3) else 3
 
 
 def _is_alive(row: NodeRow | None) -> bool:

@@ -289,7 +289,36 @@ def test_a_fenced_voter_stays_if_no_node_can_replace_it() -> None:
     group = Group("abc", "abc")
     group.meta.fence("c")
     assert group.steps(0.0) == group.steps(100.0) == ["a/1 b/1 c/1"]
-    assert group.steps(PARAMETERS.forget_after_s)[-1] == "a/1", "of two nodes, one votes"
+    assert group.steps(10 * PARAMETERS.forget_after_s) == ["a/1 b/1 c/1"]
+    group.drain("c")
+    assert group.steps(10 * PARAMETERS.forget_after_s)[-1] == "a/1", "only an operator leaves a single voter"
+
+
+def test_failed_nodes_do_not_keep_a_drained_node_from_leaving() -> None:
+    group = Group("abcd", "abc")
+    group.meta.fence("d")
+    group.drain("c")
+    assert group.steps(0.0) == ["a/1 b/1 c/1"]
+    assert group.steps(PARAMETERS.forget_after_s) == ["a/1 b/1"]
+
+
+@pytest.mark.parametrize(("nodes", "replicas", "voters"), [(5, 3, 3), (4, 4, 3), (5, 4, 5), (5, 5, 5), (9, 5, 5)])
+def test_more_than_three_replicas_have_five_voters(nodes: int, replicas: int, voters: int) -> None:
+    group = Group("abcdefghi"[:nodes], "abc")
+    group.meta.do(commands.SET_REPLICATION_FACTOR, replicas)
+    group.steps()
+    assert len(group.configuration.voters) == voters
+    group.meta.do(commands.SET_REPLICATION_FACTOR, 3)
+    group.steps()
+    assert len(group.configuration.voters) == 3
+
+
+def test_five_voters_become_three_live_ones_after_a_long_failure() -> None:
+    group = Group("abcde", "abcde")
+    group.meta.do(commands.SET_REPLICATION_FACTOR, 5)
+    group.meta.fence("b", "c")
+    assert group.steps(0.0) == group.steps(100.0) == ["a/1 b/1 c/1 d/1 e/1"]
+    assert group.steps(PARAMETERS.forget_after_s)[-1] == "a/1 d/1 e/1"
 
 
 def test_a_voter_that_lost_its_disk_is_replaced_by_a_new_voter() -> None:

@@ -57,6 +57,13 @@ def test_a_node_that_is_fenced_for_long_is_removed() -> None:
     assert due(meta, 2 * PARAMETERS.forget_after_s) == []
 
 
+def test_a_failed_node_stays_while_the_cluster_lacks_a_third_voter() -> None:
+    meta = Meta("abc", ("ab",))
+    meta.fence("c")
+    assert due(meta, PARAMETERS.forget_after_s, Configuration(("a/1", "b/1"), ())) == []
+    assert due(meta, PARAMETERS.forget_after_s, Configuration(("a/1",), ())) == ["c"]
+
+
 def test_a_node_with_weight_0_is_removed_sooner() -> None:
     meta = fenced(weight=0)
     assert due(meta, PARAMETERS.remove_after_s - 1) == []

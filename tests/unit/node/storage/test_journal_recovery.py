@@ -56,9 +56,7 @@ def test_damage_to_the_last_append_stops_the_node_and_the_error_has_the_remedy()
     node.core.control.meta.group.raft.propose(("the last entry",), node.now)
     node.wait(2)
     storage = Storage(node.journal.replace(b"the last entry", b"the lost entry"))
-    with pytest.raises(
-        ConfigError, match=r"data: the journal is damaged at byte .* move the content"
-    ) as error:
+    with pytest.raises(ConfigError, match=r"data: the journal is damaged at byte .* move the content") as error:
         recover_journal(storage, "a")
     assert str(error.value).endswith(WAY_OUT)
     assert not storage.replacements
