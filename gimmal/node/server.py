@@ -433,7 +433,7 @@ class Server:
     def _check_disk_space(self, log: WriteAheadLog) -> None:
         if not self._stopped.is_set():
             now = read_clocks()
-            self._core.data.on_disk_space(*log.space(), now)
+            self._core.data.on_disk_space(*log.space(), log.size_bytes(), now)
             self._finish_turn(now)
             self._loop.call_later(_DISK_SPACE_EVERY_S, self._check_disk_space, log)
 

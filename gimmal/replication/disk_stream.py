@@ -9,21 +9,27 @@ sent as a snapshot first, also a new one: the disk may have an earlier replica o
 
 The messages are frames of the wire protocol. `gimmal.replication.stored_replicas` reads them at the next start.
 
+**Replacements** write such a snapshot, a part with each write. The disk keeps the earlier replica until it has the last
+part. Until then it acknowledges no entry of the replica, and replies that confirm the snapshot or entries wait.
+
 **Rewrites** shorten the log: `LogRewrite` writes the state of all replicas again, after which earlier messages are not
 needed. That takes space for all data, so `DiskStream.refusal` refuses new data if there is less.
 
 - A rewrite begins when more has been written than `REWRITE_BYTES` and than twice the memory of the replicas. So each
   byte is written again once at most.
+- It begins earlier if the log stays far larger than the data, as after a purge, or if the disk is short of space.
 - Each write of the node has a part of it, with `_PACE` times the size of the new entries. So the log grows only by a
-  part of the data before the earlier messages are deleted.
-- A write has no part while the disk has not acknowledged the last one: a slow disk would fill the memory.
+  part of the data before the earlier messages are deleted. Without entries, it continues at `_IDLE_BYTES_PER_S`.
+- It pauses during replacements: the reader assembles one snapshot of a partition at a time, from its first chunk on.
+
+A write has no part of either kind while the disk has not acknowledged the last one: a slow disk would fill the memory.
 """
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import count
 from math import inf
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeAlias
 
 from gimmal.replication.leader_state import Progress
 from gimmal.replication.log import LogMemory, Section
@@ -35,10 +41,12 @@ from gimmal.store.snapshot import chunks
 from gimmal.types import Incarnation
 from gimmal.wire import limits
 from gimmal.wire.codec import encode
-from gimmal.wire.peer_messages import BLANK, Append, SnapshotChunk
+from gimmal.wire.peer_messages import BLANK, Append, PeerMessage, SnapshotAck, SnapshotChunk
 
 _CHUNK_BYTES = 128 * 1024
 _CHUNK_ITEMS: Final = 1_000
+_CHUNKS_PER_WRITE: Final = 4
+"""The size of a part that does not depend on new entries. To encode it takes up to 10 ms."""
 
 
 def append_frame(sections: Iterable[Section]) -> bytes:
@@ -80,8 +88,9 @@ def copy_of(replica: Replica) -> StoredReplica:
 
 REWRITE_BYTES = 256 * 1024 * 1024
 _PACE: Final = 3
-_REPAIR_BYTES: Final = 1024 * 1024
-"""The minimum size of a part after damage: a node without clients writes one each second."""
+_IDLE_BYTES_PER_S: Final = 32 * 1024 * 1024
+_OVERSIZED_FOR_S: Final = 10
+"""How long the log is far larger than the data before a rewrite begins: a busy node does not rewrite all the time."""
 
 
 class RewritePart(NamedTuple):
@@ -102,55 +111,79 @@ class LogRewrite:
         self._written_bytes = written_bytes
         self.is_repairing = False
         self.count = 0
-        self._has_changed = False  # since the last rewrite began
         self._parts: Iterator[list[bytes]] | None = None  # of the rewrite in progress
         self._number = 0  # of the last write with a part
         self._due_bytes = 0  # of the next part
+        self._idle_bytes = 0  # what the rewrite may still write in this second, without new entries
+        self._free_bytes = limits.INTEGER_MAX  # until `on_second` is called
+        self._oversized_for_s = 0
+        # What the last rewrite wrote beyond the memory of the data, such as write sessions. No rewrite saves it.
+        self._uncounted_bytes = 0
 
     def repair(self) -> None:
         """Begin a rewrite, also in place of one in progress: the log is damaged."""
         self.is_repairing, self._parts = True, None
 
-    def on_write(self, frames: list[bytes]) -> None:
-        """Record the messages of a write that are not part of a rewrite."""
+    def on_write(self, frames: list[bytes], *, is_paused: bool) -> None:
+        """Record the messages of a write that are not part of a rewrite. A pause must not end with one large part."""
         size_bytes = sum(map(len, frames))
         self._written_bytes += size_bytes
-        self._due_bytes += _PACE * size_bytes
-        self._has_changed = self._has_changed or bool(frames)
+        self._due_bytes += 0 if is_paused else _PACE * size_bytes
 
-    def next_part(
-        self, replicas: Mapping[int, Replica], number: int, stored: int, free_bytes: int, refusal: str
-    ) -> RewritePart:
-        """Return the part for write `number`. The disk has the writes up to `stored`, and is full with a `refusal`."""
+    def on_second(self, stored: int, free_bytes: int, log_bytes: int, live_bytes: int, *, is_short: bool) -> None:
+        """Process the free space, and the sizes of the log and the data. The disk has the writes up to `stored`."""
+        self._free_bytes, self._idle_bytes = free_bytes, _IDLE_BYTES_PER_S
+        data_bytes = live_bytes + max(0, self._uncounted_bytes)
+        spare_bytes = max(data_bytes // 4, REWRITE_BYTES // 64) if is_short else max(data_bytes, REWRITE_BYTES // 16)
+        if self._parts is not None or self._number > stored or log_bytes <= data_bytes + spare_bytes:
+            self._oversized_for_s = 0
+        else:
+            self._oversized_for_s += _OVERSIZED_FOR_S if is_short else 1
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a rewrite may begin or continue without new entries."""
+        return self._idle_bytes > 0 and (self._parts is not None or self._is_requested)
+
+    @property
+    def _is_requested(self) -> bool:
+        return self.is_repairing or self._oversized_for_s >= _OVERSIZED_FOR_S
+
+    def next_part(self, replicas: Mapping[int, Replica], number: int, stored: int) -> RewritePart:
+        """Return the part for write `number`. The disk has the writes up to `stored`."""
         if self._number > stored:
             return RewritePart([])
-        begins = self._parts is None and self._is_due(replicas, free_bytes, is_full=bool(refusal))
-        if begins:
-            self._parts = _parts_of(replicas)
-            self._written_bytes, self._due_bytes, self._has_changed = 0, 0, False
+        begins = self._parts is None and self._begin(replicas)
         if self._parts is None:
+            self._idle_bytes = 0
             return RewritePart([])
         self._number = number
-        self._due_bytes += _REPAIR_BYTES * self.is_repairing
+        left_bytes = max(self._due_bytes, min(self._idle_bytes, _CHUNKS_PER_WRITE * _CHUNK_BYTES))
+        self._due_bytes = 0
         frames = list[bytes]()
         for part in self._parts:
             frames += part
-            self._due_bytes -= sum(map(len, part))
-            if self._due_bytes <= 0:
-                self._due_bytes = 0
+            size_bytes = sum(map(len, part))
+            self._idle_bytes -= size_bytes
+            self._uncounted_bytes += size_bytes
+            left_bytes -= size_bytes
+            if left_bytes <= 0:
                 return RewritePart(frames, begins)
         self._parts, self.is_repairing = None, False
         self.count += 1
         return RewritePart(frames, begins, ends=True)
 
-    def _is_due(self, replicas: Mapping[int, Replica], free_bytes: int, *, is_full: bool) -> bool:
-        """Return whether a rewrite should begin. It does so much earlier if the disk is full."""
-        is_long = self._has_changed and self._written_bytes > (REWRITE_BYTES // 64 if is_full else REWRITE_BYTES)
-        if not (is_long or self.is_repairing):
+    def _begin(self, replicas: Mapping[int, Replica]) -> bool:
+        """Begin a rewrite if one is due; return whether it is."""
+        if self._written_bytes <= REWRITE_BYTES and not self._is_requested:
             return False
         live_bytes = sum(replica.engine.keys.footprint.size_bytes for replica in replicas.values())
         # The old log is deleted only after the rewrite, so the disk needs room for a second copy of the data.
-        return (self.is_repairing or self._written_bytes > 2 * live_bytes) and free_bytes > live_bytes
+        if self._free_bytes <= live_bytes or not (self._is_requested or self._written_bytes > 2 * live_bytes):
+            return False
+        self._parts, self._uncounted_bytes = _parts_of(replicas), -live_bytes
+        self._written_bytes = self._due_bytes = self._oversized_for_s = 0
+        return True
 
 
 def _parts_of(replicas: Mapping[int, Replica]) -> Iterator[list[bytes]]:
@@ -181,15 +214,42 @@ class DiskWrite(NamedTuple):
     ends_rewrite: bool = False
 
 
+_Items: TypeAlias = list[tuple[Replica, Progress, int]]
+"""What a write stores: (replica, its disk, last entry)."""
+
+
 class _InFlight(NamedTuple):
-    """A write that the disk does not have yet. `items` are (replica, disk, last entry written)."""
+    """A write that the disk does not have yet."""
 
     number: int
     taken_at_s: float
-    items: list[tuple[Replica, Progress, int]]
+    items: _Items
 
 
-_Reply = TypeVar("_Reply")
+_Reply: TypeAlias = tuple[Incarnation, PeerMessage]
+
+
+class _Replacement:
+    """The state of a replica that the disk does not have completely. `progress` is that of its disk.
+
+    - `upcoming`: the next part; None after the last one, which is in write `number`.
+    - `replies`: those to leaders that confirm the snapshot.
+    """
+
+    def __init__(self, replica: Replica, progress: Progress, replies: list[_Reply]) -> None:
+        self.replica = replica
+        self.progress = progress
+        self.replies = replies
+        self.number = 0
+        self._parts = state_parts(replica.partition, copy_of(replica), is_repeated=False)
+        self.upcoming: list[bytes] | None = next(self._parts)
+
+    def next_part(self, number: int) -> list[bytes]:
+        """Return the next part, for write `number`."""
+        part, self.upcoming = self.upcoming, next(self._parts, None)
+        assert part is not None, "the state has more parts"
+        self.number = number
+        return part
 
 
 class DiskStream:
@@ -206,9 +266,12 @@ class DiskStream:
         self._in_flight: deque[_InFlight] = deque()  # in ascending order; the disk completes writes in this order
         self._write_s = 0.0  # the time of the last write
         self._slow_until_s = -inf
-        self._replies: deque[tuple[int, Any]] = deque()  # with the write that they wait for, in ascending order
+        self._replies: deque[tuple[int, _Reply]] = deque()  # with the write that they wait for, in ascending order
+        self._replacements: dict[int, _Replacement] = {}  # by partition, until the last part is stored
+        self._part_number = 0  # of the last write with a part of a replacement
+        # The partitions that have accepted an Append since the last `take`, or during their replacement.
+        self._appended: set[int] = set()
         self.rewrite = LogRewrite(sum(replica.engine.keys.footprint.size_bytes for replica in stored.values()))
-        self._free_bytes = limits.INTEGER_MAX  # until `on_space` is called
         self.is_short = False
         self.refusal = ""
 
@@ -227,12 +290,13 @@ class DiskStream:
         """Drop the stored replicas that were not opened: their partitions have moved to other nodes."""
         self._stored.clear()
 
-    def on_space(self, free_bytes: int, disk_bytes: int, live_bytes: int) -> None:
-        """Process the free space of a disk of this size. The data takes `live_bytes` in memory."""
+    def on_space(self, free_bytes: int, disk_bytes: int, log_bytes: int, live_bytes: int) -> None:
+        """Process the free space, and the sizes of the disk, the log and the data in memory. Call it once a second."""
         reserve_bytes = min(_FREE_BYTES_MIN, disk_bytes // _FREE_PART_MIN)
         needed_bytes = live_bytes + reserve_bytes
-        self._free_bytes = free_bytes
         self.is_short = free_bytes < needed_bytes + reserve_bytes
+        if not self._stored:  # else `live_bytes` lacks the replicas that are not open yet
+            self.rewrite.on_second(self._stored_number, free_bytes, log_bytes, live_bytes, is_short=self.is_short)
         self.refusal = ""
         if free_bytes < needed_bytes:
             self.refusal = (
@@ -241,9 +305,11 @@ class DiskStream:
             )
 
     @property
-    def is_rewrite_urgent(self) -> bool:
-        """Whether a rewrite continues without new entries: the disk is full, or the log is damaged."""
-        return bool(self.refusal) or self.rewrite.is_repairing
+    def has_parts(self) -> bool:
+        """Whether `take` may return a part of a replacement or a rewrite now, also without new entries."""
+        if self._replacements:
+            return self._part_number <= self._stored_number
+        return not self._in_flight and self.rewrite.has_work
 
     def status(self) -> dict[str, int | str]:
         """Return the part of the node's status that describes this stream."""
@@ -252,6 +318,8 @@ class DiskStream:
     def follow(self, replica: Replica, section: Section | None = None) -> None:
         """Write the new entries of a replica with the next `take`. `section` has those of a follower."""
         disk, last = replica.disk, replica.log.last
+        if section is not None:
+            self._appended.add(replica.partition)
         if disk is None or disk.next > last:
             return
         is_exact = False
@@ -275,40 +343,72 @@ class DiskStream:
     def take(self, replicas: Mapping[int, Replica], now_s: float) -> DiskWrite | None:
         """Return the messages to write now, or None. `replicas` has all of the node."""
         changed, self._changed = self._changed, {}
-        if not changed and not self.is_rewrite_urgent:
+        if not changed and not self.has_parts:
+            self._keep_appended()
             return None
-        number = self._last_number + 1
-        part = self.rewrite.next_part(replicas, number, self._stored_number, self._free_bytes, self.refusal)
-        if not changed and not part.frames and not part.ends:
+        number, has_room = self._last_number + 1, self._part_number <= self._stored_number
+        items: _Items = []
+        # A replica may have been deleted, or replaced by a new one of its partition, since it has changed.
+        present = [(one, section) for one, section in changed.items() if replicas.get(one.partition) is one]
+        frames = self._frames_of(present, number, items)
+        self._keep_appended()
+        part = RewritePart([])
+        if not self._replacements:
+            part = self.rewrite.next_part(replicas, number, self._stored_number)
+        elif has_room:
+            frames += self._replacement_parts(number, items)
+        if not changed and not frames and not part.frames and not part.ends:
             return None
         self._last_number = number
-        self._in_flight.append(_InFlight(number, now_s, []))
-        # A replica may have been deleted, or replaced by a new one of its partition, since it has changed.
-        frames = self._frames_of(
-            [(replica, section) for replica, section in changed.items() if replicas.get(replica.partition) is replica]
-        )
-        self.rewrite.on_write(frames)
+        self._in_flight.append(_InFlight(number, now_s, items))
+        self.rewrite.on_write(frames, is_paused=bool(self._replacements))
         return DiskWrite(number, frames + part.frames, part.begins, part.ends)
 
-    def _frames_of(self, changed: Iterable[tuple[Replica, Section | None]]) -> list[bytes]:
-        """Return the messages with the new entries of replicas, for the last write."""
-        frames, sections, items = list[bytes](), list[Section](), self._in_flight[-1].items
+    def _keep_appended(self) -> None:
+        """Forget the Appends that the disk confirms with the write that has them."""
+        if self._replacements:
+            self._appended.intersection_update(self._replacements)
+        else:
+            self._appended.clear()
+
+    def _frames_of(self, changed: Iterable[tuple[Replica, Section | None]], number: int, items: _Items) -> list[bytes]:
+        """Return the messages with the new entries of replicas for write `number`; add what it stores to `items`."""
+        frames, sections, replacements = list[bytes](), list[Section](), self._replacements
         for replica, received in changed:
-            progress = replica.disk
+            progress, partition = replica.disk, replica.partition
             assert progress is not None, "the disk follows all replicas"
             section = received or replica.section_from(progress.next)
             if section is not None:
                 sections.append(section)
-            else:  # the replica has started anew
-                for part in state_parts(replica.partition, copy_of(replica), is_repeated=False):
-                    frames += part
+            else:  # the replica has started anew. Later entries continue the first part, so that cannot wait
+                earlier = replacements.get(partition)
+                replacements[partition] = _Replacement(replica, progress, earlier.replies if earlier else [])
+                frames += replacements[partition].next_part(number)
+                self._part_number = number
             progress.next = replica.log.last + 1
-            items.append((replica, progress, replica.log.last))
+            replacement = replacements.get(partition) if replacements else None
+            if replacement is None or replacement.upcoming is None:
+                items.append((replica, progress, replica.log.last))
         return [*frames, append_frame(sections)] if sections else frames
+
+    def _replacement_parts(self, number: int, items: _Items) -> list[bytes]:
+        """Return the next parts of the replacements, the oldest first, for write `number`."""
+        frames, left_bytes = list[bytes](), _CHUNKS_PER_WRITE * _CHUNK_BYTES
+        for replacement in self._replacements.values():
+            while replacement.upcoming is not None and left_bytes > 0:
+                part = replacement.next_part(number)
+                frames += part
+                left_bytes -= sum(map(len, part))
+                self._part_number = number
+            if replacement.upcoming is None and replacement.number == number:
+                items.append((replacement.replica, replacement.progress, replacement.progress.next - 1))
+        return frames
 
     def on_written(self, number: int, now_s: float) -> Iterator[Replica]:
         """Record that all messages up to `number` are stored; yield the replicas whose entries may commit."""
         self._stored_number = max(self._stored_number, number)
+        if self._replacements:
+            self._end_replacements()
         while self._in_flight and self._in_flight[0].number <= number:
             write = self._in_flight.popleft()
             self._write_s = now_s - write.taken_at_s
@@ -320,15 +420,28 @@ class DiskStream:
                 if progress is replica.disk and progress.on_acknowledged(last):
                     yield replica
 
+    def _end_replacements(self) -> None:
+        for partition, replacement in list(self._replacements.items()):
+            if replacement.upcoming is None and replacement.number <= self._stored_number:
+                del self._replacements[partition]
+                self._replies.extendleft([(0, reply) for reply in replacement.replies])
+
     def delay(self, replies: Iterable[_Reply]) -> list[_Reply]:
-        """Add replies to leaders, which confirm the state of this turn; return those that may leave now, in order."""
+        """Add replies to leaders, which confirm the state of this turn; return those that may leave now, in order.
+
+        Only the reply to the end of a snapshot is overtaken, while it is written: other partitions need not wait.
+        """
         # A reply may confirm entries that `take` has not returned yet. These will be in the next write.
         number = self._last_number + 1 if self._changed else self._last_number
         self._replies.extend((number, reply) for reply in replies)
         ready = []
         while self.has_ready_replies:
             _number, reply = self._replies.popleft()
-            ready.append(reply)
+            _leader, message = reply
+            if isinstance(message, SnapshotAck) and message.is_complete and message.partition in self._replacements:
+                self._replacements[message.partition].replies = [reply]  # a leader repeats its chunk until it gets one
+            else:
+                ready.append(reply)
         return ready
 
     @property
@@ -337,4 +450,7 @@ class DiskStream:
         if not self._replies:
             return False
         number, _reply = self._replies[0]
-        return number <= self._stored_number
+        # The reply to an Append does not name its partitions. So all wait if one may be for a replacement.
+        return number <= self._stored_number and (
+            not self._replacements or self._appended.isdisjoint(self._replacements)
+        )

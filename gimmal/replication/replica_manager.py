@@ -433,7 +433,7 @@ class ReplicaManager:
             if replica.may_advance:
                 self._advance(replica, now.seconds)
                 replica.compact_if_long()
-        has_work = bool(self._committed) or self.disk.has_ready_replies
+        has_work = bool(self._committed) or self.disk.has_ready_replies or self.disk.has_parts
         self._is_touched = self._is_touched or has_work
         return has_work
 

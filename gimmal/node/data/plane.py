@@ -308,14 +308,12 @@ class DataPlane:
         self.has_work = self.serving.on_written(number) or self.has_work
         return self.has_work
 
-    def on_disk_space(self, free_bytes: int, disk_bytes: int, now: Instant) -> None:
-        """Process the free space and the size of the disk."""
+    def on_disk_space(self, free_bytes: int, disk_bytes: int, log_bytes: int, now: Instant) -> None:
+        """Process the free space and the sizes of the disk and the log. Call it once a second."""
         assert self.disk is not None, "the node stores its replicas"
         self._begin_work(now)
         was_full = bool(self.disk.refusal)
-        self.disk.on_space(free_bytes, disk_bytes, self.serving.replica_manager.footprint.size_bytes)
-        if self.disk.is_rewrite_urgent and self.incarnation:
-            self.serving.on_written(0)  # this turn may shorten the log, although nothing has changed
+        self.disk.on_space(free_bytes, disk_bytes, log_bytes, self.serving.replica_manager.footprint.size_bytes)
         if was_full != bool(self.disk.refusal):
             text = f"new data is refused: {self.disk.refusal}" if self.disk.refusal else "new data is accepted again"
             self._log_lines.append(("error" if self.disk.refusal else "info", f"disk space: {text}"))

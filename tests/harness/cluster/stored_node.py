@@ -116,7 +116,7 @@ class StoredNode:
             self.seconds = min(self.seconds + _STEP_S, until_s)
             if self.seconds >= self.checks_space_at_s:
                 self.checks_space_at_s = self.seconds + _DISK_SPACE_EVERY_S
-                self.core.data.on_disk_space(*self.log.space(), self.instant())
+                self.core.data.on_disk_space(*self.log.space(), self.log.size_bytes(), self.instant())
             self.turn()
 
     def turn(self) -> None:

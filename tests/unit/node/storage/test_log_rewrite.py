@@ -97,8 +97,11 @@ def test_a_large_replica_that_starts_anew_keeps_the_entries_after_it(monkeypatch
     log.write()
     assert len(log.writes[-1].frames) > 2
     log.set()
+    while log.disk.has_parts:
+        log.write()
     restored = log.restored()
     assert restored.last == log.replica.log.last == 2**40 + 2
+    assert restored.append(restored.last, restored.last_epoch, (), restored.last)
     assert restored.engine.digest() == log.replica.engine.digest()
 
 

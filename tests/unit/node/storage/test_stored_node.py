@@ -326,6 +326,31 @@ def test_the_log_stays_short_while_the_node_runs(monkeypatch: pytest.MonkeyPatch
     assert node.digests() == before
 
 
+def test_an_idle_node_shortens_its_log_after_a_purge(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 1_000_000)
+    node = StoredNode()
+    node.ask((queue_commands.DECLARE, QUEUE, SETTINGS))
+    node.ask((queue_commands.PRODUCE, QUEUE, (0, 0, 0), ((b"secret" * 1_000, b"", b""),) * 50))
+    node.wait(12.0)
+    assert node.core.data.status()["disk_rewrites"] == 0
+    assert node.ask((queue_commands.PURGE, QUEUE, GROUP)) == 50
+    node.wait(24.0)
+    assert node.core.data.status()["disk_rewrites"] == 1
+    assert not any(b"secret" in node.segments.read(first) for first in node.segments.segments())
+
+
+def test_state_that_takes_no_counted_memory_is_not_rewritten_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 6_400)
+    node = StoredNode()
+    for _ in range(120):
+        node.ask((OPEN_SESSION,))
+    node.wait(12.0)
+    rewrites = node.core.data.status()["disk_rewrites"]
+    node.wait(24.0)
+    assert node.segments.size_bytes() > 6_400 // 16
+    assert node.core.data.status()["disk_rewrites"] == rewrites
+
+
 def test_a_snapshot_is_followed_by_the_entries_that_have_not_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 300)
     node = StoredNode()
