@@ -18,6 +18,7 @@ WAY_OUT: Final = (
     "If a majority of the voters cannot return, stop all nodes, run `gimmal backup FILE --from-data-dir DIR...` "
     'and restore FILE into a new cluster: see the page "Recovery" (docs/recovery.md).'
 )
+DIVERGED_ADVICE: Final = f"The meta group has lost decisions, so treat it as a lost majority. {WAY_OUT}"
 
 
 def with_way_out(text: str) -> str:

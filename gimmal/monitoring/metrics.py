@@ -51,6 +51,7 @@ _FROM_STATUS: Final = {
     "partitions_led": ("partitions_led", "Partitions that the node leads."),
     "partitions_held": ("replicas", "Replicas on the node."),
     "partitions_under_replicated": ("partitions_under_replicated", "Partitions here that lack an in-sync replica."),
+    "replicas_diverged": ("replicas_diverged", "Replicas here with acknowledged writes that their leader lacks."),
     "without_leader": ("partitions_without_leader", "Partitions of the cluster that have no leader."),
     "lost": ("partitions_lost", "Partitions of the cluster that have lost all complete replicas."),
     "uncommitted_bytes": ("uncommitted_bytes", "Writes that wait for followers or the disk."),

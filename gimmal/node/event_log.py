@@ -97,18 +97,21 @@ def losses(before: Table, after: Table) -> list[str]:
         elif new.is_lost and not old.is_lost:
             lost.append(number)
     lines = [
-        f"{_partitions(numbers)} restarted with the data of {leader}; all other data is lost"
+        f"{named_partitions(numbers)} restarted with the data of {leader}; all other data is lost"
         for leader, numbers in restarted.items()
     ]
     if lost:
         lines.append(
-            f"{_partitions(lost)} lost: all in-sync replicas have lost their data. "
+            f"{named_partitions(lost)} lost: all in-sync replicas have lost their data. "
             "To restart them empty, run `gimmal recover --accept-loss`"
         )
     return lines
 
 
-def _partitions(numbers: Sequence[int]) -> str:
+def named_partitions(numbers: Sequence[int]) -> str:
+    """Return a text such as "partitions 1, 4 and 9 more"; an empty one without numbers."""
+    if not numbers:
+        return ""
     named = ", ".join(map(str, numbers[:_NUMBERS_MAX]))
     more = f" and {len(numbers) - _NUMBERS_MAX} more" if len(numbers) > _NUMBERS_MAX else ""
     return f"partition{'s' if len(numbers) > 1 else ''} {named}{more}"

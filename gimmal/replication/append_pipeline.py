@@ -148,8 +148,10 @@ class AppendPipeline:
                 self._queued[progress] = replica
                 continue
             leader_state = replica.leader_state
-            if leader_state is None or progress.is_installing or progress not in leader_state.followers:
-                continue  # the epoch has ended, or a snapshot is in progress
+            if leader_state is None or progress not in leader_state.followers:
+                continue  # the epoch has ended
+            if progress.is_installing or progress.has_diverged:
+                continue
             is_lagging = progress not in leader_state.required_acks
             if is_lagging and self._lagging_bytes >= LAGGING_CREDIT_BYTES:
                 self._queued[progress] = replica

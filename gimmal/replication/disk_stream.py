@@ -7,6 +7,9 @@
 Unlike other followers, the disk loses and refuses nothing. A replica whose log does not continue the one on the disk is
 sent as a snapshot first, also a new one: the disk may have an earlier replica of the same partition.
 
+Commit positions are written with the next entries, or alone after `_COMMITS_AFTER_S`. Nothing waits for them. They show
+after a restart which entries a leader must have: `gimmal.replication.divergence`.
+
 The messages are frames of the wire protocol. `gimmal.replication.stored_replicas` reads them at the next start.
 
 **Replacements** write such a snapshot, a part with each write. The disk keeps the earlier replica until it has the last
@@ -41,7 +44,7 @@ from gimmal.store.snapshot import chunks
 from gimmal.types import Incarnation
 from gimmal.wire import limits
 from gimmal.wire.codec import encode
-from gimmal.wire.peer_messages import BLANK, Append, PeerMessage, SnapshotAck, SnapshotChunk
+from gimmal.wire.peer_messages import BLANK, RESTORED, TRUSTED, Append, PeerMessage, SnapshotAck, SnapshotChunk
 
 _CHUNK_BYTES = 128 * 1024
 _CHUNK_ITEMS: Final = 1_000
@@ -197,6 +200,8 @@ _FREE_BYTES_MIN: Final = 256 * 1024 * 1024
 _FREE_PART_MIN: Final = 20
 """The free space besides that for a rewrite: `_FREE_BYTES_MIN`, or this part of a small disk."""
 
+_COMMITS_AFTER_S: Final = 0.05
+
 _SLOW_WRITE_S: Final = 1.0
 _SLOW_FOR_S: Final = 10.0
 """How long a disk counts as slow after a write that took `_SLOW_WRITE_S`."""
@@ -263,6 +268,8 @@ class DiskStream:
         self._stored = stored
         self._last_number = self._stored_number = 0  # of the last write, and of the last one that is stored
         self._changed: dict[Replica, Section | None] = {}  # with its new entries, or None to read them from its log
+        self._unwritten_commits: dict[Replica, None] = {}
+        self._write_commits_at_s = inf
         self._in_flight: deque[_InFlight] = deque()  # in ascending order; the disk completes writes in this order
         self._write_s = 0.0  # the time of the last write
         self._slow_until_s = -inf
@@ -284,10 +291,17 @@ class DiskStream:
         if stored is not None:
             replica.log, replica.commit = stored.log(memory), stored.commit
             replica.disk.on_installed(stored.last)
+            replica.disk.sent_commit = stored.commit
+            replica.standing = RESTORED if stored.last else TRUSTED
         return replica
 
+    @property
+    def unopened(self) -> list[int]:
+        """The partitions of the stored replicas that were not opened."""
+        return list(self._stored)
+
     def drop_unassigned(self) -> None:
-        """Drop the stored replicas that were not opened: their partitions have moved to other nodes."""
+        """Drop the stored replicas that were not opened."""
         self._stored.clear()
 
     def on_space(self, free_bytes: int, disk_bytes: int, log_bytes: int, live_bytes: int) -> None:
@@ -320,7 +334,11 @@ class DiskStream:
         disk, last = replica.disk, replica.log.last
         if section is not None:
             self._appended.add(replica.partition)
-        if disk is None or disk.next > last:
+        if disk is None:
+            return
+        if disk.next > last:
+            if disk.sent_commit < replica.commit and not replica.is_alone:
+                self._unwritten_commits[replica] = None
             return
         is_exact = False
         if section is not None and replica not in self._changed:
@@ -328,6 +346,15 @@ class DiskStream:
             # If the leader sent exactly what the disk lacks, write that section instead of reading the log again.
             is_exact = prev == disk.next - 1 and prev + len(entries) == last
         self._changed[replica] = section if is_exact else None
+
+    def schedule_commits(self, now_s: float) -> None:
+        """Set the deadline for commit positions that no write has had yet."""
+        if self._unwritten_commits and self._write_commits_at_s == inf:
+            self._write_commits_at_s = now_s + _COMMITS_AFTER_S
+
+    def next_deadline(self) -> float:
+        """Return when to call `take` next, if no replica gets entries."""
+        return self._write_commits_at_s
 
     def write_s(self, now_s: float) -> float:
         """Return how long the last write took, or the oldest one in flight if that is longer, in seconds."""
@@ -343,6 +370,10 @@ class DiskStream:
     def take(self, replicas: Mapping[int, Replica], now_s: float) -> DiskWrite | None:
         """Return the messages to write now, or None. `replicas` has all of the node."""
         changed, self._changed = self._changed, {}
+        if self._unwritten_commits and (changed or self._write_commits_at_s <= now_s):
+            for replica in self._unwritten_commits:
+                changed.setdefault(replica, None)
+            self._unwritten_commits, self._write_commits_at_s = {}, inf
         if not changed and not self.has_parts:
             self._keep_appended()
             return None
@@ -385,7 +416,7 @@ class DiskStream:
                 replacements[partition] = _Replacement(replica, progress, earlier.replies if earlier else [])
                 frames += replacements[partition].next_part(number)
                 self._part_number = number
-            progress.next = replica.log.last + 1
+            progress.next, progress.sent_commit = replica.log.last + 1, replica.commit
             replacement = replacements.get(partition) if replacements else None
             if replacement is None or replacement.upcoming is None:
                 items.append((replica, progress, replica.log.last))

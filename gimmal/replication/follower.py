@@ -3,6 +3,9 @@
 In each leader epoch a follower first aligns its log with the leader's, as in Kafka's KIP-101. The leader guesses the
 last common entry. If the guess is wrong, the follower sends its epoch history until the leader has answered with the
 right entry or with a snapshot.
+
+A log that was restored from a disk accepts neither before the leader has compared it with its own. If it has diverged,
+it stays as it is: `gimmal.replication.divergence`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -10,13 +13,26 @@ from math import inf
 from typing import Final
 
 from gimmal.errors import RemoteProtocolError
+from gimmal.replication.divergence import position_of
 from gimmal.replication.leader_state import PartitionState
-from gimmal.replication.log import History, Section
+from gimmal.replication.log import Section
 from gimmal.replication.replica import Replica
 from gimmal.replication.snapshot_transfer import RESEND_AFTER_S, IncomingSnapshot
 from gimmal.store.footprint import Footprint
 from gimmal.types import Incarnation
-from gimmal.wire.peer_messages import BLANK, Append, AppendAck, Histories, PeerMessage, SnapshotAck, SnapshotChunk
+from gimmal.wire.peer_messages import (
+    BLANK,
+    DIVERGED,
+    TRUSTED,
+    Append,
+    AppendAck,
+    Histories,
+    LogHistory,
+    LogsCompared,
+    PeerMessage,
+    SnapshotAck,
+    SnapshotChunk,
+)
 
 _EPOCHS_MAX: Final = 8_192  # of all histories in one message
 
@@ -58,7 +74,7 @@ class FollowerHandler:
             self._send_at_s = now
 
     def drop(self, replica: Replica) -> None:
-        """Forget a replica that is no longer assigned to this node."""
+        """Stop aligning a replica."""
         self._incoming.pop(replica.partition, None)
         self._unaligned.pop(replica, None)
 
@@ -103,6 +119,22 @@ class FollowerHandler:
             self._unaligned[replica] = True  # an earlier history may have arrived before it was leader
             self._send_at_s = -inf
 
+    def on_compared(self, message: LogsCompared, sender: Incarnation) -> list[Replica]:
+        """Apply the leader's comparison of logs; return the replicas whose standing has changed."""
+        changed = []
+        for partition, epoch, has_diverged in message.results:
+            replica = self._replicas.get(partition)
+            if replica is None or replica.view is None or (epoch, sender) != (replica.epoch, replica.view.leader):
+                continue
+            # A log that has diverged stays so: a later leader may have forgotten the epoch that shows it.
+            standing = DIVERGED if has_diverged or replica.standing == DIVERGED else TRUSTED
+            if standing == DIVERGED:
+                self.drop(replica)
+            if standing != replica.standing:
+                replica.standing = standing
+                changed.append(replica)
+        return changed
+
     # -- time -------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
@@ -117,7 +149,7 @@ class FollowerHandler:
     def _send_histories(self, now: float) -> None:
         """Send each leader the histories of the replicas that are not aligned with it."""
         self._send_at_s = now + RESEND_AFTER_S if self._unaligned else inf
-        by_leader: dict[Incarnation, list[tuple[int, int, History]]] = {}
+        by_leader: dict[Incarnation, list[LogHistory]] = {}
         for replica in list(self._unaligned):
             view = replica.view
             if view is None or view.leader in (None, self._me):
@@ -125,9 +157,11 @@ class FollowerHandler:
                 continue
             if replica.aligned_epoch == view.epoch:
                 del self._unaligned[replica]  # send it once more; if it is lost, the leader guesses again
-            if self._me in view.assigned:
+            if self._me in view.assigned or replica.standing != TRUSTED:
                 assert view.leader is not None
-                by_leader.setdefault(view.leader, []).append((replica.partition, view.epoch, replica.history()))
+                commit, starts_ms = position_of(replica)
+                row = (replica.partition, view.epoch, replica.history(), commit, starts_ms, replica.standing)
+                by_leader.setdefault(view.leader, []).append(row)
         for leader, histories in by_leader.items():
             for part in _split(histories):
                 message = Histories(*BLANK, tuple(part))
@@ -143,7 +177,7 @@ class FollowerHandler:
             RemoteProtocolError: the snapshot is malformed.
         """
         replica = self._replicas.get(message.partition)
-        if replica is None or not replica.follows(sender, message.epoch):
+        if replica is None or not replica.follows(sender, message.epoch) or replica.standing != TRUSTED:
             return
         # An aligned log that reaches the base needs no snapshot. This also repeats the last acknowledgement if that was
         # lost.
@@ -180,15 +214,15 @@ class FollowerHandler:
         return True
 
 
-def _split(histories: list[tuple[int, int, History]]) -> Iterator[list[tuple[int, int, History]]]:
+def _split(histories: list[LogHistory]) -> Iterator[list[LogHistory]]:
     """Yield parts with at most `_EPOCHS_MAX` epochs each, for one message each. Each change of leader adds an epoch."""
-    part, count = list[tuple[int, int, History]](), 0
+    part, count = list[LogHistory](), 0
     for row in histories:
-        _, _, history = row
-        if part and count + len(history) > _EPOCHS_MAX:
+        _, _, history, _, starts_ms, _ = row
+        if part and count + len(history) + len(starts_ms) > _EPOCHS_MAX:
             yield part
             part, count = [], 0
         part.append(row)
-        count += len(history)
+        count += len(history) + len(starts_ms)
     if part:
         yield part

@@ -25,11 +25,13 @@ class Progress:
             aligning --acknowledged--> streaming
             aligning, streaming --next entry compacted--> installing --complete--> streaming
 
+    A follower with `has_diverged` gets nothing: `gimmal.replication.divergence`.
+
     The leader also sends entries while it aligns: its first guess, the end of the log when the epoch began, is mostly
     right. A new epoch starts with a new `Progress`.
     """
 
-    __slots__ = ("aligns_at", "is_installing", "match", "member", "next", "sent_commit")
+    __slots__ = ("aligns_at", "has_diverged", "is_installing", "match", "member", "next", "sent_commit")
 
     def __init__(self, member: Incarnation, guess: int) -> None:
         self.member = member
@@ -43,6 +45,7 @@ class Progress:
         # The commit position in the last Append. It is reset when that may be lost, so that it is sent again.
         self.sent_commit = 0
         self.is_installing = False  # from when a snapshot is queued until the follower has installed it
+        self.has_diverged = False
 
     def align(self, common: int) -> None:
         """Truncate the follower's log to the entry `common`, and send the entries after it."""

@@ -21,6 +21,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.memory import MemoryUsage
 from gimmal.store.numbers import NOOP
 from gimmal.types import Command, Entry, Incarnation, Origin
+from gimmal.wire.peer_messages import TRUSTED
 
 # No follower reads the log of a lone leader. Compacting it only from this size on spreads the cost over many entries.
 _UNFOLLOWED_BYTES: Final = 32 * 1024
@@ -53,6 +54,7 @@ class Replica:
         "me",
         "partition",
         "source",
+        "standing",
         "view",
     )
 
@@ -73,6 +75,7 @@ class Replica:
         # The last epoch in which the log was aligned with the leader's. While it equals `epoch`, the log is a prefix of
         # the leader's and is not truncated. 0 for a new, restored or void log.
         self.aligned_epoch = 0
+        self.standing = TRUSTED  # with `RESTORED` or `DIVERGED`, no leader changes the log, and it is not deleted
         # The part of the log that the disk has; None if the node does not store its replicas. It is replaced when the
         # disk has entries that the log has lost, so that writes in flight acknowledge only the old object.
         self.disk: Progress | None = None
@@ -122,10 +125,12 @@ class Replica:
     def apply_partition_state(self, view: PartitionState, now_ms: int) -> list[Any]:
         """Apply a newer partition row; return the tickets of proposals whose result this replica can no longer know."""
         before, self.view = self.view, view
-        if before is not None and view.version < before.version:
+        # A later version has an earlier epoch only if the meta group has forgotten decisions.
+        if before is not None and (view.version < before.version or view.epoch < before.epoch):
             self.view = before
             return []
-        assert before is None or view.epoch >= before.epoch, f"the epoch of partition {self.partition} went back"
+        if view.leader == self.me or (before is not None and view.reset_epoch > before.reset_epoch):
+            self.standing = TRUSTED  # this log counts now, or its loss was accepted
         is_new_epoch = before is None or view.epoch > before.epoch
         self.epoch = view.epoch
         self.source = view.leader if self.me in view.assigned else None
@@ -257,14 +262,13 @@ class Replica:
         epoch is not truncated: the leader may have lost track of it, while this replica was fenced.
         """
         assert self.view is not None, "only a follower is aligned"
+        if self.standing != TRUSTED:
+            return False
         if self.aligned_epoch == self.view.epoch:
             return seq <= self.log.last
-        if self.log.epoch_at(seq) != epoch:
+        # Committed entries are never truncated. If the leader lacks some, it finds that in the history.
+        if self.log.epoch_at(seq) != epoch or seq < self.commit:
             return False
-        # Each leader has all committed entries. If this one lacks some, stopping is safer than losing them here too.
-        assert seq >= self.commit, (
-            f"cannot truncate partition {self.partition} to entry {seq}: entries up to {self.commit} are committed"
-        )
         if seq < self.log.last:
             self.log.truncate(seq)
             self._store_after(seq)

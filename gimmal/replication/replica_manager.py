@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from gimmal.replication.alter_partition import AlterPartitionQueue
 from gimmal.replication.append_pipeline import AppendPipeline
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
+from gimmal.replication.divergence import LogPosition, has_diverged
 from gimmal.replication.follower import FollowerHandler
 from gimmal.replication.leader_state import PartitionState, Progress
 from gimmal.replication.log import Batch, LogMemory, Section
@@ -28,10 +29,14 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.memory import MemoryUsage
 from gimmal.types import Command, Incarnation, Instant, Origin
 from gimmal.wire.peer_messages import (
+    BLANK,
+    DIVERGED,
+    TRUSTED,
     Append,
     AppendAck,
     Histories,
     LeaderVerified,
+    LogsCompared,
     PeerMessage,
     SnapshotAck,
     SnapshotChunk,
@@ -160,6 +165,7 @@ class ReplicaManager:
     - `uncommitted_bytes`: the approximate size of the proposals that wait for followers.
     - `freeing`: replicas with deleted state whose memory is not free yet; some were dropped.
     - `unassigned`: the partitions whose replica belongs to other nodes now, with the time at which it is deleted here.
+      That is infinity unless its log is trusted.
     - `memory_usage`: counts the memory of all replicas; None on a node without memory limits.
     - `copy_rate`: bytes per second, as in `SnapshotSender`.
     - `disk`: the stream to the disk; None if this node does not store its replicas. Set it before the first table.
@@ -194,6 +200,7 @@ class ReplicaManager:
         self.unassigned: dict[int, float] = {}
         self._transfers = LeadershipTransfers(self.alter_queue)
         self._committed: list[Committed] = []
+        self._newly_diverged: list[int] = []
         self._outbox: list[tuple[Incarnation, PeerMessage]] = []
         self._to_leaders: list[tuple[Incarnation, PeerMessage]] = []  # confirm what the replicas have stored
         # The handler keeps references to `replicas` and `_to_leaders`, so both are only changed in place.
@@ -202,6 +209,7 @@ class ReplicaManager:
             Append: lambda message, sender, now: self._follower.on_append(message, sender),
             AppendAck: self._on_append_ack,
             Histories: self._on_histories,
+            LogsCompared: self._on_logs_compared,
             SnapshotChunk: lambda message, sender, now: self._follower.on_snapshot_chunk(message, sender),
             SnapshotAck: self._on_snapshot_ack,
             VerifyLeader: self._on_verify_leader,
@@ -245,9 +253,31 @@ class ReplicaManager:
         """
         if self.replicas[partition].leader_state is not None:
             return self.drop(partition)
-        self._is_touched = True
-        self.unassigned[partition] = now.seconds + DELETE_AFTER_S
+        self._delete_at(partition, now.seconds + DELETE_AFTER_S)
         return []
+
+    def _delete_at(self, partition: int, at_s: float) -> None:
+        self._is_touched = True
+        self.unassigned[partition] = at_s if self.replicas[partition].standing == TRUSTED else inf
+
+    def untrusted(self) -> list[int]:
+        """Return the partitions whose replica may have committed entries that the leader lacks."""
+        stored = self.disk.unopened if self.disk is not None else []
+        return stored + [partition for partition, replica in self.replicas.items() if replica.standing != TRUSTED]
+
+    def keep_unassigned(self, partition: int, view: PartitionState, now: Instant) -> None:
+        """Apply the row of an `untrusted` replica that is not assigned to this node. It stays until it is trusted."""
+        self.apply_state(partition, view, now)
+        self._delete_at(partition, now.seconds)
+
+    def diverged(self) -> list[int]:
+        """Return the partitions whose replica keeps committed entries that the leader lacks, in order."""
+        return sorted([partition for partition, replica in self.replicas.items() if replica.standing == DIVERGED])
+
+    def take_newly_diverged(self) -> list[int]:
+        """Return and clear the partitions that were added to `diverged`."""
+        found, self._newly_diverged = self._newly_diverged, []
+        return found
 
     def drop(self, partition: int) -> list[AbandonedProposals]:
         """Delete a replica at once; return the proposals it has abandoned."""
@@ -374,6 +404,7 @@ class ReplicaManager:
             "uncommitted_bytes": self.uncommitted_bytes,
             **self._snapshots.status(),
             "snapshots_taken": self._follower.snapshots_taken,
+            "replicas_diverged": len(self.diverged()),
         }
 
     def heard_at_s(self, replica: Replica) -> float:
@@ -479,20 +510,37 @@ class ReplicaManager:
     # -- alignment --------------------------------------------------------------------------------------------------
 
     def _on_histories(self, message: Histories, sender: Incarnation, now: Instant) -> None:
-        for partition, epoch, history in message.histories:
+        results: list[tuple[int, int, bool]] = []
+        for partition, epoch, history, commit, starts_ms, standing in message.histories:
             replica = self.replicas.get(partition)
             leader_state = replica.leader_state if replica is not None else None
             if replica is None or leader_state is None or leader_state.view.epoch != epoch:
                 continue
+            is_diverged = standing == DIVERGED or has_diverged(history, LogPosition(commit, starts_ms), replica)
+            if is_diverged or standing != TRUSTED:
+                results.append((partition, epoch, is_diverged))
             progress = leader_state.followers_by_member.get(sender)
             if progress is None or progress.match >= 0 or progress.is_installing:
                 continue  # a late message: the follower is aligned or gets a snapshot
             common = replica.log.last_common(history)
-            if common is None:
+            if is_diverged:
+                progress.has_diverged = True
+                if leader_state.may_drop(sender):
+                    self._drop_from_isr(replica, sender)
+            elif common is None:
                 self._snapshots.add(replica, progress)
             else:
                 progress.align(common)
                 self._enqueue(replica, progress)
+        if results:
+            self.send(sender, LogsCompared(*BLANK, tuple(results)))  # it arrives before the entries of this turn
+
+    def _on_logs_compared(self, message: LogsCompared, sender: Incarnation, now: Instant) -> None:
+        for replica in self._follower.on_compared(message, sender):
+            if replica.standing == DIVERGED:
+                self._newly_diverged.append(replica.partition)
+            if replica.partition in self.unassigned:
+                self._delete_at(replica.partition, now.seconds)
 
     # -- snapshots --------------------------------------------------------------------------------------------------
 
@@ -521,6 +569,7 @@ class ReplicaManager:
         return min(
             *(pipelines, snapshots, verify_at_s, delete_at_s, check_isr_at_s),
             *(self._send_commits_at_s, self._follower.next_deadline()),
+            self.disk.next_deadline() if self.disk is not None else inf,
         )
 
     def tick(self, now: Instant) -> None:
@@ -544,9 +593,11 @@ class ReplicaManager:
                     self._shrink_isrs(member)
 
     def _send_commits(self) -> None:
-        """Send commit positions to the followers that no Append has reached since."""
+        """Send commit positions to the followers that no Append has reached since, and to the disk."""
         unsent, self._unsent_commits, self._send_commits_at_s = self._unsent_commits, {}, inf
         for replica in unsent:
+            if self.disk is not None:
+                self.disk.follow(replica)
             for progress in replica.leader_state.followers if replica.leader_state is not None else ():
                 if progress.sent_commit < replica.commit:
                     self._pipeline_to(progress.member).enqueue(replica, progress)
@@ -556,7 +607,11 @@ class ReplicaManager:
         for replica in self.replicas.values():
             leader_state = replica.leader_state
             if leader_state is not None and leader_state.may_drop(member):
-                self._propose_isr(replica, tuple(other for other in leader_state.view.in_sync if other != member))
+                self._drop_from_isr(replica, member)
+
+    def _drop_from_isr(self, replica: Replica, member: Incarnation) -> None:
+        assert replica.view is not None, "a leader has a partition state"
+        self._propose_isr(replica, tuple(other for other in replica.view.in_sync if other != member))
 
     def drain(self, now: Instant) -> list[tuple[Incarnation, PeerMessage]]:
         """Return and clear the (receiver, message) pairs to send."""
@@ -580,6 +635,8 @@ class ReplicaManager:
         self._follower.send(now.seconds)
         self._outbox += self._to_leaders if self.disk is None else self.disk.delay(self._to_leaders)
         self._to_leaders.clear()
+        if self.disk is not None:
+            self.disk.schedule_commits(now.seconds)
         batches: dict[Replica, Batch] = {}
         for member, pipeline in self._pipelines.items():
             self._outbox += [(member, append) for append in pipeline.messages(now.seconds, batches)]

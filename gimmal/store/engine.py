@@ -58,12 +58,14 @@ class Engine:
 
     def apply(self, seq: int, entry: Entry) -> Any:
         """Apply the committed entry with sequence number `seq`. Return its result: a plain value or a `Refused`."""
-        _, now_ms, session, _, _, command = entry
+        epoch, now_ms, session, _, _, command = entry
         spec = COMMANDS[command[0]]
         write, number = spec.write, seq + self.numbers.offset
         assert write is not None, "a log has only writes"
         if session:
             return self.sessions.apply(write, self._parts[spec.part], number, entry)
+        if spec.code == numbers.NOOP:
+            self.numbers.on_epoch((epoch, seq, now_ms))
         return write(self._parts[spec.part], number, now_ms, command)
 
     def read(self, now_ms: int, command: Command) -> Any:
@@ -97,6 +99,7 @@ class Engine:
             self._write_sessions(),
             queue_shards,
             self.numbers.offset,
+            self.numbers.epoch_starts,
         )
 
     @classmethod
@@ -107,7 +110,7 @@ class Engine:
         engine.keys.load(frozen.records, frozen.expires_at_ms, frozen.removals)
         engine.sessions.write_sessions.update(frozen.write_sessions)
         engine.queues = engine._parts[queues.PART] = engine_queues
-        engine.numbers.offset = frozen.offset
+        engine.numbers.offset, engine.numbers.epoch_starts = frozen.offset, frozen.epoch_starts
         return engine
 
     def digest(self) -> bytes:
@@ -146,7 +149,7 @@ _NO_CLIENT: Final = bytes(CLIENT_BYTES)
 
 def backup_chunks(engine: Engine, bytes_max: int, items_max: int) -> Iterator[Wire]:
     """Yield the chunks of the present state, as `snapshot.chunks` does. `snapshot.Assembly` reads them."""
-    frozen = engine.freeze()._replace(write_sessions={})
+    frozen = engine.freeze()._replace(write_sessions={}, epoch_starts=())
     for position, items in snapshot.chunks(frozen, bytes_max, items_max):
         yield position, tuple([_without_client(item) if item[0] == DELIVERY else item for item in items])
 

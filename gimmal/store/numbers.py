@@ -1,6 +1,6 @@
 """The numbers of a partition's entries, and the commands that only use up numbers."""
 
-from typing import Final
+from typing import Final, TypeAlias
 
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -10,18 +10,31 @@ from gimmal.wire.schema import Int
 
 PART: Final = Part("numbers")
 
+EpochStart: TypeAlias = tuple[int, int, int]
+"""(epoch, sequence number, time in Unix milliseconds) of the no-op with which a leader epoch begins."""
+
+EPOCH_STARTS_MAX: Final = 64
+
 
 class Numbers:
     """The numbers of a partition's entries as its state has them: versions, message numbers and tokens.
 
     They are the sequence numbers of the log, increased by `offset`. After a backup is loaded they are higher than all
     numbers in it, since clients keep them: a fencing token, for example, must never decrease.
+
+    `epoch_starts` has the last `EPOCH_STARTS_MAX` epochs of the log that has led to this state, the oldest first. No
+    command reads them, so digests and backups do not have them.
     """
 
-    __slots__ = ("offset",)
+    __slots__ = ("epoch_starts", "offset")
 
     def __init__(self) -> None:
         self.offset = 0
+        self.epoch_starts: tuple[EpochStart, ...] = ()
+
+    def on_epoch(self, start: EpochStart) -> None:
+        """Record that the first entry of an epoch was applied."""
+        self.epoch_starts = (*self.epoch_starts, start)[-EPOCH_STARTS_MAX:]
 
 
 def _skip_numbers(numbers: Numbers, seq: int, now_ms: int, command: Command) -> bool:

@@ -8,6 +8,7 @@ its first item, items)`. Items have the order of the state, so scan positions st
     RECORD    key, record, expires_at_ms | 0
     SESSION   session, floor, highest number, last_ms, replies       replies: (number, refusal | 0, value | text), ...
     OFFSET    `Numbers.offset`, if it is not 0
+    EPOCHS    `Numbers.epoch_starts`, if there are any
 
 `gimmal.replication.snapshot_transfer` checks the sender, the log position and the checksum.
 """
@@ -18,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import VERSION_BYTES, Refused
+from gimmal.store.numbers import EPOCH_STARTS_MAX, EpochStart
 from gimmal.store.queues import Queues
 from gimmal.store.queues import snapshot as queues
 from gimmal.store.sessions import Window, bytes_of, window_of
@@ -28,6 +30,7 @@ HEAD: Final = 1
 RECORD: Final = 2
 SESSION: Final = 3
 OFFSET: Final = 4
+EPOCHS: Final = 5
 
 _ITEM_BYTES: Final = 24  # upper bound of the size of an item without keys, values and replies
 _REPLY_BYTES: Final = 20  # the same for a reply
@@ -49,6 +52,7 @@ class Frozen(NamedTuple):
     write_sessions: dict[int, Window]
     shards: list[queues.FrozenShard]
     offset: int
+    epoch_starts: tuple[EpochStart, ...] = ()
 
 
 # -- sending ----------------------------------------------------------------------------------------------------
@@ -76,6 +80,8 @@ def _items(frozen: Frozen) -> Iterator[tuple[Wire, int]]:
     yield (HEAD, frozen.removals, frozen.deleted_last, *counts), 2 * _ITEM_BYTES
     if frozen.offset:
         yield (OFFSET, frozen.offset), _ITEM_BYTES
+    if frozen.epoch_starts:
+        yield (EPOCHS, frozen.epoch_starts), 2 * _ITEM_BYTES * len(frozen.epoch_starts)
     expires_at_ms = frozen.expires_at_ms.get
     for key, record in frozen.records.items():
         yield (RECORD, key, record, expires_at_ms(key, 0)), len(key) + len(record) + _ITEM_BYTES
@@ -140,6 +146,17 @@ class Assembly:
         _check(_is_natural(offset) and self._frozen.offset == 0, "malformed offset")
         self._frozen = self._frozen._replace(offset=offset)
 
+    def _take_epochs(self, item: Wire) -> None:
+        _, starts = item
+        _check(
+            type(starts) is tuple
+            and 0 < len(starts) <= EPOCH_STARTS_MAX
+            and all(type(start) is tuple and len(start) == 3 and all(map(_is_natural, start)) for start in starts)
+            and not self._frozen.epoch_starts,
+            "malformed epochs",
+        )
+        self._frozen = self._frozen._replace(epoch_starts=starts)
+
     def _take_record(self, item: Wire) -> None:
         _, key, record, at_ms = item
         records = self._frozen.records
@@ -183,6 +200,7 @@ class Assembly:
         RECORD: _take_record,
         SESSION: _take_session,
         OFFSET: _take_offset,
+        EPOCHS: _take_epochs,
         **dict.fromkeys(queues.Assembly.KINDS, _take_of_queue),
     }
 

@@ -23,6 +23,7 @@ from gimmal.wire.schema import (
     TREE,
     UUID,
     Check,
+    Int,
     Many,
     Maybe,
     Row,
@@ -530,14 +531,24 @@ class AppendAck(PeerMessage):
 define(AppendAck, 113, FROM_NODES, number=NATURAL, refused=NUMBERS)
 
 
+TRUSTED: Final = 0
+RESTORED: Final = 1
+DIVERGED: Final = 2
+"""The standing of a follower's log. A leader may change a trusted one. It first has to compare one that was restored
+from a disk with its own. One that has diverged stays as it is: `gimmal.replication.divergence`."""
+
+LogHistory: TypeAlias = tuple[int, int, tuple[tuple[int, int], ...], int, tuple[tuple[int, int], ...], int]
+"""(partition, epoch, history, commit, starts, standing) of a follower's log.
+
+`history` has (epoch, sequence number of its last entry) for each epoch in the log. `starts` has (epoch, time of its
+first entry in Unix milliseconds) from the epoch of entry `commit` on."""
+
+
 @dataclass(slots=True)
 class Histories(PeerMessage):
-    """From a follower to its leader, to find the point where their logs diverge: (partition, epoch, history).
+    """From a follower to its leader, to find the last entry that their logs have in common."""
 
-    A history has (epoch, sequence number of its last entry) for each epoch in the follower's log.
-    """
-
-    histories: tuple[tuple[int, int, tuple[tuple[int, int], ...]], ...]
+    histories: tuple[LogHistory, ...]
 
 
 define(
@@ -545,7 +556,23 @@ define(
     114,
     FROM_NODES,
     items_max=limits.TABLE_ITEMS_MAX,
-    histories=rows_of(NATURAL, NATURAL, EPOCHS, high=limits.SECTIONS_MAX),
+    histories=rows_of(NATURAL, NATURAL, EPOCHS, NATURAL, EPOCHS, Int(TRUSTED, DIVERGED), high=limits.SECTIONS_MAX),
+)
+
+
+@dataclass(slots=True)
+class LogsCompared(PeerMessage):
+    """Reply to Histories: (partition, epoch, whether the log has diverged). It omits trusted logs that have not."""
+
+    results: tuple[tuple[int, int, bool], ...]
+
+
+define(
+    LogsCompared,
+    121,
+    FROM_NODES,
+    items_max=limits.TABLE_ITEMS_MAX,
+    results=rows_of(NATURAL, NATURAL, BOOL, high=limits.SECTIONS_MAX),
 )
 
 

@@ -10,6 +10,7 @@ from gimmal.wire.peer_messages import (
     AppendAck,
     Histories,
     LeaderVerified,
+    LogsCompared,
     PeerMessage,
     SnapshotAck,
     SnapshotChunk,
@@ -46,9 +47,11 @@ def saying_of(message: PeerMessage) -> str:
         case AppendAck(refused=refused):
             return "refused" if refused else "I have that"
         case Histories(histories=histories):
-            ((_, epoch, history),) = histories
+            ((_, epoch, history, *_),) = histories
             reach = ", ".join(f"epoch {known} to {seq}" for known, seq in history)
             return f"in epoch {epoch} I have {reach}"
+        case LogsCompared(results=((_, epoch, has_diverged),)):
+            return f"epoch {epoch}, your log has {'diverged' if has_diverged else 'not diverged'}"
         case SnapshotChunk(epoch=epoch, base=base, base_epoch=base_epoch, index=index, is_last=is_last):
             last = ", the last" if is_last else ""
             return f"epoch {epoch}, snapshot after {base} (epoch {base_epoch}), chunk {index}{last}"

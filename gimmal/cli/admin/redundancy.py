@@ -130,7 +130,7 @@ def notes(report: "ClusterReport") -> list[str]:
     usable = [node for node in cluster.nodes if node.weight]
     alive = [node for node in usable if _is_alive(node)]
     factor = cluster.replication_factor
-    found = []
+    found = [report.divergence] if report.divergence else []
     expected = min(factor, len(usable))
     counts = Counter(len(row.in_sync) for row in cluster.partitions if 0 < len(row.in_sync) < expected)
     for count, number in sorted(counts.items()):

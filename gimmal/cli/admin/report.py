@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cli.admin.meta_group import fetch_cluster
-from gimmal.errors import GimmalError, NoRoute
+from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute
 from gimmal.monitoring.readiness import outage, shown_state
 
 if TYPE_CHECKING:
@@ -123,11 +123,20 @@ class ClusterReport:
         own = self.cluster.id if self.cluster is not None else None
         return outage(node.status for node in self.nodes if node.status.get("cluster") == own)
 
+    @property
+    def divergence(self) -> str:
+        """Which replicas keep acknowledged writes that their leaders lack, and what to do; else empty."""
+        found = [f"{node.name} in {text}" for node in self.nodes if (text := node.status.get("diverged_partitions"))]
+        if not found:
+            return ""
+        return f"replicas diverged: the leaders lack acknowledged writes of {'; of '.join(found)}. {DIVERGED_ADVICE}"
+
     def as_fields(self) -> dict[str, Any]:
         """Return the fields for `--json`."""
         cluster = self.cluster
         return {
             "outage": self.outage,
+            "divergence": self.divergence,
             "cluster": cluster.id if cluster else None,
             "table_version": cluster.table_version if cluster else 0,
             "voters": cluster.voters if cluster else (),

@@ -63,7 +63,7 @@ def status(
 
     A node that does not reply within the timeout is shown as unreachable. A narrow terminal shows fewer columns. With
     --watch and --json, each report is one line. Exit status 1: no node replied, the nodes have not formed a cluster
-    yet, or none of them has a lease.
+    yet, none of them has a lease, or replicas have diverged.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -83,7 +83,7 @@ def status(
 
         output = console()
         output.print(rendered(report, output.width))
-    return DONE if report.cluster is not None and not report.outage else FAILED
+    return DONE if report.cluster is not None and not (report.outage or report.divergence) else FAILED
 
 
 def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, as_json: bool) -> int:
@@ -191,7 +191,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
     if report.cluster is None:
         raise NoRoute("the nodes have not formed a cluster yet: gimmal status shows what they wait for")
     found = losses(report)
-    is_safe = not report.outage and bool(found) and all(loss.is_harmless for loss in found)
+    is_safe = not (report.outage or report.divergence) and bool(found) and all(loss.is_harmless for loss in found)
     if as_json:
         nodes = [loss.as_fields() for loss in found]
         print_json({"safe": is_safe, "outage": report.outage, "nodes": nodes, "notes": notes(report)})
@@ -219,7 +219,7 @@ def _advice(found: list[Loss], report: "ClusterReport") -> list[str]:
         for node in absent_nodes(report)
     ]
     texts += notes(report)
-    if report.outage or not found:
+    if report.outage or report.divergence or not found:
         return [*texts, "do not stop any node, and do not delete any data directory"]
     for loss in found:
         if loss.majority_lost:

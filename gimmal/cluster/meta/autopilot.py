@@ -1,7 +1,7 @@
 """Keeps the cluster healthy, on the leader of the meta group only, like the autopilot of Consul and Nomad.
 
 It proposes which nodes are fenced (`fencing`) or removed, which nodes vote (`voters`), which replicas and leaderships
-move (`rebalancer`), and when partitions continue after a power loss. The meta group decides: a command takes effect
+move (`rebalancer`), and when partitions continue after a restart. The meta group decides: a command takes effect
 when its log entry is applied, and its handler checks the state again. The autopilot does not consider load.
 
 A node is removed from the table if it is fenced and has neither replicas nor a vote:
@@ -11,8 +11,8 @@ A node is removed from the table if it is fenced and has neither replicas nor a 
 
 A removed node may return: it registers as a new node.
 
-After a power loss, replicas that were not synced wait for the others, which may have the missing writes. If more than
-half of the replicas are back, the wait ends after `unsynced_after_s`.
+After all replicas of a partition have failed, those that return wait for the others, which may have more writes. If
+more than half of the replicas are back, the wait ends after `return_within_s`.
 """
 
 from collections.abc import Mapping
@@ -51,31 +51,30 @@ def removal_commands(
     ]
 
 
-class UnsyncedElections:
-    """Decides when partitions continue without writes that were not synced. Active while this node leads."""
+class ReturnedElections:
+    """Decides when partitions continue without replicas that have not returned. Active while this node leads."""
 
     def __init__(self, parameters: AutopilotParameters) -> None:
         self._parameters = parameters
         self._idle_version = 0  # of the last table without waiting partitions
-        self._waiting: tuple[int, float] | None = None  # a version of the table, and when partitions waited in it
+        self._waiting_since: dict[int, float] = {}  # by the version of the table that has written the waiting rows
 
     def start(self) -> None:
         """Start after an election."""
-        self._idle_version, self._waiting = 0, None
+        self._idle_version, self._waiting_since = 0, {}
 
     def due_command(self, table: Table, now: float) -> tuple[object, ...] | None:
-        """Return the ELECT_UNSYNCED command to propose now, or None."""
+        """Return the ELECT_RETURNED command to propose now, or None."""
         if table.version == self._idle_version:
             return None
         may_lead = frozenset(row.name for row in table.nodes if row.status == ALIVE)
-        if not any(rows.may_continue_unsynced(row, may_lead) for row in table.partitions):
-            self._idle_version, self._waiting = table.version, None
-            return None
-        version, since = self._waiting = self._waiting or (table.version, now)
-        if now - since < self._parameters.unsynced_after_s:
-            return None
-        self._waiting = None
-        return (commands.ELECT_UNSYNCED, version)
+        versions = [row.changed_at for row in table.partitions if rows.may_end_wait(row, may_lead)]
+        if not versions:
+            self._idle_version = table.version
+        waiting = {version: self._waiting_since.get(version, now) for version in versions}
+        due = [version for version, since in waiting.items() if now - since >= self._parameters.return_within_s]
+        self._waiting_since = {version: since for version, since in waiting.items() if version not in due}
+        return (commands.ELECT_RETURNED, max(due)) if due else None
 
 
 __all__ = ["Autopilot", "AutopilotParameters", "FencingInput", "Suspicions", "voters_wanted"]
@@ -87,14 +86,14 @@ class Autopilot:
     def __init__(self, parameters: AutopilotParameters) -> None:
         self._parameters = parameters
         self.fencing = Fencing(parameters)
-        self._unsynced = UnsyncedElections(parameters)
+        self._elections = ReturnedElections(parameters)
         self._voters = Voters(parameters, self.fencing.fenced_since)
         self.rebalancer = Rebalancer(parameters, self.fencing.fenced_since)
 
     def start(self, now: float) -> None:
         """Start after an election. Earlier observations do not count."""
         self.fencing.start(now)
-        self._unsynced.start()
+        self._elections.start()
         self._voters.start()
         self.rebalancer.start(now)
 
@@ -149,8 +148,8 @@ class Autopilot:
         return self.fencing.due_commands(view, suspicions, now)
 
     def election_commands(self, table: Table, now: float) -> list[tuple[object, ...]]:
-        """Return the ELECT_UNSYNCED command if it has to be proposed now."""
-        command = self._unsynced.due_command(table, now)
+        """Return the ELECT_RETURNED command if it has to be proposed now."""
+        command = self._elections.due_command(table, now)
         return [command] if command is not None else []
 
     def removal_commands(self, view: FencingInput, raft: Raft, now: float) -> list[tuple[object, ...]]:

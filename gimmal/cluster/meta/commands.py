@@ -298,10 +298,9 @@ def _replace_replicas(state: MetaState, index: int, known: NodeRow, restored: Re
     restored_state = dict(restored.starts).get(known.uuid)
     end_by_partition = {partition: (epoch, last) for partition, epoch, last in restored.ends}
     for partition, row in enumerate(state.partitions):
-        replica = None
-        if restored_state is not None:
-            replica = ReturnedReplica(known.name, index, restored_state, *end_by_partition.get(partition, (0, 0)))
-        state.write(index, partition, rows.with_restarted(row, older, replica))
+        epoch, last = end_by_partition.get(partition, (0, 0))
+        replica = None if restored_state is None else ReturnedReplica(known.name, index, restored_state, epoch, last)
+        state.write(index, partition, rows.with_restarted(rows.after_epoch(row, epoch), older, replica))
 
 
 STARTS: Final = rows_of(UUID, Int(COMPLETE, DAMAGED), high=STARTS_MAX)
@@ -532,23 +531,23 @@ They continue with the returned replica that has the greatest end, or start empt
 lost later, or have no live replica now, need another RECOVER."""
 
 
-def _elect_unsynced(state: MetaState, index: int, command: Command) -> Result:
+def _elect_returned(state: MetaState, index: int, command: Command) -> Result:
     _, version = command
     may_lead = state.may_lead()
     waiting = [
         partition
         for partition, row in enumerate(state.partitions)
-        if row.changed_at <= version and rows.may_continue_unsynced(row, may_lead)
+        if row.changed_at <= version and rows.may_end_wait(row, may_lead)
     ]
     for partition in waiting:
-        state.elect_incomplete(index, partition, may_lead)
+        state.write(index, partition, rows.with_best_returned(state.partitions[partition], may_lead, state.least_busy))
     if waiting:
         state.mark_changed(index)
     return Result(Outcome.DONE, len(waiting))
 
 
-ELECT_UNSYNCED: Final = _define(14, "elect unsynced", _elect_unsynced, Proposer.LEADER, Row(INDEX))
-"""(version of the table): continue partitions without the writes that were not synced when their nodes lost power.
+ELECT_RETURNED: Final = _define(14, "elect returned", _elect_returned, Proposer.LEADER, Row(INDEX))
+"""(version of the table): ends the wait of partitions for the replicas that have not returned.
 
 These are partitions that have not changed since that version, and of which more than half of the replicas are back."""
 

@@ -28,7 +28,7 @@ class AutopilotParameters:
       after the same time.
     - `lost_after_s`: replace the replicas of a node that has been fenced for this long.
     - `urgent_after_s`: the same if a partition with a replica on the node cannot commit.
-    - `unsynced_after_s`: continue without writes that were not synced before a power loss, if enough replicas are back.
+    - `return_within_s`: after all replicas of a partition have failed, wait this long for the last ones to return.
     - `disk_grace`: extends `fence_after_s` and `doubt_after_s` while the disk is slow.
     """
 
@@ -43,5 +43,5 @@ class AutopilotParameters:
     settles_after_s: float = 2.0
     lost_after_s: float = LOST_AFTER_S
     urgent_after_s: float = 5.0
-    unsynced_after_s: float = 30.0
+    return_within_s: float = 30.0
     disk_grace: DiskGrace = field(default_factory=DiskGrace)

@@ -13,13 +13,16 @@ A reassignment (`reassigned`) adds replicas first. It ends with the change after
 """
 
 from collections.abc import Callable, Collection, Sequence
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from gimmal.cluster.table import COMPLETE, UNSYNCED, PartitionRow, ReturnedReplica
 from gimmal.types import Incarnation
 
 Choice: TypeAlias = Callable[[Sequence[str]], str]
 """Chooses a leader from a non-empty list of node names."""
+
+_EPOCHS_LOST_MAX: Final = 2**16
+"""A corrupt registration must not use up the epochs of a partition."""
 
 
 def min_in_sync(row: PartitionRow) -> int:
@@ -45,6 +48,16 @@ def with_restarted(row: PartitionRow, older: Incarnation, replica: ReturnedRepli
         returned = (*returned, replica._replace(state=max([replica.state, *states])))
     eligible = tuple(member for member in row.eligible if member != older)
     return row._replace(eligible=eligible, returned=returned)
+
+
+def after_epoch(row: PartitionRow, epoch: int) -> PartitionRow:
+    """Return the row after a restored replica has shown an entry of an epoch. The next leader gets a later one.
+
+    The row has an earlier epoch only if the meta group has forgotten decisions. The epochs of a log must not decrease.
+    """
+    return (
+        row._replace(epoch=epoch) if row.leader is None and row.epoch < epoch <= row.epoch + _EPOCHS_LOST_MAX else row
+    )
 
 
 def settled(row: PartitionRow) -> PartitionRow:
@@ -79,22 +92,27 @@ def with_leader(row: PartitionRow, may_lead: Collection[str], choose: Choice) ->
 
 
 def _with_returned_leader(row: PartitionRow, may_lead: Collection[str], choose: Choice) -> PartitionRow:
-    """Return a row without a leader after an election among the returned replicas, if enough of them are alive.
+    """Return a row without a leader after an election among the returned replicas, if all of them are alive.
 
-    A complete replica has all acknowledged writes, and so has the one with the greatest end. As many are compared as
-    commit a write, because one disk may have an older copy that counts as complete. If all are back and none is
-    complete, no other replica can have more.
+    The others may have more than the table says: a data directory that has gone back takes decisions of the meta group
+    with it. `ELECT_RETURNED` ends the wait for them.
+    """
+    is_all = not row.eligible and all(replica.name in may_lead for replica in row.returned)
+    return with_best_returned(row, may_lead, choose) if is_all else row
+
+
+def with_best_returned(row: PartitionRow, may_lead: Collection[str], choose: Choice) -> PartitionRow:
+    """Return a row without a leader with its best returned replica as leader; unchanged if that needs an operator.
+
+    A complete replica has all acknowledged writes, and so has the one with the greatest end. Without a complete one,
+    the writes that were not synced are given up.
     """
     best = most_complete(row, may_lead, choose)
     if best is None:
         return row
-    alive = [replica for replica in row.returned if replica.name in may_lead]
-    expected = len(row.eligible) + len(row.returned)
-    if len(alive) >= min(min_in_sync(row), expected) and any(replica.state == COMPLETE for replica in alive):
+    if any(replica.state == COMPLETE for replica in row.returned if replica.name in may_lead):
         return settled(row._replace(leader=best.name, epoch=row.epoch + 1, in_sync=(best.incarnation,)))
-    if len(alive) == expected and best.state == UNSYNCED:
-        return with_unclean_leader(row, best.incarnation)
-    return row
+    return with_unclean_leader(row, best.incarnation) if best.state == UNSYNCED else row
 
 
 def most_complete(row: PartitionRow, may_lead: Collection[str], choose: Choice) -> ReturnedReplica | None:
@@ -106,15 +124,14 @@ def most_complete(row: PartitionRow, may_lead: Collection[str], choose: Choice) 
     return alive[choose([name for name, replica in alive.items() if (replica.end, -replica.state) == greatest])]
 
 
-def may_continue_unsynced(row: PartitionRow, may_lead: Collection[str]) -> bool:
-    """Return whether a partition has enough replicas to continue, and waits only for writes that were not synced.
+def may_end_wait(row: PartitionRow, may_lead: Collection[str]) -> bool:
+    """Return whether a partition without a leader can continue without the replicas that are not back.
 
-    The replicas that are not back may have these writes. `ELECT_UNSYNCED` ends the wait.
+    As many have to be compared as commit a write, because one disk may have an older copy that counts as complete.
     """
     if row.leader is not None or sum(replica.name in may_lead for replica in row.returned) < min_in_sync(row):
         return False
-    best = most_complete(row, may_lead, min)
-    return best is not None and best.state == UNSYNCED
+    return with_best_returned(row, may_lead, min).leader is not None
 
 
 def started_empty(row: PartitionRow, leader: Incarnation) -> PartitionRow:

@@ -27,7 +27,7 @@ from gimmal.node.cluster_clock import HybridClock
 from gimmal.node.data.expiry import Expiry, expire_if_due
 from gimmal.node.data.group_work import GroupWork, portion_of
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
-from gimmal.node.data.partition_states import partition_states
+from gimmal.node.data.partition_states import partition_states, unassigned_states
 from gimmal.node.data.purgatory import FREE_MEMORY, GROUP_WORK, NEXT_TURN, Purgatory
 from gimmal.node.data.scans import DigestResponder, Scanner, StateReaders
 from gimmal.node.data.sessions import IdleSessions, SessionQuota
@@ -157,6 +157,8 @@ class OperationHandler:
                 self._stop_and_refuse_delayed(partition)
             elif self.serve(replica):
                 started.append(partition)
+        for partition, state in unassigned_states(table, self.me, self.replica_manager.untrusted()):
+            self.replica_manager.keep_unassigned(partition, state, now)
         if not was_open:  # the registration may have been confirmed: the replicas are still those of this incarnation
             self.replica_manager.alter_queue.on_lost()
             started += [number for number, replica in self.replica_manager.replicas.items() if self.serve(replica)]

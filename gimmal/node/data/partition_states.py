@@ -1,6 +1,6 @@
 """Converts the table rows of the partitions on one node to `PartitionState`."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from gimmal.cluster.table import ALIVE, PartitionRow, Table
 from gimmal.replication.leader_state import PartitionState
@@ -16,7 +16,7 @@ def partition_states(
     or names a node whose own row was.
     """
     since = before.version if before is not None else 0
-    alive = {row.name: Incarnation(row.name, row.incarnation) for row in table.nodes if row.status == ALIVE}
+    alive = _alive(table)
     changed = frozenset(row.name for row in table.nodes if row.changed_at > since)
     for number, row in enumerate(table.partitions):
         if row.changed_at <= since and (not changed or changed.isdisjoint(row.assigned)):
@@ -25,6 +25,18 @@ def partition_states(
             yield number, partition_state(row, alive)
         elif before is not None and me.name in before.partitions[number].assigned:
             yield number, None
+
+
+def unassigned_states(table: Table, me: Incarnation, partitions: Iterable[int]) -> Iterator[tuple[int, PartitionState]]:
+    """Yield (partition, state) for those of some partitions that are not assigned to a node."""
+    alive = _alive(table)
+    for number in partitions:
+        if number < len(table.partitions) and me.name not in table.partitions[number].assigned:
+            yield number, partition_state(table.partitions[number], alive)
+
+
+def _alive(table: Table) -> dict[str, Incarnation]:
+    return {row.name: Incarnation(row.name, row.incarnation) for row in table.nodes if row.status == ALIVE}
 
 
 def partition_state(row: PartitionRow, alive: dict[str, Incarnation]) -> PartitionState:

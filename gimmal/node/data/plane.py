@@ -15,13 +15,13 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cluster.table import Table
-from gimmal.errors import RemoteProtocolError
+from gimmal.errors import DIVERGED_ADVICE, RemoteProtocolError
 from gimmal.node.clients import Caller, Clients, Replies
 from gimmal.node.cluster_clock import HybridClock
 from gimmal.node.data.handler import OperationHandler
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.scans import TableResponder, row_count
-from gimmal.node.event_log import Level, RateLimit
+from gimmal.node.event_log import Level, RateLimit, named_partitions
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer, has_left
@@ -47,7 +47,7 @@ from gimmal.wire.messages import (
     Request,
     TableRows,
 )
-from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.peer_messages import LogsCompared, PeerMessage
 
 if TYPE_CHECKING:
     from random import Random
@@ -287,6 +287,22 @@ class DataPlane:
         self._begin_work(now)
         if self.incarnation:
             self.serving.receive(message)
+            if type(message) is LogsCompared:
+                self._log_diverged(message.sender)
+
+    @property
+    def diverged_partitions(self) -> list[int]:
+        """The partitions whose replica here keeps committed entries that the leader lacks, in order."""
+        return self.serving.replica_manager.diverged()
+
+    def _log_diverged(self, leader: str) -> None:
+        partitions = self.serving.replica_manager.take_newly_diverged()
+        if partitions:
+            text = (
+                f"replicas diverged: {self.name} has acknowledged writes that the leader {leader} lacks, in "
+                f"{named_partitions(partitions)}. It keeps them, and does not follow. {DIVERGED_ADVICE}"
+            )
+            self._log_lines.append(("error", text))
 
     def drain_for_nodes(self, now: Instant) -> list[tuple[Incarnation, PeerMessage]]:
         """Return and clear the messages to replicas on other nodes. This ends the turn."""
@@ -480,6 +496,7 @@ class DataPlane:
             "expired": self.counters[commands.COMMANDS[kv.EXPIRE].name],
             "evicted": self.counters[commands.COMMANDS[kv.EVICT].name],
             **replica_manager.status(),
+            "diverged_partitions": named_partitions(self.diverged_partitions),
             **self._clients.memory.status(),
             **(self.disk.status() if self.disk is not None else {}),
         }

@@ -27,10 +27,12 @@ from gimmal.cluster.table import COMPLETE, DAMAGED, UNSYNCED, PartitionRow, Tabl
 from gimmal.errors import ConfigError, GimmalError
 from gimmal.hashing import SLOTS, key_slot, partition_of
 from gimmal.node.control.meta_member import ProcessStarts
+from gimmal.replication.divergence import has_other_entry
 from gimmal.replication.log import History, LogMemory
 from gimmal.replication.replica import NUMBERS_PER_EPOCH
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.store.engine import Engine
+from gimmal.store.numbers import EpochStart
 from gimmal.types import Incarnation
 
 _PARTITION_COUNTS: Final = tuple(2**power for power in range(SLOTS.bit_length()))
@@ -49,11 +51,15 @@ class Doubt(Enum):
 
 
 class ReplicaEnd(NamedTuple):
-    """The end of a stored replica. `history` has the epochs from entry `commit` on; `now_ms` is its last time."""
+    """The end of a stored replica. `history` has the epochs from entry `commit` on; `now_ms` is its last time.
+
+    `starts` are those of the epochs up to entry `commit`.
+    """
 
     commit: int
     history: History
     now_ms: int
+    starts: tuple[EpochStart, ...] = ()
 
     @property
     def end(self) -> tuple[int, int]:
@@ -72,10 +78,20 @@ class ReplicaEnd(NamedTuple):
 
     def lacks_commits_of(self, other: "ReplicaEnd") -> bool:
         """Return whether this replica is known to lack an entry that another one has committed."""
-        if other.commit < self.commit or other.commit % NUMBERS_PER_EPOCH == 0:
+        if other.commit % NUMBERS_PER_EPOCH == 0 or other.resets < self.resets:
             return False
+        own = {start[0]: start for start in self.starts}
+        if any(own.get(start[0], start) != start for start in other.starts):
+            return True  # an epoch was used twice
+        if other.commit < self.commit:
+            return has_other_entry(self.starts, other.commit, other.commit_epoch)
         epoch = next((epoch for epoch, last in self.history if last >= other.commit), None)
         return epoch != other.commit_epoch
+
+    def writes_beside(self, other: "ReplicaEnd") -> int:
+        """Return the number of entries, without the no-ops that another replica of the partition lacks."""
+        shared = max((seq for _, seq, _ in set(self.starts).intersection(other.starts)), default=0)
+        return self.end[1] - sum(seq > shared for _, seq, _ in self.starts)
 
 
 class Membership(NamedTuple):
@@ -155,7 +171,7 @@ def survey(
     ends = {}
     for partition, replica in replicas.items():
         log = replica.log(LogMemory())
-        ends[partition] = ReplicaEnd(replica.commit, log.history(), log.now_ms)
+        ends[partition] = ReplicaEnd(replica.commit, log.history(), log.now_ms, replica.engine.numbers.epoch_starts)
     membership, fault = None, ""
     try:
         cluster, membership = _read_membership(journal, cluster, boot_id, is_damaged=is_damaged)
@@ -243,9 +259,14 @@ def _best(ends: Mapping[int, ReplicaEnd]) -> int:
     """Return the key of the replica with the greatest end.
 
     If the meta group has lost entries, an epoch may have been used twice or too late. Then the greatest end may be an
-    uncommitted tail that contradicts committed entries, and these count for more.
+    uncommitted tail that contradicts committed entries, and these count for more. If committed entries contradict each
+    other, the log with more writes counts: the other one often has only the no-ops of new leaders.
     """
     committed = max(ends.values(), key=lambda replica: (replica.commit_epoch, replica.commit))
+    for other in ends.values():
+        is_rival = committed.lacks_commits_of(other) and other.resets == committed.resets
+        if is_rival and other.writes_beside(committed) > committed.writes_beside(other):
+            committed = other
     return max((replica.end, key) for key, replica in ends.items() if not replica.lacks_commits_of(committed))[1]
 
 

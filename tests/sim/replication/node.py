@@ -3,7 +3,7 @@
 from random import Random
 
 from gimmal.cluster.table import Table
-from gimmal.node.data.partition_states import partition_states
+from gimmal.node.data.partition_states import partition_states, unassigned_states
 from gimmal.replication.alter_partition import AlterPartitionRequest as IsrRequest
 from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.replica_manager import AbandonedProposals, ReplicaManager
@@ -53,6 +53,8 @@ class Node:
                 abandoned += self.replica_manager.unassign(partition, now)
             else:
                 abandoned += self.replica_manager.apply_state(partition, view, now)
+        for partition, view in unassigned_states(table, self.me, self.replica_manager.untrusted()):
+            self.replica_manager.keep_unassigned(partition, view, now)
         self.replica_manager.on_table(table.version, now)
         return abandoned
 

@@ -13,7 +13,7 @@ from tests.slow import slow_after
 FEW, MANY = 100, 500
 MUST_HAPPEN = (
     *("Append", "AppendAck", "Histories", "SnapshotAck", "SnapshotChunk", "VerifyLeader", "LeaderVerified"),
-    *("commits", "replies", "undecided", "reads", "reads refused"),
+    *("LogsCompared", "commits", "replies", "undecided", "reads", "reads refused"),
     *("cuts", "crashes", "fences", "elections", "in-sync changes", "in-sync requests"),
     *("reassignments", "reassignments completed", "epochs for returning replicas"),
     *("leadership transfers", "replicas deleted"),

@@ -166,6 +166,8 @@ class World:
         for partition in [number for number in node.seen if number not in node.replica_manager.replicas]:
             del node.seen[partition]
             self.counts["replicas deleted"] += 1
+        diverged = node.replica_manager.diverged()
+        require(not diverged, "no log diverges", f"{node.me.name} has commits of {diverged} that the leader lacks")
         applied = dict(node.seen)
         self.ledger.check_commits(node.replica_manager, node.seen)
         for replica, ticket, _, result in node.replica_manager.take_committed():

@@ -323,3 +323,12 @@ def test_a_narrow_terminal_shows_fewer_columns_instead_of_truncated_ones(
 def test_an_interval_is_a_number_of_seconds(interval: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["status", "--watch", "--interval", interval]) == 2
     assert "--interval" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["status", "doctor"])
+def test_diverged_replicas_fail_the_checks(nodes: Nodes, capsys: pytest.CaptureFixture[str], command: str) -> None:
+    nodes.statuses["n2:1"] = status_of("n2", diverged_partitions="partitions 0, 3")
+    assert main([command]) == 1
+    output = " ".join(capsys.readouterr().out.split())
+    assert "replicas diverged: the leaders lack acknowledged writes of n2 in partitions 0, 3." in output
+    assert "--from-data-dir" in output

@@ -255,10 +255,15 @@ class Enemy:
             "alignments": lambda: self.some(lambda: self.numbers(4)),
             "silences": lambda: self.some(lambda: (self.rng.randbytes(16), self.number())),
             "streams": lambda: self.some(lambda: (self.rng.randbytes(6), *self.numbers(2))),
-            "histories": lambda: self.some(lambda: (*self.numbers(2), self.some(lambda: self.numbers(2)))),
+            "histories": lambda: self.some(self.history),
+            "results": lambda: self.some(lambda: (*self.numbers(2), self.rng.random() < 0.5)),
             "sections": lambda: self.some(self.section),
         }
         return (makers[shape] if shape in makers else makers[name])()
+
+    def history(self) -> tuple[Any, ...]:
+        ends, starts = self.some(lambda: self.numbers(2)), self.some(lambda: self.numbers(2))
+        return (*self.numbers(2), ends, self.number(), starts, self.rng.randrange(3))
 
     def message(self, kind: int) -> PeerMessage:
         """Return a message after the codec; a node receives no message that the codec refuses."""

@@ -148,11 +148,6 @@ def test_an_older_row_is_ignored() -> None:
     assert (replica.view.version, replica.leader_state is not None) == (1, True)
 
 
-def test_an_epoch_that_goes_back_in_a_newer_row_is_a_bug() -> None:
-    with pytest.raises(AssertionError, match="went back"):
-        see(alone(), view(6, 2))
-
-
 def test_a_deposed_leader_returns_its_tickets() -> None:
     replica = Replica(3, N1, Engine(Footprint()))
     see(replica, view(5, 1))
@@ -228,8 +223,9 @@ def test_a_log_is_truncated_to_its_common_prefix_with_the_leader(
 
 
 def test_committed_entries_are_never_truncated() -> None:
-    with pytest.raises(AssertionError, match="up to 2 are committed"):
-        follower_of("1122", commit=2).align(1, 1)
+    replica = follower_of("1122", commit=2)
+    assert not replica.align(1, 1)
+    assert epochs_of(replica) == "1122"
 
 
 def test_an_aligned_replica_is_not_truncated_in_the_same_epoch() -> None:

@@ -38,6 +38,7 @@ from gimmal.wire.peer_messages import (
     LeaderVerified,
     Lock,
     Locked,
+    LogsCompared,
     MetaReply,
     MetaRequest,
     Nack,
@@ -175,8 +176,12 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
     ),
     "append ack": (AppendAck(*HEADER, 9, (3,)), "037197c410000102030405060708090a0b0c0d0e0fcd012c0007a26e31099103"),
     "histories": (
-        Histories(*HEADER, ((3, 2, ((0, 0), (1, 40))),)),
-        "037296c410000102030405060708090a0b0c0d0e0fcd012c0007a26e319193030292920000920128",
+        Histories(*HEADER, ((3, 2, ((0, 0), (1, 40)), 39, ((1, 7),), 1),)),
+        "037296c410000102030405060708090a0b0c0d0e0fcd012c0007a26e319196030292920000920128279192010701",
+    ),
+    "logs compared": (
+        LogsCompared(*HEADER, ((3, 2, True),)),
+        "037996c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3191930302c3",
     ),
     "snapshot chunk": (
         SnapshotChunk(*HEADER, 3, 2, 40, 1, 1_700_000, 0, True, 2**32 - 1, (0, ((1, 0, 0, 0),))),

@@ -103,9 +103,13 @@ BAD_FIELDS = [
     *bad(
         "histories", "histories", None, 5, "abc", ("abc",), (b"abc",), ((),), (None,), ((3, 5),), ((3, 5, (), 0),), {}
     ),
-    *bad("histories", "histories", *(((odd, 5, ()),) for odd in ODD), *(((3, odd, ()),) for odd in ODD)),
-    *bad("histories", "histories", *(((3, 5, rows),) for rows in bad_rows(2))),
-    *bad("histories", "histories", ((3, 5, ()),) * (limits.SECTIONS_MAX + 1)),
+    *bad("histories", "histories", *(((odd, 5, (), 0, (), 0),) for odd in ODD)),
+    *bad("histories", "histories", *(((3, odd, (), 0, (), 0),) for odd in ODD)),
+    *bad("histories", "histories", *(((3, 5, (), odd, (), 0),) for odd in ODD), ((3, 5, (), 0, (), 3),)),
+    *bad("histories", "histories", *(((3, 5, rows, 0, (), 0),) for rows in bad_rows(2))),
+    *bad("histories", "histories", *(((3, 5, (), 0, rows, 0),) for rows in bad_rows(2))),
+    *bad("logs compared", "results", None, ((3, 5),), ((3, 5, 1),), *(((odd, 5, True),) for odd in ODD)),
+    *bad("histories", "histories", ((3, 5, (), 0, (), 0),) * (limits.SECTIONS_MAX + 1)),
     *(
         row
         for name in ("snapshot chunk", "snapshot ack")
@@ -156,7 +160,7 @@ def test_sections_of_all_partitions_fit_into_a_message() -> None:
     every = range(limits.SECTIONS_MAX)
     passes(Append(*HEADER, 1, tuple((p, 9, 9, 9) for p in every), tuple((p, 9, 9, 9, 9, ()) for p in every)))
     passes(AppendAck(*HEADER, 1, tuple(every)))
-    passes(Histories(*HEADER, tuple((p, 9, ((1, 1), (2, 2))) for p in every)))
+    passes(Histories(*HEADER, tuple((p, 9, ((1, 1), (2, 2)), 1, ((1, 5),), 0) for p in every)))
 
 
 def test_a_chunk_with_the_largest_record_fits_into_a_message() -> None:

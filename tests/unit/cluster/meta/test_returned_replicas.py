@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.autopilot import UnsyncedElections
+from gimmal.cluster.meta.autopilot import ReturnedElections
 from gimmal.cluster.meta.commands import Outcome, Restored
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.table import COMPLETE, DAMAGED, UNSYNCED, Table
@@ -17,6 +17,11 @@ def all_failed(names: str = "abc", holders: tuple[str, ...] = ("abc",)) -> Meta:
     meta = Meta(names, holders)
     meta.fence(*names)
     return meta
+
+
+def end_wait(meta: Meta) -> None:
+    """Continue without the replicas that have not returned."""
+    assert meta.do(commands.ELECT_RETURNED, meta.table.version).value
 
 
 def test_nodes_that_fail_together_all_stay_eligible() -> None:
@@ -38,16 +43,33 @@ def test_the_replica_with_the_greatest_end_leads_after_a_restart_of_all_nodes() 
     meta.restart("a", (1, 7))
     assert meta.shown(0) == "none/2 isr - elr bc returned a", "the disk of a may have an older copy"
     meta.restart("b", (1, 9))
-    assert meta.shown(0) == "b/3 isr b elr c returned a"
-    assert meta.row(0).reset_epoch == 0
+    assert meta.shown(0) == "none/2 isr - elr c returned ab", "the table may have gone back with that copy"
     meta.restart("c", (1, 8))
     assert meta.shown(0) == "b/3 isr b elr - returned ac"
+    assert meta.row(0).reset_epoch == 0
+
+
+def test_the_wait_for_the_last_replica_ends_without_a_loss() -> None:
+    meta = all_failed()
+    meta.restart("a", (1, 7))
+    assert meta.do(commands.ELECT_RETURNED, meta.table.version).value == 0, "one of three"
+    meta.restart("b", (1, 9))
+    end_wait(meta)
+    assert (meta.shown(0), meta.row(0).reset_epoch) == ("b/3 isr b elr c returned a", 0)
+
+
+@pytest.mark.parametrize(("restored", "elected"), [(2, 3), (7, 8), (2**40, 3)])
+def test_the_next_epoch_is_later_than_those_of_restored_replicas(restored: int, elected: int) -> None:
+    meta = all_failed("a", ("a",))
+    meta.restart("a", (restored, 7))
+    assert meta.row(0).epoch == elected
 
 
 def test_a_later_epoch_counts_more_than_more_entries() -> None:
     meta = all_failed()
     meta.restart("a", (1, 900))
     meta.restart("b", (2, 7))
+    end_wait(meta)
     assert meta.row(0).leader == "b"
 
 
@@ -55,6 +77,7 @@ def test_leaders_of_equal_replicas_are_balanced() -> None:
     meta = all_failed("abc", ("abc", "abc", "abc", "abc"))
     meta.restart("a", *[(1, 5)] * 4)
     meta.restart("b", *[(1, 5)] * 4)
+    end_wait(meta)
     assert [row.leader for row in meta.table.partitions] == ["a", "b", "a", "b"]
 
 
@@ -62,6 +85,7 @@ def test_returned_replicas_do_not_count_when_writes_commit_without_them() -> Non
     meta = all_failed()
     meta.restart("a", (1, 7))
     meta.restart("b", (1, 9))
+    end_wait(meta)
     meta.alter(0, "ab")
     assert meta.shown(0) == "b/3 isr ab elr -"
     meta.fence("a", "b")
@@ -115,6 +139,7 @@ def test_an_unsynced_replica_with_the_greatest_end_has_all_writes_of_a_complete_
     meta = all_failed()
     meta.restart("a", (1, 9), state=UNSYNCED)
     meta.restart("b", (1, 7))
+    end_wait(meta)
     assert (meta.row(0).leader, meta.row(0).reset_epoch) == ("a", 0)
 
 
@@ -125,6 +150,7 @@ def test_an_incomplete_replica_stays_so_until_it_is_in_sync_again() -> None:
     meta.restart("a", (1, 9))
     assert [replica.state for replica in meta.row(0).returned] == [UNSYNCED]
     meta.restart("b", (1, 7))
+    end_wait(meta)
     meta.fence("a", "b")
     meta.restart("a", (1, 9))
     assert [replica.state for replica in meta.row(0).returned] == [COMPLETE, COMPLETE]
@@ -133,16 +159,16 @@ def test_an_incomplete_replica_stays_so_until_it_is_in_sync_again() -> None:
 def test_the_wait_for_unsynced_writes_can_be_ended_if_enough_replicas_are_back() -> None:
     meta = all_failed("abc", ("abc", "abc"))
     meta.restart("a", (1, 9), (1, 9), state=UNSYNCED)
-    assert meta.do(commands.ELECT_UNSYNCED, meta.table.version).value == 0, "one of three"
+    assert meta.do(commands.ELECT_RETURNED, meta.table.version).value == 0, "one of three"
     version = meta.table.version
     meta.restart("b", (1, 7), (1, 10), state=UNSYNCED)
-    assert meta.do(commands.ELECT_UNSYNCED, version).value == 0, "b has returned since"
-    assert meta.do(commands.ELECT_UNSYNCED, meta.table.version).value == 2
+    assert meta.do(commands.ELECT_RETURNED, version).value == 0, "b has returned since"
+    assert meta.do(commands.ELECT_RETURNED, meta.table.version).value == 2
     assert [(row.leader, row.reset_epoch) for row in meta.table.partitions] == [("a", 3), ("b", 3)]
 
 
 def test_the_leader_of_the_meta_group_ends_the_wait_after_30_s() -> None:
-    elections = UnsyncedElections(AutopilotParameters())
+    elections = ReturnedElections(AutopilotParameters())
     elections.start()
     meta = all_failed()
     meta.restart("a", (1, 9), state=UNSYNCED)
@@ -151,15 +177,15 @@ def test_the_leader_of_the_meta_group_ends_the_wait_after_30_s() -> None:
     version = meta.table.version
     assert elections.due_command(meta.table, 100.0) is None
     assert elections.due_command(meta.table, 129.9) is None
-    assert elections.due_command(meta.table, 130.0) == (commands.ELECT_UNSYNCED, version)
+    assert elections.due_command(meta.table, 130.0) == (commands.ELECT_RETURNED, version)
     assert elections.due_command(meta.table, 130.1) is None, "it is proposed once"
-    meta.do(commands.ELECT_UNSYNCED, version)
+    meta.do(commands.ELECT_RETURNED, version)
     assert meta.row(0).leader == "a"
     assert elections.due_command(meta.table, 999.0) is None
 
 
 def test_the_wait_begins_again_if_a_node_fails() -> None:
-    elections = UnsyncedElections(AutopilotParameters())
+    elections = ReturnedElections(AutopilotParameters())
     meta = all_failed()
     for name in "ab":
         meta.restart(name, (1, 9), state=UNSYNCED)
@@ -176,7 +202,7 @@ def test_damaged_replicas_wait_for_an_operator(names: str) -> None:
     meta = all_failed(names, (names,))
     for number, name in enumerate(names):
         meta.restart(name, (1, 9 - number), state=DAMAGED)
-    assert meta.do(commands.ELECT_UNSYNCED, meta.table.version).value == 0
+    assert meta.do(commands.ELECT_RETURNED, meta.table.version).value == 0
     assert (meta.row(0).leader, meta.row(0).is_lost) == (None, False)
     result = meta.do(commands.RECOVER, meta.table.version)
     assert (result.value, result.text) == (

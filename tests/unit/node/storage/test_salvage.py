@@ -78,7 +78,7 @@ def test_committed_entries_beat_a_tail_that_contradicts_them() -> None:
 
 def test_replicas_with_different_committed_entries_are_reported() -> None:
     later, longer = replica(1, 3, commit=2), replica(1, 2, 2, commit=3)
-    assert outcome(directory("n1", later, table()), directory("n2", longer, table())) == ("n1", Doubt.DIVERGED)
+    assert outcome(directory("n1", later, table()), directory("n2", longer, table())) == ("n2", Doubt.DIVERGED)
 
 
 def test_a_replica_from_before_an_accepted_loss_is_reported_and_not_used() -> None:

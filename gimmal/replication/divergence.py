@@ -1,0 +1,72 @@
+"""Finds followers whose log has diverged: it has committed entries that the leader lacks.
+
+That is impossible while the meta group keeps what it has decided. But if the journal of a voter goes back while another
+voter is away, the group may elect a replica that is not in sync, and may use epochs a second time. The follower may
+then have the only copy of acknowledged writes, so it keeps its log, and follows no leader.
+
+Logs are compared by the starts of their epochs (`EpochStart`). The state of a partition has those of applied entries,
+so the comparison also works after compaction, snapshots and restarts. The time of a start distinguishes two uses of
+one epoch.
+
+A follower learns of a commit after the client. So the comparison cannot notice a loss that consists only of the last
+entries of the follower, unless their epoch was used twice.
+"""
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from gimmal.replication.log import History
+from gimmal.replication.replica import NUMBERS_PER_EPOCH, Replica
+from gimmal.store.numbers import EpochStart
+
+
+class LogPosition(NamedTuple):
+    """How far a log is committed. `starts_ms` has (epoch, time of its first entry) from that of `commit` on."""
+
+    commit: int
+    starts_ms: tuple[tuple[int, int], ...]
+
+
+def position_of(replica: Replica) -> LogPosition:
+    """Return what the leader needs, besides the history, to compare a follower's log with its own."""
+    applied = replica.engine.numbers.epoch_starts[-1:]
+    starts = [*applied, *_unapplied_starts(replica)]
+    return LogPosition(replica.commit, tuple([(epoch, now_ms) for epoch, _, now_ms in starts]))
+
+
+def has_diverged(history: History, position: LogPosition, leader: Replica) -> bool:
+    """Return whether the log of a follower is known to have entries that the leader should have, and lacks."""
+    assert leader.view is not None, "a leader has a partition state"
+    reset_epoch = leader.view.reset_epoch  # the loss of earlier entries was accepted
+    starts = [*leader.engine.numbers.epoch_starts, *_unapplied_starts(leader)]
+    own_ms = {epoch: now_ms for epoch, _, now_ms in starts}
+    # The meta group has forgotten these epochs. Any of their entries may be committed.
+    for epoch, now_ms in position.starts_ms:
+        if epoch > leader.epoch or (epoch >= reset_epoch and own_ms.get(epoch, now_ms) != now_ms):
+            return True
+    commit = position.commit
+    if commit <= reset_epoch * NUMBERS_PER_EPOCH:
+        return False
+    commit_epoch = next((epoch for epoch, last in history if last >= commit), 0)
+    if commit >= leader.log.base:
+        return leader.log.epoch_at(commit) != commit_epoch
+    return has_other_entry(starts, commit, commit_epoch)
+
+
+def has_other_entry(starts: Sequence[EpochStart], seq: int, epoch: int) -> bool:
+    """Return whether the applied entry `seq` of a log with these starts is known to be of another epoch."""
+    earlier = [known for known, first, _ in starts if first <= seq]
+    if earlier:
+        return earlier[-1] != epoch
+    # The start of its epoch is forgotten. The known epochs began after the entry.
+    return any(known <= epoch for known, _, _ in starts)
+
+
+def _unapplied_starts(replica: Replica) -> list[EpochStart]:
+    log, starts = replica.log, []
+    for (_, end), (epoch, _) in pairwise(log.history()):
+        if end >= replica.commit:
+            _epoch, now_ms, _session, _number, _floor, _command = log.entries[end - log.base]
+            starts.append((epoch, end + 1, now_ms))
+    return starts
