@@ -10,13 +10,12 @@ The body of a generator runs from its first step on. Before that step the client
 again after a fork. So a flow may read `QueueShards.deliveries`; the function that creates the flow must not.
 """
 
-import time
 from collections.abc import Callable, Generator
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from gimmal.client.core.calls import Call
 from gimmal.client.values import Values
-from gimmal.errors import GimmalError
+from gimmal.errors import GimmalError, OperationTimeout
 
 T = TypeVar("T")
 
@@ -37,20 +36,32 @@ class BackgroundStep(NamedTuple):
 Flow: TypeAlias = Generator[Call[Any] | BackgroundStep, Any, T]
 
 
-class StepTimeout:
-    """The timeout of each call of a flow: `timeout` seconds for all together, or for each with `is_for_each`."""
+class Deadline:
+    """The one deadline of an operation of several calls: `timeout` plus `extra_s` seconds after `now`.
 
-    def __init__(self, timeout: float, *, is_for_each: bool) -> None:
+    `extra_s` is the time that the operation may spend besides waiting for replies: the wait for a message or a lock, or
+    infinity for work that grows with the data. Each call has at most `timeout` for its reply in any case.
+    """
+
+    def __init__(self, timeout: float, extra_s: float, now: float) -> None:
         self.last_call: Call[Any] | None = None
         self._timeout = timeout
-        self._give_up_at = None if is_for_each else time.monotonic() + timeout
+        self._total_s = timeout + extra_s
+        self._ends_at_s = now + self._total_s
 
-    def timeout_of(self, call: Call[Any]) -> float:
-        """Return the timeout of the next call, in seconds."""
-        self.last_call = call
-        if self._give_up_at is None:
-            return min(call.max_timeout_s, self._timeout + call.waits_s)
-        return min(call.max_timeout_s, max(_MIN_TIMEOUT_S, self._give_up_at - time.monotonic()))
+    def timeout_of(self, call: Call[Any], now: float) -> float | None:
+        """Return the timeout of the next call in seconds, or None if the deadline has passed.
+
+        After None, the call must not be sent: all its parts have failed, and `Call.outcome` reports that.
+        """
+        left_s = self._ends_at_s - now
+        is_first, self.last_call = self.last_call is None, call
+        if left_s > 0 or is_first:
+            return min(call.max_timeout_s, self._timeout + call.waits_s, max(_MIN_TIMEOUT_S, left_s))
+        text = f"{call.name}: not sent, because the earlier steps of the operation took all of {self._total_s:g} s"
+        for number in call.open_numbers():
+            call.fail(number, OperationTimeout(f"{text}; retry, or use a longer timeout", maybe_applied=False))
+        return None
 
 
 class FlowCancelled(GimmalError):
@@ -84,8 +95,8 @@ class CancelToken:
 class FlowRunner(Protocol):
     """Runs a flow and returns its result.
 
-    `timeout` is in seconds; None stands for the client's. It applies to the whole flow, or to each call with
-    `is_waiting`, for a flow that waits for messages. `cancel_token` cancels the flow from another thread.
+    `timeout` is in seconds; None stands for the client's. With `extra_s`, it makes the `Deadline` of the whole
+    flow. `cancel_token` cancels the flow from another thread.
     """
 
     def __call__(
@@ -93,7 +104,7 @@ class FlowRunner(Protocol):
         flow: Flow[T],
         timeout: float | None,
         *,
-        is_waiting: bool = False,
+        extra_s: float = 0.0,
         cancel_token: CancelToken | None = None,
     ) -> T:
         """Run the flow."""
@@ -102,7 +113,7 @@ class FlowRunner(Protocol):
 class AsyncFlowRunner(Protocol):
     """The same as `FlowRunner`, for asyncio. Cancel the task to cancel the flow."""
 
-    async def __call__(self, flow: Flow[T], timeout: float | None, *, is_waiting: bool = False) -> T:
+    async def __call__(self, flow: Flow[T], timeout: float | None, *, extra_s: float = 0.0) -> T:
         """Run the flow."""
 
 

@@ -18,6 +18,7 @@ version for example. Frames that the contents do not name belong to a state that
 contents is incomplete.
 """
 
+import math
 import mmap
 import os
 import secrets
@@ -327,7 +328,7 @@ def back_up(client: Client, path: Path, timeout: float) -> None:
     with _new_file(path) as write:
         writer = BackupWriter(write, core.table.cluster, secrets.token_bytes(MARK_BYTES), _now_ms())
         reader = secrets.randbits(62) or 1
-        client._run_flow(_paced(read_states(core, reader, writer)), timeout, is_waiting=True)
+        client._run_flow(_paced(read_states(core, reader, writer)), timeout, extra_s=math.inf)
         writer.finish(_now_ms())
 
 
@@ -353,7 +354,7 @@ def restore_backup(client: Client, path: Path, timeout: float, *, replace: bool 
     core = client._current_core()
     with _opened(path) as backup:
         flow = load_states(backup, core, client._current_network_client().deliveries, replace=replace)
-        return client._run_flow(flow, timeout, is_waiting=True)
+        return client._run_flow(flow, timeout, extra_s=math.inf)
 
 
 def check_backup(path: Path) -> Contents:

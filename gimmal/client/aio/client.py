@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import time
 import warnings
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
@@ -16,7 +17,7 @@ from gimmal.client.aio.subscription import AsyncSubscription
 from gimmal.client.arguments import ProcessBound, wait_seconds
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
-from gimmal.client.flows import Flow, StepTimeout
+from gimmal.client.flows import Deadline, Flow
 from gimmal.client.hooks import HOOKS, observe
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.options import KeySource, options_of
@@ -143,11 +144,11 @@ class AsyncClient(AsyncOperations, ProcessBound):
         work = self._network_client.run(call, self._timeout if timeout is None else check_timeout(timeout))
         return observe(work, self._network_client.core, lambda: call) if HOOKS else work
 
-    async def _run_flow(self, flow: Flow[T], timeout: float | None, *, is_waiting: bool = False) -> T:
+    async def _run_flow(self, flow: Flow[T], timeout: float | None, *, extra_s: float = 0.0) -> T:
         network_client = self._current_network_client()
-        steps = StepTimeout(self._timeout_or_default(timeout), is_for_each=is_waiting)
-        work = network_client.run_flow(flow, steps)
-        return await (observe(work, network_client.core, lambda: steps.last_call) if HOOKS else work)
+        deadline = Deadline(self._timeout_or_default(timeout), extra_s, time.monotonic())
+        work = network_client.run_flow(flow, deadline)
+        return await (observe(work, network_client.core, lambda: deadline.last_call) if HOOKS else work)
 
     async def _subscribe(
         self,

@@ -114,7 +114,7 @@ class AsyncConsumer(ProcessBound):
 
     async def _next(self) -> Message | None:
         """Return the next message; None after a failure and a pause, or when the consumer was stopped."""
-        consume = asyncio.ensure_future(self._client.run(self._core.consume(), None, is_waiting=True))
+        consume = asyncio.ensure_future(self._client.run(self._core.consume(), None, extra_s=math.inf))
         self._consumes.add(consume)
         try:
             messages = await consume

@@ -16,6 +16,7 @@ from gimmal.backoff import backoff_s
 from gimmal.client.arguments import ProcessBound
 from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.core.calls import Call
+from gimmal.client.flows import Deadline
 from gimmal.client.numbers import seconds
 from gimmal.errors import GimmalError, LockNotAvailable, StaleLease
 
@@ -47,6 +48,8 @@ class AsyncLock(ProcessBound):
         name: Key,
         lease: float,
         timeout: float,
+        *,
+        client_timeout: float,
     ) -> None:
         self.name = name
         self._run = run
@@ -54,6 +57,7 @@ class AsyncLock(ProcessBound):
         self._key = encode_key(_PREFIX + encode_key(name))
         self._lease_s = seconds("lease", lease, above_zero=True)
         self._timeout = seconds("timeout", timeout, may_be_infinite=True)
+        self._client_timeout = client_timeout
         self._token_by_holder: dict[object, int] = {}
         self._has_lost_holder = False
 
@@ -91,9 +95,10 @@ class AsyncLock(ProcessBound):
         """
         wait_s = self._timeout if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
         give_up_at = time.monotonic() + wait_s
+        deadline = Deadline(self._client_timeout, wait_s, time.monotonic())
         attempts = 0
         while True:
-            token = await self._call(self._commands.claim(self._key, _owner(), self._lease_s))
+            token = await self._step(self._commands.claim(self._key, _owner(), self._lease_s), deadline)
             if token:
                 self._has_lost_holder |= bool(self._token_by_holder)
                 self._token_by_holder[asyncio.current_task()] = token
@@ -105,7 +110,7 @@ class AsyncLock(ProcessBound):
                     return False
                 await asyncio.sleep(min(left_s, backoff_s(attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S, _rng)))
                 attempts += 1
-                is_held = await self._call(self._commands.exists(self._key, "linearizable"))
+                is_held = await self._step(self._commands.exists(self._key, "linearizable"), deadline)
 
     async def release(self) -> None:
         """Release the lock. Raises StaleLease if its lease had expired: others may have held the lock meanwhile."""
@@ -132,6 +137,11 @@ class AsyncLock(ProcessBound):
 
     async def _call(self, call: Call[T]) -> T:
         result: T = await self._run(call, None)
+        return result
+
+    async def _step(self, call: Call[T], deadline: Deadline) -> T:
+        timeout = deadline.timeout_of(call, time.monotonic())
+        result: T = call.outcome() if timeout is None else await self._run(call, timeout)
         return result
 
 

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Flow, StepTimeout
+from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow
 from gimmal.client.net.diagnosis import FirstTable
 from gimmal.client.net.keepalive import Keepalive
 from gimmal.client.net.transport import Transport
@@ -108,7 +108,7 @@ class AsyncNetworkClient:
             core.forget(call)
             raise
 
-    async def run_flow(self, flow: Flow[T], step_timeout: StepTimeout) -> T:
+    async def run_flow(self, flow: Flow[T], deadline: Deadline) -> T:
         """Run a flow and return its result."""
         try:
             step = next(flow)
@@ -118,7 +118,8 @@ class AsyncNetworkClient:
                     if isinstance(step, BackgroundStep):
                         self._post(step)
                     else:
-                        outcome = await self.run(step, step_timeout.timeout_of(step))
+                        timeout = deadline.timeout_of(step, time.monotonic())
+                        outcome = step.outcome() if timeout is None else await self.run(step, timeout)
                 except BaseException as error:  # noqa: BLE001 - flows clean up when their task is cancelled
                     step = flow.throw(error)
                 else:

@@ -8,7 +8,7 @@ from gimmal.client.aio.keys import AsyncKeys
 from gimmal.client.aio.network import AsyncNetworkClient
 from gimmal.client.aio.queue import AsyncQueue
 from gimmal.client.aio.subscription import AsyncSubscription
-from gimmal.client.arguments import DEFAULT_GROUP, parse_queue_name, settings_of
+from gimmal.client.arguments import DEFAULT_GROUP, parse_queue_name, settings_of, wait_seconds
 from gimmal.client.cluster_info import Cluster
 from gimmal.client.commands import Key
 from gimmal.client.core.machine import ClientCore
@@ -25,7 +25,6 @@ from gimmal.client.values import Values
 class AsyncOperations(AsyncKeys):
     """The part of the client that has all its operations. `AsyncClient` adds the connection."""
 
-    _timeout: float
     _values: Values
     _queue_cache: QueueCache
     _consumers: dict[AsyncConsumer, None]  # those that run, in the order of their start
@@ -104,7 +103,7 @@ class AsyncOperations(AsyncKeys):
         handles = [queue if isinstance(queue, AsyncQueue) else self.queue(queue) for queue in queues]
         shards = [handle._shards.for_client(self._queue_cache) for handle in handles]
         flow = consume_any(shards, self._values, consumer_id=consumer_id, group=group, timeout=timeout)
-        messages = await self._run_flow(flow, None, is_waiting=True)
+        messages = await self._run_flow(flow, None, extra_s=wait_seconds(timeout))
         return messages[0] if messages else None
 
     # -- channels ---------------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from gimmal.client.arguments import (
     name_bytes,
     reason_bytes,
     settings_of,
+    wait_seconds,
 )
 from gimmal.client.commands import Key
 from gimmal.client.deliveries import DeadLetter, Message
@@ -140,7 +141,7 @@ class AsyncQueue(ProcessBound):
             max_messages=max_messages,
             timeout=timeout,
         )
-        return await self._client.run(flow, None, is_waiting=True)
+        return await self._client.run(flow, None, extra_s=wait_seconds(timeout))
 
     async def start_consumer(
         self,

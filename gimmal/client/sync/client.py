@@ -3,6 +3,7 @@
 import math
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable, MutableMapping
 from concurrent.futures import Future
 from contextlib import nullcontext
@@ -13,7 +14,7 @@ from typing import Any, Final, Self, TypeVar
 from gimmal.client.arguments import ProcessBound, wait_seconds
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
-from gimmal.client.flows import CancelToken, Flow, StepTimeout
+from gimmal.client.flows import CancelToken, Deadline, Flow
 from gimmal.client.hooks import HOOKS, observed
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.options import KeySource, options_of
@@ -121,13 +122,13 @@ class Client(Operations, ProcessBound):
             return network_client.run(call, timeout)
 
     def _run_flow(
-        self, flow: Flow[T], timeout: float | None, *, is_waiting: bool = False, cancel_token: CancelToken | None = None
+        self, flow: Flow[T], timeout: float | None, *, extra_s: float = 0.0, cancel_token: CancelToken | None = None
     ) -> T:
         timeout = self._timeout_or_default(timeout)
+        deadline = Deadline(timeout, extra_s, time.monotonic())
         network_client = self._current_network_client(timeout)
-        steps = StepTimeout(timeout, is_for_each=is_waiting)
-        with observed(network_client.core, lambda: steps.last_call) if HOOKS else nullcontext():
-            return network_client.run_flow(flow, steps, cancel_token)
+        with observed(network_client.core, lambda: deadline.last_call) if HOOKS else nullcontext():
+            return network_client.run_flow(flow, deadline, cancel_token)
 
     def _subscribe(
         self,

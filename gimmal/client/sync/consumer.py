@@ -3,6 +3,7 @@
 There is one thread for each worker, and one more that renews leases.
 """
 
+import math
 import threading
 import time
 from collections.abc import Sequence
@@ -107,7 +108,7 @@ class Consumer(ProcessBound):
     def _next(self, token: CancelToken) -> Message | None:
         """Return the next message; None after a failure and a pause."""
         try:
-            messages = self._client.run(self._core.consume(), None, is_waiting=True, cancel_token=token)
+            messages = self._client.run(self._core.consume(), None, extra_s=math.inf, cancel_token=token)
         except (ClientClosed, FlowCancelled):
             raise
         except Exception as error:  # noqa: BLE001 - a user's serializer may raise anything

@@ -9,7 +9,7 @@ from gimmal.client import prefixes
 from gimmal.client.commands import Commands, Consistency, Key, prefix_bytes
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
-from gimmal.client.flows import FlowRunner
+from gimmal.client.flows import Flow, FlowRunner
 from gimmal.client.sync.lock import Lock
 from gimmal.store.keys import SCAN
 
@@ -20,6 +20,7 @@ class Keys:
     """The part of an `Client` with the calls on keys. The client has the connection."""
 
     _commands: Commands
+    _timeout: float
     _run_flow: FlowRunner
 
     def _run(self, call: Call[T], timeout: float | None) -> T:
@@ -74,11 +75,7 @@ class Keys:
 
         This reads the key, and deletes it if it has not changed: the partition would have to keep the reply to a write.
         """
-        while (found := self._run(self._commands.get_versioned(key), timeout)) is not None:
-            value, version = found
-            if self._run(self._commands.delete(key, version), timeout):
-                return value
-        return default
+        return self._run_flow(_pop(self._commands, key, default), timeout)
 
     def exists(self, key: Key, *, consistency: Consistency = "linearizable", timeout: float | None = None) -> bool:
         """Return whether a key exists."""
@@ -133,7 +130,7 @@ class Keys:
         A holder that ends without releasing the lock blocks others for up to `lease` seconds. `timeout` is how long to
         wait for the lock; afterwards `with` raises `LockNotAvailable`.
         """
-        return Lock(self._run, self._commands, name, lease, timeout)
+        return Lock(self._run, self._commands, name, lease, timeout, client_timeout=self._timeout)
 
     # -- many keys --------------------------------------------------------------------------------------------
 
@@ -175,16 +172,25 @@ class Keys:
     def count(self, prefix: Key = "", *, timeout: float | None = None) -> int:
         """Return the number of keys that start with `prefix`. The nodes count them.
 
-        Of the keys that are set or deleted meanwhile, some may be counted. `timeout` is for each part of the work.
+        Of the keys that are set or deleted meanwhile, some may be counted. `timeout` is for the whole call. Without it,
+        the call lasts as long as the nodes reply: its work grows with the number of keys.
         """
         flow = prefixes.count(prefix_bytes(prefix), self._current_core(timeout))
-        return self._run_flow(flow, timeout, is_waiting=True)
+        return self._run_flow(flow, timeout, extra_s=math.inf if timeout is None else 0.0)
 
     def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
         """Delete all keys that start with `prefix`, and return their number. An empty prefix deletes all keys.
 
         A key that is set meanwhile may be deleted or not. After an error, a part of the keys may be deleted: repeat the
-        call. `timeout` is for each part of the work.
+        call. `timeout` is as in `count`.
         """
         flow = prefixes.delete(prefix_bytes(prefix), self._current_core(timeout))
-        return self._run_flow(flow, timeout, is_waiting=True)
+        return self._run_flow(flow, timeout, extra_s=math.inf if timeout is None else 0.0)
+
+
+def _pop(commands: Commands, key: Key, default: Any) -> Flow[Any]:
+    while (found := (yield commands.get_versioned(key))) is not None:
+        value, version = found
+        if (yield commands.delete(key, version)):
+            return value
+    return default

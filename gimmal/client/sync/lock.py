@@ -17,6 +17,7 @@ from gimmal.backoff import backoff_s
 from gimmal.client.arguments import ProcessBound
 from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.core.calls import Call
+from gimmal.client.flows import Deadline
 from gimmal.client.numbers import seconds
 from gimmal.errors import GimmalError, LockNotAvailable, StaleLease
 
@@ -48,6 +49,8 @@ class Lock(ProcessBound):
         name: Key,
         lease: float,
         timeout: float,
+        *,
+        client_timeout: float,
     ) -> None:
         self.name = name
         self._run = run
@@ -55,6 +58,7 @@ class Lock(ProcessBound):
         self._key = encode_key(_PREFIX + encode_key(name))
         self._lease_s = seconds("lease", lease, above_zero=True)
         self._timeout = seconds("timeout", timeout, may_be_infinite=True)
+        self._client_timeout = client_timeout
         self._token_by_holder: dict[object, int] = {}
         self._has_lost_holder = False
 
@@ -92,9 +96,10 @@ class Lock(ProcessBound):
         """
         wait_s = self._timeout if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
         give_up_at = time.monotonic() + wait_s
+        deadline = Deadline(self._client_timeout, wait_s, time.monotonic())
         attempts = 0
         while True:
-            token = self._call(self._commands.claim(self._key, _owner(), self._lease_s))
+            token = self._step(self._commands.claim(self._key, _owner(), self._lease_s), deadline)
             if token:
                 self._has_lost_holder |= bool(self._token_by_holder)
                 self._token_by_holder[threading.get_ident()] = token
@@ -106,7 +111,7 @@ class Lock(ProcessBound):
                     return False
                 time.sleep(min(left_s, backoff_s(attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S, _rng)))
                 attempts += 1
-                is_held = self._call(self._commands.exists(self._key, "linearizable"))
+                is_held = self._step(self._commands.exists(self._key, "linearizable"), deadline)
 
     def release(self) -> None:
         """Release the lock. Raises StaleLease if its lease had expired: others may have held the lock meanwhile."""
@@ -133,6 +138,11 @@ class Lock(ProcessBound):
 
     def _call(self, call: Call[T]) -> T:
         result: T = self._run(call, None)
+        return result
+
+    def _step(self, call: Call[T], deadline: Deadline) -> T:
+        timeout = deadline.timeout_of(call, time.monotonic())
+        result: T = call.outcome() if timeout is None else self._run(call, timeout)
         return result
 
 

@@ -25,7 +25,7 @@ from typing import Any, Final, TypeVar
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, CancelToken, Flow, FlowCancelled, StepTimeout
+from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, CancelToken, Deadline, Flow, FlowCancelled
 from gimmal.client.net.diagnosis import FirstTable
 from gimmal.client.net.keepalive import Keepalive
 from gimmal.client.net.sockets import check_descriptors
@@ -221,7 +221,7 @@ class NetworkClient:
 
     # -- calls of several steps ---------------------------------------------------------------------------------
 
-    def run_flow(self, flow: Flow[T], step_timeout: StepTimeout, cancel_token: CancelToken | None = None) -> T:
+    def run_flow(self, flow: Flow[T], deadline: Deadline, cancel_token: CancelToken | None = None) -> T:
         """Run a flow and return its result. `cancel_token` cancels it from another thread."""
         try:
             step = next(flow)
@@ -233,7 +233,8 @@ class NetworkClient:
                     else:
                         if cancel_token is not None:
                             cancel_token.watch(step, self.interrupt)
-                        outcome = self.run(step, step_timeout.timeout_of(step))
+                        timeout = deadline.timeout_of(step, time.monotonic())
+                        outcome = step.outcome() if timeout is None else self.run(step, timeout)
                 except BaseException as error:  # noqa: BLE001 - flows clean up after any interrupt
                     step = flow.throw(error)
                 else:

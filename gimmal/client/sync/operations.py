@@ -4,7 +4,7 @@
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from gimmal.client.arguments import DEFAULT_GROUP, parse_queue_name, settings_of
+from gimmal.client.arguments import DEFAULT_GROUP, parse_queue_name, settings_of, wait_seconds
 from gimmal.client.cluster_info import Cluster
 from gimmal.client.commands import Key
 from gimmal.client.core.machine import ClientCore
@@ -26,7 +26,6 @@ from gimmal.client.values import Values
 class Operations(Keys):
     """The part of the client that has all its operations. `Client` adds the connection."""
 
-    _timeout: float
     _values: Values
     _queue_cache: QueueCache
     _consumers: dict[Consumer, None]  # those that run, in the order of their start
@@ -105,7 +104,7 @@ class Operations(Keys):
         handles = [queue if isinstance(queue, Queue) else self.queue(queue) for queue in queues]
         shards = [handle._shards.for_client(self._queue_cache) for handle in handles]
         flow = consume_any(shards, self._values, consumer_id=consumer_id, group=group, timeout=timeout)
-        messages = self._run_flow(flow, None, is_waiting=True)
+        messages = self._run_flow(flow, None, extra_s=wait_seconds(timeout))
         return messages[0] if messages else None
 
     # -- channels ---------------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from gimmal.client.arguments import (
     name_bytes,
     reason_bytes,
     settings_of,
+    wait_seconds,
 )
 from gimmal.client.commands import Key
 from gimmal.client.deliveries import DeadLetter, Message
@@ -141,7 +142,7 @@ class Queue(ProcessBound):
             max_messages=max_messages,
             timeout=timeout,
         )
-        return self._client.run(flow, None, is_waiting=True)
+        return self._client.run(flow, None, extra_s=wait_seconds(timeout))
 
     def start_consumer(
         self,

@@ -13,7 +13,7 @@ from typing import Any
 from gimmal.client.arguments import QueueName, parse_queue_name, settings_of
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.flows import BackgroundStep, Flow
+from gimmal.client.flows import BackgroundStep, Deadline, Flow
 from gimmal.client.queues import admin, produce, settle
 from gimmal.client.queues.consume import Consume, ConsumeRequest
 from gimmal.client.queues.shards import QueueCache, QueueShards
@@ -31,12 +31,12 @@ VALUES = Values()
 class RunningFlow:
     """A flow that is being executed, its result, and the time at which it ended."""
 
-    def __init__(self, client: "QueueClient", flow: Flow[Any], timeout: float) -> None:
+    def __init__(self, client: "QueueClient", flow: Flow[Any], timeout: float, extra_s: float) -> None:
         self.client = client
         self.ended_at: float | None = None
         self.call: Call[Any] | None = None
         self._flow = flow
-        self._timeout = timeout
+        self._deadline = Deadline(timeout, extra_s, client.world.now)
         self._result: Any = None
         self._error: BaseException | None = None
         self._go(lambda: next(flow))
@@ -88,10 +88,12 @@ class RunningFlow:
             self._error, self.ended_at = error, self.client.world.now
         else:
             self.call = found
-            self.client.running_flows[found] = self
-            self.client.core.start(
-                found, min(found.max_timeout_s, self._timeout + found.waits_s), self.client.world.now
-            )
+            timeout = self._deadline.timeout_of(found, self.client.world.now)
+            if timeout is None:
+                self.proceed()
+            else:
+                self.client.running_flows[found] = self
+                self.client.core.start(found, timeout, self.client.world.now)
 
 
 class Handle:
@@ -101,8 +103,8 @@ class Handle:
         self.client = client
         self.shards = QueueShards(place, settings, client.book)
 
-    def begin(self, flow: Flow[Any], timeout: float = 5.0) -> RunningFlow:
-        return RunningFlow(self.client, flow, timeout)
+    def begin(self, flow: Flow[Any], timeout: float = 5.0, extra_s: float = 0.0) -> RunningFlow:
+        return RunningFlow(self.client, flow, timeout, extra_s)
 
     def produce(
         self, payload: Any, delay: float = 0.0, group_key: Any = None, dedup_id: Any = None, timeout: float = 5.0
@@ -119,7 +121,7 @@ class Handle:
 
     def consume(self, timeout: float = 0.0, most: int = 1, group: str = "default", lease: float = 0.0) -> RunningFlow:
         request = ConsumeRequest(b"me", group.encode(), most, timeout, int(lease * 1000))
-        return self.begin(Consume(self.shards, request, self.client.values).steps())
+        return self.begin(Consume(self.shards, request, self.client.values).steps(), extra_s=timeout)
 
     def settle(self, code: int, message: Any, *details: Any) -> RunningFlow:
         return self.begin(settle.settle_message(self.shards, code, message, *details))

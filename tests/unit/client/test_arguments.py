@@ -18,7 +18,7 @@ from gimmal.client.arguments import (
 )
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries, Receipt
-from gimmal.client.flows import CancelToken, StepTimeout
+from gimmal.client.flows import CancelToken
 from gimmal.client.queues import produce
 from gimmal.client.queues.consume import consume_request
 from gimmal.client.queues.consumer_core import ConsumerOptions, LeaseRenewals, settlement_for
@@ -325,14 +325,6 @@ def test_a_handler_that_returns_acks_and_one_that_raises_nacks() -> None:
 
 
 # -- plans
-
-
-def test_a_step_timeout_applies_to_all_calls_or_to_each() -> None:
-    waiting = GatherCall((), 7.0)
-    assert StepTimeout(5.0, is_for_each=True).timeout_of(waiting) == 12.0
-    budget = StepTimeout(5.0, is_for_each=False)
-    assert 4.5 < budget.timeout_of(GatherCall(())) <= 5.0
-    assert 0 < StepTimeout(-1.0, is_for_each=False).timeout_of(GatherCall(())) < 0.01
 
 
 def test_a_cancel_token_ends_the_call_in_progress() -> None:

@@ -23,7 +23,7 @@ def client(world: QueueWorld) -> QueueClient:
 
 def consume(*queues: Handle, timeout: float = 0.0) -> RunningFlow:
     plan = consume_any([queue.shards for queue in queues], VALUES, consumer_id="me", group="default", timeout=timeout)
-    return queues[0].begin(plan)
+    return queues[0].begin(plan, extra_s=timeout)
 
 
 def test_earlier_queues_come_first(client: QueueClient) -> None:

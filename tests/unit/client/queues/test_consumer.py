@@ -89,10 +89,10 @@ class FakeClient:
         flow: Any,
         timeout: float | None,
         *,
-        is_waiting: bool = False,
+        extra_s: float = 0.0,
         cancel_token: CancelToken | None = None,
     ) -> Any:
-        if not is_waiting:
+        if not extra_s:
             return self.script.settle(timeout)
         if self.script.takes:
             return self.script.next_of(self.script.takes)
@@ -111,9 +111,9 @@ class FakeAsyncClient:
         self.values = None
         self.consumers: dict[Any, None] = {}
 
-    async def run(self, flow: Any, timeout: float | None, *, is_waiting: bool = False) -> Any:
+    async def run(self, flow: Any, timeout: float | None, *, extra_s: float = 0.0) -> Any:
         await asyncio.sleep(0)
-        if not is_waiting:
+        if not extra_s:
             return self.script.settle(timeout)
         if self.script.takes:
             return self.script.next_of(self.script.takes)
@@ -319,8 +319,8 @@ def test_a_message_that_arrives_when_the_consumer_stops_is_requeued() -> None:
     seen: list[Any] = []
 
     class Late(FakeClient):
-        def run(self, flow: Any, timeout: Any, *, is_waiting: bool = False, cancel_token: Any = None) -> Any:
-            if is_waiting:
+        def run(self, flow: Any, timeout: Any, *, extra_s: float = 0.0, cancel_token: Any = None) -> Any:
+            if extra_s:
                 consumers[0].stop()
                 return [message(1)]
             self.script.settle(timeout)
