@@ -12,6 +12,7 @@ from gimmal.errors import ConfigError, InvalidArgument
 
 if TYPE_CHECKING:
     from gimmal.security.access import Access
+    from gimmal.security.key_pairs import ClusterKey
 
 keys = typer.Typer(name="keys", help="Make keys for a cluster and its clients.", rich_markup_mode=None)
 app.add_typer(keys)
@@ -19,8 +20,7 @@ app.add_typer(keys)
 _PUBLIC_MODE: Final = 0o644
 _CLUSTER_FILE: Final = Path("cluster.key")
 _ACCESS_FILE: Final = Path("access.toml")
-_SECRETS_BEFORE: Final = {"add": 1, "use": 2, "drop": 2}
-"""The steps of a rotation, with the number of secrets in the file before each."""
+_STEPS: Final = ("add", "use", "drop")
 
 _MANIFEST: Final = """\
 apiVersion: v1
@@ -153,22 +153,49 @@ def rotate(
     """Replace the key of the cluster in three steps.
 
     After each step, copy the file to all nodes, which use it within a second. `add` adds a second secret, which
-    nodes and clients accept. `use` lets nodes use it. `drop` removes the old one.
+    nodes and clients accept. `use` lets nodes use it. `drop` removes the old one. A repeated step changes nothing.
+    The output names each secret by the beginning of its public key.
     """
     from gimmal.security.key_files import cluster_key_text, parse_cluster_key, read_text  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.security.key_pairs import ClusterKey, KeyPair  # noqa: PLC0415
+    from gimmal.security.key_pairs import encode, shown  # noqa: PLC0415
 
-    pairs = parse_cluster_key(read_text(cluster_key_file, "key of the cluster"), str(cluster_key_file)).pairs
-    if step not in _SECRETS_BEFORE:
-        raise InvalidArgument(f"unknown step {step!r}: the steps are {', '.join(_SECRETS_BEFORE)}")
-    if len(pairs) != _SECRETS_BEFORE[step]:
-        raise InvalidArgument(f"cannot {step} a secret: {cluster_key_file} has {len(pairs)}")
-    changed = {"add": (*pairs, KeyPair.create()), "use": pairs[::-1], "drop": pairs[:1]}[step]
-    _replace(cluster_key_file, cluster_key_text(ClusterKey(changed)))
+    key = parse_cluster_key(read_text(cluster_key_file, "key of the cluster"), str(cluster_key_file))
+    changed = _rotated(key, step, cluster_key_file)
+    if changed != key:
+        _replace(cluster_key_file, cluster_key_text(changed))
+    used, *accepted = (shown(encode(public)) for public in changed.publics)
+    dropped = [shown(encode(public)) for public in key.publics if public not in changed.publics]
     if as_json:
-        print_json({"key_file": str(cluster_key_file), "secrets": len(changed)})
-    else:
-        print_text(f"{cluster_key_file}: changed. Copy it to all nodes before the next step")
+        names = {"used": used, "accepted": accepted, "dropped": dropped}
+        print_json(
+            {"key_file": str(cluster_key_file), "secrets": len(changed.pairs), "changed": changed != key, **names}
+        )
+        return
+    text = {
+        "add": f"nodes use the old secret {used} and accept the new one {' '.join(accepted)}",
+        "use": f"nodes use the new secret {used} and accept the old one {' '.join(accepted)}",
+        "drop": f"nodes use the new secret {used} and refuse the old one {' '.join(dropped)}",
+    }[step]
+    print_text(f"{cluster_key_file}{'' if changed != key else ' is unchanged'}: {text}")
+    print_text("Copy it to all nodes" + ("" if step == "drop" else " before the next step"))
+
+
+def _rotated(key: "ClusterKey", step: str, file: Path) -> "ClusterKey":
+    """Return the key after a step of a rotation. A repeated `add` or `use` returns it unchanged."""
+    from gimmal.security.key_pairs import ClusterKey, KeyPair  # noqa: PLC0415 - see gimmal.cli
+
+    if step not in _STEPS:
+        raise InvalidArgument(f"unknown step {step!r}: the steps are {', '.join(_STEPS)}")
+    if len(key.pairs) > 2:
+        raise InvalidArgument(f"cannot {step} a secret: {file} has {len(key.pairs)}, and a rotation needs one or two")
+    last, due = ("", "add") if len(key.pairs) == 1 else ("use", "drop") if key.has_switched else ("add", "use")
+    if step == last:
+        return key
+    if step != due:
+        raise InvalidArgument(f"cannot {step} a secret: the next step for {file} is `gimmal keys rotate {due}`")
+    if step == "add":
+        return ClusterKey((key.served, KeyPair.create()))
+    return ClusterKey(key.pairs[::-1], has_switched=True) if step == "use" else ClusterKey((key.served,))
 
 
 @keys.command()

@@ -1,6 +1,7 @@
 """Reads and writes key files: TOML with mode 0600. A key file is never overwritten.
 
 secrets = ["gimmal-secret-..."]     # cluster.key, the same for all nodes
+switched = true                     # only during a rotation: the first of two secrets is the new one
 
 name = "web"                        # web.key, with everything that a client needs
 secret = "gimmal-secret-..."
@@ -23,7 +24,8 @@ _CLIENT_FIELDS: Final = frozenset(["name", "secret", "cluster"])
 def cluster_key_text(key: ClusterKey) -> str:
     """Return the content of the key file of a cluster."""
     secrets = ", ".join(f'"{pair.encoded_secret()}"' for pair in key.pairs)
-    return f"# The key of a gimmal cluster. All nodes need this file, and no client does.\nsecrets = [{secrets}]\n"
+    text = f"# The key of a gimmal cluster. All nodes need this file, and no client does.\nsecrets = [{secrets}]\n"
+    return text + ("switched = true  # the first secret is the new one\n" if key.has_switched else "")
 
 
 def client_key_text(key: ClientKey) -> str:
@@ -89,9 +91,12 @@ def _parse(text: str, source: str) -> ClientKey | ClusterKey:
     check_support()
     try:
         tree = tomllib.loads(text)
-        if tree.keys() == _CLUSTER_FIELDS:
+        if tree.keys() - {"switched"} == _CLUSTER_FIELDS:
             secrets = tuple([KeyPair.parse(secret) for secret in _texts(tree["secrets"])])
-            return ClusterKey(secrets)
+            has_switched = tree.get("switched", False)
+            if not isinstance(has_switched, bool):
+                raise ValueError("`switched` is true or false")
+            return ClusterKey(secrets, has_switched and len(secrets) > 1)
         if tree.keys() == _CLIENT_FIELDS:
             (name,) = _texts([tree["name"]])
             (secret,) = _texts([tree["secret"]])

@@ -55,9 +55,13 @@ class KeyPair:
 
 @dataclass(frozen=True, slots=True)
 class ClusterKey:
-    """The key that the nodes of a cluster share. While it is being replaced there are two, and the first is served."""
+    """The key that the nodes of a cluster share. While it is being replaced there are two, and the first is served.
+
+    `has_switched` says that the first one is the new one.
+    """
 
     pairs: tuple[KeyPair, ...]
+    has_switched: bool = False
 
     @property
     def served(self) -> KeyPair:

@@ -11,7 +11,7 @@ from gimmal.client.options import KeySource, find_key, parse_seeds
 from gimmal.errors import ConfigError, InvalidArgument
 from gimmal.security.access import Access
 from gimmal.security.key_files import cluster_key_text, parse_client_key, parse_cluster_key
-from gimmal.security.key_pairs import CLUSTER, SECRET_PREFIX, ClusterKey, KeyPair, decode_public, encode
+from gimmal.security.key_pairs import CLUSTER, SECRET_PREFIX, ClusterKey, KeyPair, decode_public, encode, shown
 
 
 @pytest.fixture(autouse=True)
@@ -140,7 +140,7 @@ def test_a_client_finds_its_key(directory: Path) -> None:
         assert SECRET not in str(caught.value)
 
 
-def test_the_key_of_the_cluster_is_replaced_in_three_steps(directory: Path) -> None:
+def test_the_key_of_the_cluster_is_replaced_in_three_steps(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = directory / "cluster.key"
     main(["keys", "new", "cluster"])
 
@@ -152,10 +152,13 @@ def test_the_key_of_the_cluster_is_replaced_in_three_steps(directory: Path) -> N
         assert main(["keys", "rotate", early]) == 2
     assert main(["keys", "rotate", "add"]) == 0
     _, new = publics()
-    assert main(["keys", "rotate", "add"]) == 2
-    assert main(["keys", "rotate", "use"]) == 0
+    assert [main(["keys", "rotate", step]) for step in ("add", "drop")] == [0, 2]
+    assert publics() == (old, new)
+    assert [main(["keys", "rotate", step]) for step in ("use", "use", "add")] == [0, 0, 2]
     assert publics() == (new, old)
-    assert main(["keys", "rotate", "drop"]) == 0
+    assert [main(["keys", "rotate", step]) for step in ("drop", "drop")] == [0, 2]
+    named = f"nodes use the new secret {shown(encode(new))} and refuse the old one {shown(encode(old))}"
+    assert named in capsys.readouterr().out
     assert publics() == (new,)
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
 
