@@ -44,7 +44,7 @@ def node(
     as_json: Json = False,
     **flags: Any,
 ) -> None:
-    """Run a node until SIGTERM or Ctrl-C.
+    """Run a node until SIGTERM, SIGHUP or Ctrl-C.
 
     Without options, the node is a cluster of one. To form a cluster of three, start each node with --bootstrap
     --expect 3 and --join with the peer addresses of all three. To add a node later, start it with --join only.

@@ -9,7 +9,6 @@ import contextlib
 import itertools
 import logging
 import resource
-import signal
 import socket
 from collections.abc import Callable
 from typing import Final
@@ -23,6 +22,7 @@ from gimmal.gateway.dispatch import Dispatcher
 from gimmal.gateway.resp import REPLY_BYTES_MAX, REQUEST_BYTES_MAX, ReplyError, encode, read_request
 from gimmal.gateway.scans import Scans
 from gimmal.gateway.settings import Settings
+from gimmal.signals import stop_signals
 
 logger = logging.getLogger("gimmal.gateway")
 
@@ -33,14 +33,14 @@ _CLOSE_TIMEOUT_S: Final = 5.0
 
 
 async def run_gateway(db: AsyncClient, settings: Settings, on_ready: Callable[[str], None]) -> None:
-    """Connect the client, call `on_ready` with the address, and serve until SIGTERM or SIGINT. Raises ConfigError."""
+    """Connect the client, call `on_ready` with the address, and serve until a signal stops it. Raises ConfigError."""
     endpoint = settings.endpoint()
     _, descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors_max, descriptors_max))
     async with db:
         stopped = asyncio.Event()
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in stop_signals():
             asyncio.get_running_loop().add_signal_handler(number, stopped.set)
         gateway = _Gateway(db, settings)
         server = await asyncio.start_server(gateway.accept, sock=_listener(endpoint), backlog=socket.SOMAXCONN)

@@ -65,7 +65,7 @@ _OpenHttp: TypeAlias = Callable[[NodeConfig, NodeCore, AccessControl | None], _S
 
 
 def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _OpenHttp | None = None) -> None:
-    """Run a node until SIGTERM or SIGINT. A `faults_file` enables fault injection (`gimmal.node.net.faults`).
+    """Run a node until a signal stops it. A `faults_file` enables fault injection (`gimmal.node.net.faults`).
 
     `open_http` returns the service for the setting `http`. It uses a client, which this package cannot import.
 

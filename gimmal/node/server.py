@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import logging
 import math
-import signal
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -37,6 +36,7 @@ from gimmal.node.storage.flusher import Flusher, LogSchedule
 from gimmal.node.storage.journal import JournalFile
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite
+from gimmal.signals import stop_signals
 from gimmal.types import Instant
 from gimmal.wire.codec import decode, encode, frames
 from gimmal.wire.messages import FROM_CLIENTS, ErrorCode, ErrorReply, KeepAlive, Message
@@ -59,7 +59,7 @@ _Context: TypeAlias = zmq.Context[zmq.Socket[bytes]]
 
 
 class Server:
-    """The sockets and the loop of one node. `run` returns after SIGTERM, SIGINT or `stop`.
+    """The sockets and the loop of one node. `run` returns after one of the `stop_signals` or `stop`.
 
     Without a `journal` nothing is saved, and without a `log` no replicas. `faults` injects faults for tests. With
     `access`, clients and nodes need keys.
@@ -134,8 +134,8 @@ class Server:
         """Serve until `stop` or a signal; raise the error that stopped the node, if any."""
         self._loop = asyncio.get_running_loop()
         self._stopped = asyncio.Event()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.add_signal_handler(number, self._leave, signal.Signals(number).name)
+        for number in stop_signals():
+            self._loop.add_signal_handler(number, self._leave, number.name)
         self._loop.set_exception_handler(self._on_failure)
         self._add_readers()
         safety = self._loop.call_later(_SAFETY_TICK_S, self._find_missed_signals)
@@ -194,7 +194,8 @@ class Server:
     def _leave(self, cause: str) -> None:
         """Begin a controlled shutdown. It ends after `_LEAVES_WITHIN_S` or a second signal at the latest."""
         if self._leaving_because:
-            self.stop(cause)
+            if cause != "SIGHUP":  # when a terminal closes, both the kernel and the shell may send it
+                self.stop(cause)
             return
         self._leaving_because = cause
         self._loop.call_later(_LEAVES_WITHIN_S, self._stop_late)

@@ -1,6 +1,7 @@
 """Node processes that are started wrongly, or that lose what they stand on: how they end, and what they say."""
 
 import json
+import signal
 import socket
 import subprocess
 import sys
@@ -162,3 +163,24 @@ def test_a_node_by_itself_ends_well_and_says_so_as_json(tmp_path: Path) -> None:
         one.process.terminate()
         assert one.end() == 0
         assert json.loads(one.log().splitlines()[-1]) == {"node": "n1", "stopped": True}
+
+
+# --- signals
+
+
+@pytest.mark.slow
+def test_sighup_stops_a_node_in_an_orderly_way_unless_it_is_ignored(tmp_path: Path) -> None:
+    for disposition, cause in ((signal.SIG_DFL, "SIGHUP"), (signal.SIG_IGN, "SIGTERM")):
+        (folder := tmp_path / cause).mkdir()
+        before = signal.signal(signal.SIGHUP, disposition)  # the node inherits it, as from nohup
+        try:
+            with node(folder) as one:
+                one.wait_until_serving()
+                one.process.send_signal(signal.SIGHUP)
+                if disposition is signal.SIG_IGN:
+                    one.wait_until_serving()
+                    one.process.terminate()
+                assert one.end() == 0
+                assert cause in one.log()
+        finally:
+            signal.signal(signal.SIGHUP, before)
