@@ -1,0 +1,114 @@
+# Alert rules for gimmal: docs/monitoring.md.
+#
+# Scrape each cluster as one job whose name begins with "gimmal", every 15 s or more often.
+#
+# A node that is down exports nothing, and without a majority the cluster table does not change. So the first rules depend
+# only on `up` and on leases. They fire when a series is missing, and need no node to report the fault.
+groups:
+  - name: gimmal
+    interval: 5s
+    rules:
+      # By cluster id, so that a node that has formed a cluster of its own does not hide the outage.
+      - alert: GimmalNoMajority
+        expr: >-
+          count by (job, cluster_id) (gimmal_node_info{cluster_id!=""})
+          unless on (job, cluster_id) (gimmal_node_info and on (job, instance) gimmal_has_lease == 1)
+        for: 20s
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of {{ $labels.job }} has a lease: the meta group has no majority."
+          description: "Run gimmal status, and start the missing voters. If they cannot return, see docs/recovery.md."
+
+      - alert: GimmalClusterDown
+        expr: count by (job) (up{job=~"gimmal.*"}) unless on (job) gimmal_node_info{cluster_id!=""}
+        for: 20s
+        labels: {severity: critical}
+        annotations:
+          summary: "No member of the cluster {{ $labels.job }} replies."
+          description: "Start the nodes. If they do not form their cluster again, see docs/recovery.md."
+
+      - alert: GimmalNotScraped
+        expr: absent(up{job=~"gimmal.*"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus has no target in a job whose name begins with gimmal."
+          description: "Check that the nodes exist, and the name and the service discovery of the job."
+
+      - alert: GimmalSeveralClusters
+        expr: count by (job) (count by (job, cluster_id) (gimmal_node_info{cluster_id!=""})) > 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The nodes of {{ $labels.job }} belong to {{ $value }} clusters."
+          description: "Run gimmal status with all nodes as seeds, and see docs/recovery.md."
+
+      - alert: GimmalPartitionsLost
+        expr: max by (job) (gimmal_partitions_lost) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions of {{ $labels.job }} have lost all complete replicas."
+          description: "Run gimmal recover."
+
+      - alert: GimmalPartitionsWithoutLeader
+        expr: max by (job) (gimmal_partitions_without_leader) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions of {{ $labels.job }} have no leader."
+          description: "Run gimmal status: it names the nodes that they wait for."
+
+      - alert: GimmalWritesRefused
+        expr: increase(gimmal_refusals_total{reason=~"out_of_memory|out_of_disk"}[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes: {{ $labels.reason }}."
+          description: "Delete data, raise the limit, or add nodes."
+
+      - alert: GimmalNodeDown
+        expr: up{job=~"gimmal.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not reply."
+          description: "Start the node, or run gimmal forget and remove the target."
+
+      - alert: GimmalNodeNotServing
+        expr: gimmal_serving == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs, and does not serve."
+          description: "Run gimmal health for the node: it prints the reason."
+
+      - alert: GimmalNodeRestarting
+        expr: resets(gimmal_uptime_seconds[15m]) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in 15 minutes."
+          description: "Read its log, and check the memory limit of its container."
+
+      - alert: GimmalPartitionsUnderReplicated
+        expr: max by (job) (gimmal_partitions_under_replicated) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Partitions of {{ $labels.job }} lack an in-sync replica."
+          description: "Run gimmal doctor before you stop a node."
+
+      # A rewrite of the log needs room for a second copy.
+      - alert: GimmalDiskNearlyFull
+        expr: gimmal_disk_free_bytes < gimmal_disk_bytes + 512 * 1024 * 1024
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space."
+          description: "Enlarge the disk, delete data, or add nodes."
+
+      - alert: GimmalConnectionsNearLimit
+        expr: gimmal_connections > 0.9 * gimmal_connections_limit
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value }} connections, over 90 % of its limit."
+          description: "Share clients between threads, or raise connections_max."

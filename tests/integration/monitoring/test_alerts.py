@@ -1,0 +1,130 @@
+"""The alert rules of `compose/prometheus`, with real nodes and a real Prometheus."""
+
+import json
+import re
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+import yaml
+from prometheus_client.parser import text_string_to_metric_families
+
+from gimmal.testing import LocalCluster
+from gimmal.testing.processes import free_ports
+from tests.doc_pages import ROOT
+from tests.integration.monitoring.http_client import fetch
+from tests.integration.waiting import wait_until
+
+RULES_FILE = ROOT / "compose" / "prometheus" / "alerts.yaml"
+RULES = [rule for group in yaml.safe_load(RULES_FILE.read_text(encoding="utf-8"))["groups"] for rule in group["rules"]]
+SCRAPE_INTERVAL_BY_JOB = {"gimmal": "15s", "gimmal-often": "1s"}
+"""The longest documented interval delays an alert most. The short one sees each step of a restart."""
+
+
+def program(name: str) -> str:
+    found = shutil.which(name)
+    if found is None:
+        pytest.skip(f"{name} is not installed: apt-get install prometheus")
+    return found
+
+
+def test_each_metric_and_label_value_of_the_rules_exists() -> None:
+    with LocalCluster(1, partitions=4, http=True, data_dir=True) as cluster:
+        _, text = fetch(cluster.urls["n1"], "/metrics")
+    samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
+    expressions = " ".join(rule["expr"] for rule in RULES)
+    assert set(re.findall(r"gimmal_\w+", expressions)) <= {sample.name for sample in samples}
+    reasons = {reason for choice in re.findall(r'reason=~"(.*?)"', expressions) for reason in choice.split("|")}
+    assert reasons <= {sample.labels.get("reason") for sample in samples}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("series", "expected"),
+    [
+        ({}, {"GimmalNotScraped"}),
+        ({"up{%s}": 0}, {"GimmalClusterDown", "GimmalNodeDown"}),
+        ({"up{%s}": 1, 'gimmal_node_info{%s,cluster_id=""}': 1, "gimmal_has_lease{%s}": 0}, {"GimmalClusterDown"}),
+        ({"up{%s}": 1, 'gimmal_node_info{%s,cluster_id="a"}': 1, "gimmal_has_lease{%s}": 1}, set()),
+        (
+            {"up{%s}": 1, 'gimmal_node_info{%s,cluster_id="a"}': 1, "gimmal_has_lease{%s}": 1}
+            | {'gimmal_node_info{%s2,cluster_id="b"}': 1, "gimmal_has_lease{%s2}": 0},
+            {"GimmalNoMajority", "GimmalSeveralClusters"},
+        ),
+    ],
+)
+def test_an_outage_needs_no_node_that_reports_it(series: dict[str, int], expected: set[str], tmp_path: Path) -> None:
+    labelled = {
+        name.replace("%s2", 'job="gimmal",instance="b"').replace("%s", 'job="gimmal",instance="a"'): value
+        for name, value in series.items()
+    }
+    samples = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in expected]
+    test = {
+        "interval": "15s",
+        "input_series": [{"series": name, "values": f"{value}+0x30"} for name, value in labelled.items()],
+        "promql_expr_test": [{"expr": "count by (alertname) (ALERTS)", "eval_time": "6m", "exp_samples": samples}],
+    }
+    (tmp_path / "test.yaml").write_text(json.dumps({"rule_files": [str(RULES_FILE)], "tests": [test]}))
+    command = [program("promtool"), "test", "rules", "test.yaml"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@contextmanager
+def prometheus(cluster: LocalCluster, directory: Path) -> Iterator[str]:
+    """Run a Prometheus that scrapes the nodes, and yield its URL."""
+    targets = [{"targets": [url.removeprefix("http://") for url in cluster.urls.values()]}]
+    jobs = [
+        {"job_name": job, "scrape_interval": interval, "static_configs": targets}
+        for job, interval in SCRAPE_INTERVAL_BY_JOB.items()
+    ]
+    (directory / "prometheus.yml").write_text(json.dumps({"rule_files": [str(RULES_FILE)], "scrape_configs": jobs}))
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}"]
+    with subprocess.Popen([program("prometheus"), *flags], cwd=directory) as process:
+        try:
+            yield f"http://{address}"
+        finally:
+            process.kill()
+
+
+def query(url: str, expression: str) -> list[dict[str, Any]]:
+    """Return the labels of each series of the result; none while Prometheus starts."""
+    try:
+        status, text = fetch(url, f"/api/v1/query?{urlencode({'query': expression})}")
+    except ConnectionError:
+        return []
+    if status == 503:
+        return []
+    return [series["metric"] for series in json.loads(text)["data"]["result"]]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_alerts_are_silent_in_a_rolling_restart_and_fire_without_a_majority(tmp_path: Path) -> None:
+    with LocalCluster(3, partitions=16, http=True, data_dir=True) as cluster, prometheus(cluster, tmp_path) as url:
+
+        def wait_for_scrapes() -> None:
+            ready = f"gimmal_ready == 1 and timestamp(gimmal_ready) > {time.time()}"
+            wait_until(lambda: len(query(url, ready)) == 3 * len(SCRAPE_INTERVAL_BY_JOB), "all nodes are scraped", 90)
+
+        wait_for_scrapes()
+        for name in cluster.names:
+            cluster.stop(name)
+            wait_until(lambda: bool(query(url, "up == 0")), "Prometheus has missed the node")
+            cluster.start(name)
+            cluster.wait_healthy()
+            wait_until(lambda: all(fetch(one, "/readyz")[0] == 200 for one in cluster.urls.values()), "all are ready")
+            wait_until(lambda: not query(url, "up == 0"), "Prometheus has found the node")
+        wait_for_scrapes()
+        assert query(url, 'count_over_time(ALERTS{alertstate="firing"}[1h])') == []
+
+        cluster.kill("n2", "n3")
+        firing = 'ALERTS{alertname="GimmalNoMajority",alertstate="firing"}'
+        wait_until(lambda: len(query(url, firing)) == len(SCRAPE_INTERVAL_BY_JOB), "the alert fires", 60)
