@@ -21,6 +21,7 @@ _ADDRESS = re.compile(r"127\.0\.0\.1:(\d+)")
 _PRINTED = re.compile(r"^ *print\(.*\)  # (.+)$", re.MULTILINE)
 _DEFAULTS = {"GIMMAL_CLIENT": "7700", "GIMMAL_PEER": "7701", "GIMMAL_PUBSUB": "7702"}
 _DEFAULT_SEEDS = ("7700", "7710", "7720")
+_REPEATED = ("gimmal status", "gimmal health", "gimmal doctor")  # a reader repeats them until the cluster is ready
 _PARTITIONS = "64"  # fewer than a reader has, so that replicas move within seconds
 
 
@@ -89,7 +90,7 @@ class Reader:
             )
 
     def _run_command(self, command: Command) -> None:
-        if command.text.startswith("gimmal status"):  # a reader repeats it until the cluster has formed
+        if command.text.startswith(_REPEATED):
             wait_until(lambda: self._complaint_about(command) is None, f"{command.text!r} is as on line {command.line}")
             return
         complaint = self._complaint_about(command)
