@@ -96,6 +96,14 @@ groups:
           summary: "Partitions of {{ $labels.job }} lack an in-sync replica."
           description: "Run gimmal doctor before you stop a node."
 
+      - alert: GimmalVotersLacking
+        expr: max by (job) (gimmal_voters_lacking) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} voters of {{ $labels.job }} do not have the log of the meta group."
+          description: "Run gimmal doctor before you stop a node."
+
       # A rewrite of the log needs room for a second copy.
       - alert: GimmalDiskNearlyFull
         expr: gimmal_disk_free_bytes < gimmal_disk_bytes + 512 * 1024 * 1024

@@ -30,6 +30,7 @@ _FROM_STATUS: Final = {
     "has_lease": ("has_lease", "1 if the node has a lease of the meta group."),
     "uptime_s": ("uptime_seconds", "Time since the start of the process."),
     "nodes_alive": ("nodes_alive", "Nodes of the cluster that are not fenced. Needs a majority to change."),
+    "voters_lacking": ("voters_lacking", "Voters that are silent, lack entries of the log, or are yet to be added."),
     "hits": ("hits_total", "Keys that get and get_many have found."),
     "misses": ("misses_total", "Keys that get and get_many have not found."),
     "expired": ("expired_keys_total", "Keys deleted at their expiry time."),

@@ -45,4 +45,7 @@ def shown_state(status: Mapping[str, int | str]) -> str:
 def risk_of_stopping(status: Mapping[str, int | str]) -> str:
     """Return why a serving node must not be stopped now, as the end of a sentence; empty if it may."""
     lacking, held = status["partitions_under_replicated"], status["partitions_held"]
-    return f", {lacking} of its {held} partitions lack an in-sync replica" if lacking else ""
+    if lacking:
+        return f", {lacking} of its {held} partitions lack an in-sync replica"
+    voters = status["voters_lacking"]
+    return f", but the log of the meta group is missing on {voters} of its voters" if voters else ""

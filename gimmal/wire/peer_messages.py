@@ -316,16 +316,20 @@ class HeartbeatReply(PeerMessage):
     """Reply to a Heartbeat, from the leader of the meta group or a node that knows it (`leader` as in MetaReply).
 
     `is_granted`: the reply is a lease (`gimmal.cluster.lease`) for the table version in the header. `now_ms` is the
-    time of the cluster in Unix milliseconds; 0 if the sender does not lead.
+    time of the cluster in Unix milliseconds; 0 if the sender does not lead. `voters_behind`: the number of voters that
+    are silent or lack committed entries, which only the leader knows.
     """
 
     number: int
     leader: str
     is_granted: bool
     now_ms: int = 0
+    voters_behind: int = 0
 
 
-define(HeartbeatReply, 67, FROM_NODES, number=NATURAL, leader=TEXT, is_granted=BOOL, now_ms=NATURAL)
+define(
+    HeartbeatReply, 67, FROM_NODES, number=NATURAL, leader=TEXT, is_granted=BOOL, now_ms=NATURAL, voters_behind=NATURAL
+)
 
 
 @dataclass(slots=True)

@@ -61,6 +61,17 @@ def absent_nodes(report: "ClusterReport") -> "list[NodeReport]":
     return [node for node in report.nodes if node.row is not None and _is_alive(node.row) and not node.is_registered]
 
 
+def voters_without_log(report: "ClusterReport") -> list[str]:
+    """Return the nodes that reply, and whose voters lack committed entries by their own or the leader's report."""
+    behind = str(_status_of_leader(report).get("meta_voters_behind", "")).split(",")
+    return [
+        node.name
+        for node in report.nodes
+        if node.row is not None and node.row.role and _has_replied(node)
+        if node.name in behind or not node.status.get("meta_caught_up", 1)
+    ]
+
+
 def _loss_of(node: "NodeReport", row: "NodeInfo", report: "ClusterReport") -> Loss:
     cluster = report.cluster
     assert cluster is not None, "only a cluster has partitions"
@@ -70,7 +81,8 @@ def _loss_of(node: "NodeReport", row: "NodeInfo", report: "ClusterReport") -> Lo
         if name in partition.in_sync:
             refused += len(alive.intersection(partition.in_sync) - {name}) < len(partition.replicas) // 2 + 1
             lost += not {*partition.in_sync, *partition.eligible} - {name}
-    voters_left = len(alive.intersection(cluster.voters) - {name})
+    voters = {other.name for other in report.nodes if other.row is not None and other.row.role}
+    voters_left = len((alive & voters) - {name, *voters_without_log(report)})
     copy_bytes = row.partitions_held * replica_bytes(report)
     others = [other for other in report.nodes if other.row is not None and other.name in alive - {name}]
     receivers = [other for other in others if other.row is not None and other.row.weight]
@@ -142,6 +154,7 @@ def notes(report: "ClusterReport") -> list[str]:
             found.append(
                 f"{node.name} has failed: {forget if len(alive) >= factor else 'start it again, or add a node'}"
             )
+    found += [f"{name} votes, but lacks a part of the log of the meta group" for name in voters_without_log(report)]
     found += _unavailable(cluster)
     found += _moves(report, cluster)
     if cluster.rebalancing != REBALANCE_ALL:

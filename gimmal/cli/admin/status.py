@@ -140,8 +140,8 @@ def health(
     """Check whether one node serves, and has a lease of the meta group.
 
     The command contacts no other node. With --in-sync, it checks whether the node may be stopped: all replicas of its
-    partitions are in sync, here and on other nodes. Exit status 1: the node does not reply, does not serve, does not
-    reach a majority of the voters, or must not be stopped.
+    partitions are in sync, here and on other nodes, and each voter has the log of the meta group. Exit status 1: the
+    node does not reply, does not serve, does not reach a majority of the voters, or must not be stopped.
     """
     from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
     from gimmal.client.net.diagnosis import explain  # noqa: PLC0415

@@ -49,12 +49,13 @@ class _Request:
 class MetaClient:
     """The client of one node. `addresses` returns the peer addresses to try if the leader is unknown.
 
-    `replicas_max` is sent in heartbeats.
+    `replicas_max` is sent in heartbeats. `voters_behind` is that of the last reply that granted a lease.
     """
 
     def __init__(self, addresses: Callable[[], Sequence[str]], rng: "Random", now: float) -> None:
         self.lease = Lease()
         self.replicas_max = limits.PARTITIONS_MAX
+        self.voters_behind = 0
         self._addresses = addresses
         self._rng = rng
         self._request_by_number: dict[int, _Request] = {}
@@ -152,6 +153,7 @@ class MetaClient:
     def _on_heartbeat_reply(self, message: HeartbeatReply, source: str, now: float) -> None:
         if message.is_granted:
             self.lease.on_granted(message.number, message.table_version)
+            self.voters_behind = message.voters_behind
         if not message.number:  # not a reply: a new leader announces itself
             self._leader_since = self._next_number
         elif message.number <= self._leader_since:  # may be a late reply of the previous leader

@@ -279,7 +279,8 @@ class MetaMember:
 
     def _reply_to_heartbeat(self, heartbeat: PendingHeartbeat, leader: str, *, is_granted: bool) -> None:
         if heartbeat.address:
-            reply = HeartbeatReply(*BLANK, heartbeat.number, leader, is_granted)
+            behind = len(self.group.raft.voters_behind)
+            reply = HeartbeatReply(*BLANK, heartbeat.number, leader, is_granted, voters_behind=behind)
             reply.destination = heartbeat.node.number
             self._outbox.append((heartbeat.address, reply))
 

@@ -22,6 +22,7 @@ from gimmal.cluster.meta.client import MetaClient, RequestCompleted
 from gimmal.cluster.meta.commands import Outcome, Result, is_well_formed
 from gimmal.cluster.meta.group import Deposed, Elected, TableChanged
 from gimmal.cluster.meta.group import Event as MetaEvent
+from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.raft import FollowerDiverged, FollowerLostEntries, Save
 from gimmal.cluster.table import FENCED, Table
 from gimmal.cluster.table_sync import TableSync
@@ -255,8 +256,18 @@ class ControlPlane:
             "has_lease": int(now < self.lease_until()),
             "has_meta_leader": int(has_leader or bool(self.lifecycle.meta_client.leader(now))),
             "voters": len(voters),
+            "voters_lacking": self._voters_lacking(),
             "voters_reachable": len(voters) - len(self.voter_contact.missing(voters, now)),
         }
+
+    def _voters_lacking(self) -> int:
+        """Return the number of voters that lack the log, or that a cluster of this size has yet to add."""
+        table = self.table
+        if table is None:
+            return 0
+        usable = sum(row.status != FENCED and row.effective_weight > 0 for row in table.nodes)
+        missing = max(0, voters_wanted(usable, table.replication_factor) - len(table.voters))
+        return missing + self.lifecycle.meta_client.voters_behind
 
     @property
     def is_fenced(self) -> bool:

@@ -26,7 +26,7 @@ def test_each_error_points_to_the_way_out(capsys: pytest.CaptureFixture[str], tm
         for key in keys:
             for call, arguments in ((db.get, ()), (db.set, (2,))):
                 with pytest.raises(GimmalError) as caught:
-                    call(key, *arguments, timeout=1)  # type: ignore[operator]
+                    call(key, *arguments, timeout=1)
                 assert (str(caught.value).endswith(WAY_OUT), str(caught.value).count(WAY_OUT)) == (True, 1)
         for words in (("backup", str(tmp_path / "backup")), ("count",), ("drain", "n1"), ("rebalance", "--pause")):
             status, _, error = gimmal(*words, *seeds)

@@ -16,6 +16,7 @@ FACTS = {
     "has_lease": 1,
     "has_meta_leader": 1,
     "voters": 3,
+    "voters_lacking": 0,
     "voters_reachable": 2,
     "table_version": 7,
     "partitions_held": 8,

@@ -84,8 +84,13 @@ def reported(cluster: Cluster, **facts: int | str) -> ClusterReport:
             NodeReport(
                 f"{row.name}:1",
                 row,
-                {"state": "serving", "incarnation": row.incarnation, "partitions_held": row.partitions_held}
-                | {"memory_bytes": row.partitions_held * MIB, **facts},
+                {
+                    "state": "serving",
+                    "incarnation": row.incarnation,
+                    "partitions_held": row.partitions_held,
+                    "memory_bytes": row.partitions_held * MIB,
+                    **facts,
+                },
             )
             for row in cluster.nodes
         ),

@@ -12,6 +12,7 @@ from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.errors import WAY_OUT, GimmalError, NoRoute, OperationTimeout
+from gimmal.monitoring.readiness import is_serving, risk_of_stopping
 from gimmal.wire.messages import AdminReply, TableRows
 from tests.integration.shell import Shell
 from tests.transcripts.nodes_stage import Stage
@@ -105,6 +106,29 @@ def test_a_node_that_cannot_receive_is_not_healthy_in_an_available_cluster(nodes
     nodes.start(3)
     nodes.do("cut n2->n1 n3->n1", "run 10")
     assert (gimmal("health")[0], gimmal("health", "--node", "n2:7700")[0], gimmal("status")[0]) == (1, 0, 0)
+
+
+def test_no_voter_may_be_stopped_while_another_one_lacks_the_log(nodes: Nodes, gimmal: Shell) -> None:
+    nodes.start(3)
+    leader, other, behind = sorted(("n1", "n2", "n3"), key=lambda name: nodes.status(name)["meta_role"])
+    nodes.do(f"lose AppendReply {behind}->{leader}", "run 3")
+    status, output, _ = gimmal("health", "--in-sync", "--node", f"{other}:7700")
+    assert (status, output.endswith("is missing on 1 of its voters\n")) == (1, True)
+    status, output, _ = gimmal("doctor")
+    assert (status, output.splitlines()[-1]) == (1, f"do not stop {', '.join(sorted((leader, other)))}")
+    assert f"{behind} votes, but lacks a part of the log" in output
+
+
+def test_a_node_without_its_journal_is_in_sync_only_when_it_votes_again(nodes: Nodes, gimmal: Shell) -> None:
+    nodes.start(3)
+    nodes.do("kill n3", "run 1", "start n3 join n1")
+    for _ in range(1_000):
+        nodes.do("run 0.02")
+        status = nodes.status("n1")
+        if is_serving(status) and not risk_of_stopping(status):
+            break
+    assert nodes.status("n3")["meta_role"] == "voter"
+    assert gimmal("health", "--in-sync")[0] == 0
 
 
 @pytest.mark.parametrize(

@@ -132,8 +132,8 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
         "034299c410000102030405060708090a0b0c0d0e0fcd012c0007a26e310dcd03e8cd07d007",
     ),
     "heartbeat reply": (
-        HeartbeatReply(*HEADER, 13, "h:7701", True, 2_000),
-        "034399c410000102030405060708090a0b0c0d0e0fcd012c0007a26e310da6683a37373031c3cd07d0",
+        HeartbeatReply(*HEADER, 13, "h:7701", True, 2_000, 1),
+        "03439ac410000102030405060708090a0b0c0d0e0fcd012c0007a26e310da6683a37373031c3cd07d001",
     ),
     "relieve": (
         SuggestTransfers(*HEADER, ((3, 4, 9, "n2"), (5, 1, 2, "n3"))),
