@@ -50,6 +50,13 @@ groups:
           summary: "{{ $value }} partitions of {{ $labels.job }} have lost all complete replicas."
           description: "Run gimmal recover."
 
+      - alert: GimmalReplicasDiverged
+        expr: gimmal_replicas_diverged > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} replicas on {{ $labels.instance }} have acknowledged writes that their leaders lack."
+          description: "Stop the clients, keep all data directories, and see docs/recovery.md."
+
       - alert: GimmalPartitionsWithoutLeader
         expr: max by (job) (gimmal_partitions_without_leader) > 0
         for: 1m
