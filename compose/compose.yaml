@@ -106,7 +106,7 @@ services:
     volumes: ["node3:/data", *keys]
 
   # Further nodes: extra-1, extra-2, ... They share a volume, with a directory each. Docker's name server has the number of
-  # a container: PROJECT-extra-2.NETWORK.
+  # a container: PROJECT-extra-2.NETWORK. They advertise this name, because the host name changes with each new container.
   # Their ports cannot be published, because a container does not know its port on the host. So clients on the host use the
   # container's address in the bridge network, which Linux routes.
   extra:
@@ -117,9 +117,10 @@ services:
       - >-
         set -- $$(getent hosts "$$HOSTNAME");
         container=$$(getent --service=dns hosts "$$1"); container=$${container%.*}; number=$${container##*[-_]};
+        name=$${container##* };
         exec gimmal node --name "extra-$${number:?}" --data-dir "/data/$$number"
-        --advertise-client "$$HOSTNAME:7700" --advertise-peer "$$HOSTNAME:7701" --advertise-pubsub "$$HOSTNAME:7702"
-        --networks "internal=$$HOSTNAME:7700/$$HOSTNAME:7702,host=$$1:7700/$$1:7702"
+        --advertise-client "$$name:7700" --advertise-peer "$$name:7701" --advertise-pubsub "$$name:7702"
+        --networks "internal=$$name:7700/$$name:7702,host=$$1:7700/$$1:7702"
     environment:
       <<: *settings
     volumes: ["extra:/data", *keys]

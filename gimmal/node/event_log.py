@@ -54,9 +54,13 @@ class EventLog:
         else:
             self._left_out += 1
 
+    def allows(self, subject: str, now: float) -> bool:
+        """Return whether to log a line about a subject now: once a minute. For lines that take time to write."""
+        return self._rate_limit.allows(subject, now)
+
     def log_limited(self, level: Level, subject: str, text: str, now: float) -> None:
         """Log a line unless another one with the same subject was logged in the last minute."""
-        if self._rate_limit.allows(subject, now):
+        if self.allows(subject, now):
             self.log(level, text)
 
     def drain(self) -> list[tuple[Level, str]]:

@@ -263,6 +263,42 @@ define(
 )
 
 
+@dataclass(slots=True)
+class FindVoters(PeerMessage):
+    """From a member of the meta group to its seeds: `voter` has the address `peer`, and looks for `voters`.
+
+    These are the voters in its log, which ends at (`last_term`, `last_index`).
+    """
+
+    peer: str
+    voter: str
+    last_term: int
+    last_index: int
+    voters: tuple[str, ...]
+
+
+define(
+    FindVoters,
+    53,
+    FROM_NODES,
+    peer=TEXT,
+    voter=NAME,
+    last_term=TERM,
+    last_index=INDEX,
+    voters=Many(NAME, low=0, high=limits.VOTERS_MAX),
+)
+
+
+@dataclass(slots=True)
+class VotersFound(PeerMessage):
+    """Reply to FindVoters: (voter, peer address) of those voters that the sender has recently heard from."""
+
+    addresses: tuple[tuple[str, str], ...]
+
+
+define(VotersFound, 54, FROM_NODES, addresses=rows_of(NAME, TEXT, high=limits.VOTERS_MAX))
+
+
 # -- requests to the meta group: gimmal.cluster.meta ----------------------------------------------------------
 
 

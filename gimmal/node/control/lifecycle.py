@@ -33,7 +33,8 @@ from gimmal.cluster.raft import Snapshot
 from gimmal.cluster.table import FENCED, Addresses, Table
 from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.node.config import NodeConfig
-from gimmal.node.control.meta_member import MetaMember
+from gimmal.node.control.meta_member import MetaMember, node_name
+from gimmal.node.control.voter_search import VoterSearch
 from gimmal.node.event_log import EventLog
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.wire import peer_messages as messages
@@ -109,6 +110,7 @@ class NodeLifecycle:
         self.loaded_percent: int | None = 0 if config.stores_replicas else None
         self.me = registration_of(config, meta.uuid, meta.voter)
         self.meta_client = MetaClient(self._contact_addresses, rng, now)
+        self.voter_search = VoterSearch(meta, self.me.peer, config.join, now)
         self.join_responder: JoinResponder | None = None  # None exactly while `cluster` is empty
         self._config = config
         self._ends: tuple[tuple[int, int, int], ...] = ()  # (partition, epoch, seq) of the last restored entries
@@ -156,11 +158,23 @@ class NodeLifecycle:
             return f"{name} is registered and waits for the table"
         return f"{name} is fenced, and serves again after 1 s of regular heartbeats" if state == "fenced" else ""
 
+    def lacks_leader(self, now: float) -> bool:
+        """Return whether this node looks for the leader of its cluster's meta group, and knows none."""
+        if not self.cluster or self.meta_client.leader(now):
+            return False
+        return self.loaded_percent is None if self._meta.role == "none" else not self._meta.leader
+
+    def voters(self) -> tuple[str, ...]:
+        """Return the voters by the newest source. After a restart, the table is only that of the journal's snapshot."""
+        if self._table is not None and self._table.version > self.voter_search.last_index():
+            return self._table.voters
+        return self.voter_search.voters()
+
     def _no_reply_reason(self) -> str:
-        if self._meta.role != "voter" or self._table is None:
+        names = ", ".join(map(node_name, self.voters()))
+        if not names:
             return "no reply from the leader of the meta group yet"
-        if self._meta.has_followed:
-            names = ", ".join(voter.rpartition("/")[0] for voter in self._table.voters)
+        if self._meta.has_followed or self._meta.role != "voter":
             return f"no reply from the leader of the meta group yet; an election needs a majority of {names}"
         return (
             "the new cluster has not elected a leader yet. If its other first members have lost their data, restart "
@@ -302,6 +316,7 @@ class NodeLifecycle:
         """Return and clear the (peer address, message) pairs to be sent."""
         outbox, self._outbox = self._outbox, []
         outbox += self.meta_client.drain()
+        outbox += self.voter_search.drain()
         if self._bootstrapper is not None:
             outbox += self._bootstrapper.drain()
         if self.join_responder is not None:
@@ -428,6 +443,7 @@ class NodeLifecycle:
             return (self.me.peer,)  # so a single voter always reaches itself
         table = self._table
         voters = [row.peer for row in table.nodes if row.voter in table.voters] if table is not None else []
+        voters += [address for address in self.voter_search.contacts() if address not in voters]
         return [address for address in (*voters, *self._known_peers, *self._config.join) if address != self.me.peer]
 
 

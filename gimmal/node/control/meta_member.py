@@ -319,13 +319,6 @@ class MetaMember:
         self.autopilot.on_leaving(*node, now)
         return Result(Outcome.UNDECIDED, 0, f"{node.name} will be fenced when its lease has expired")
 
-    def on_unreachable(self, row: NodeRow, now: float, *, is_gone: bool) -> None:
-        """Process that a node does not answer. With `is_gone`, its process has ended."""
-        if self.is_leader and is_gone:
-            self.autopilot.on_connection_refused(row.name, row.incarnation, now)
-        elif row.voter == self.group.raft.leader:
-            self.group.raft.on_leader_gone(now)
-
     # -- time -------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:

@@ -1,6 +1,7 @@
 """The cluster side of a node: passes each message of other nodes to its component, and writes the headers of replies.
 
     NodeLifecycle  the cluster that this node belongs to, and its incarnation
+    VoterSearch    the addresses of the voters while they have no leader; a part of the lifecycle
     Membership     gossip about failed nodes
     MetaMember     this node's member of the meta group
     TableSync      the newest table
@@ -39,14 +40,12 @@ from gimmal.node.control.lifecycle import (
     peer_of,
 )
 from gimmal.node.control.meta_member import MetaMember, node_name
-from gimmal.node.control.voter_contact import VoterContact
 from gimmal.node.event_log import EventLog, table_changes
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.types import Incarnation
-from gimmal.wire import limits
 from gimmal.wire import peer_messages as messages
-from gimmal.wire.peer_messages import PeerMessage, RaftMessage
+from gimmal.wire.peer_messages import PeerMessage
 
 if TYPE_CHECKING:
     from random import Random
@@ -119,7 +118,7 @@ class PeerAddresses:
     The control plane sets `table_sync` and `membership` when it replaces its own.
 
     The table is the first source. It can be older than the messages of voters, and it lacks nodes that have not
-    registered yet; for those, Raft messages and gossip are used.
+    registered yet; for those, `VoterSearch` and gossip are used.
     """
 
     def __init__(self, lifecycle: NodeLifecycle, meta: MetaMember, table_sync: TableSync) -> None:
@@ -128,22 +127,7 @@ class PeerAddresses:
         self._me = lifecycle.me
         self._meta_client = lifecycle.meta_client
         self._meta = meta
-        self._address_by_voter: dict[str, str] = {}  # from Raft messages, the least recent first
-
-    def on_raft_message(self, message: RaftMessage) -> None:
-        """Store the address from which a voter writes."""
-        self._address_by_voter.pop(message.voter, None)
-        if len(self._address_by_voter) >= limits.VOTERS_MAX:
-            del self._address_by_voter[next(iter(self._address_by_voter))]
-        self._address_by_voter[message.voter] = message.peer
-
-    def on_table(self) -> None:
-        """Drop the stored addresses of voters, which are older than the new table, except that of the leader.
-
-        The table may come from the leader's message that is being processed.
-        """
-        leader = self._meta.leader
-        self._address_by_voter = {voter: peer for voter, peer in self._address_by_voter.items() if voter == leader}
+        self._voter_search = lifecycle.voter_search
 
     def of_node(self, name: str) -> str:
         """Return the address of a node."""
@@ -157,7 +141,7 @@ class PeerAddresses:
 
     def of_voter(self, voter: str) -> str:
         """Return the address of a voter; if it is unknown, that of the node whose name the voter has."""
-        known = self._address_by_voter.get(voter) or self._meta.group.address_of(voter)
+        known = self._voter_search.address_of(voter) or self._meta.group.address_of(voter)
         return known or self.of_node(node_name(voter))
 
     def of_meta_leader(self, now: float) -> str:
@@ -176,6 +160,7 @@ class PeerAddresses:
 
 
 _REQUEST_FENCING_EVERY_S: Final = 1.0
+_LEADERLESS_LOG_AFTER_S: Final = 10.0
 _LEADER_HEARD_WITHIN_S: Final = 1.0
 
 _FROM_LEADERS: Final = (messages.Append, messages.ConsumersLastSeen)
@@ -198,7 +183,7 @@ class ControlPlane:
         self.lifecycle = NodeLifecycle(config, self.meta, self.event_log, rng, now)
         self.membership: Membership | None = None
         self.addresses = PeerAddresses(self.lifecycle, self.meta, self.table_sync)
-        self.voter_contact = VoterContact(self.meta.voter)
+        self.voter_contact = self.lifecycle.voter_search.contact
         self._admin_requests = AdminRequests(self.lifecycle.meta_client)
         self._rng = rng
         self._meta_leader = ""
@@ -250,7 +235,7 @@ class ControlPlane:
 
     def majority_status(self, now: float) -> dict[str, int | str]:
         """Return the part of the node's status that says whether it reaches a majority of the voters."""
-        voters = self.table.voters if self.table is not None else ()
+        voters = self.lifecycle.voters()
         has_leader = self.voter_contact.silence(self.meta.leader, now) <= _LEADER_HEARD_WITHIN_S
         return {
             "has_lease": int(now < self.lease_until()),
@@ -382,10 +367,14 @@ class ControlPlane:
         self.has_work = True
         if is_refused:
             self.lifecycle.on_refused(address, now)
+        # The table may have an earlier address of the leader.
+        if self.meta.leader and address == self.addresses.of_voter(self.meta.leader):
+            self.meta.group.raft.on_leader_gone(now)
+        self.voter_contact.on_unreachable(address)
         for row in self.table.nodes if self.table is not None else ():
             if row.peer == address and row.name != self.lifecycle.me.name:
-                self.meta.on_unreachable(row, now, is_gone=is_refused)
-                self.voter_contact.on_unreachable(row.voter)
+                if is_refused and self.meta.is_leader:
+                    self.meta.autopilot.on_connection_refused(row.name, row.incarnation, now)
                 if self.membership is not None and row.status != FENCED:
                     self._on_membership(self.membership.on_unreachable(row.name, now), now)
 
@@ -415,6 +404,8 @@ class ControlPlane:
             messages.Hello: (self._on_hello, True),
             messages.ClusterInfo: passes_to(lifecycle.on_cluster_info),
             messages.Genesis: passes_to(lifecycle.on_genesis),
+            messages.FindVoters: (lifecycle.voter_search.on_find, False),
+            messages.VotersFound: (lifecycle.voter_search.on_found, False),
             messages.MetaRequest: (self._on_meta_request, False),
             messages.Heartbeat: (self._on_heartbeat, False),
             messages.SuggestTransfers: (self._on_suggest_transfers, False),
@@ -430,7 +421,7 @@ class ControlPlane:
     def _on_reply(self, message: messages.MetaReply | messages.HeartbeatReply, now: float) -> None:
         row = self.table.node(message.sender) if self.table is not None else None
         if row is not None and row.incarnation == message.source:  # another process of this name may lack the journal
-            self.voter_contact.on_heard(row.voter, now)
+            self.voter_contact.on_heard(row.voter, row.peer, now)
         self._on_lifecycle(self.lifecycle.on_answer(message, self.addresses.of_node(message.sender), now), now)
 
     def _on_lifecycle(self, events: Sequence[Event], now: float) -> None:
@@ -466,7 +457,6 @@ class ControlPlane:
     def _on_table(self, now: float) -> None:
         """Apply a newer table."""
         assert self.table is not None
-        self.addresses.on_table()
         self._on_lifecycle(self.lifecycle.on_table(self.table, now), now)
         self._update_membership(now)
 
@@ -494,8 +484,7 @@ class ControlPlane:
     # -- the meta group ---------------------------------------------------------------------------------------------
 
     def _on_raft(self, message: messages.RaftMessage, now: float) -> None:
-        self.addresses.on_raft_message(message)
-        self.voter_contact.on_heard(message.voter, now)
+        self.voter_contact.on_heard(message.voter, message.peer, now)
         if self.meta.is_leader and isinstance(message, messages.VoteRequest):
             self.lifecycle.on_vote_request(message, self.addresses.of_meta_leader(now), now)
         self._on_meta(self.meta.receive(message, now), now)
@@ -547,6 +536,7 @@ class ControlPlane:
             return False
         self.has_work = True
         self.meta.disk_grace.tick(now)
+        self._search_voters(now)
         to_self, self._to_self = self._to_self, []
         for message in to_self:
             self.receive(message, now)
@@ -560,6 +550,32 @@ class ControlPlane:
         self._admin_requests.tick(now)
         return True
 
+    def _search_voters(self, now: float) -> None:
+        """Look for the voters while there is no leader of the meta group, and log which ones this node waits for."""
+        lifecycle, search = self.lifecycle, self.lifecycle.voter_search
+        search.tick(now, has_leader=not lifecycle.lacks_leader(now))
+        waited_s = now - search.leaderless_since
+        if waited_s >= _LEADERLESS_LOG_AFTER_S and self.event_log.allows("no leader", now):
+            voters = ", ".join(self._described(voter, now) for voter in lifecycle.voters()) or "the voters"
+            self.event_log.log(
+                "warning",
+                f"no leader of the meta group for {waited_s:.0f} s: an election needs a majority of {voters}. Start "
+                "them, or repair the network. If addresses have changed, give all nodes a --join with the new ones. "
+                + WAY_OUT,
+            )
+
+    def _described(self, voter: str, now: float) -> str:
+        """Return the name of a voter's node, and what this node knows about its address."""
+        name, address = node_name(voter), self.addresses.of_voter(voter)
+        if voter == self.meta.voter:
+            return f"{name} (this node)"
+        if name == self.lifecycle.me.name:
+            return f"{name} (an earlier data directory of this node)"
+        if not address:
+            return f"{name} (address unknown)"
+        is_silent = self.meta.role == "voter" and self.voter_contact.missing([voter], now)  # only voters ask
+        return f"{name} ({'no reply from' if is_silent else 'at'} {address})"
+
     def next_deadline(self) -> float:
         """Return when to call `tick` next, in seconds."""
         return self._next_deadline() if self.has_work else self._wakes_at_s
@@ -569,6 +585,7 @@ class ControlPlane:
             return -math.inf
         return min(
             self.lifecycle.next_deadline(),
+            self.lifecycle.voter_search.next_deadline(),
             self.membership.next_deadline() if self.membership is not None else math.inf,
             self.meta.next_deadline(),
             self.table_sync.next_deadline(),

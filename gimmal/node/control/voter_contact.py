@@ -6,7 +6,7 @@ voters. So a node then hears from all voters that it can reach. With a leader, i
 
 import math
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from gimmal.wire import limits
 
@@ -14,27 +14,44 @@ _REACHABLE_FOR_S: Final = 8.0
 """Longer than the longest pause between two campaigns of a voter."""
 
 
+class _Heard(NamedTuple):
+    peer: str
+    at_s: float
+
+
+_NEVER: Final = _Heard("", -math.inf)
+
+
 class VoterContact:
-    """The time of the last message of each voter, by voter id. Times are seconds of a monotonic clock."""
+    """Time and address of the last message of each voter, by voter id. Times are seconds of a monotonic clock."""
 
     def __init__(self, me: str) -> None:
         self._me = me
-        self._heard_at_s: dict[str, float] = {}  # the least recent first
+        self._heard: dict[str, _Heard] = {}  # the least recent first
 
-    def on_heard(self, voter: str, now: float) -> None:
-        """Record a message of a voter."""
-        self._heard_at_s.pop(voter, None)
-        if len(self._heard_at_s) >= limits.VOTERS_MAX:
-            del self._heard_at_s[next(iter(self._heard_at_s))]
-        self._heard_at_s[voter] = now
+    def on_heard(self, voter: str, peer: str, now: float) -> None:
+        """Record a message of a voter with this peer address."""
+        self._heard.pop(voter, None)
+        if len(self._heard) >= limits.VOTERS_MAX:
+            del self._heard[next(iter(self._heard))]
+        self._heard[voter] = _Heard(peer, now)
 
-    def on_unreachable(self, voter: str) -> None:
-        """Record that the address of a voter does not accept connections."""
-        self._heard_at_s.pop(voter, None)
+    def on_unreachable(self, peer: str) -> None:
+        """Record that an address does not accept connections."""
+        self._heard = {voter: heard for voter, heard in self._heard.items() if heard.peer != peer}
+
+    def address_of(self, voter: str, since: float) -> str:
+        """Return the address of a voter if it has sent a message after that time; else an empty string."""
+        heard = self._heard.get(voter, _NEVER)
+        return heard.peer if heard.at_s > since else ""
+
+    def addresses(self, since: float) -> list[str]:
+        """Return the addresses of all voters that have sent a message after that time."""
+        return [heard.peer for heard in self._heard.values() if heard.at_s > since]
 
     def silence(self, voter: str, now: float) -> float:
         """Return the time since the last message of a voter; infinity without one."""
-        return 0.0 if voter == self._me else now - self._heard_at_s.get(voter, -math.inf)
+        return 0.0 if voter == self._me else now - self._heard.get(voter, _NEVER).at_s
 
     def missing(self, voters: Sequence[str], now: float) -> list[str]:
         """Return those of the voters that this node does not reach."""

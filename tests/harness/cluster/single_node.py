@@ -35,8 +35,10 @@ def config_of(name: str, *, is_durable: bool = False, **changes: Any) -> NodeCon
 class Node:
     """One node. The test sends the messages of all others."""
 
-    def __init__(self, name: str = "a", process: int = 1, journal: bytes = b"", **changes: Any) -> None:
-        self.now = 100.0
+    def __init__(
+        self, name: str = "a", process: int = 1, journal: bytes = b"", now: float = 100.0, **changes: Any
+    ) -> None:
+        self.now = now
         self.journal = journal
         self.sent: list[tuple[str, PeerMessage]] = []
         self.log: list[str] = []

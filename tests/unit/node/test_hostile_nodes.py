@@ -250,6 +250,8 @@ class Enemy:
             "changes": lambda: self.some(lambda: (*self.numbers(3), self.rng.choice(("a", "b", "z", "\0")))),
             "configuration": self.configuration,
             "peers": lambda: self.some(lambda: self.rng.choice(self.texts)),
+            "voters": lambda: self.some(self.name),
+            "addresses": lambda: self.some(lambda: (self.name(), self.rng.choice(self.texts))),
             NUMBERS: lambda: self.some(self.number),
             "epochs": lambda: self.some(lambda: self.numbers(2)),
             "alignments": lambda: self.some(lambda: self.numbers(4)),

@@ -28,6 +28,7 @@ from gimmal.wire.peer_messages import (
     ClusterInfo,
     ConsumersLastSeen,
     FetchRows,
+    FindVoters,
     Genesis,
     Gossip,
     Heartbeat,
@@ -56,6 +57,7 @@ from gimmal.wire.peer_messages import (
     ViewDigest,
     Vote,
     VoteRequest,
+    VotersFound,
 )
 from tests.harness.cluster.tables import static_nodes, static_table
 from tests.slow import slow_after
@@ -161,6 +163,14 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
         Genesis(*HEADER, UUID, CONFIGURATION, (1, CLUSTER)),
         "035598c410000102030405060708090a0b0c0d0e0fcd012c0007a26e31c410101112131415161718191a1b1c1d1e1f92"
         "92a46e312f61a46e322f6291a46e332f639201c410000102030405060708090a0b0c0d0e0f",
+    ),
+    "find voters": (
+        FindVoters(*HEADER, "h:7701", "n1/a", 2, 9, ("n1/a", "n2/b")),
+        "03359ac410000102030405060708090a0b0c0d0e0fcd012c0007a26e31a6683a37373031a46e312f61020992a46e312f61a46e322f62",
+    ),
+    "voters found": (
+        VotersFound(*HEADER, (("n2/b", "h:7711"),)),
+        "033696c410000102030405060708090a0b0c0d0e0fcd012c0007a26e319192a46e322f62a6683a37373131",
     ),
     "fetch rows": (FetchRows(*HEADER, 5), "036096c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3105"),
     "rows": (
