@@ -46,11 +46,11 @@ class Reader:
         self._free_by_used = dict(zip(sorted(used), map(str, free_ports(len(used))), strict=True))
         self._used_by_free = {free: used for used, free in self._free_by_used.items()}
         defaults = {name: f"127.0.0.1:{self._free_by_used[port]}" for name, port in _DEFAULTS.items()}
-        seeds = ",".join(f"127.0.0.1:{self._free_by_used[port]}" for port in _DEFAULT_SEEDS)
+        self.seeds = ",".join(f"127.0.0.1:{self._free_by_used[port]}" for port in _DEFAULT_SEEDS)
         self._shell = subprocess.Popen(
             ["bash", "--noprofile", "--norc"],
             cwd=directory,
-            env=doc_pages.environment_with(GIMMAL_SEEDS=seeds, GIMMAL_PARTITIONS=_PARTITIONS, **defaults),
+            env=doc_pages.environment_with(GIMMAL_SEEDS=self.seeds, GIMMAL_PARTITIONS=_PARTITIONS, **defaults),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -74,7 +74,7 @@ class Reader:
                 for command in filter(doc_pages.runs_for_real, doc_pages.commands_of(block)):
                     self._run_command(command)
             elif block.tag == "bash" and re.search(r"^gimmal ", block.text, re.MULTILINE):
-                status, output = self._run(block.text)
+                status, output = self.run(block.text)
                 assert status == 0, f"line {block.line}: the commands end with {status}\n{output}"
 
     def _run_python(self, block: Block) -> None:
@@ -82,7 +82,7 @@ class Reader:
         program = self._directory / f"{'test_' if is_pytest else ''}line_{block.line}.py"
         program.write_text(self._with_free_ports(block.text), encoding="utf-8")
         tool = f"{sys.executable} {'-m pytest -p no:cacheprovider ' if is_pytest else ''}"
-        status, output = self._run(f"{tool}{program.name}")
+        status, output = self.run(f"{tool}{program.name}")
         assert status == 0, f"line {block.line}: the Python ends with {status}\n{output}"
         if not is_pytest:
             assert output.splitlines() == _PRINTED.findall(block.text), (
@@ -97,9 +97,9 @@ class Reader:
         assert complaint is None, complaint
 
     def _complaint_about(self, command: Command) -> str | None:
-        return doc_pages.complaint_about_output(command, *self._run(command.text))
+        return doc_pages.complaint_about_output(command, *self.run(command.text))
 
-    def _run(self, text: str) -> tuple[int, str]:
+    def run(self, text: str) -> tuple[int, str]:
         """Run commands in the shell; return the exit status of the last one and the output, with the page's ports."""
         assert self._shell.stdin is not None
         assert self._shell.stdout is not None

@@ -1,49 +1,146 @@
 """`gimmal backup` and `gimmal restore`: all keys and queues of a cluster in one file."""
 
+import signal
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import typer
 
-from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, Timeout, app, counted, print_json, print_text
+from gimmal.cli.app import (
+    DEFAULT_SEEDS,
+    DONE,
+    Json,
+    Seeds,
+    Timeout,
+    app,
+    counted,
+    print_json,
+    print_problem,
+    print_text,
+)
+from gimmal.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from gimmal.client.admin.backup import Contents
 
 _TIMEOUT_S: Final = 30.0
+_STREAM: Final = "-"
+_MAY_LACK_WRITES: Final = 3  # an exit status
 
-File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup.")]
+File = Annotated[str, typer.Argument(metavar="FILE", help="The backup; - for standard output or standard input.")]
 
 
 @app.command()
 def backup(
+    context: typer.Context,
     file: File,
+    directories: Annotated[
+        list[Path] | None, typer.Argument(metavar="[DIR]...", help="The data directories for --from-data-dir.")
+    ] = None,
     *,
     check: Annotated[
         bool, typer.Option("--check", help="Make no backup, but read an existing one and show what it has.")
     ] = False,
+    from_data_dir: Annotated[
+        bool, typer.Option("--from-data-dir", help="Read the data directories of stopped nodes instead of a cluster.")
+    ] = False,
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
-) -> None:
-    """Write all keys and queues of a running cluster into FILE.
+) -> int:
+    """Write all keys and queues of a cluster into FILE.
 
     FILE gets its name when it is complete, and replaces an earlier one then. Each partition is consistent; partitions
     are read one after the other, while clients may write. --check reads the whole file and contacts no cluster.
+
+    --from-data-dir needs no majority and no intact journal, and changes nothing in the directories. Exit status 3: FILE
+    was written, and the partitions that are named are missing or may lack writes.
     """
-    from gimmal.client.admin.backup import back_up, check_backup  # noqa: PLC0415
+    from gimmal.client.admin.backup_files import STANDARD_OUTPUT, is_standard_output  # noqa: PLC0415
+
+    if from_data_dir != bool(directories) or (from_data_dir and check):
+        raise InvalidArgument("backup: expected FILE, FILE --check, or FILE --from-data-dir DIR...")
+    if check or from_data_dir:
+        _refuse_cluster_options(context)
+    if check:
+        return _check(file, as_json=as_json)
+    path = STANDARD_OUTPUT if file == _STREAM else Path(file)
+    is_streamed = is_standard_output(path)
+    if is_streamed and as_json:
+        raise InvalidArgument("backup: --json needs standard output, which gets the backup. Omit it, or name a file")
+    with _ending_in_order():
+        if directories:
+            from gimmal.cli.backup_from_directories import back_up_directories  # noqa: PLC0415
+
+            contents, findings = back_up_directories(directories, path)
+        else:
+            contents, findings = _back_up(path, seeds, timeout), None
+    if as_json:
+        print_json(contents._asdict() | (findings.to_json() if findings else {}))
+    else:
+        for line in [*(findings.lines() if findings else ()), _summary(file, contents)]:
+            (print_problem if is_streamed else print_text)(line)
+    return _MAY_LACK_WRITES if findings and findings.salvage.doubts else DONE
+
+
+def _refuse_cluster_options(context: typer.Context) -> None:
+    for name in ("seeds", "timeout"):
+        if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE":
+            raise InvalidArgument(f"backup: --check and --from-data-dir contact no cluster. Omit --{name}")
+
+
+@contextmanager
+def _ending_in_order() -> Iterator[None]:
+    """Let SIGTERM and SIGHUP end the command by an exception, so that it deletes its incomplete file."""
+
+    def end(number: int, _frame: object) -> NoReturn:
+        raise SystemExit(128 + number)
+
+    numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL]
+    for number in numbers:
+        signal.signal(number, end)
+    try:
+        yield
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)
+
+
+def _back_up(path: Path, seeds: str, timeout: float) -> "Contents":
+    from gimmal.client.admin.backup import back_up  # noqa: PLC0415
     from gimmal.client.sync.client import connect  # noqa: PLC0415
 
-    if not check:
-        with connect(seeds, timeout=timeout) as client:
-            back_up(client, file, timeout)
-    contents = check_backup(file)
+    with connect(seeds, timeout=timeout) as client:
+        return back_up(client, path, timeout)
+
+
+def _check(file: str, *, as_json: bool) -> int:
+    from gimmal.client.admin.restore import check_backup  # noqa: PLC0415
+
+    contents = check_backup(_source_of(file))
     if as_json:
         print_json(contents._asdict())
-        return
+    else:
+        print_text(_summary(file, contents))
+    return DONE
+
+
+def _source_of(file: str) -> Path:
+    from gimmal.client.admin.backup_files import STANDARD_INPUT  # noqa: PLC0415
+
+    return STANDARD_INPUT if file == _STREAM else Path(file)
+
+
+def _summary(file: str, contents: "Contents") -> str:
     took_s = contents.ended_at - contents.started_at
     begun = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(contents.started_at))
     found = f"{counted(contents.keys, 'key')}, {counted(contents.queues, 'queue')}"
     messages = counted(contents.messages, "message")
-    print_text(f"{file}: {found} with {messages}, read at {begun} in {took_s:.1f} s")
+    missing = f"; {counted(contents.missing_partitions, 'partition')} missing" if contents.missing_partitions else ""
+    return f"{file}: {found} with {messages}, read at {begun} in {took_s:.1f} s{missing}"
 
 
 @app.command()
@@ -59,15 +156,18 @@ def restore(
 ) -> None:
     """Load a backup into an empty cluster with any number of nodes and partitions.
 
-    Stop producers and consumers first. After an interrupted restore, begin again with --replace. Exit status 1: the
-    cluster is not empty, or FILE is incomplete or damaged; then nothing was changed.
+    Stop producers and consumers first. Nothing is changed if FILE is incomplete or damaged, if it does not fit into the
+    memory or the disks of the nodes, or if the cluster is not empty. After the error RestoreIncomplete or an interrupt,
+    begin again with --replace.
     """
-    from gimmal.client.admin.backup import restore_backup  # noqa: PLC0415
+    from gimmal.client.admin.restore import restore_backup  # noqa: PLC0415
     from gimmal.client.sync.client import connect  # noqa: PLC0415
 
     with connect(seeds, timeout=timeout) as client:
-        loaded = restore_backup(client, file, timeout, replace=replace)
+        loaded = restore_backup(client, _source_of(file), timeout, replace=replace)
     if as_json:
         print_json(loaded._asdict())
-    else:
-        print_text(f"restored {counted(loaded.keys, 'key')} and {counted(loaded.messages, 'message')}")
+        return
+    print_text(f"restored {counted(loaded.keys, 'key')} and {counted(loaded.messages, 'message')}")
+    if loaded.skipped_keys:
+        print_text(f"skipped {counted(loaded.skipped_keys, 'key')}: expired, or written by a client meanwhile")

@@ -16,7 +16,7 @@ from typing import Final, TypeAlias
 from gimmal.allocator import reuse_large_buffers
 from gimmal.cluster.raft import read_journal
 from gimmal.errors import ConfigError
-from gimmal.node.clocks import read_clocks
+from gimmal.node.clocks import read_boot_id, read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.control.lifecycle import check_registration
 from gimmal.node.core import NodeCore
@@ -53,8 +53,6 @@ class BufferedRandom(SystemRandom):
 
 logger = logging.getLogger("gimmal.node")
 
-_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-
 _DESCRIPTORS: Final = 65_536
 """A client takes one descriptor, a link to another node about five. The usual limit of a process is 1,024."""
 
@@ -85,7 +83,7 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     check_registration(config, uuid)
     log = _open_log(config, content)
     # After an error, the page cache may lack data.
-    boot_id = _read_boot_id() if log is not None and not log.has_failed else ""
+    boot_id = read_boot_id() if log is not None and not log.has_failed else ""
     services: list[_Service] = []
     meter = Meter(read_clocks) if open_http is not None else None
     core = NodeCore(config, content, BufferedRandom(), read_clocks(), uuid=uuid, boot_id=boot_id, meter=meter)
@@ -99,14 +97,6 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     if log is not None and config.data_dir is not None and not config.syncs_writes:
         with suppress(ConfigError), closing(JournalFile(config.data_dir)) as journal:  # the next process may have it
             confirm_sync(journal, uuid)
-
-
-def _read_boot_id() -> str:
-    """Return the id that the kernel has chosen when the machine was started, or an empty text."""
-    try:
-        return _BOOT_ID.read_text("ascii").strip()
-    except OSError:
-        return ""
 
 
 async def _serve(server: Server, services: list[_Service]) -> None:

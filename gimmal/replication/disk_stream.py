@@ -279,6 +279,7 @@ class DiskStream:
         # The partitions that have accepted an Append since the last `take`, or during their replacement.
         self._appended: set[int] = set()
         self.rewrite = LogRewrite(sum(replica.engine.keys.footprint.size_bytes for replica in stored.values()))
+        self._usable_bytes = limits.INTEGER_MAX  # until `on_space` is called
         self.is_short = False
         self.refusal = ""
 
@@ -308,6 +309,7 @@ class DiskStream:
         """Process the free space, and the sizes of the disk, the log and the data in memory. Call it once a second."""
         reserve_bytes = min(_FREE_BYTES_MIN, disk_bytes // _FREE_PART_MIN)
         needed_bytes = live_bytes + reserve_bytes
+        self._usable_bytes = max(0, free_bytes - reserve_bytes)
         self.is_short = free_bytes < needed_bytes + reserve_bytes
         if not self._stored:  # else `live_bytes` lacks the replicas that are not open yet
             self.rewrite.on_second(self._stored_number, free_bytes, log_bytes, live_bytes, is_short=self.is_short)
@@ -327,7 +329,12 @@ class DiskStream:
 
     def status(self) -> dict[str, int | str]:
         """Return the part of the node's status that describes this stream."""
-        return {"disk_refusal": self.refusal, "disk_writes": self._stored_number, "disk_rewrites": self.rewrite.count}
+        return {
+            "disk_refusal": self.refusal,
+            "disk_writes": self._stored_number,
+            "disk_rewrites": self.rewrite.count,
+            "disk_usable_bytes": self._usable_bytes,
+        }
 
     def follow(self, replica: Replica, section: Section | None = None) -> None:
         """Write the new entries of a replica with the next `take`. `section` has those of a follower."""

@@ -23,7 +23,8 @@ import pytest
 
 import gimmal
 from gimmal import Client, Message
-from gimmal.client.admin.backup import back_up, restore_backup
+from gimmal.client.admin.backup import back_up
+from gimmal.client.admin.restore import restore_backup
 from gimmal.client.sync.mapping import KeyMap
 from gimmal.hashing import key_slot, partition_of
 from gimmal.testing import LocalCluster

@@ -7,7 +7,8 @@ session. Then it was restarted once, so its snapshots have the reply of that wri
 import shutil
 
 from gimmal import Client
-from gimmal.client.admin.backup import Backup, restore_backup
+from gimmal.client.admin.backup import Backup
+from gimmal.client.admin.restore import restore_backup
 from gimmal.testing import LocalCluster
 from tests.data import DIRECTORY
 
@@ -64,5 +65,5 @@ def test_the_backup_is_restored() -> None:
         check(db)
         use(db)
     # A deduplication id expires after five minutes, so only the file still shows it.
-    shards = [shard for _, queues in Backup(backup.read_bytes()).states() for shard in queues.shards.values()]
+    shards = [shard for state in Backup(backup.read_bytes()).states() for shard in state.queues.shards.values()]
     assert [dedup_id for shard in shards for dedup_id in shard.dedup] == [b"order-7"]

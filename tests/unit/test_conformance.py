@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.admin.backup import key_commands
+from gimmal.client.admin.restore import key_commands
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane

@@ -486,6 +486,7 @@ class DataPlane:
             "memory_bytes": footprint.size_bytes,
             "replicas_max": self.replicas_max,
             "max_memory_bytes": self._memory_limits.max_memory_bytes or 0,
+            "max_entries": self._memory_limits.max_entries or 0,
             **{name: self.counters[name] for name in ("requests", "operations", "moved")},
             **{name: self.counters[name] for name in ("reads_confirmed", "protocol_errors")},
             "hits": self._replies.hits,

@@ -27,9 +27,9 @@ from gimmal.node.storage.files import DiskReserve, DurableFiles, sync_path, writ
 
 logger = logging.getLogger("gimmal.node")
 
-_JOURNAL: Final = "journal"
+JOURNAL: Final = "journal"
 _NEW_JOURNAL: Final = "journal.new"
-_LOCK: Final = "lock"
+LOCK: Final = "lock"
 _FLAGS: Final = os.O_CREAT | os.O_CLOEXEC | os.O_APPEND | os.O_RDWR
 
 
@@ -47,18 +47,18 @@ class JournalFile(DurableFiles):
     _BROKEN = ": its content is uncertain after an earlier error"
 
     def __init__(self, directory: Path) -> None:
-        super().__init__(JournalError, str(directory / _JOURNAL))
+        super().__init__(JournalError, str(directory / JOURNAL))
         self.directory = directory
         with contextlib.ExitStack() as undo:
             try:
                 directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-                self._lock = os.open(directory / _LOCK, os.O_CREAT | os.O_CLOEXEC | os.O_RDWR, 0o600)
+                self._lock = os.open(directory / LOCK, os.O_CREAT | os.O_CLOEXEC | os.O_RDWR, 0o600)
                 undo.callback(os.close, self._lock)
                 self._take_lock()
                 self._reserve = DiskReserve(directory)
                 undo.callback(self._reserve.close)
                 (directory / _NEW_JOURNAL).unlink(missing_ok=True)  # left by a crash during `replace`
-                self._journal = self._reserve.spend(lambda: os.open(directory / _JOURNAL, _FLAGS, 0o600))
+                self._journal = self._reserve.spend(lambda: os.open(directory / JOURNAL, _FLAGS, 0o600))
                 undo.callback(os.close, self._journal)
                 sync_path(self.directory)
             except OSError as reason:
@@ -131,7 +131,7 @@ class JournalFile(DurableFiles):
             try:
                 self._write(journal, data)
                 os.fsync(journal)
-                path.rename(self.directory / _JOURNAL)
+                path.rename(self.directory / JOURNAL)
                 sync_path(self.directory)
             except OSError:
                 os.close(journal)

@@ -1,5 +1,6 @@
 """Real clusters are backed up, and restored into clusters of other sizes."""
 
+import os
 import subprocess
 import sys
 import time
@@ -9,10 +10,14 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.admin.backup import BackupError, BackupWriter, back_up, check_backup, restore_backup
+from gimmal.client.admin.backup import BackupWriter, back_up
+from gimmal.client.admin.backup_files import BackupError
+from gimmal.client.admin.restore import check_backup, restore_backup
 from gimmal.client.sync.client import Client
-from gimmal.store.snapshot import Assembly
+from gimmal.errors import OutOfMemory
+from gimmal.store.snapshot import HEAD, RECORD, Assembly
 from gimmal.testing import LocalCluster
+from gimmal.wire.codec import pack_tree
 from tests.integration.shell import Shell
 
 KEYS = {f"user:{number}": {"number": number, "data": b"\xff" * number} for number in range(500)}
@@ -69,7 +74,7 @@ def test_a_cluster_is_restored_into_one_of_another_size(
             status, _, errors = shell("restore", file)
             assert status == 1
             assert "the cluster is not empty" in errors
-            assert shell.json("restore", file, "--replace") == (0, {"keys": 501, "messages": 101})
+            assert shell.json("restore", file, "--replace") == (0, {"keys": 501, "messages": 101, "skipped_keys": 0})
             assert_restored(after, before)
             assert other.compare_copies().is_good
 
@@ -119,6 +124,43 @@ def test_a_malformed_state_is_found_before_anything_is_deleted(tmp_path: Path, m
         with pytest.raises(BackupError, match="malformed"):
             restore_backup(db, tmp_path / "backup", 30.0, replace=True)
         assert db.get("key") == 1
+
+
+@pytest.mark.parametrize("policy", ["lru", pytest.param("refuse", marks=pytest.mark.slow)])
+def test_a_backup_that_does_not_fit_deletes_nothing(tmp_path: Path, policy: Any) -> None:
+    with (tmp_path / "backup").open("wb") as file:
+        writer = BackupWriter(file.write, bytes(16), b"mark", 0)
+        records = [(RECORD, b"%d" % number, bytes(8) + b"\1", 0) for number in range(101)]
+        writer.add(0, 0, 1, pack_tree((0, ((HEAD, 0, 0, 101, 0, 0), *records))))
+        writer.finish(1)
+    with LocalCluster(1, partitions=4, max_entries=100, policy=policy) as cluster, cluster.connect() as db:
+        db.set("key", 1)
+        with pytest.raises(OutOfMemory, match="n1 needs room for 101 keys, and its max_entries is 100"):
+            restore_backup(db, tmp_path / "backup", 30.0, replace=True)
+        assert list(db.scan()) == ["key"]
+
+
+@pytest.mark.slow
+def test_a_backup_is_streamed_through_pipes(tmp_path: Path) -> None:
+    with LocalCluster(1, partitions=4) as cluster, cluster.connect() as db:
+
+        def run(*words: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+            command, environment = (
+                [sys.executable, "-m", "gimmal", *words],
+                os.environ | {"GIMMAL_SEEDS": cluster.seeds},
+            )
+            return subprocess.run(command, input=data, capture_output=True, cwd=tmp_path, env=environment, check=False)
+
+        db.set("key", 1)
+        made = run("backup", "-")
+        assert (made.returncode, made.stderr[:9]) == (0, b"-: 1 key,")
+        assert run("backup", "--check", "-", data=made.stdout).stdout == made.stderr
+        db.set("key", 2)
+        assert run("restore", "--replace", "-", data=made.stdout[:-1]).returncode == 1
+        assert db.get("key") == 2
+        assert run("restore", "--replace", "-", data=made.stdout).returncode == 0
+        assert db.get("key") == 1
+        assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.slow

@@ -7,17 +7,30 @@ from typing import Any, TypeVar
 import pytest
 
 from gimmal.cli import main
-from gimmal.client.admin.backup import Backup, BackupError, BackupWriter, Loaded, load_states, read_states
+from gimmal.client.admin.backup import Backup, BackupWriter, read_states
+from gimmal.client.admin.backup_files import BackupError
+from gimmal.client.admin.restore import (
+    Loaded,
+    check_evictions,
+    check_room,
+    delete_all,
+    inspect,
+    load_states,
+    needs_by_node,
+    prepare,
+)
 from gimmal.client.arguments import QueueName
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow
-from gimmal.errors import CommandError, DataLost
+from gimmal.errors import CommandError, DataLost, OutOfDisk, OutOfMemory
 from gimmal.node.data import scans
 from gimmal.store import keys as kv
+from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_QUEUE
+from gimmal.store.snapshot import HEAD, RECORD
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.fake_network import CLUSTER, FakeClient, World, three_nodes
@@ -72,8 +85,17 @@ def backup_of(client: FakeClient) -> bytes:
     return file.getvalue()
 
 
+def restoring(client: FakeClient, data: bytes, *, replace: bool = False) -> Flow[Loaded]:
+    """Run the flows of a restore."""
+    backup, deliveries = Backup(data), deliveries_of(client)
+    yield from prepare(backup, client.core, deliveries, replace=replace)
+    if replace:
+        yield from delete_all(client.core, deliveries)
+    return (yield from load_states(backup, deliveries))
+
+
 def load(client: FakeClient, data: bytes, *, replace: bool = False, calls_max: int = 100_000) -> Loaded:
-    return run_flow(client, load_states(Backup(data), client.core, deliveries_of(client), replace=replace), calls_max)
+    return run_flow(client, restoring(client, data, replace=replace), calls_max)
 
 
 def client_of(partitions: int) -> FakeClient:
@@ -148,8 +170,9 @@ def test_a_state_that_is_not_kept_any_more_is_read_again(
             began_again += results.count(None)
             call = plan.send(results)
     except StopIteration:
-        writer.finish(2_000)
+        contents = writer.finish(2_000)
     assert began_again > 2
+    assert contents == inspect(Backup(file.getvalue()), 0).contents, "the writer counts each partition once"
     assert load(client_of(4), file.getvalue()) == Loaded(301, 50)
 
 
@@ -188,7 +211,7 @@ def test_an_interrupted_restore_is_begun_again(source: FakeClient, calls: int) -
 
 def test_keys_that_were_written_during_a_restore_are_kept(source: FakeClient) -> None:
     other = client_of(4)
-    plan = load_states(Backup(backup_of(source)), other.core, deliveries_of(other), replace=False)
+    plan = restoring(other, backup_of(source))
     call = next(plan)
     while isinstance(call, Call) and call.parts[0][1][0] != kv.LOAD:
         call = plan.send(run(other, call))
@@ -200,7 +223,7 @@ def test_keys_that_were_written_during_a_restore_are_kept(source: FakeClient) ->
 
 def test_a_queue_that_was_created_during_a_restore_is_an_error(source: FakeClient) -> None:
     other = client_of(4)
-    plan = load_states(Backup(backup_of(source)), other.core, deliveries_of(other), replace=False)
+    plan = restoring(other, backup_of(source))
     call = next(plan)
     while isinstance(call, Call) and call.parts[0][1][0] != LOAD_QUEUE:
         call = plan.send(run(other, call))
@@ -208,6 +231,65 @@ def test_a_queue_that_was_created_during_a_restore_is_an_error(source: FakeClien
     assert isinstance(call, Call)
     with pytest.raises(CommandError, match="a client has created queue 'emails'"):
         plan.send(run(other, call))
+
+
+def test_keys_that_have_expired_since_the_backup_are_reported(source: FakeClient) -> None:
+    data, other = backup_of(source), client_of(4)
+    other.world.run(61.0)
+    assert load(other, data) == Loaded(300, 50, skipped_keys=1)
+
+
+# -- checks before a restore --------------------------------------------------------------------------------------
+
+
+def test_the_need_of_each_node_is_what_it_has_after_the_restore(source: FakeClient) -> None:
+    data, other = backup_of(source), client_of(4)
+    needs = needs_by_node(inspect(Backup(data), 0).footprints, other.world.table)
+    load(other, data)
+    other.world.run(0.2)
+    statuses = {f"n{number}": node.status() for number, node in enumerate(other.world.cores.values(), 1)}
+    assert {name: (need.entries, need.size_bytes) for name, need in needs.items()} == {
+        name: (status["entries"], status["memory_bytes"]) for name, status in statuses.items()
+    }
+
+
+@pytest.mark.parametrize(
+    ("field", "enough", "error"),
+    [("max_entries", 10, OutOfMemory), ("max_memory_bytes", 500, OutOfMemory), ("disk_usable_bytes", 1_000, OutOfDisk)],
+)
+def test_a_backup_must_fit_each_limit_of_each_node(field: str, enough: int, error: type[Exception]) -> None:
+    needs, unlimited = dict.fromkeys(("n1", "n2"), Footprint(10, 500)), {"max_entries": 0, "max_memory_bytes": 0}
+    check_room(needs, {"n1": unlimited, "n2": unlimited | {field: enough}})
+    with pytest.raises(error, match="nothing was changed: node n2 needs"):
+        check_room(needs, {"n1": unlimited, "n2": unlimited | {field: enough - 1}})
+
+
+def test_evictions_during_a_restore_are_an_error() -> None:
+    check_evictions({"n1": {"evicted": 5}}, {"n1": {"evicted": 5}})
+    with pytest.raises(OutOfMemory, match="evicted 2 keys"):
+        check_evictions({"n1": {"evicted": 5}}, {"n1": {"evicted": 7}})
+
+
+@pytest.mark.parametrize(
+    ("number", "version", "partitions", "problem"),
+    [
+        ("7", 1, 1, "its contents are malformed"),
+        (2**63 - 1, 1, 1, "its contents are malformed"),
+        (7, 8, 1, "the version of key 'key' is above the highest number"),
+        (7, 1, 2, "'key' belongs to another partition"),
+        (7, 1, 3, "partitions must be a power of two"),
+    ],
+)
+def test_wrong_numbers_behind_valid_checksums_are_found(
+    number: Any, version: int, partitions: int, problem: str
+) -> None:
+    file = BytesIO()
+    writer = BackupWriter(file.write, CLUSTER, MARK, 1_000)
+    items = (HEAD, 0, 0, 1, 0, 0), (RECORD, b"key", version.to_bytes(8, "big") + b"\1", 0)
+    writer.add(0, 0, number, pack_tree((0, items)))
+    writer.finish(2_000, partitions)
+    with pytest.raises(BackupError, match=problem):
+        inspect(Backup(file.getvalue()), 0)
 
 
 # -- the file -----------------------------------------------------------------------------------------------------
@@ -221,7 +303,7 @@ def small_backup() -> bytes:
 
 def test_every_missing_end_and_every_changed_bit_is_found() -> None:
     data = small_backup()
-    assert [len(frozen.records) for frozen, _ in Backup(data).states()] in ([0, 1], [1, 0])
+    assert [len(state.frozen.records) for state in Backup(data).states()] in ([0, 1], [1, 0])
     for end in range(len(data)):
         with pytest.raises(BackupError):
             Backup(data[:end])

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.client.admin.backup import key_commands
+from gimmal.client.admin.restore import key_commands
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine, backup_chunks, highest_number
 from gimmal.store.footprint import Footprint

@@ -21,8 +21,8 @@ def check(directory: Path) -> None:
     ((_, _, *delivery),) = node.ask((queue_commands.CONSUME, QUEUE, GROUP, (CLIENT, b"Ada"), 2, (1, 0, 0)))
     assert b"waits" in delivery
     states = list(Backup((directory / "backup").read_bytes()).states())
-    assert {key for frozen, _ in states for key in frozen.records} == {b"key", b"short", b"count"}
-    (shard,) = (shard for _, queues in states for shard in queues.shards.values())
+    assert {key for state in states for key in state.frozen.records} == {b"key", b"short", b"count"}
+    (shard,) = (shard for state in states for shard in state.queues.shards.values())
     assert sorted(message.payload for message in shard.messages.values()) == [b"fails", b"waits"]
     assert len(shard.groups[GROUP].dead) == 1
 

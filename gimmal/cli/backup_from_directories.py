@@ -1,0 +1,99 @@
+"""`gimmal backup --from-data-dir`: writes the best replicas of stopped nodes, and describes what may be lost."""
+
+import logging
+import time
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gimmal.cli.app import counted
+from gimmal.client.admin.backup import Contents, new_writer, now_ms
+from gimmal.client.admin.backup_files import destination
+from gimmal.node.data.scans import CHUNK_BYTES, CHUNK_ITEMS
+from gimmal.node.storage.salvage import Doubt, Salvage, Survey
+from gimmal.node.storage.stopped_node import StoppedNodes, set_aside_folders
+from gimmal.store.engine import backup_chunks, highest_number
+from gimmal.wire.codec import pack_tree
+
+
+class Findings(NamedTuple):
+    """What the directories have. `surveys` are in the order of the arguments."""
+
+    salvage: Salvage
+    surveys: Sequence[Survey]
+
+    def partitions_with(self, doubt: Doubt) -> list[int]:
+        """Return the partitions with one kind of doubt, in order."""
+        return [partition for partition, found in self.salvage.doubts.items() if found is doubt]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields that `--json` adds."""
+        salvage = self.salvage
+        return {
+            "partitions": salvage.partition_count if salvage.is_count_known else None,
+            "doubts": {doubt.name.lower(): found for doubt in Doubt if (found := self.partitions_with(doubt))},
+            "is_current": salvage.is_current,
+            "last_write_at": salvage.last_write_ms / 1000,
+            "directories": [
+                {"path": one.label, "replicas": len(one.ends), "used": self._used(index), "notes": list(_notes(one))}
+                for index, one in enumerate(self.surveys)
+            ],
+        }
+
+    def lines(self) -> Iterator[str]:
+        """Yield a line for each directory and each kind of doubt, and what cannot be known."""
+        salvage = self.salvage
+        for index, one in enumerate(self.surveys):
+            found = f"{one.label}: {counted(len(one.ends), 'replica')}, {self._used(index):,} used"
+            yield "; ".join([found, *_notes(one)])
+        if complete := salvage.partition_count - len(salvage.doubts):
+            yield f"{complete:,} of {counted(salvage.partition_count, 'partition')}: from replicas that were in sync"
+        for doubt in Doubt:
+            if partitions := self.partitions_with(doubt):
+                yield f"{counted(len(partitions), 'partition')} ({_ranges(partitions)}): {doubt.value}"
+        if not salvage.is_count_known:
+            yield "unknown: the number of partitions. More of them may be missing"
+        last_write = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(salvage.last_write_ms / 1000))
+        yield f"last write: {last_write}"
+        if not salvage.is_current:
+            journals = f"{salvage.journals} of {counted(salvage.voters, 'voter')}" if salvage.voters else "no voter"
+            yield f"unknown: whether other nodes accepted writes after that. The journals of {journals} are intact"
+
+    def _used(self, index: int) -> int:
+        return list(self.salvage.sources.values()).count(index)
+
+
+def _notes(survey: Survey) -> Iterator[str]:
+    if survey.journal_fault:
+        yield survey.journal_fault
+    if survey.is_damaged:
+        yield "the log is damaged"
+    for folder in set_aside_folders(Path(survey.label)):
+        yield f"{folder.name} was not read"
+
+
+def _ranges(numbers: Sequence[int]) -> str:
+    """Return ascending numbers as `0-3, 7`."""
+    runs = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda item: item[1] - item[0])]
+    return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
+
+
+def back_up_directories(directories: Sequence[Path], path: Path) -> tuple[Contents, Findings]:
+    """Write the best replica of each partition in the data directories to a `destination`.
+
+    Raises:
+        ConfigError: a directory is missing or in use, none has a replica, or they belong to several clusters.
+        LogError: a log cannot be read.
+        BackupError: the backup cannot be written.
+    """
+    logging.getLogger("gimmal.node").addHandler(logging.NullHandler())  # its lines describe the start of a node
+    with StoppedNodes(directories) as nodes, destination(path) as write:
+        salvage = nodes.choose()
+        writer = new_writer(write, salvage.cluster)
+        for partition, engine, last in nodes.states(salvage):
+            number = highest_number(engine, last)
+            for index, chunk in enumerate(backup_chunks(engine, CHUNK_BYTES, CHUNK_ITEMS)):
+                writer.add(partition, index, number, pack_tree(chunk))
+            del engine  # before the next directory is read
+        return writer.finish(now_ms(), salvage.partition_count), Findings(salvage, nodes.surveys)

@@ -1,0 +1,360 @@
+"""Checks backups, and loads them into a cluster with any number of partitions.
+
+A restore deletes nothing before it has made these checks:
+
+1. `inspect` reads the whole backup, makes all commands that load it, and checks them as the nodes will.
+2. `check_room` compares the replicas that each node will get with its limits.
+3. Each partition has accepted a write, and the cluster is empty or may be replaced.
+
+Each key and queue shard goes to the partition that it belongs to now. The commands are writes like others, so all
+in-sync replicas have them when the flow ends. Keys that clients write meanwhile are kept.
+"""
+
+import math
+import time
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterator, Mapping
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from gimmal.client import prefixes
+from gimmal.client.admin.backup import Backup, Contents, Counts, PartitionState, contents_of, now_ms
+from gimmal.client.admin.backup_files import BackupError, source
+from gimmal.client.admin.requests import ask_status
+from gimmal.client.arguments import name_text
+from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
+from gimmal.client.deliveries import Deliveries
+from gimmal.client.flows import Flow
+from gimmal.client.sync.client import Client
+from gimmal.cluster.table import ALIVE, Table
+from gimmal.errors import CommandError, GimmalError, OutOfDisk, OutOfMemory
+from gimmal.hashing import key_slot, partition_of
+from gimmal.store import keys as kv
+from gimmal.store.engine import Engine
+from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, Footprint
+from gimmal.store.numbers import SKIP_NUMBERS
+from gimmal.store.queues import Shard
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.loading import LOAD_MESSAGES, content_commands, queue_command
+from gimmal.store.snapshot import Frozen
+from gimmal.types import Command
+from gimmal.wire import commands, limits
+
+_NUMBERS_SKIPPED: Final = 2**36
+"""More writes than a partition had since the backup: their numbers are not used again."""
+
+_COMMAND_BYTES: Final = 1024 * 1024
+_CALL_BYTES: Final = 4 * 1024 * 1024
+"""Sizes after which a command gets no further key, and a call no further command."""
+
+_MESSAGES_AT_ONCE: Final = 10_000
+_SHARDS_AT_ONCE: Final = 1_000
+"""Messages and queue shards that are collected before they are loaded."""
+
+
+_POLL_EVERY_S: Final = 0.05
+
+Statuses: TypeAlias = Mapping[str, Mapping[str, Any]]
+"""The status of each live node, by name."""
+
+
+class RestoreIncomplete(GimmalError):
+    """A restore has changed the cluster, which does not have the whole backup."""
+
+
+class Loaded(NamedTuple):
+    """What a restore has loaded. `skipped_keys` have expired since the backup, or clients have written them."""
+
+    keys: int
+    messages: int
+    skipped_keys: int = 0
+
+
+class Inspection(NamedTuple):
+    """What a backup has, and what it takes on a node, by slot."""
+
+    contents: Contents
+    footprints: Mapping[int, Footprint]
+
+
+def check_backup(path: Path) -> Contents:
+    """Read a whole backup from a `source`, and return what it has.
+
+    Raises:
+        BackupError: the file is no complete backup that this version can load.
+    """
+    with source(path) as data:
+        return inspect(Backup(data), now_ms()).contents
+
+
+def restore_backup(client: Client, path: Path, timeout: float, *, replace: bool = False) -> Loaded:
+    """Load a backup into an empty cluster. With `replace`, delete all keys and queues of the cluster first.
+
+    Raises:
+        BackupError: the file is no complete backup that this version can load.
+        OutOfMemory, OutOfDisk: the backup does not fit.
+        CommandError: the cluster is not empty.
+        RestoreIncomplete: the cluster has only a part of the backup. After all other errors its data is unchanged.
+    """
+    core, deliveries = client._current_core(), client._current_network_client().deliveries
+    with source(path) as data:
+        backup = Backup(data)
+        footprints = inspect(backup, now_ms()).footprints
+        assert core.table is not None, "a client has a table when it is connected"
+        needs = needs_by_node(footprints, core.table)
+        before = _statuses(client, needs, timeout)
+        check_room(needs, before)
+        limited = {name: needs[name] for name, one in before.items() if one["max_entries"] or one["max_memory_bytes"]}
+        client._run_flow(prepare(backup, core, deliveries, replace=replace), timeout, extra_s=math.inf)
+        try:
+            if replace:
+                client._run_flow(delete_all(core, deliveries), timeout, extra_s=math.inf)
+                _wait_until_freed(client, limited, timeout)
+            loaded = client._run_flow(load_states(backup, deliveries), timeout, extra_s=math.inf)
+            check_evictions(before, _statuses(client, limited, timeout))
+        except GimmalError as error:
+            raise RestoreIncomplete(
+                f"restore: the cluster may have only a part of the backup: {error}. Remove the cause, then restore "
+                "with --replace"
+            ) from error
+        return loaded
+
+
+# -- the backup ---------------------------------------------------------------------------------------------------
+
+
+def inspect(backup: Backup, at_ms: int) -> Inspection:
+    """Check that a cluster can load a backup at a Unix time. One partition at a time is in memory.
+
+    Raises:
+        BackupError: a node would refuse or drop a part of it.
+    """
+    footprints: defaultdict[int, Footprint] = defaultdict(Footprint)
+    counts = {}
+    for state in backup.states():
+        try:
+            for key, entries, size_bytes in chain(_key_sizes(state, at_ms), _shard_sizes(state, at_ms)):
+                slot = key_slot(key)
+                if partition_of(slot, backup.partition_count) != state.partition:
+                    raise ValueError(f"{name_text(key)!r} belongs to another partition")
+                footprints[slot].entries += entries
+                footprints[slot].size_bytes += size_bytes
+        except ValueError as reason:
+            raise BackupError(f"the state of partition {state.partition} is malformed: {reason}") from None
+        shards = state.queues.shards
+        names = set(map(queue_commands.queue_of, shards))
+        counts[state.partition] = Counts(len(state.frozen.records), names, _message_count(shards))
+        del state, shards  # before the next one is read
+    times_ms = backup.started_ms, backup.ended_ms
+    return Inspection(contents_of(backup.cluster, times_ms, counts, backup.partition_count), footprints)
+
+
+def _key_sizes(state: PartitionState, at_ms: int) -> Iterator[tuple[bytes, int, int]]:
+    """Check the keys, and yield (key, entries, bytes) of each. An expired key takes nothing."""
+    for _, command in key_commands(state.frozen, lambda _: 0):
+        if not commands.is_request(command):
+            raise ValueError("a key exceeds the limits")
+    for key, record in state.frozen.records.items():
+        if kv.version_of(record) > state.number:
+            raise ValueError(f"the version of key {name_text(key)!r} is above the highest number, {state.number}")
+        expires_at_ms = state.frozen.expires_at_ms.get(key, 0)
+        if 0 < expires_at_ms <= at_ms:
+            yield key, 0, 0
+        else:
+            yield key, 1, kv.record_bytes(key, record) + (EXPIRY_OVERHEAD_BYTES if expires_at_ms else 0)
+
+
+def _shard_sizes(state: PartitionState, at_ms: int) -> Iterator[tuple[bytes, int, int]]:
+    """Load each queue shard into an empty state, and yield (key, 0, bytes)."""
+    for key, shard in state.queues.shards.items():
+        name = f"queue shard {name_text(key)!r}"
+        if shard.last > state.number:
+            raise ValueError(f"a message number of {name} is above the highest number, {state.number}")
+        footprint = Footprint()
+        engine = Engine(footprint)
+        for command in chain([queue_command(key, shard)], content_commands(key, shard)):
+            if not commands.is_request(command):
+                raise ValueError(f"{name} exceeds the limits, or contradicts itself")
+            result = engine.apply(state.number + 1, (0, at_ms, 0, 0, 0, command))
+            if isinstance(result, kv.Refused):
+                raise ValueError(f"{name}: {result.text}")
+        if len(engine.queues.shards[key].messages) != len(shard.messages):
+            raise ValueError(f"{name} has messages that cannot be loaded")
+        yield key, 0, footprint.size_bytes
+
+
+# -- the limits of the nodes --------------------------------------------------------------------------------------
+
+
+def needs_by_node(footprints: Mapping[int, Footprint], table: Table) -> dict[str, Footprint]:
+    """Return what the replicas of each node take, from the footprints by slot."""
+    needs = {node.name: Footprint() for node in table.nodes}
+    for slot, footprint in footprints.items():
+        for name in table.partitions[partition_of(slot, len(table.partitions))].assigned:
+            needs.setdefault(name, Footprint()).add(footprint)
+    return needs
+
+
+def check_room(needs: Mapping[str, Footprint], statuses: Statuses) -> None:
+    """Check that each node has room for its replicas, whatever its policy is.
+
+    Raises:
+        OutOfMemory, OutOfDisk: a node has too little.
+    """
+    for name, status in statuses.items():
+        need = needs[name]
+        start = f"restore: the backup does not fit, and nothing was changed: node {name} needs"
+        if 0 < status["max_entries"] < need.entries:
+            raise OutOfMemory(
+                f"{start} room for {need.entries:,} keys, and its max_entries is {status['max_entries']:,}. "
+                "Raise the limit, or add nodes"
+            )
+        if 0 < status["max_memory_bytes"] < need.size_bytes:
+            raise OutOfMemory(
+                f"{start} {need.size_bytes:,} bytes, and its max_memory is {status['max_memory_bytes']:,}. "
+                "Raise the limit, or add nodes"
+            )
+        disk_bytes = 2 * need.size_bytes  # for the log, and for its rewrite
+        if status.get("disk_usable_bytes", disk_bytes) < disk_bytes:
+            raise OutOfDisk(
+                f"{start} {disk_bytes:,} bytes on its disk, and can use {status['disk_usable_bytes']:,}. "
+                "Free disk space, or add nodes"
+            )
+
+
+def check_evictions(before: Statuses, after: Statuses) -> None:
+    """Raise `OutOfMemory` if nodes have evicted keys in between, because of other clients for example."""
+    evicted = sum(max(0, status["evicted"] - before[name]["evicted"]) for name, status in after.items())
+    if evicted:
+        raise OutOfMemory(f"the nodes have evicted {evicted:,} keys meanwhile, because they have reached their limits")
+
+
+def _statuses(client: Client, names: Container[str], timeout: float) -> Statuses:
+    """Return the status of those nodes that are alive."""
+    core = client._current_core()
+    assert core.table is not None, "a client has a table when it is connected"
+    return {
+        node.name: ask_status(addresses.client, timeout, client._key)
+        for node in core.table.nodes
+        if node.name in names and node.status == ALIVE and (addresses := node.addresses(core.network)) is not None
+    }
+
+
+def _wait_until_freed(client: Client, needs: Mapping[str, Footprint], timeout: float) -> None:
+    """Wait until the backup fits beside deleted queues. Nodes free them in portions, and count them until then."""
+    give_up_at = time.monotonic() + timeout
+    while time.monotonic() < give_up_at and any(
+        0 < status["max_memory_bytes"] < status["memory_bytes"] + needs[name].size_bytes
+        for name, status in _statuses(client, needs, timeout).items()
+    ):
+        time.sleep(_POLL_EVERY_S)
+
+
+# -- the flows ----------------------------------------------------------------------------------------------------
+
+
+def prepare(backup: Backup, core: ClientCore, deliveries: Deliveries, *, replace: bool) -> Flow[None]:
+    """Let all partitions continue above the numbers of a backup. This changes no data, and shows that they serve.
+
+    Raises:
+        CommandError: the cluster is not empty, and `replace` is not set.
+    """
+    if not replace:
+        yield from _check_empty(core, deliveries)
+    number = min(backup.highest_number + _NUMBERS_SKIPPED, limits.SKIPPED_NUMBER_MAX)
+    yield _for_all(deliveries, (SKIP_NUMBERS, number))
+
+
+def delete_all(core: ClientCore, deliveries: Deliveries) -> Flow[None]:
+    """Delete all keys and queues."""
+    yield from prefixes.delete(b"", core)
+    # The shards are deleted one by one: an interrupted restore may have left a queue without its first one.
+    while shards := (yield from _queue_shards(deliveries)):
+        yield Call([(partition, (queue_commands.DELETE_QUEUE, key)) for partition, key in shards], list)
+
+
+def load_states(backup: Backup, deliveries: Deliveries) -> Flow[Loaded]:
+    """Load a backup after `prepare`.
+
+    Raises:
+        CommandError: a client has created or changed a queue of the backup meanwhile.
+    """
+    found = keys = messages = size_bytes = 0
+    parts: list[tuple[int, Command]] = []
+    shards: dict[bytes, Shard] = {}
+    for state in backup.states():
+        found += len(state.frozen.records)
+        for partition, command in key_commands(state.frozen, deliveries.partition_of):
+            parts.append((partition, command))
+            size_bytes += commands.size_of(command)
+            if size_bytes >= _CALL_BYTES:
+                keys += yield Call(parts, sum)
+                parts, size_bytes = [], 0
+        shards |= state.queues.shards
+        del state  # before the next one is read
+        if len(shards) >= _SHARDS_AT_ONCE or _message_count(shards) >= _MESSAGES_AT_ONCE:
+            messages += yield from _load_queues(shards, deliveries.partition_of)
+            shards = {}
+    keys += yield Call(parts, sum)
+    messages += yield from _load_queues(shards, deliveries.partition_of)
+    return Loaded(keys, messages, found - keys)
+
+
+def _message_count(shards: dict[bytes, Shard]) -> int:
+    return sum(len(shard.messages) for shard in shards.values())
+
+
+def _for_all(deliveries: Deliveries, command: Command) -> Call[list[Any]]:
+    return Call([(partition, command) for partition in range(deliveries.partition_count)], list)
+
+
+def _queue_shards(deliveries: Deliveries) -> Flow[list[tuple[int, bytes]]]:
+    """Return (partition, key) of the first shards of each partition."""
+    pages = yield _for_all(deliveries, (queue_commands.LIST_QUEUES, b""))
+    return [(partition, row[0]) for partition, (_, rows) in enumerate(pages) for row in rows]
+
+
+def _check_empty(core: ClientCore, deliveries: Deliveries) -> Flow[None]:
+    keys = yield from prefixes.count(b"", core)
+    shards = yield from _queue_shards(deliveries)
+    if keys or shards:
+        found = f"{keys:,} keys" if keys else f"queue {name_text(queue_commands.queue_of(shards[0][1]))!r}"
+        raise CommandError(
+            f"restore: the cluster is not empty, it has {found}: to delete all its data first, use --replace"
+        )
+
+
+def key_commands(frozen: Frozen, partition_of: Callable[[bytes], int]) -> Iterator[tuple[int, Command]]:
+    """Yield (partition, LOAD) for all keys."""
+    rows_by_partition: dict[int, list[Any]] = {}
+    bytes_by_partition: dict[int, int] = {}
+    for key, record in frozen.records.items():
+        partition = partition_of(key)
+        rows = rows_by_partition.setdefault(partition, [])
+        size_bytes = bytes_by_partition.get(partition, 0) + len(key) + len(record)
+        if rows and (len(rows) == 3 * limits.LOAD_MAX or size_bytes > _COMMAND_BYTES):
+            yield partition, (kv.LOAD, tuple(rows))
+            rows.clear()
+            size_bytes = len(key) + len(record)
+        rows += key, record, frozen.expires_at_ms.get(key, 0)
+        bytes_by_partition[partition] = size_bytes
+    for partition, rows in rows_by_partition.items():
+        yield partition, (kv.LOAD, tuple(rows))
+
+
+def _load_queues(shards: dict[bytes, Shard], partition_of: Callable[[bytes], int]) -> Flow[int]:
+    """Load queue shards, and return the number of their messages. The messages of each shard are loaded in order."""
+    are_new = yield Call([(partition_of(key), queue_command(key, shard)) for key, shard in shards.items()], list)
+    for key, is_new in zip(shards, are_new, strict=True):
+        if not is_new:
+            raise CommandError(f"a client has created queue {name_text(queue_commands.queue_of(key))!r} meanwhile")
+    loaded = 0
+    contents = [(partition_of(key), content_commands(key, shard)) for key, shard in shards.items()]
+    while parts := [(partition, command) for partition, left in contents if (command := next(left, None)) is not None]:
+        counts = yield Call(parts, list)
+        loaded += sum(count for (_, command), count in zip(parts, counts, strict=True) if command[0] == LOAD_MESSAGES)
+    if loaded < _message_count(shards):
+        raise CommandError("a client has deleted a queue or a consumer group meanwhile")
+    return loaded

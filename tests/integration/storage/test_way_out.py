@@ -1,0 +1,110 @@
+"""The commands of the page "Recovery" bring back a cluster that has lost its majority under writes."""
+
+import re
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import count, pairwise
+from pathlib import Path
+
+import pytest
+
+import gimmal
+from gimmal.errors import GimmalError
+from gimmal.testing import LocalCluster
+from tests import doc_pages
+from tests.doc_reader import Reader
+from tests.integration.waiting import wait_until
+
+PAGE = (doc_pages.ROOT / "docs" / "recovery.md").read_text(encoding="utf-8")
+
+
+def section(heading: str) -> str:
+    _, found, rest = PAGE.partition(f"# {heading}\n")
+    assert found, f"the page has no section {heading!r}"
+    return rest.partition("\n##")[0]
+
+
+class Load:
+    """Writes until the first error, and records what was acknowledged."""
+
+    def __init__(self, client: gimmal.Client) -> None:
+        self.keys: dict[str, int] = {}
+        self.produced: set[int] = set()
+        self.maybe_settled: set[int] = set()
+        self.settled: set[int] = set()
+        self._client = client
+        self._queue = client.queue("tasks", shards=4)
+
+    def write_keys(self) -> None:
+        with suppress(GimmalError):
+            for number in count():
+                self._client.set(f"key{number}", number)
+                self.keys[f"key{number}"] = number
+
+    def use_queue(self) -> None:
+        """Of three messages, leave one waiting and one in flight, and settle one."""
+        with suppress(GimmalError):
+            for number in count():
+                self._queue.produce(number)
+                self.produced.add(number)
+                if number % 3 and (message := self._queue.consume()) is not None and number % 3 == 2:
+                    self.maybe_settled.add(message.payload)
+                    self._queue.ack(message)
+                    self.settled.add(message.payload)
+
+
+def fail_under_load(root: Path, destination: Path) -> Load:
+    """Kill all nodes of a cluster during writes, and move their data directories from `root` to `destination`."""
+    with LocalCluster(3, partitions=16, data_dir=True) as cluster, cluster.connect(timeout=5.0) as client:
+        load = Load(client)
+        with ThreadPoolExecutor(2) as pool:
+            writers = [pool.submit(load.write_keys), pool.submit(load.use_queue)]
+            try:
+                wait_until(lambda: len(load.keys) > 100 and len(load.settled) > 20, "clients have written")
+                wait_until(lambda: all(len(one.in_sync) == 3 for one in client.cluster().partitions), "all are in sync")
+                assert not any(writer.done() for writer in writers)
+            finally:
+                cluster.kill("n2", "n3", "n1")
+        for journal in list(root.glob("*/**/journal")):
+            shutil.move(journal.parent, destination / re.findall(r"n\d", journal.parent.name)[0])
+    return load
+
+
+def follow(text: str, reader: Reader) -> None:
+    """Run the `bash` blocks. A `text` block after one is its output. Nodes run in the background."""
+    for block, following in pairwise([*doc_pages.blocks_of(text), doc_pages.Block("", 0, "")]):
+        if block.tag != "bash":
+            continue
+        status, output = reader.run(re.sub(r"(?m)^gimmal node .*$", r"\g<0> &", block.text))
+        assert status == 0, output
+        if following.tag == "text":
+            command = doc_pages.Command(block.line, block.text, following.text)
+            assert doc_pages.complaint_about_output(command, status, output) is None, output
+        if "gimmal node" in block.text:
+            wait_until(lambda: reader.run("gimmal status")[1].count(" serving ") == 3, "the new nodes serve")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["Disks are lost", "Journals are damaged"])
+def test_the_page_brings_back_all_acknowledged_writes(directories: Path, fault: str) -> None:
+    home = directories / "home"
+    home.mkdir()
+    load = fail_under_load(directories, home)
+    for directory in (home / "n2", home / "n3"):
+        if fault == "Disks are lost":
+            shutil.rmtree(directory)
+        else:
+            content = bytearray((directory / "journal").read_bytes())
+            content[100] ^= 1
+            (directory / "journal").write_bytes(content)
+    text = section(fault) + section("Restore into a new cluster")
+    with Reader(text, home) as reader:
+        follow(text, reader)
+        with gimmal.connect(reader.seeds, timeout=30.0) as client:
+            assert client.get_many(load.keys) == load.keys
+            queue, found = client.queue("tasks"), set[int]()
+            while queue.stats()["pending"]:
+                found.update(message.payload for message in queue.consume_many(1_000))
+    assert load.produced - load.maybe_settled <= found
+    assert not load.settled & found

@@ -1,0 +1,163 @@
+"""`gimmal backup --from-data-dir` on the files of a node, and the destinations of a backup."""
+
+import json
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gimmal.cli import main
+from gimmal.client.admin.backup import Backup, BackupWriter
+from gimmal.client.admin.restore import check_backup
+from gimmal.node.storage.journal import JournalFile
+from gimmal.store import keys as kv
+from gimmal.wire.codec import pack_integer
+from tests.harness.cluster.stored_node import StoredNode
+
+KEYS = [b"key%d" % number for number in range(20)]
+
+
+def save(node: StoredNode, directory: Path) -> None:
+    (directory / "log").mkdir(parents=True)
+    (directory / "journal").write_bytes(node.journal.read())
+    for first in node.segments.segments():
+        (directory / "log" / f"{first:020}").write_bytes(node.segments.read(first))
+
+
+@pytest.fixture(autouse=True)
+def directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Create the directory `n1` with `KEYS`, and `old`, an earlier copy with half of them."""
+    monkeypatch.chdir(tmp_path)
+    node = StoredNode()
+    for name, keys in (("old", KEYS[:10]), ("n1", KEYS[10:])):
+        for key in keys:
+            assert node.ask((kv.SET, key, pack_integer(1), 0, 0, None)) is True
+        save(node, tmp_path / name)
+
+
+def back_up(file: str, *words: str) -> int:
+    return main(["backup", file, "--from-data-dir", *words])
+
+
+def files_in(directory: str) -> dict[Path, tuple[int, bytes]]:
+    paths = [Path(directory), *Path(directory).rglob("*")]
+    return {path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"") for path in paths}
+
+
+@pytest.mark.parametrize("names", [["n1"], ["n1", "old"], ["old", "n1"]])
+def test_the_newest_replicas_are_written_and_no_directory_is_changed(
+    names: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = files_in("n1"), files_in("old")
+    assert back_up("file", *names) == 0
+    assert (files_in("n1"), files_in("old")) == before
+    states = Backup(Path("file").read_bytes()).states()
+    assert {key for state in states for key in state.frozen.records} == set(KEYS)
+    output = capsys.readouterr().out
+    assert "4 of 4 partitions: from replicas that were in sync" in output
+    assert "unknown" not in output
+
+
+def test_a_damaged_log_and_folders_that_were_set_aside_are_named(capsys: pytest.CaptureFixture[str]) -> None:
+    segment = max(Path("n1/log").iterdir())
+    content = bytearray(segment.read_bytes())
+    content[content.index(b"key10")] ^= 1
+    segment.write_bytes(content)
+    Path("n1/unreadable-1").mkdir()
+    before = files_in("n1")
+    assert back_up("file", "n1") == 3
+    output = capsys.readouterr().out
+    assert "n1: 4 replicas, 4 used; the log is damaged; unreadable-1 was not read" in output
+    assert "4 partitions (0-3): may lack writes: the log of the replica is damaged" in output
+    assert 10 <= check_backup(Path("file")).keys < 20
+    assert files_in("n1") == before
+
+
+def test_without_a_journal_the_command_says_what_it_cannot_know(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("n1/journal").unlink()
+    assert back_up("file", "n1", "--json") == 3
+    found = json.loads(capsys.readouterr().out)
+    assert (found["keys"], found["partitions"], found["is_current"]) == (20, 4, False)
+    assert found["doubts"] == {"unknown": [0, 1, 2, 3]}
+
+
+def test_the_backup_itself_says_that_partitions_are_missing(capsys: pytest.CaptureFixture[str]) -> None:
+    with Path("file").open("wb") as file:
+        BackupWriter(file.write, bytes(16), b"mark", 0).finish(1, partitions=4)
+    assert main(["backup", "--check", "file"]) == 0
+    assert capsys.readouterr().out.endswith("; 4 partitions missing\n")
+
+
+def test_a_directory_that_is_in_use_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    with closing(JournalFile(Path("n1"))):
+        assert back_up("file", "old", "n1") == 2
+    assert "cannot read the data directory n1: a node uses it" in capsys.readouterr().err
+    assert not Path("file").exists()
+
+
+def test_an_error_of_the_disk_names_the_directory_and_leaves_no_file(capsys: pytest.CaptureFixture[str]) -> None:
+    Path(f"n1/log/{10**9:020}").mkdir()
+    before = files_in(".").keys()
+    assert back_up("file", "n1") == 1
+    assert "cannot use the data directory n1: cannot read" in capsys.readouterr().err
+    assert files_in(".").keys() == before
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "file n1",
+        "file --from-data-dir",
+        "file --from-data-dir absent",
+        "file --from-data-dir n1 --check",
+        "file --from-data-dir n1 --seeds 127.0.0.1:1",
+        "- --from-data-dir n1 --json",
+    ],
+)
+def test_arguments_that_cannot_be_honoured_are_refused(words: str) -> None:
+    assert main(["backup", *words.split()]) == 2
+
+
+# -- destinations -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("file", ["-", "link"])
+def test_standard_output_gets_only_the_backup(file: str, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    Path("link").symlink_to("/proc/self/fd/1")
+    assert back_up(file, "n1") == 0
+    output, errors = capfdbinary.readouterr()
+    assert Backup(output).partition_count == 4
+    assert b"20 keys" in errors
+    assert sorted(os.listdir()) == ["link", "n1", "old"]
+    assert Path("link").is_symlink()
+
+
+def test_a_link_is_followed() -> None:
+    Path("link").symlink_to("target")
+    assert back_up("link", "n1") == 0
+    assert Path("link").is_symlink()
+    assert check_backup(Path("target")).keys == 20
+
+
+def test_a_named_pipe_is_written_and_read() -> None:
+    os.mkfifo("pipe")
+    with ThreadPoolExecutor(1) as pool:
+        checked = pool.submit(check_backup, Path("pipe"))
+        assert back_up("pipe", "n1") == 0
+        assert checked.result().keys == 20
+    assert Path("pipe").is_fifo()
+
+
+def test_sigterm_leaves_no_hidden_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    def terminate(*_: Any) -> None:
+        assert signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
+        signal.raise_signal(signal.SIGTERM)
+
+    monkeypatch.setattr(BackupWriter, "finish", terminate)
+    with pytest.raises(SystemExit, match="143"):
+        back_up("file", "n1")
+    assert sorted(os.listdir()) == ["n1", "old"]
