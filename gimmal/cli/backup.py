@@ -81,7 +81,7 @@ def backup(
     if as_json:
         print_json(contents._asdict() | (findings.to_json() if findings else {}))
     else:
-        for line in [*(findings.lines() if findings else ()), _summary(file, contents)]:
+        for line in [*(findings.lines() if findings else ()), summary(file, contents)]:
             (print_problem if is_streamed else print_text)(line)
     return _MAY_LACK_WRITES if findings and findings.salvage.doubts else DONE
 
@@ -124,7 +124,7 @@ def _check(file: str, *, as_json: bool) -> int:
     if as_json:
         print_json(contents._asdict())
     else:
-        print_text(_summary(file, contents))
+        print_text(summary(file, contents))
     return DONE
 
 
@@ -134,7 +134,8 @@ def _source_of(file: str) -> Path:
     return STANDARD_INPUT if file == _STREAM else Path(file)
 
 
-def _summary(file: str, contents: "Contents") -> str:
+def summary(file: str, contents: "Contents") -> str:
+    """Return the line that describes a backup."""
     took_s = contents.ended_at - contents.started_at
     begun = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(contents.started_at))
     found = f"{counted(contents.keys, 'key')}, {counted(contents.queues, 'queue')}"

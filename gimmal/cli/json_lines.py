@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 import typer
 
-from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, Timeout, app, counted, print_json, print_text
+from gimmal.cli.app import DEFAULT_SEEDS, DONE, FAILED, Json, Seeds, Timeout, app, counted, print_json, print_text
 from gimmal.cli.keys import given
 
 _TIMEOUT_S: Final = 30.0
@@ -18,17 +18,18 @@ def export(
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
-) -> None:
+) -> int:
     """Print all keys that start with PREFIX, or all keys, as JSON lines.
 
     Keys that are written meanwhile may be missing or printed twice. Queues are not exported, `gimmal backup` includes
-    them. --json changes only the form of errors.
+    them. --json changes only the form of errors. Exit status 1: values that cannot be read were left out; standard
+    error names their keys.
     """
     import asyncio  # noqa: PLC0415 - see gimmal.cli
 
     from gimmal.cli.json_transfer import export_keys  # noqa: PLC0415
 
-    asyncio.run(export_keys(given(prefix), seeds, timeout))
+    return FAILED if asyncio.run(export_keys(given(prefix), seeds, timeout)) else DONE
 
 
 @app.command("import")
@@ -41,7 +42,7 @@ def import_(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_j
 
     from gimmal.cli.json_transfer import import_keys  # noqa: PLC0415
 
-    count = asyncio.run(import_keys(sys.stdin, seeds, timeout))
+    count = asyncio.run(import_keys(sys.stdin.buffer, seeds, timeout))
     if as_json:
         print_json({"imported": count})
     else:

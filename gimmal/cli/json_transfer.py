@@ -11,25 +11,46 @@ from collections.abc import AsyncIterable, AsyncIterator, Iterable
 from itertools import islice
 from typing import Any, Final
 
-from gimmal.cli.app import print_json
+from gimmal.cli.app import print_problem, print_text, to_json
 from gimmal.client.aio.client import AsyncClient, connect_async
-from gimmal.errors import InvalidArgument
+from gimmal.client.commands import Commands
+from gimmal.client.values import Values
+from gimmal.errors import CommandError, GimmalError, InvalidArgument, RemoteProtocolError, TooLarge
 
 _KEYS_AT_ONCE: Final = 200
 _ABSENT: Final = object()
 _BASE64: Final = "base64"
 _FIELDS: Final = frozenset(["key", "value"])
+_COMMANDS: Final = Commands(1, Values())  # only to check arguments
 
 
-async def export_keys(prefix: str | bytes, seeds: str, timeout: float) -> None:
-    """Print the keys with a prefix."""
+async def export_keys(prefix: str | bytes, seeds: str, timeout: float) -> int:
+    """Print the keys with a prefix. Report those whose value cannot be read or printed, and return their number."""
+    omitted = 0
     async with connect_async(seeds, timeout=timeout) as client:
         async for keys in _portions(client.scan(prefix)):
-            values = await asyncio.gather(*[client.get(key, _ABSENT) for key in keys])
-            ttls = await asyncio.gather(*[client.ttl(key) for key in keys])
-            for key, value, ttl in zip(keys, values, ttls, strict=True):
-                if value is not _ABSENT and (ttl > 0 or ttl == -1):  # else it was deleted or has expired
-                    print_json({"key": key, "value": value} | ({"ttl": ttl} if ttl > 0 else {}))
+            for line in await asyncio.gather(*[_line_of(client, key) for key in keys]):
+                if isinstance(line, str):
+                    print_text(line)
+                elif line is not None:
+                    print_problem(f"export: left out a key: {line}")
+                    omitted += 1
+    return omitted
+
+
+async def _line_of(client: AsyncClient, key: str | bytes) -> str | GimmalError | None:
+    """Return the line of a key, or the fault of its value; None if the key was deleted or has expired."""
+    try:
+        value = await client.get(key, _ABSENT)
+    except (RemoteProtocolError, TooLarge) as error:  # of this value; other errors concern the cluster
+        return error
+    ttl = await client.ttl(key)
+    if value is _ABSENT or not (ttl > 0 or ttl == -1):
+        return None
+    try:
+        return to_json({"key": key, "value": value} | ({"ttl": ttl} if ttl > 0 else {}))
+    except (TypeError, RecursionError) as reason:
+        return InvalidArgument(f"the value of key {key!r} has no JSON form: {reason}")
 
 
 async def _portions(keys: AsyncIterable[str | bytes]) -> AsyncIterator[list[str | bytes]]:
@@ -42,10 +63,10 @@ async def _portions(keys: AsyncIterable[str | bytes]) -> AsyncIterator[list[str 
     yield portion
 
 
-async def import_keys(lines: Iterable[str], seeds: str, timeout: float) -> int:
+async def import_keys(lines: Iterable[bytes], seeds: str, timeout: float) -> int:
     """Set the keys of the lines, and return the number of lines. Raises InvalidArgument for a malformed line."""
     count = 0
-    found = (_fields_of(number, line) for number, line in enumerate(lines, 1) if line.strip())
+    found = (fields_of(number, line) for number, line in enumerate(lines, 1) if line.strip())
     async with connect_async(seeds, timeout=timeout) as client:
         while portion := list(islice(found, _KEYS_AT_ONCE)):
             last_by_key = {fields["key"]: fields for fields in portion}
@@ -58,15 +79,19 @@ async def _set(client: AsyncClient, key: str | bytes, value: Any, ttl: float | N
     await client.set(key, value, ttl=ttl)
 
 
-def _fields_of(number: int, line: str) -> dict[str, Any]:
+def fields_of(number: int, line: bytes) -> dict[str, Any]:
+    """Return key, value and ttl of a line. Raises InvalidArgument with its number unless a client can set them."""
     try:
-        fields = json.loads(line, object_hook=_value_of)
-    except ValueError as reason:
+        fields = json.loads(line.decode(), object_hook=_value_of)
+        if not (isinstance(fields, dict) and _FIELDS <= fields.keys() <= _FIELDS | {"ttl"}):
+            raise ValueError('expected {"key": ..., "value": ...}, optionally with "ttl"')
+        if not isinstance(fields["key"], str | bytes):
+            raise TypeError("the key is no text")
+        _COMMANDS.set(**fields)
+    except RecursionError:
+        raise InvalidArgument(f"import: line {number}: it is nested too deeply") from None
+    except (ValueError, TypeError, OverflowError, CommandError) as reason:
         raise InvalidArgument(f"import: line {number}: {reason}") from None
-    if not (isinstance(fields, dict) and _FIELDS <= fields.keys() <= _FIELDS | {"ttl"}):
-        raise InvalidArgument(f'import: line {number}: expected {{"key": ..., "value": ...}}, optionally with "ttl"')
-    if not isinstance(fields["key"], str | bytes):
-        raise InvalidArgument(f"import: line {number}: the key is no text")
     return fields
 
 

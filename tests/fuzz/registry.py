@@ -12,7 +12,7 @@ from random import Random
 from typing import Final, TypeAlias
 
 from tests.changes import Change, changed
-from tests.fuzz import access_file
+from tests.fuzz import access_file, backups, json_lines
 from tests.sim.replication.trace import Trace
 from tests.sim.schedules import Schedules
 
@@ -33,6 +33,8 @@ class Fuzzer:
 
 FUZZERS: Final = {
     "access": Fuzzer(access_file.case, quick_count=200),
+    "backups": Fuzzer(backups.case, quick_count=100),
+    "import": Fuzzer(json_lines.case, quick_count=500),
 }
 
 

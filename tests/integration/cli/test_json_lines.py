@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from gimmal.store import keys as kv
 from gimmal.testing import LocalCluster
 from tests.integration.shell import Shell
 
@@ -16,6 +17,10 @@ VALUES = {
     "infinite": float("inf"),
     "integer": -(2**63),
 }
+
+
+def input_of(text: str) -> io.TextIOWrapper:
+    return io.TextIOWrapper(io.BytesIO(text.encode(errors="surrogateescape")))
 
 
 def test_exported_keys_are_imported(
@@ -31,13 +36,26 @@ def test_exported_keys_are_imported(
         assert len(lines.splitlines()) == len(VALUES) + 1 + 500
         client.delete_prefix(gimmal_prefix)
 
-        monkeypatch.setattr(sys, "stdin", io.StringIO(lines))
+        monkeypatch.setattr(sys, "stdin", input_of(lines))
         assert gimmal.json("import") == (0, {"imported": len(VALUES) + 1 + 500})
         assert {name: client.get(gimmal_prefix + name) for name in VALUES} == VALUES
         assert client.get(gimmal_prefix.encode() + b"\xff") == "a key that is no text"
         assert 0 < client.ttl(gimmal_prefix + "text") <= 100
         assert client.ttl(gimmal_prefix + "bytes") == -1
         assert client.count(gimmal_prefix) == len(VALUES) + 501
+
+
+def test_export_reports_unreadable_values_and_continues(
+    gimmal: Shell, gimmal_cluster: LocalCluster, gimmal_prefix: str
+) -> None:
+    odd = {"timestamp": b"\xd6\xff\0\0\0\1", "deep": b"\x91" * 1_000 + b"\1", "no msgpack": b"\xc1"}
+    with gimmal_cluster.connect() as client:
+        client.set_many({f"{gimmal_prefix}{number}": number for number in range(20)})
+        for name, data in odd.items():  # as a client in another language may write them
+            client._run(client._commands.one((kv.SET, (gimmal_prefix + name).encode(), data, 0, 0, None)), None)
+    status, lines, errors = gimmal("export", gimmal_prefix)
+    assert (status, len(lines.splitlines()), len(errors.splitlines())) == (1, 20, 3)
+    assert all(repr(gimmal_prefix + name) in errors for name in odd)
 
 
 @pytest.mark.parametrize(
@@ -49,13 +67,20 @@ def test_exported_keys_are_imported(
         ('{"key": "a", "value": 1, "tll": 5}', "line 2: expected"),
         ('{"key": 5, "value": 1}', "line 2: the key is no text"),
         ('{"key": "a", "value": {"base64": "*"}}', "line 2: "),
+        ('{"key": "a", "value": {"base64": 5}}', "line 2: "),
+        ('{"key": "a", "value": {"float": []}}', "line 2: "),
+        ('{"key": "a", "value": 1, "ttl": "long"}', "line 2: "),
+        ('{"key": "", "value": 1}', "line 2: "),
+        ('{"key": "a", "value": 18446744073709551616}', "line 2: "),
+        pytest.param('{"key": "a", "value": "\udcff"}', "line 2: 'utf-8' codec", id="not UTF-8"),
+        pytest.param("[" * 100_000, "line 2: it is nested too deeply", id="deep"),
     ],
 )
 def test_a_malformed_line_is_an_error_with_its_number(
     gimmal: Shell, key: str, monkeypatch: pytest.MonkeyPatch, line: str, message: str
 ) -> None:
     good = json.dumps({"key": key, "value": 1})
-    monkeypatch.setattr(sys, "stdin", io.StringIO(f"{good}\n{line}\n"))
+    monkeypatch.setattr(sys, "stdin", input_of(f"{good}\n{line}\n"))
     status, _, errors = gimmal("import")
     assert status == 2
     assert message in errors

@@ -1,0 +1,49 @@
+"""Fuzzes the lines of `gimmal import`. A line is refused with its number, or a node accepts its key."""
+
+import json
+from collections import Counter
+from collections.abc import Callable
+from random import Random
+from typing import Any, Final
+
+from gimmal.cli.app import to_json
+from gimmal.cli.json_transfer import fields_of
+from gimmal.client.commands import Commands
+from gimmal.client.values import Values
+from gimmal.errors import InvalidArgument
+from gimmal.store.keys import SET
+from gimmal.wire import commands
+from tests.fuzz.mutations import ODD_VALUES, mutated, mutated_bytes
+
+_VALUE: Final = {"name": "Ada", "base64:/w==": [1, 2.5, None, {"base64": "AP8="}, {"float": "inf"}]}
+_VALID: Final = {"key": "user:7", "value": _VALUE, "ttl": 3599.2}
+_ODD_VALUES: Final[tuple[Any, ...]] = (
+    *(value for value in ODD_VALUES if not isinstance(value, bytes)),
+    *("\ud800", "k" * 70_000, 10**400, 1e308, 1e-320, {"base64": ""}, {"base64": "\u00e4"}, {"base64:*": 1}),
+)
+_ODD_TEXTS: Final = (b"[" * 100_000, b"9" * 5_000, b"1e999", b"\xff", b"[" * 200 + b"]" * 200 + b",")
+
+
+def case(rng: Random, note: Callable[[str], None]) -> Counter[str]:
+    line = _changed_line(rng)
+    note(repr(line[:1_000]))
+    try:
+        fields = fields_of(7, line)
+    except InvalidArgument as error:
+        assert str(error).startswith("import: line 7: "), "the error does not name the line"  # noqa: PT017
+        return Counter(["InvalidArgument"])
+    ((_, command),) = Commands(1, Values()).set(**fields).parts
+    assert command[0] == SET
+    assert commands.is_request(command), "a node refuses the key"
+    to_json(Values().decode(command[2]))  # as `gimmal export` prints it
+    return Counter(["accepted"])
+
+
+def _changed_line(rng: Random) -> bytes:
+    valid, choice = json.dumps(_VALID).encode(), rng.random()
+    if choice < 0.7:
+        return json.dumps(mutated(_VALID, rng, _ODD_VALUES), default=repr).encode()
+    if choice < 0.9:
+        return mutated_bytes(valid, rng)
+    at = rng.choice([index + 1 for index, byte in enumerate(valid) if byte in b":[,"])
+    return valid[:at] + rng.choice(_ODD_TEXTS) + valid[at:]
