@@ -52,9 +52,9 @@ _CHUNKS_PER_WRITE: Final = 4
 """The size of a part that does not depend on new entries. To encode it takes up to 10 ms."""
 
 
-def append_frame(sections: Iterable[Section]) -> bytes:
+def append_frame(sections: Iterable[Section], number: int = 0) -> bytes:
     """Return the message with new entries of some replicas."""
-    return encode(Append(*BLANK, 0, (), tuple(sections)))
+    return encode(Append(*BLANK, number, (), tuple(sections)))
 
 
 def state_parts(partition: int, replica: StoredReplica, *, is_repeated: bool) -> Iterator[list[bytes]]:
@@ -307,11 +307,12 @@ class DiskStream:
 
     def on_space(self, free_bytes: int, disk_bytes: int, log_bytes: int, live_bytes: int) -> None:
         """Process the free space, and the sizes of the disk, the log and the data in memory. Call it once a second."""
+        live_bytes += sum(replica.engine.keys.footprint.size_bytes for replica in self._stored.values())
         reserve_bytes = min(_FREE_BYTES_MIN, disk_bytes // _FREE_PART_MIN)
         needed_bytes = live_bytes + reserve_bytes
         self._usable_bytes = max(0, free_bytes - reserve_bytes)
         self.is_short = free_bytes < needed_bytes + reserve_bytes
-        if not self._stored:  # else `live_bytes` lacks the replicas that are not open yet
+        if not self._stored:  # a rewrite would omit the replicas that are not open yet
             self.rewrite.on_second(self._stored_number, free_bytes, log_bytes, live_bytes, is_short=self.is_short)
         self.refusal = ""
         if free_bytes < needed_bytes:

@@ -4,7 +4,7 @@ A stored replica is what a follower has after these messages: the state after th
 committed, and the entries after it. An Append continues the log of its partitions, or replaces the end of one that the
 replica had truncated. A snapshot has the state after one entry, in chunks; the entries after it follow the first chunk.
 The first messages may continue states that are not needed any more: a snapshot of the same partition follows, unless
-its replica was deleted.
+its replica was deleted. A snapshot that is incomplete when the messages of the next process begin does not count.
 
 Messages are missing if the log was damaged. Then a replica has the entries before the first missing one, or those after
 a later snapshot.
@@ -24,6 +24,9 @@ from gimmal.wire.peer_messages import Append, SnapshotChunk
 REPEATED: Final = 0
 REPLACED: Final = 1
 """The epoch of a snapshot on the disk: whether it repeats what the log has already, or replaces an earlier replica."""
+
+NEXT_PROCESS: Final = 1
+"""The number of the Append with which a process continues the log of an earlier one. All others have 0."""
 
 
 class StoredReplica:
@@ -115,6 +118,8 @@ class StoredReplicas:
                 f"gimmal reads version {VERSION}. Start the version that has written them"
             ) from None
         if isinstance(message, Append):
+            if message.number == NEXT_PROCESS:
+                self._incoming.clear()
             for section in message.sections:
                 self._append(section)
         elif isinstance(message, SnapshotChunk):

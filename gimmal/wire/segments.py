@@ -18,8 +18,9 @@ afterwards. Then the reader continues behind the damage, and reports where it is
 """
 
 import struct
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 from zlib import crc32
 
 from gimmal.errors import ConfigError
@@ -55,6 +56,22 @@ class Frame(NamedTuple):
     end: int
 
 
+class Content(Protocol):
+    """The bytes of a file. They need not be in memory: readers take slices, in ascending order."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, part: slice, /) -> bytes: ...
+
+
+class Tail(NamedTuple):
+    """The last segment of a log. Its valid frames end at `valid_bytes`, and `synced_bytes` are known to be synced."""
+
+    header: Header
+    synced_bytes: int
+    valid_bytes: int
+
+
 def encode_header(header: Header) -> bytes:
     """Return the bytes with which a segment starts."""
     data = _HEADER.pack(_MAGIC, _FORMAT, *header)
@@ -86,20 +103,21 @@ def encode_frame(mark: bytes, number: int, synced: int, payload: bytes) -> bytes
     return b"".join((_FRAME.pack(mark, len(payload), crc32(payload, crc32(numbers, crc32(mark)))), numbers, payload))
 
 
-def frame_at(segment: bytes, start: int, mark: bytes) -> Frame | None:
+def frame_at(segment: Content, start: int, mark: bytes) -> Frame | None:
     """Return the frame at an offset, or None if there is no valid one."""
     begin = start + _FRAME.size
-    if begin + _NUMBERS.size > len(segment):
+    head = segment[start : begin + _NUMBERS.size]
+    if len(head) < _FRAME.size + _NUMBERS.size:
         return None
-    found, length, crc = _FRAME.unpack_from(segment, start)
+    found, length, crc = _FRAME.unpack_from(head)
     end = begin + _NUMBERS.size + length
     if found != mark or end > len(segment):
         return None
-    with memoryview(segment) as view, view[begin:end] as content:
-        if crc32(content, crc32(mark)) != crc:
-            return None
-    number, synced = _NUMBERS.unpack_from(segment, begin)
-    return Frame(number, synced, segment[begin + _NUMBERS.size : end], end)
+    numbers, payload = head[_FRAME.size :], segment[end - length : end]
+    if crc32(payload, crc32(numbers, crc32(mark))) != crc:
+        return None
+    number, synced = _NUMBERS.unpack(numbers)
+    return Frame(number, synced, payload, end)
 
 
 def frames_behind(segment: bytes, start: int, mark: bytes) -> Iterator[Frame]:
@@ -121,6 +139,8 @@ class LogReader:
     - `damage`: where the first missing frame should be; empty if no synced frame is missing.
     - `first_missing`: the number of that frame.
     - `cluster`: the cluster id in the headers; empty if there is none.
+    - `tail`: where a writer can continue, if there is no damage. Later segments have no frame. None if the segments
+      before it have invalid bytes or may not be synced: the frames of the writer would mark those as damaged.
 
     Raises:
         ConfigError: the segments belong to several clusters.
@@ -141,10 +161,13 @@ class LogReader:
         self.damage = ""
         self.first_missing = 0
         self.cluster = clusters.pop() if clusters else b""
+        self.tail: Tail | None = None
         self._headers = headers
+        self._is_intact = True  # all bytes so far were valid
 
-    def payloads(self, first: int, segment: bytes) -> Iterator[bytes]:
+    def payloads(self, first: int, segment: Content) -> Iterator[bytes]:
         """Yield the payloads of the next segment, whose number is `first`."""
+        expected = self.next
         if first > self.next:
             if self.synced >= self.next:
                 self._on_damage(first, 0)
@@ -153,12 +176,21 @@ class LogReader:
         # Each frame begins with the mark too.
         mark = header.mark if header is not None else segment[HEADER_BYTES : HEADER_BYTES + MARK_BYTES]
         position = min(HEADER_BYTES, len(segment))
+        synced_bytes, unsynced = 0, deque[tuple[int, int]]()  # number and end of frames
         while (frame := frame_at(segment, position, mark)) is not None and frame.number == self.next:
             position = frame.end
             yield from self._accepted([frame])
+            unsynced.append((frame.number, position))
+            while unsynced and unsynced[0][0] <= self.synced:
+                _, synced_bytes = unsynced.popleft()
+        if header is not None and self._is_intact and header.synced == first - 1:
+            self.tail = Tail(header, synced_bytes, position)
+        elif header is not None or self.next != expected:
+            self.tail = None
+        self._is_intact = self._is_intact and header is not None and position == len(segment)
         if position == len(segment):
             return
-        following = [frame for frame in frames_behind(segment, position, mark) if frame.number > self.next]
+        following = [frame for frame in frames_behind(segment[position:], 0, mark) if frame.number > self.next]
         self.synced = max([self.synced, *(frame.synced for frame in following)])
         if self.synced >= self.next:
             self._on_damage(first, position)
@@ -213,6 +245,10 @@ class LogWriter:
         header = encode_header(Header(cluster, self.next, self.synced, self.oldest, mark))
         self._segment_bytes = len(header)
         return header
+
+    def continue_segment(self, tail: Tail) -> None:
+        """Let the next frame follow the valid ones of an existing segment."""
+        self._mark, self._segment_bytes = tail.header.mark, tail.valid_bytes
 
     def encode(self, payloads: Iterable[bytes]) -> bytes:
         """Return the frames with these payloads."""

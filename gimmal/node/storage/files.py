@@ -3,9 +3,9 @@
 After an error of the disk, the node has to stop: when fsync fails, the kernel may drop the data, and a second fsync
 succeeds nevertheless. `DurableFiles` enforces this for both.
 
-The segments (`gimmal.wire.segments`) are in the folder `log`. They are created, appended to and deleted, never changed.
-Appended data is on the disk after `sync`; only the last segment can have other data. The file `failed` in the data
-directory reports an error of the log to the next process.
+The segments (`gimmal.wire.segments`) are in the folder `log`. They are created, appended to and deleted; their frames
+never change. Appended data is on the disk after `sync`; only the last segment can have other data. The file `failed` in
+the data directory reports an error of the log to the next process.
 """
 
 import contextlib
@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import ClassVar, Final, TypeVar
 
 from gimmal.errors import GimmalError
+from gimmal.wire.segments import Content, Tail
 
 logger = logging.getLogger("gimmal.node")
 
@@ -156,6 +157,27 @@ class DiskFull(LogError):
     """The disk has no space for the data. The call can be repeated. It has only synced the earlier data."""
 
 
+_WINDOW_BYTES: Final = 1024 * 1024
+
+
+class FileContent:
+    """The first `size_bytes` of a file, of which only a window is in memory. `read` takes an offset and a size."""
+
+    def __init__(self, read: Callable[[int, int], bytes], size_bytes: int) -> None:
+        self._read = read
+        self._size_bytes = size_bytes
+        self._window, self._offset = b"", 0
+
+    def __len__(self) -> int:
+        return self._size_bytes
+
+    def __getitem__(self, part: slice, /) -> bytes:
+        start, end, _ = part.indices(self._size_bytes)
+        if start < self._offset or end > self._offset + len(self._window):
+            self._window, self._offset = self._read(start, max(end - start, _WINDOW_BYTES)), start
+        return self._window[start - self._offset : end - self._offset]
+
+
 class LogFiles(DurableFiles):
     """The segments in a data directory, by the number of their first frame."""
 
@@ -179,14 +201,45 @@ class LogFiles(DurableFiles):
         """Return the files of `segments`, by number."""
         return {first: self._path(first) for first in self.segments()}
 
-    def read(self, first: int, size_bytes: int = -1) -> bytes:
-        """Return the content of a segment, or its beginning.
+    def read(self, first: int, size_bytes: int = -1, start: int = 0) -> bytes:
+        """Return the content of a segment, or `size_bytes` of it from an offset on.
 
         Raises:
             LogError: the file cannot be read.
         """
         with self._fatal("read"), open(self._path(first), "rb") as file:
+            file.seek(start)
             return file.read(size_bytes)
+
+    def content(self, first: int) -> Content:
+        """Return the content of a segment, which is read in parts.
+
+        Raises:
+            LogError: the file cannot be read, also later.
+        """
+        with self._fatal("read"):
+            size_bytes = self._path(first).stat().st_size
+        return FileContent(lambda start, part_bytes: self.read(first, part_bytes, start), size_bytes)
+
+    def reopen(self, tail: Tail) -> None:
+        """Cut the last segment behind its valid frames, and return when it is on the disk. `append` continues it.
+
+        Bytes that may not be synced are written again, at the same place. After a failed sync, the page cache has data
+        that no later sync writes, and the process may have ended before it had created the file `failed`.
+
+        Raises:
+            LogError: the data may not be on the disk.
+        """
+        first = tail.header.first
+        with self._fatal("write"), self._undo_if_full(lambda: None):
+            with open(self._path(first), "r+b", buffering=0) as file:
+                file.truncate(tail.valid_bytes)
+                file.seek(tail.synced_bytes)
+                for start in range(tail.synced_bytes, tail.valid_bytes, _WINDOW_BYTES):
+                    write_all(file.write, self.read(first, _WINDOW_BYTES, start))
+                os.fsync(file.fileno())
+            sync_path(self.directory)
+            self._last = os.open(self._path(first), os.O_CLOEXEC | os.O_APPEND | os.O_WRONLY)
 
     def create_folder(self) -> bool:
         """Create the folder of the segments. Return whether it was missing.

@@ -1,9 +1,12 @@
-"""The log with the replicas of a node: read and written anew at its start, then appended to.
+"""The log with the replicas of a node: read at its start, then appended to.
 
 A process reads the page cache, which may have data that is not on the disk: `gimmal.node.storage.journal`. So a node
-first writes and syncs all that it has read. The new segments replace the earlier ones when a later header says that
-those are not needed any more. Until then, a start that is interrupted leaves the earlier ones valid, and the next
-start deletes its incomplete copy. Segments that the node could not read are never deleted: it sets them aside.
+first writes and syncs again what was not known to be synced. That is the end of the last segment, and takes no space.
+
+After damage or an error of the disk, it writes a copy of all replicas instead. The new segments replace the earlier
+ones when a later header says that those are not needed any more. Until then, a start that is interrupted leaves the
+earlier ones valid, and the next start deletes its incomplete copy. Segments that the node could not read are never
+deleted: it sets them aside.
 
     `scrub` reads the log of a running node once a day, to find damage while the memory still has all data.
 """
@@ -16,23 +19,24 @@ import secrets
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
 from gimmal.errors import ConfigError, GimmalError
-from gimmal.node.storage.files import DiskFull, LogError, LogFiles
+from gimmal.node.storage.files import DiskFull, FileContent, LogError, LogFiles
 from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
-from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
-from gimmal.wire.segments import HEADER_BYTES, MARK_BYTES, LogReader, LogWriter, read_header
+from gimmal.replication.stored_replicas import NEXT_PROCESS, StoredReplica, StoredReplicas
+from gimmal.wire.segments import HEADER_BYTES, MARK_BYTES, Content, LogReader, LogWriter, Tail, read_header
 
 logger = logging.getLogger("gimmal.node")
 
-_WRITE_BYTES: Final = 4 * 1024 * 1024
+_WRITE_BYTES: Final = 1024 * 1024
 _READING_PERCENT: Final = 80
-"""The part of `WriteAheadLog.restore` that reads. The rest writes the log anew."""
+"""The part of `WriteAheadLog.restore` that reads. The rest writes a copy, if one is needed."""
 
 _COPY_BEGINS: Final = append_frame([])
-"""The first message of the copy that a start writes. No other Append is empty."""
+"""The first message of the copy that a start writes. No other Append with number 0 is empty."""
 
 
 class SegmentStorage(Protocol):
@@ -46,6 +50,12 @@ class SegmentStorage(Protocol):
 
     def read(self, first: int, size_bytes: int = -1) -> bytes:
         """Return the content of a segment, or its beginning."""
+
+    def content(self, first: int) -> Content:
+        """Return the content of a segment, which is read in parts."""
+
+    def reopen(self, tail: Tail) -> None:
+        """Cut the last segment behind its valid frames, and return when it is on the disk. `append` continues it."""
 
     def create(self, first: int, data: bytes) -> None:
         """Sync the last segment, then create one, and return when it is on the disk."""
@@ -112,11 +122,12 @@ class WriteAheadLog:
         self._must_drop = False  # the segments before `_rewritten_from`
         self._copies: list[int] = []  # the segments with which the copies of earlier starts begin
         self._appended = 0  # the number of the last write
+        self._first_frames: list[bytes] = []  # precede those of the first write
 
     def restore(self, cluster: bytes) -> Iterator[int]:
-        """Read the replicas, write and sync them, and delete the earlier files. Yield the finished part in percent.
+        """Read the replicas, and return when they are on the disk. Yield the finished part in percent.
 
-        If the log lacks messages, only the first `append` deletes them. By then the journal says so.
+        If the log lacks messages, only the first `append` deletes the earlier files. By then the journal says so.
 
         Raises:
             ConfigError: another version has written the log.
@@ -126,7 +137,10 @@ class WriteAheadLog:
             yield percent * _READING_PERCENT // 100
         self._set_aside_unreadable()
         if not (self.is_damaged or self.has_failed):  # else a start may have registered the replicas in its copy
-            self._delete_incomplete_copies()
+            has_deleted, tail = self._delete_incomplete_copies(), self._reader.tail
+            if self.replicas and tail is not None and not has_deleted:
+                self._continue(tail)
+                return
         if self.replicas:
             for percent in self._write_replicas(cluster):
                 yield _READING_PERCENT + percent * (100 - _READING_PERCENT) // 100
@@ -140,7 +154,7 @@ class WriteAheadLog:
         segments, size_bytes = files.segments(), files.size_bytes()
         for first in segments:
             if first >= reader.oldest:
-                for payload in reader.payloads(first, files.read(first)):
+                for payload in reader.payloads(first, files.content(first)):
                     stored.receive(payload)
                     if payload == _COPY_BEGINS:
                         self._copies.append(first)
@@ -180,8 +194,8 @@ class WriteAheadLog:
             self._rewritten_from = self._writer.next
         if self._appended and self._writer.needs_segment:
             self.sync()  # the header of the next segment says so
-        self._write(cluster, write.frames)
-        self._appended = write.number
+        self._write(cluster, self._first_frames + write.frames)
+        self._appended, self._first_frames = write.number, []
         if write.ends_rewrite:
             self._drop_earlier(cluster)
 
@@ -233,6 +247,16 @@ class WriteAheadLog:
             self._files.append(writer.encode(payloads))
         self._writer = writer
 
+    def _continue(self, tail: Tail) -> None:
+        """Sync the log that was read, and append to its last segment from now on."""
+        files, reader = self._files, self._reader
+        files.delete([first for first in files.segments() if first > tail.header.first])  # they have no frame
+        files.reopen(tail)
+        files.delete([first for first in files.segments() if first < reader.oldest])
+        self._writer = LogWriter(reader.next, reader.next - 1, reader.oldest)
+        self._writer.continue_segment(tail)
+        self._first_frames = [append_frame([], NEXT_PROCESS)]
+
     def _drop_earlier(self, cluster: bytes) -> None:
         """Write a header which says that the segments before `_rewritten_from` are not needed, and delete them."""
         self._must_drop = True
@@ -265,11 +289,13 @@ class WriteAheadLog:
                 files.set_aside(unreadable),
             )
 
-    def _delete_incomplete_copies(self) -> None:
-        """Delete what interrupted starts have written. The header after a complete copy says that it was synced."""
+    def _delete_incomplete_copies(self) -> bool:
+        """Delete what interrupted starts have written; return whether there was any."""
+        # The header after a complete copy says that it was synced.
         incomplete = [first for first in self._copies if first > self._reader.synced]
         if incomplete:
             self._files.delete([first for first in reversed(self._files.segments()) if first >= incomplete[0]])
+        return bool(incomplete)
 
     def _write_replicas(self, cluster: bytes) -> Iterator[int]:
         """Write and sync the state of all replicas. It repeats what was read. Yield the finished part in percent."""
@@ -316,11 +342,11 @@ async def find_damage(segments: dict[int, Path]) -> tuple[int, str]:
     try:
         headers = {}
         for first, path in segments.items():
-            headers[first] = read_header(await asyncio.to_thread(_read, path, HEADER_BYTES))
+            headers[first] = read_header(await asyncio.to_thread(_read, path, 0, HEADER_BYTES))
         reader = LogReader(headers)
         for first, path in segments.items():
             if first >= reader.oldest:
-                content = await asyncio.to_thread(_read, path)
+                content = FileContent(partial(_read, path), (await asyncio.to_thread(path.stat)).st_size)
                 await asyncio.to_thread(deque, reader.payloads(first, content), 0)
                 if reader.damage:  # missing frames at the end of a segment show only in the next one
                     return max([one for one in segments if one <= reader.first_missing], default=first), reader.damage
@@ -332,7 +358,8 @@ async def find_damage(segments: dict[int, Path]) -> tuple[int, str]:
     return 0, ""
 
 
-def _read(path: Path, size_bytes: int = -1) -> bytes:
+def _read(path: Path, start: int, size_bytes: int) -> bytes:
     with path.open("rb") as file:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # the page cache would hide the damage
+        file.seek(start)
         return file.read(size_bytes)

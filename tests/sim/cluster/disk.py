@@ -12,6 +12,7 @@ from random import Random
 from typing import Final, NamedTuple, Protocol
 
 from gimmal.node.storage.files import DiskFull
+from gimmal.wire.segments import Tail
 
 PAGE_BYTES: Final = 64
 """Much smaller than real pages, so that most writes have several."""
@@ -158,6 +159,16 @@ class SegmentDisk:
     def read(self, first: int, size_bytes: int = -1) -> bytes:
         content = bytes(self._files[first].content)
         return content if size_bytes < 0 else content[:size_bytes]
+
+    def content(self, first: int) -> bytes:
+        return self.read(first)
+
+    def reopen(self, tail: Tail) -> None:
+        self._last = self._files[tail.header.first]
+        del self._last.content[tail.valid_bytes :]
+        self._last.synced_bytes = min(self._last.synced_bytes, tail.valid_bytes)
+        self.sync()
+        self._deleted.clear()
 
     def create(self, first: int, data: bytes) -> None:
         assert first not in self._files, "a segment is never replaced"

@@ -30,6 +30,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> StoredNode:
 @pytest.mark.parametrize("calls", range(1, 9))
 def test_interrupted_starts_do_not_fill_the_disk(node: StoredNode, calls: int, loses_power: bool) -> None:
     digests, size_bytes = node.digests(), node.segments.size_bytes()
+    node.segments.damage(1, 0)  # the frames behind a damaged header are copied
     for _ in range(10):
         node.kill(loses_power=loses_power)
         node.segments.calls_left = calls
@@ -45,9 +46,10 @@ def test_interrupted_starts_do_not_fill_the_disk(node: StoredNode, calls: int, l
 def test_the_copy_of_a_complete_start_is_kept(node: StoredNode) -> None:
     digests = node.digests()
     node.kill()
+    node.segments.fail()
     node.start()
     node.kill()
-    node.segments.calls_left = 1
+    node.segments.calls_left = 0
     with pytest.raises(Killed):
         node.start()
     node.segments.calls_left = NEVER

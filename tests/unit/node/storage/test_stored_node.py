@@ -302,12 +302,13 @@ def test_damage_at_the_end_of_an_earlier_segment_is_found(
     assert "is missing at offset" in caplog.text
 
 
-def test_the_log_is_short_after_a_restart() -> None:
+def test_the_log_is_short_after_an_error_of_the_disk() -> None:
     node = StoredNode()
     for _ in range(500):
         node.ask(incr())
     before = node.segments.size_bytes()
     node.kill()
+    node.segments.fail()
     node.start()
     assert node.segments.size_bytes() < before / 10
 
@@ -417,10 +418,11 @@ def test_a_log_without_its_journal_is_refused() -> None:
         WriteAheadLog(node.segments, b"")
 
 
-def test_a_start_on_a_full_disk_keeps_the_log_and_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_copy_on_a_full_disk_keeps_the_log_and_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     node = StoredNode()
     node.ask(incr())
     node.kill()
+    node.segments.fail()
     before, append = node.segments.segments(), SegmentDisk.append
 
     def fail(disk: SegmentDisk, data: bytes) -> None:
@@ -451,7 +453,7 @@ def test_a_full_disk_refuses_new_data_until_there_is_space(monkeypatch: pytest.M
     assert result == Refusal.OUT_OF_DISK
     assert count > 20
     node.kill()
-    node.start()  # this needs space for all data
+    node.start()
     assert node.ask((kv.EXISTS, b"0")) is True
     assert node.ask((OPEN_SESSION,)) > 0
     for number in range(count):

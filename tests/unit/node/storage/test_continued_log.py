@@ -1,0 +1,133 @@
+"""A node continues the log of its last process, and needs neither space nor memory for a copy."""
+
+import os
+import tracemalloc
+from collections.abc import Callable
+from itertools import islice
+from pathlib import Path
+
+import pytest
+
+from gimmal.node.storage import files as log_files
+from gimmal.node.storage.files import LogFiles
+from gimmal.replication import disk_stream
+from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
+from gimmal.replication.stored_replicas import StoredReplica
+from gimmal.store import keys as kv
+from gimmal.store.engine import Engine
+from gimmal.store.footprint import Footprint
+from gimmal.wire.messages import Refusal
+from tests.harness.cluster.stored_node import StoredNode, read_log, restore_log
+from tests.sim.cluster.disk import NEVER, Killed
+from tests.unit.node.storage.test_stored_node import incr, set_large
+
+CLUSTER = bytes(16)
+
+
+def replica_with(keys: int, value_bytes: int = 1, commit: int = 1) -> StoredReplica:
+    engine = Engine(Footprint())
+    for number in range(keys):
+        engine.apply(1, (1, 0, 0, 0, 0, (kv.SET, b"%d" % number, bytes(value_bytes), 0, 0, None)))
+    return StoredReplica(engine, commit, 1)
+
+
+def frames_of(replica: StoredReplica, parts: int | None = None) -> list[bytes]:
+    return [frame for part in islice(state_parts(0, replica, is_repeated=False), parts) for frame in part]
+
+
+@pytest.mark.parametrize("loses_power", [False, True])
+@pytest.mark.parametrize("seed", range(2))
+def test_a_node_starts_on_a_nearly_full_disk_and_deletes_free_it(
+    seed: int, loses_power: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 640_000)
+    node = StoredNode(seed)
+    for number in range(100):
+        node.ask(set_large(number))
+    node.segments.calls_left = 0
+    with pytest.raises(Killed):  # in the middle of a write
+        node.ask(set_large(100))
+    node.kill(loses_power=loses_power)
+    node.segments.calls_left = NEVER
+    node.segments.disk_bytes = node.segments.size_bytes() + 20_000
+    node.start()
+    assert node.ask((kv.EXISTS, b"99")) is True
+    assert node.ask(set_large(101)) == Refusal.OUT_OF_DISK
+    assert all(node.ask((kv.DELETE, b"%d" % number, None)) is True for number in range(95))
+    node.wait(2.0)
+    assert node.segments.space()[0] > 100_000
+    assert node.ask(set_large(101)) is True
+    node.kill(loses_power=True)
+    node.start()
+    assert node.ask((kv.EXISTS, b"99")) is True
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_what_a_start_has_read_outlives_a_power_loss(seed: int) -> None:
+    node = StoredNode(seed, syncs_writes=False)
+    node.wait(1.0)
+    for _ in range(20):
+        node.ask(incr())
+    cluster = node.core.control.cluster
+    ends = [replica.last for replica in restore_log(node.segments, cluster).replicas.values()]
+    node.segments.lose_power()
+    assert [replica.last for replica in read_log(node.segments, cluster).replicas.values()] == ends
+
+
+def test_a_snapshot_that_the_last_process_did_not_complete_gets_no_entries(tmp_path: Path) -> None:
+    log = restore_log(LogFiles(tmp_path), CLUSTER)
+    log.append(CLUSTER, DiskWrite(1, frames_of(replica_with(1)) + frames_of(replica_with(3_000, commit=9), parts=1)))
+    log.close()
+    log = restore_log(LogFiles(tmp_path), CLUSTER)
+    log.append(CLUSTER, DiskWrite(1, [append_frame([(0, 1, 1, 1, 2, ((1, 0, 0, 0, 0, incr()),))])]))
+    log.close()
+    log = restore_log(LogFiles(tmp_path), CLUSTER)
+    log.close()
+    assert (log.replicas[0].commit, log.is_damaged) == (2, False)
+
+
+@pytest.mark.parametrize("next_segment", [None, b"", b"GIMMA"])
+def test_a_start_removes_an_incomplete_write_and_writes_unsynced_frames_again(
+    next_segment: bytes | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = LogFiles(tmp_path)
+    log = restore_log(files, CLUSTER)
+    log.append(CLUSTER, DiskWrite(1, frames_of(replica_with(1))))
+    log.sync()
+    synced_bytes = files.size_bytes()
+    log.append(CLUSTER, DiskWrite(2, [append_frame([(0, 1, 1, 1, 2, ((1, 0, 0, 0, 0, incr()),))])]))
+    files.close()
+    (path,) = files.paths().values()
+    valid = path.read_bytes()
+    if next_segment is None:
+        path.write_bytes(valid + b"a part of the next one")
+    else:
+        path.with_name(f"{3:020}").write_bytes(next_segment)
+    written, write_all = list[bytes](), log_files.write_all
+
+    def record(write: Callable[[memoryview], int], data: bytes) -> None:
+        written.append(data)
+        write_all(write, data)
+
+    monkeypatch.setattr(log_files, "write_all", record)
+    log = restore_log(LogFiles(tmp_path), CLUSTER)
+    assert (written, os.listdir(path.parent), path.read_bytes()) == ([valid[synced_bytes:]], [path.name], valid)
+    log.append(CLUSTER, DiskWrite(1, []))
+    log.close()
+    log = restore_log(LogFiles(tmp_path), CLUSTER)
+    log.close()
+    assert (log.replicas[0].commit, log.is_damaged) == (2, False)
+
+
+def test_a_start_has_only_a_part_of_a_segment_in_memory(tmp_path: Path) -> None:
+    log = restore_log(LogFiles(tmp_path), CLUSTER)
+    log.append(CLUSTER, DiskWrite(1, frames_of(replica_with(200, 100_000))))
+    log.close()
+    tracemalloc.start()
+    try:
+        log = restore_log(LogFiles(tmp_path), CLUSTER)
+        kept_bytes, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    log.close()
+    assert peak_bytes - kept_bytes < 4 * 1024 * 1024 < kept_bytes / 4
