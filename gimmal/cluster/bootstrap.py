@@ -13,13 +13,14 @@ and should be their number. Reasons and limits: `docs/consensus.md`, decision 00
 
 - **Hello** of a new node: the reply is ClusterInfo, with the cluster id and peer addresses. If the node belongs to the
   bootstrap of this cluster, the reply is the Genesis, which it may have missed, as long as this member has it.
-- **Invitations**: the leader of the meta group sends ClusterInfo to fenced nodes every `_INVITE_EVERY_S`, so that a
-  node that has restarted without seeds finds its cluster. It also invites removed voters that request votes.
-- Nodes of other clusters also get ClusterInfo. Each address gets at most one per `_INFO_EVERY_S`.
+- **Invitations**: members send ClusterInfo to the addresses of missing nodes, so that a node that has restarted empty
+  finds its cluster. A node without seeds waits `INVITED_WITHIN_S` for one before it bootstraps. A node with seeds
+  accepts one only from a cluster that has one of them: it may have the address of a failed node of another cluster.
+- Nodes of other clusters also get ClusterInfo. Each address gets at most one reply per `_INFO_EVERY_S`.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
@@ -28,8 +29,8 @@ from gimmal.cluster.meta.commands import BOOTSTRAP, Registration, addresses_of, 
 from gimmal.cluster.meta.state import START_SINGLE_EMPTY, MetaState
 from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.raft import Configuration, Snapshot
-from gimmal.cluster.table import FENCED, Table
-from gimmal.errors import RemoteProtocolError
+from gimmal.cluster.table import FENCED, NodeRow, Table
+from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.hashing import Member, plan
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import BLANK, ClusterInfo, Genesis, Hello, Lock, Locked, PeerMessage, Release
@@ -38,10 +39,17 @@ if TYPE_CHECKING:
     from random import Random
 
 
-_INVITE_EVERY_S: Final = 2.0
+_INVITE_EVERY_S: Final = 0.2
+INVITED_WITHIN_S: Final = 0.5
+"""Members invite with each of their heartbeats, so two invitations fit into this time."""
+
 _INFO_EVERY_S: Final = 1.0
 _GENESIS_EVERY_S: Final = 0.2
 _PEERS_MAX: Final = 8
+
+
+class SecondCluster(ConfigError):
+    """The node stops, because it would serve a second cluster at the address of a node of another one."""
 
 
 class JoinResponder:
@@ -53,7 +61,7 @@ class JoinResponder:
         table = MetaState.from_wire(origin.state).table if origin is not None else None
         self._first_rows = {row.name: row for row in table.nodes} if table is not None else {}
         self._sent_at: dict[str, float] = {}
-        self._invite_at = inf
+        self._invite_at = -inf
         self._outbox: list[tuple[str, PeerMessage]] = []
 
     def announce(self, table: Table, me: str) -> None:
@@ -89,26 +97,19 @@ class JoinResponder:
         self._sent_at[address] = now
         return True
 
-    def start_inviting(self, now: float) -> None:
-        """Start to invite fenced nodes: this node has become the leader of the meta group."""
-        self._invite_at = now + _INVITE_EVERY_S
+    def invite(self, table: Table, me: Registration, leader: str, is_well: Callable[[str], bool], now: float) -> None:
+        """Invite the nodes that may have restarted empty, at most once per `_INVITE_EVERY_S`.
 
-    def stop_inviting(self) -> None:
-        """Stop inviting: another node leads the meta group."""
-        self._invite_at = inf
-
-    def next_deadline(self) -> float:
-        """Return when to call `tick` next."""
-        return self._invite_at
-
-    def tick(self, table: Table | None, leader: str, now: float) -> None:
-        """Invite the fenced nodes if it is time."""
-        if self._invite_at > now:
+        The leader of the meta group invites the fenced and the suspected ones. Without a leader the table does not say
+        which nodes have failed, so each member invites the voters and some others.
+        """
+        if now < self._invite_at or leader not in ("", me.peer):
             return
         self._invite_at = now + _INVITE_EVERY_S
-        for row in table.nodes if table is not None else ():
-            if row.status == FENCED:
-                self.send(row.peer, table, leader, now)
+        missing = (row for row in table.nodes if row.status == FENCED or not is_well(row.name))
+        for row in missing if leader else _contacts(table):
+            if row.peer != me.peer:
+                self._outbox.append((row.peer, ClusterInfo(*BLANK, leader, _peers(table), row.name)))
 
     def drain(self) -> list[tuple[str, PeerMessage]]:
         """Return and clear the (peer address, message) pairs to send."""
@@ -133,12 +134,13 @@ def introduced(message: Hello) -> Registration:
         raise RemoteProtocolError(f"malformed registration in a Hello of {message.sender}: {reason}") from None
 
 
+def _contacts(table: Table) -> list[NodeRow]:
+    """Return up to `_PEERS_MAX` nodes, the voters first."""
+    return sorted(table.nodes, key=lambda row: (row.voter not in table.voters, row.status, row.name))[:_PEERS_MAX]
+
+
 def _peers(table: Table | None) -> tuple[str, ...]:
-    """Return up to `_PEERS_MAX` peer addresses, those of voters first."""
-    if table is None:
-        return ()
-    rows = sorted(table.nodes, key=lambda row: (row.voter not in table.voters, row.status, row.name))
-    return tuple(row.peer for row in rows[:_PEERS_MAX])
+    return tuple(row.peer for row in _contacts(table)) if table is not None else ()
 
 
 def bootstrap_command(
@@ -194,6 +196,8 @@ _LOCK_TIMEOUT_S: Final = 60.0
 
 Silence alone does not end it: the coordinator may lead a cluster with the other nodes."""
 _SEEDS_TIMEOUT_S: Final = 2.0
+_CLAIMED_MAX_S: Final = 10.0
+"""A node without seeds stops if a cluster sends to its address for this long, and does not invite it."""
 
 
 class Ready(NamedTuple):
@@ -244,6 +248,15 @@ class _LockOwner:
     refused_at: float = -inf
 
 
+class _Claim(NamedTuple):
+    """The last message of a cluster that takes the address of this node for that of a member."""
+
+    cluster: bytes
+    sender: str
+    heard_at: float
+    since: float  # of the first message after a pause of `_RECENT_S`
+
+
 @dataclass(slots=True)
 class _Attempt:
     """An attempt of which this node is the coordinator. `locked` are the names of the nodes that have replied."""
@@ -272,7 +285,9 @@ class Bootstrapper:
         self._conflicts: dict[str, tuple[str, float]] = {}  # by name: (text, when it was last detected)
         self._unanswered = dict.fromkeys(self._seeds)  # seeds that have not sent a Hello yet
         self._seeds_until = now + _SEEDS_TIMEOUT_S
-        self._hello_at = now
+        self._is_first = not seeds  # only the messages of its cluster can show that it has had one
+        self._claim: _Claim | None = None
+        self._hello_at = now + INVITED_WITHIN_S if self._is_first else now  # an attempt starts with a Hello
         self._now = now
         self._outbox: list[tuple[str, PeerMessage]] = []
 
@@ -286,12 +301,20 @@ class Bootstrapper:
             return f"waiting for {missing} more nodes to confirm the bootstrap"
         if self._locked_by is not None:
             return self._lock_reason(self._locked_by)
+        if claim := self._recent_claim():
+            waits = "an invitation" if self._is_first else "a node in --join"
+            return f"waiting for {waits}: node {claim.sender} of cluster {claim.cluster.hex()} sends to this address"
         if not self._expect:
             return "waiting for a cluster, or for a node that bootstraps one"
         missing = self._expect - 1 - len(self._recent())
         if missing > 0:
             return f"waiting for {missing} more node{'s' if missing > 1 else ''} (--expect {self._expect})"
+        if self._expect == 1 and self._is_first:
+            return f"waiting {INVITED_WITHIN_S:g} s for an invitation of a cluster that has this node"
         return "waiting for the other nodes to start the bootstrap"
+
+    def _recent_claim(self) -> _Claim | None:
+        return self._claim if self._claim is not None and self._now - self._claim.heard_at <= _RECENT_S else None
 
     def _lock_reason(self, owner: _LockOwner) -> str:
         name = owner.coordinator.name
@@ -327,6 +350,23 @@ class Bootstrapper:
         elif isinstance(message, Genesis) and (self._locked_by is None or self._is_locked_for(message.attempt)):
             return [GenesisReceived(message)]
         return []
+
+    def on_claimed(self, message: PeerMessage, now: float) -> None:
+        """Note a message of a member of a cluster. A node without seeds does not bootstrap while they arrive.
+
+        Raises:
+            SecondCluster: they have arrived for `_CLAIMED_MAX_S`, without an invitation for this node.
+        """
+        self._now = now
+        earlier = self._recent_claim()
+        self._claim = _Claim(message.cluster, message.sender, now, earlier.since if earlier else now)
+        if self._is_first and now - self._claim.since >= _CLAIMED_MAX_S:
+            raise SecondCluster(
+                f"node {self._me.name} does not bootstrap a cluster: node {message.sender!r} of cluster "
+                f"{message.cluster.hex()} takes {self._me.peer} for the address of a member. To join that cluster, "
+                "start this node with --join and the peer addresses of its nodes. For a new cluster, use other "
+                "addresses, or stop the nodes of that one"
+            )
 
     def _on_hello(self, message: Hello) -> list[Event]:
         other = introduced(message)
@@ -386,7 +426,7 @@ class Bootstrapper:
             self._cancel()
 
     def _on_cluster_info(self, message: ClusterInfo) -> list[Event]:
-        if not message.cluster:
+        if not message.cluster or (message.invited and not self._accepts_invitation(message)):
             return []
         owner = self._locked_by
         if owner is not None and owner.coordinator.name != message.sender and not self._is_locked_for(message.cluster):
@@ -396,6 +436,16 @@ class Bootstrapper:
         self._cancel()
         peers = tuple(dict.fromkeys(address for address in (message.leader, *message.peers) if address))
         return [ClusterFound(message.cluster, peers)]
+
+    def _accepts_invitation(self, message: ClusterInfo) -> bool:
+        """Return whether an invitation is for this node, and not for another one that had its address."""
+        if message.invited != self._me.name or self._waits_for_seeds():
+            return False
+        return not self._seeds or not set(self._seeds).isdisjoint(message.peers)
+
+    def _waits_for_seeds(self) -> bool:
+        """Return whether a seed may still reply with its cluster."""
+        return bool(self._unanswered) and self._now < self._seeds_until
 
     def _on_lock(self, message: Lock) -> None:
         coordinator = self._others.get(message.sender)
@@ -508,8 +558,8 @@ class Bootstrapper:
         recent = self._recent()
         if not self._expect or self._attempt is not None or self._locked_by is not None:
             return []
-        if self._unanswered and self._now < self._seeds_until:
-            return []  # a seed may belong to a cluster
+        if self._waits_for_seeds() or (self._is_first and self._recent_claim()):
+            return []  # this node may belong to a cluster
         if any(candidate.expect and candidate.registration.name < self._me.name for candidate in recent):
             return []  # the node with the smallest name coordinates
         if not self._has_enough(1 + len(recent)):

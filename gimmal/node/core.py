@@ -128,14 +128,19 @@ class NodeCore:
             self.control.operate(peer, message.command, now.seconds)  # type: ignore[attr-defined]
         elif kind is FetchTable and self.data.table is None:
             text = self.control.status_reason()[: limits.TEXT_BYTES_MAX]
-            self.data.send(peer, ErrorReply(*self.data.header(), int(ErrorCode.NOT_READY), text))
+            cluster = self.control.meta.cluster  # a client compares the clusters of its seeds, also without a table
+            self.data.send(peer, ErrorReply(cluster, *self.data.header()[1:], int(ErrorCode.NOT_READY), text))
         elif kind is Request and not self.data.leads_any and (reason := self.control.status_reason()):
             self.data.refuse(peer, message, reason, now)  # type: ignore[arg-type]
         else:
             self.data.receive(peer, message, now)
 
     def receive_from_node(self, message: PeerMessage, now: Instant) -> None:
-        """Process one message from another node."""
+        """Process one message from another node.
+
+        Raises:
+            SecondCluster: another cluster has this node or its address. The process must end.
+        """
         control = self.control
         if type(message) in TIMED and message.cluster == control.cluster:
             self._cluster_clock.receive(message, control.table, now)

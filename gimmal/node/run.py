@@ -71,6 +71,7 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
         ConfigError: an address or the data directory is in use, the directory belongs to another node, or the
             faults file cannot be read.
         JournalError, LogError: the data directory cannot be read or written.
+        SecondCluster: the node has no seeds, and would serve a second cluster beside its own.
     """
     logging.basicConfig(level=config.log_level.upper(), format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     _raise_descriptor_limit()

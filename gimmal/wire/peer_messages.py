@@ -403,13 +403,17 @@ define(Hello, 80, FROM_NODES, profile=TREE, expect=NATURAL, is_answer=BOOL, reas
 
 @dataclass(slots=True)
 class ClusterInfo(PeerMessage):
-    """Reply to a Hello from a member of a cluster: `leader` as in MetaReply, `peers` are addresses of members."""
+    """From a member of a cluster: `leader` as in MetaReply, `peers` are addresses of members.
+
+    It is the reply to a Hello, or an invitation. Then `invited` is the name that this address has in the table.
+    """
 
     leader: str
     peers: tuple[str, ...]
+    invited: str = ""
 
 
-define(ClusterInfo, 81, FROM_NODES, leader=TEXT, peers=Many(TEXT, low=0, high=limits.NODES_MAX))
+define(ClusterInfo, 81, FROM_NODES, leader=TEXT, peers=Many(TEXT, low=0, high=limits.NODES_MAX), invited=NAME)
 
 
 @dataclass(slots=True)

@@ -8,19 +8,24 @@
 A node leaves a cluster that never replied, and looks for another one. It stays for good once it was registered, is one
 of the first members, or has voted: the journal binds its later incarnations too. If another process registers under
 its name, the node loses its registration and requests a new one.
+
+A node that is alone in its cluster stops when another cluster invites it by its name: it has restarted empty while that
+cluster could not reach it, and has bootstrapped a second one.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from gimmal.cluster.bootstrap import (
+    INVITED_WITHIN_S,
     Bootstrapper,
     ClusterFound,
     Conflict,
     GenesisReceived,
     JoinResponder,
     Ready,
+    SecondCluster,
     bootstrap_command,
     bootstrap_configuration,
 )
@@ -122,6 +127,9 @@ class NodeLifecycle:
         self._known_peers: tuple[str, ...] = ()
         self._refusal, self._refused_since = "", math.inf
         self._cluster_heard_at = now
+        # A node that has stopped as a second cluster must not serve again until the next invitation arrives.
+        self._listens_until = now + INVITED_WITHIN_S if self._is_alone() and not config.join else -math.inf
+        self._registers_at = math.inf
         self._outbox: list[tuple[str, PeerMessage]] = []
         if meta.cluster:
             event_log.log(
@@ -170,6 +178,10 @@ class NodeLifecycle:
             return self._table.voters
         return self.voter_search.voters()
 
+    def _is_alone(self) -> bool:
+        names = [row.name for row in self._table.nodes] if self._table is not None else []
+        return names == [self.me.name] and len(self.voters()) == 1
+
     def _no_reply_reason(self) -> str:
         names = ", ".join(map(node_name, self.voters()))
         if not names:
@@ -200,6 +212,11 @@ class NodeLifecycle:
     def on_heard_cluster(self, now: float) -> None:
         """Note that a registered node of this cluster has sent a message."""
         self._cluster_heard_at = now
+
+    def on_claimed(self, message: PeerMessage, now: float) -> None:
+        """Note a message of a member of a cluster, while this node has none. Raises `SecondCluster`."""
+        if self._bootstrapper is not None:
+            self._bootstrapper.on_claimed(message, now)
 
     def on_bootstrap_message(self, message: PeerMessage, now: float) -> list[Event]:
         """Process a Lock, Locked or Release."""
@@ -241,15 +258,33 @@ class NodeLifecycle:
             self._bootstrapper.on_refused(address, now)
 
     def on_other_cluster(self, message: PeerMessage, leader: str, now: float) -> None:
-        """Log a message of another cluster, and reply with the name of this one, so that both sides log it."""
+        """Log a message of another cluster, and reply with the name of this one, so that both sides log it.
+
+        Raises:
+            SecondCluster: that cluster invites this node, which is alone in its own.
+        """
+        if isinstance(message, messages.ClusterInfo) and message.invited == self.me.name and self._is_alone():
+            raise SecondCluster(self._second_cluster_text(message))
         text = (
             f"rejected a {type(message).__name__} of node {message.sender!r} from cluster {message.cluster.hex()}: "
             f"node {self.me.name} belongs to cluster {self.cluster.hex()}. If one of them has the data directory of "
-            "another cluster, start it with an empty one"
+            "another cluster, or has bootstrapped one by mistake, start it with an empty one and with --join"
         )
         self._event_log.log_limited("warning", f"cluster {message.sender}", text, now)
         if isinstance(message, messages.MetaRequest | messages.Hello) and self.join_responder is not None:
             self.join_responder.send(peer_of(message), self._table, leader, now)
+
+    def _second_cluster_text(self, invitation: messages.ClusterInfo) -> str:
+        name, directory = self.me.name, self._config.data_dir
+        peers = ",".join(peer for peer in invitation.peers if peer != self.me.peer)
+        writes = "were only in memory, and are lost"
+        if self._config.stores_replicas:
+            writes = f"are only in {directory}: save them with gimmal backup FILE --from-data-dir {directory}"
+        return (
+            f"node {name} has bootstrapped cluster {self.cluster.hex()} alone, but it is a member of cluster "
+            f"{invitation.cluster.hex()}. Writes that it has acknowledged since then {writes}. Start it with "
+            f"{'an empty data directory and ' if directory else ''}--join {peers}. See docs/recovery.md"
+        )
 
     def on_answer(self, message: messages.MetaReply | messages.HeartbeatReply, source: str, now: float) -> list[Event]:
         """Process a reply of the meta group from the node with peer address `source`."""
@@ -289,16 +324,17 @@ class NodeLifecycle:
 
     def next_deadline(self) -> float:
         """Return when to call `tick` next."""
-        due_at = self.meta_client.next_deadline()
+        due_at = min(self.meta_client.next_deadline(), self._registers_at)
         if self._bootstrapper is not None:
             due_at = min(due_at, self._bootstrapper.next_deadline())
-        if self.join_responder is not None:
-            due_at = min(due_at, self.join_responder.next_deadline())
         return due_at
 
-    def tick(self, leader: str, now: float) -> list[Event]:
-        """Run everything that is due."""
+    def tick(self, leader: str, is_well: Callable[[str], bool], now: float) -> list[Event]:
+        """Run everything that is due. `is_well` returns whether gossip holds a node for alive."""
         found: list[Event] = []
+        if self._registers_at <= now:
+            self._registers_at = math.inf
+            self._register(now)
         if self._bootstrapper is not None and self._bootstrapper.next_deadline() <= now:
             found = self._follow(self._bootstrapper.tick(now), now)
             if self._bootstrapper is not None:
@@ -308,8 +344,10 @@ class NodeLifecycle:
             found += self._abandon_unreachable_cluster(now)
             if self.incarnation and self.meta_client.silence(now) > _INTRODUCE_AFTER_S:
                 self._register(now)  # replies may go to another process of this name
-        if self.join_responder is not None:
-            self.join_responder.tick(self._table, leader, now)
+        # Before the first election, the other first members need the Genesis and not an invitation.
+        has_served = self.incarnation or self._meta.has_followed
+        if has_served and self.join_responder is not None and self._table is not None:
+            self.join_responder.invite(self._table, self.me, leader, is_well, now)
         return found
 
     def drain(self) -> list[tuple[str, PeerMessage]]:
@@ -346,6 +384,9 @@ class NodeLifecycle:
         """Request the registration of this process, with what it has restored from its disk."""
         if self.loaded_percent is not None:
             return  # `on_restored` registers it
+        if now < self._listens_until:
+            self._registers_at = self._listens_until
+            return
         command: tuple[Any, ...] = (commands.REGISTER, tuple(self.me))
         if self._meta.starts is not None:
             command = (*command, tuple(Restored(self._meta.starts.states, self._ends)))

@@ -322,9 +322,11 @@ class ControlPlane:
     # -- in ---------------------------------------------------------------------------------------------------------
 
     def receive(self, message: PeerMessage, now: float) -> None:
-        """Process a message of another node."""
+        """Process a message of another node. Raises `SecondCluster` if this node has to stop."""
         handler, is_for_strangers = self._handlers[type(message)]
         cluster = self.lifecycle.cluster
+        if not cluster and message.cluster:
+            self.lifecycle.on_claimed(message, now)
         if message.cluster and cluster and message.cluster != cluster:
             self.event_log.counters["other_cluster"] += 1
             self.lifecycle.on_other_cluster(message, self.addresses.of_meta_leader(now), now)
@@ -501,7 +503,6 @@ class ControlPlane:
         self._suggested_transfers = message.changes  # earlier ones were for an older table
 
     def _on_meta(self, events: Sequence[MetaEvent], now: float) -> None:
-        join_responder = self.lifecycle.join_responder
         for event in events:
             if isinstance(event, TableChanged):
                 table = self.meta.group.table
@@ -512,12 +513,8 @@ class ControlPlane:
                     self._on_table(now)
             elif isinstance(event, Elected):
                 self.event_log.log("info", f"elected as leader of the meta group in term {event.term}")
-                if join_responder is not None:
-                    join_responder.start_inviting(now)
             elif isinstance(event, Deposed):
                 self.event_log.log("info", f"lost the leadership of the meta group in term {event.term}")
-                if join_responder is not None:
-                    join_responder.stop_inviting()
             elif isinstance(event, FollowerLostEntries | FollowerDiverged):
                 subject = f"{type(event).__name__} {event.voter}"
                 self.event_log.log_limited("error", subject, _journal_fault(event), now)
@@ -541,7 +538,7 @@ class ControlPlane:
         for message in to_self:
             self.receive(message, now)
         if self.lifecycle.next_deadline() <= now:
-            self._on_lifecycle(self.lifecycle.tick(self.addresses.of_meta_leader(now), now), now)
+            self._on_lifecycle(self.lifecycle.tick(self.addresses.of_meta_leader(now), self.is_well, now), now)
         if self.membership is not None and self.membership.next_deadline() <= now:
             self._on_membership(self.membership.tick(now), now)
         if self.meta.next_deadline() <= now:

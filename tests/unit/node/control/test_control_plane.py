@@ -27,9 +27,9 @@ from tests.harness.cluster.single_node import OTHER_CLUSTER, Node, joined, kinds
 # -- alone ----------------------------------------------------------------------------------
 
 
-def test_a_single_node_serves_at_once() -> None:
+def test_a_single_node_serves_after_the_wait_for_an_invitation() -> None:
     node = Node()
-    node.wait(0.1)
+    node.wait(0.6)
     facts = node.status()
     assert (facts["state"], facts["incarnation"], facts["meta_role"], facts["nodes_alive"]) == (
         "serving",
@@ -413,6 +413,6 @@ def test_the_meta_leader_fences_a_node_that_refuses_connections() -> None:
 def test_addresses_may_be_of_several_networks() -> None:
     networks = (("inside", Addresses("i:1", "i:2")), ("host", Addresses("h:1", "h:2")))
     node = Node(networks=networks)
-    node.wait(0.1)
+    node.wait(0.6)
     assert node.core.control.table is not None
     assert node.core.control.table.nodes[0].networks == (("default", Addresses("a:7700", "a:7702")), *networks)
