@@ -9,6 +9,7 @@ from typing import Final
 
 from gimmal.client.aio.subscription import AsyncSubscription
 from gimmal.client.pubsub.inbox import Gap
+from gimmal.errors import GimmalError
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.resp import Reply, ReplyError
 from gimmal.gateway.words import has_word, word_of
@@ -64,11 +65,16 @@ async def end_subscriptions(connection: Connection) -> None:
 
 async def _forward(connection: Connection, subscription: AsyncSubscription, start: tuple[bytes, ...]) -> None:
     has_warned = False
-    async for event in subscription:
-        if isinstance(event, Gap):
-            connection.disconnect(f"it may have missed messages of {event.channel!r}")
-        elif has_word(event.payload):
-            connection.push(*start, word_of(event.channel), word_of(event.payload))
-        elif not has_warned:
-            has_warned = True
-            logger.warning("messages skipped: channel %r has payloads other than text, bytes or numbers", event.channel)
+    try:
+        async for event in subscription:
+            if isinstance(event, Gap):
+                connection.disconnect(f"it may have missed messages of {event.channel!r}")
+            elif has_word(event.payload):
+                connection.push(*start, word_of(event.channel), word_of(event.payload))
+            elif not has_warned:
+                has_warned = True
+                logger.warning(
+                    "messages skipped: channel %r has payloads other than text, bytes or numbers", event.channel
+                )
+    except GimmalError as error:
+        connection.disconnect(f"its subscription has ended: {error}")

@@ -143,6 +143,11 @@ def notes(report: "ClusterReport") -> list[str]:
     alive = [node for node in usable if _is_alive(node)]
     factor = cluster.replication_factor
     found = [report.divergence] if report.divergence else []
+    found += [
+        f"{node.name} at {node.address} belongs to another cluster, {node.status['cluster']}: correct the seeds, or "
+        "start it with --join and without its data. See docs/recovery.md"
+        for node in report.foreign
+    ]
     expected = min(factor, len(usable))
     counts = Counter(len(row.in_sync) for row in cluster.partitions if 0 < len(row.in_sync) < expected)
     for count, number in sorted(counts.items()):

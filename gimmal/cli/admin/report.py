@@ -3,6 +3,7 @@
 `fetch_report` requests the status of all nodes concurrently, and builds the reports from the replies.
 """
 
+from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -112,10 +113,14 @@ class NodeReport:
 
 @dataclass(frozen=True, slots=True)
 class ClusterReport:
-    """A cluster at one time; `cluster` is None if the nodes that replied have not formed one."""
+    """A cluster at one time; `cluster` is None if the nodes that replied have not formed one.
+
+    `foreign` are the nodes of other clusters that have replied at a seed, or at the address of a node of this one.
+    """
 
     cluster: "Cluster | None"
     nodes: tuple[NodeReport, ...]
+    foreign: tuple[NodeReport, ...] = ()
 
     @property
     def outage(self) -> str:
@@ -148,6 +153,9 @@ class ClusterReport:
             "replication_factor": cluster.replication_factor if cluster else 0,
             "rebalancing": cluster.rebalancing if cluster else None,
             "nodes": [node.as_fields() for node in self.nodes],
+            "nodes_of_other_clusters": [
+                {"name": node.name, "address": node.address, "cluster": node.status["cluster"]} for node in self.foreign
+            ],
         }
 
     def numbers(self, matches: "Callable[[PartitionInfo], bool]") -> list[int]:
@@ -201,15 +209,21 @@ def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:
         others = [address for address in address_by_name.values() if address not in asked]
         asked.update(others)
         status_by_address |= _fetch_status(others, timeout)
-        if _version(status_by_address[_newest(status_by_address)]) <= cluster.table_version:
+        newest = status_by_address[_newest(status_by_address)]
+        if newest.get("cluster", cluster.id) == cluster.id and _version(newest) <= cluster.table_version:
             break
+    foreign = {
+        address: NodeReport(address, None, node_status)
+        for address, node_status in status_by_address.items()
+        if node_status.get("cluster") not in (None, "", cluster.id)
+    }
     reports = []
     for row in cluster.nodes:
         address = address_by_name[row.name]
-        node_status = status_by_address.get(address, {})
+        node_status = status_by_address.get(address, {}) if address not in foreign else {}
         is_same_node = node_status.get("name", row.name) == row.name  # another node may use the address of a failed one
         reports.append(NodeReport(address, row, node_status if is_same_node else {}))
-    return ClusterReport(cluster, tuple(reports))
+    return ClusterReport(cluster, tuple(reports), tuple(foreign.values()))
 
 
 def _fetch_status(addresses: "Sequence[str]", timeout: float) -> dict[str, NodeStatus]:
@@ -233,9 +247,11 @@ def _fetch_status(addresses: "Sequence[str]", timeout: float) -> dict[str, NodeS
 
 
 def _newest(status_by_address: dict[str, NodeStatus]) -> str:
-    """Return the address of the node with the newest table; empty if no node has one."""
+    """Return the address with the newest table of the cluster that most nodes name; empty if no node has one."""
     with_table = [address for address, node_status in status_by_address.items() if _version(node_status) > 0]
-    return max(with_table, key=lambda address: _version(status_by_address[address]), default="")
+    sizes = Counter(node_status.get("cluster") for node_status in status_by_address.values())
+    ranks = {address: (sizes[one.get("cluster")], _version(one)) for address, one in status_by_address.items()}
+    return max(with_table, key=ranks.__getitem__, default="")
 
 
 def _version(node_status: NodeStatus) -> int:

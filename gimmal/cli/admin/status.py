@@ -63,7 +63,7 @@ def status(
 
     A node that does not reply within the timeout is shown as unreachable. A narrow terminal shows fewer columns. With
     --watch and --json, each report is one line. Exit status 1: no node replied, the nodes have not formed a cluster
-    yet, none of them has a lease, or replicas have diverged.
+    yet, none of them has a lease, replicas have diverged, or a node of another cluster replied.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -83,7 +83,7 @@ def status(
 
         output = console()
         output.print(rendered(report, output.width))
-    return DONE if report.cluster is not None and not (report.outage or report.divergence) else FAILED
+    return DONE if report.cluster is not None and not (report.outage or report.divergence or report.foreign) else FAILED
 
 
 def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, as_json: bool) -> int:

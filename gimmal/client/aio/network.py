@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.calls import Call
+from gimmal.client.core.cluster_check import ClusterCheck
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow
 from gimmal.client.net.diagnosis import FirstTable
@@ -66,6 +67,11 @@ class AsyncNetworkClient:
         return self.core.network
 
     @property
+    def cluster_check(self) -> ClusterCheck:
+        """What this client knows of the clusters of its seeds."""
+        return self.core.cluster_check
+
+    @property
     def partitions(self) -> int:
         """The number of partitions of the cluster."""
         table = self.core.table
@@ -79,6 +85,8 @@ class AsyncNetworkClient:
         while not self._table_arrived.done():
             await asyncio.wait([self._table_arrived], timeout=max(0.0, first_table.check() - time.monotonic()))
         self._table_arrived.result()
+        while not first_table.is_done():
+            await asyncio.sleep(first_table.check() - time.monotonic())
         self.deliveries = Deliveries(self.partitions, os.urandom(CLIENT_BYTES), self._keepalive.start)
         self._transport.deliveries = self.deliveries
         self._keepalive.watch(self.deliveries, self.core)

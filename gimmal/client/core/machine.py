@@ -11,10 +11,10 @@ seconds.
 
 import math
 from collections import Counter
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.client.core.calls import Call
+from gimmal.client.core.cluster_check import ClusterCheck, may_succeed
 from gimmal.client.core.pending import REFRESH_WHILE_WAITING_S, SLOW_AFTER_S, PendingOperations
 from gimmal.client.core.retry import ErrorBuilder
 from gimmal.client.core.routing import Link, Routes
@@ -29,34 +29,6 @@ from gimmal.wire.messages import Disconnect, ErrorCode, ErrorReply, FetchTable, 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from random import Random
-
-
-class ClusterChange:
-    """Decides when a client continues in another cluster, because its own has ended.
-
-    A cluster ends when all its nodes have lost their data, for example if they restart without `data_dir`. They then
-    bootstrap a new one, with another id. The client continues there as soon as a seed has returned the new cluster's
-    table and no connected node belongs to the previous cluster. Reasons: `docs/client.md`.
-
-    `foreign` has the addresses of the nodes of another cluster. `seeds` are the addresses that the user has given.
-    """
-
-    def __init__(self, seeds: Iterable[str]) -> None:
-        self.foreign: set[str] = set()
-        self._seeds = frozenset(seeds)
-
-    def on_message(self, address: str, *, is_ours: bool) -> bool:
-        """Record whether a node belongs to the client's cluster; return whether it has just been found not to."""
-        if is_ours:
-            self.foreign.discard(address)
-            return False
-        is_new = address not in self.foreign
-        self.foreign.add(address)
-        return is_new
-
-    def may_follow(self, address: str, connected: Iterable[str]) -> bool:
-        """Return whether to continue in the cluster of the node at `address`."""
-        return address in self._seeds and self.foreign.issuperset(connected)
 
 
 _STUCK_AFTER_S: Final = 0.3
@@ -78,7 +50,7 @@ class ClientCore:
         self._now = now
         self._next_number = 1
         self._check_at = math.inf  # not after the earliest deadline of a call
-        self._cluster_change = ClusterChange(seeds)
+        self._seeds = tuple(dict.fromkeys(seeds))
         self._enter_cluster()
         self._errors = ErrorBuilder(self._routes)
         self._refresh_waiters = RefreshWaiters()
@@ -88,7 +60,7 @@ class ClientCore:
 
     def _enter_cluster(self) -> None:
         """Create the state that depends on the cluster, but the table and the routes."""
-        self._cluster_change.foreign.clear()
+        self.cluster_check = ClusterCheck(self._seeds)
         self._table_refresh = TableRefresh(self._rng, self._now)
         self._pending_operations = PendingOperations(self._routes, self._table_refresh, self.counters, self._rng)
         self._call_by_number = self._pending_operations.call_by_number
@@ -107,7 +79,7 @@ class ClientCore:
     @property
     def why_not_ready(self) -> str:
         """The latest reason of a node that does not serve this client; empty if there is none."""
-        return next(reversed(self.problem_by_address.values()), "")
+        return self.cluster_check.conflict or next(reversed(self.problem_by_address.values()), "")
 
     def is_reachable(self, node: NodeRow) -> bool:
         """Return whether a node has a writable socket, or one that was opened less than 1 s ago."""
@@ -225,6 +197,8 @@ class ClientCore:
         outbox, self._outbox = self._outbox, []
         if self._pending_operations.has_abandoned:
             self._pending_operations.drop_unsent()
+        if self.cluster_check.conflict:
+            return outbox  # the operations wait in their queues, until the seeds agree or their deadlines pass
         for address, link in self._routes.links.items():
             if link.queue and link.is_ready:
                 queue, link.queue = link.queue, []
@@ -257,6 +231,8 @@ class ClientCore:
         """Mark the link as writable."""
         link = self._routes.links.get(address)
         if link is not None:
+            if not link.is_ready and self.table is not None:
+                self.cluster_check.ask_soon(self._now)
             link.is_ready = True
             self._table_refresh.on_ready(self._now)
 
@@ -293,8 +269,8 @@ class ClientCore:
         """Handle a message from a node; return the calls that are done."""
         self._now = now
         finished: list[Call[Any]] = []
-        table = self.table
-        if table is not None and (message.cluster != table.cluster or self._cluster_change.foreign):
+        table, check = self.table, self.cluster_check
+        if table is not None and (message.cluster != table.cluster or check.foreign or address in check.unchecked):
             self._check_cluster(address, message, table)
         kind = type(message)
         if kind is Reply:
@@ -356,21 +332,28 @@ class ClientCore:
             if newest is not table:
                 finished += self._adopt(newest)
         is_ours = self.table is not None and message.cluster == self.table.cluster
-        return finished + self._on_table_reply(address, is_ours=is_ours)
+        if is_ours and (table is None or table.cluster != message.cluster):  # the first table of this cluster
+            self.cluster_check.on_message(address, message.cluster, message.cluster)
+            self.cluster_check.ask_soon(self._now)
+        return finished + self._on_table_reply(address, is_ours=is_ours and not self.cluster_check.conflict)
 
     def _check_cluster(self, address: str, message: Message, table: Table) -> None:
         """If a node does not belong to this cluster any more, ask all nodes for the table of theirs."""
-        if address in self._routes.links and self._cluster_change.on_message(
-            address, is_ours=message.cluster == table.cluster
-        ):
-            self._outbox += [(at, FetchTable(*self._header(link))) for at, link in self._ready_links()]
+        if address in self._routes.links and self.cluster_check.on_message(address, message.cluster, table.cluster):
+            self._ask_for_cluster(self._connected())
+
+    def _ask_for_cluster(self, addresses: list[str]) -> None:
+        """Send table requests. A node of this cluster replies with the changes, another one with its whole table."""
+        self._outbox += [(address, FetchTable(*self._header(self._routes.links[address]))) for address in addresses]
 
     def _on_other_cluster(self, address: str, message: TableRows) -> list[Call[Any]]:
         """Continue in the cluster of this table if this one has ended; return the calls that end with it."""
         assert self.table is not None, "without a table, the client takes any"
-        if not self._cluster_change.may_follow(address, [at for at, _ in self._ready_links()]):
+        if not self.cluster_check.has_ended(address, self._connected()):
             return []
         table = Table.from_wire(message.table)
+        if not may_succeed(table, self.table):
+            return []
         if len(table.partitions) != len(self.table.partitions):
             self._pending_operations.is_cut_off = True
             return []
@@ -385,8 +368,8 @@ class ClientCore:
                 self.start(call, call.deadline - self._now, self._now)
         return finished
 
-    def _ready_links(self) -> list[tuple[str, Link]]:
-        return [(address, link) for address, link in self._routes.links.items() if link.is_ready]
+    def _connected(self) -> list[str]:
+        return [address for address, link in self._routes.links.items() if link.is_ready]
 
     def _on_table_reply(self, address: str, *, is_ours: bool) -> list[Call[Any]]:
         """Handle a node's reply to a table request. `is_ours` is true if the node belongs to this cluster."""
@@ -424,7 +407,7 @@ class ClientCore:
 
     def _fetch_table(self, now: float) -> None:
         """Ask a reachable node for the table, or for its changes."""
-        address = self._table_refresh.pick_node([address for address, _ in self._ready_links()], now)
+        address = self._table_refresh.pick_node(self._connected(), now)
         if address is not None:
             cluster, source, destination, version = self._header(self._routes.links[address])
             version = 0 if self._needs_whole_table else version
@@ -434,7 +417,8 @@ class ClientCore:
 
     def next_deadline(self) -> float:
         """Return when to call `tick` next; infinity if nothing is scheduled."""
-        return min(self._check_at, self._table_refresh.at, self._stuck_at, self._pending_operations.next_deadline())
+        asks_at = min(self._table_refresh.at, self._stuck_at, self.cluster_check.ask_at)
+        return min(self._check_at, asks_at, self._pending_operations.next_deadline())
 
     def tick(self, now: float) -> list[Call[Any]]:
         """Do what is due; return the calls whose deadline has passed."""
@@ -447,6 +431,8 @@ class ClientCore:
                 self._table_refresh.request(now)
         if self._table_refresh.at <= now:
             self._fetch_table(now)
+        if self.cluster_check.ask_at <= now:
+            self._ask_for_cluster(self.cluster_check.to_ask(self._connected(), now))
         if self._write_sessions.held:
             self._pending_operations.release_held()
         return finished

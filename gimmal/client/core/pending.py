@@ -436,7 +436,8 @@ class PendingOperations:
         if record.is_uncertain:
             return self._errors.timed_out(call, number, record)
         if unsent is not None:
-            return self._errors.unsent(call, number, unsent, record.why or why_not_ready)
+            before = (why_not_ready or record.why) if unsent.is_ready else (record.why or why_not_ready)
+            return self._errors.unsent(call, number, unsent, before)
         if number in self.not_in_flight:
             session = self.write_sessions.by_partition.get(call.partition_of(number))
             if session is not None and session.holds(number):

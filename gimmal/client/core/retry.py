@@ -228,6 +228,8 @@ class ErrorBuilder:
         after = f" (last error: {before})" if before else ""
         if link.address == NOWHERE:
             return NoRoute(f"{text}, nothing was sent; retry when the partition has a leader{after}")
+        if link.is_ready and before:
+            return NoRoute(f"{text}, nothing was sent: {before}")
         return NoRoute(
             f"{text}: {self._routes.describe_node(link.address)} is not reachable, nothing was sent; "
             f"check that it runs, then retry{after}"

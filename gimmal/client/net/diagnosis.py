@@ -183,6 +183,9 @@ def _speaks_tls(endpoint: Endpoint) -> bool:
 _EXAMINE_AFTER_S: Final = 0.4
 _CHECK_EVERY_S: Final = 0.1
 _DIAGNOSIS_S: Final = 1.5
+_SEED_CONNECTS_WITHIN_S: Final = 0.1
+_SEED_REPLIES_WITHIN_S: Final = 1.0
+_CHECK_SEEDS_EVERY_S: Final = 0.005
 
 
 class FirstTable:
@@ -190,6 +193,9 @@ class FirstTable:
 
     ZeroMQ does not report that a node has refused a key. So if no node is connected after 0.4 s, the client examines
     the addresses, and raises `AuthenticationFailed` if it needs another key. `timeout` is in seconds.
+
+    A table with fewer nodes than there are seeds may be that of a second cluster. The client then waits briefly for the
+    other seeds.
     """
 
     def __init__(self, core: ClientCore, seeds: tuple[str, ...], timeout: float, key: ClientKey | None) -> None:
@@ -198,9 +204,23 @@ class FirstTable:
         self._timeout = timeout
         self._key = key
         self._began_at = time.monotonic()
+        self._table_at = math.inf
         self._diagnosis: Diagnosis | None = None
         self._examines_at = self._began_at + min(_EXAMINE_AFTER_S, timeout / 3)
         self._examines_again_at = self._began_at + max(timeout / 3, timeout - _DIAGNOSIS_S)
+
+    def is_done(self) -> bool:
+        """Return whether the client has a table that it can use. Raises NoRoute if its seeds name two clusters."""
+        core, now = self._core, time.monotonic()
+        if core.table is None:
+            return False
+        if core.cluster_check.conflict:
+            raise NoRoute(f"cannot connect: {core.cluster_check.conflict}")
+        self._table_at = min(self._table_at, now)
+        awaited = core.cluster_check.awaited(core.table)
+        is_connected = any(core.links[seed].is_ready for seed in awaited)
+        until = self._table_at + (_SEED_REPLIES_WITHIN_S if is_connected else _SEED_CONNECTS_WITHIN_S)
+        return not awaited or now >= min(until, self._began_at + self._timeout)
 
     def check(self) -> float:
         """Return until when to wait for the table, by `time.monotonic`. Then call this again.
@@ -210,6 +230,8 @@ class FirstTable:
             NoRoute: no seed returned a table within the timeout.
         """
         now = time.monotonic()
+        if self._core.table is not None:
+            return now + _CHECK_SEEDS_EVERY_S
         if self._diagnosis is not None and self._diagnosis.is_refused:
             reasons = _reasons(self._core, self._seeds, self._diagnosis)
             raise AuthenticationFailed(f"cannot connect to {', '.join(self._seeds)}: {reasons}")

@@ -24,6 +24,7 @@ from typing import Final, Protocol
 
 import zmq
 
+from gimmal.client.core.cluster_check import ClusterCheck
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.pubsub.inbox import Inbox
 from gimmal.client.pubsub.subscriber import Action, SocketAction, Subscriber, SubscriptionState
@@ -124,6 +125,10 @@ class TableSource(Protocol):
     @property
     def key(self) -> ClientKey | None:
         """The key of the client, if the cluster requires one."""
+
+    @property
+    def cluster_check(self) -> ClusterCheck:
+        """What the client knows of the clusters of its seeds."""
 
     def request_table_refresh(self) -> None:
         """Ask a node for a newer table, without waiting for it."""
@@ -264,7 +269,11 @@ class Receiver:
         table = source.table
         if table is not None and table is not self._subscriber.table:
             self._subscriber.adopt(table)
-        if self._subscriber.needs_table_refresh and now >= self._refresh_at:
+        check = source.cluster_check
+        for subscription in self._subscriber.fail_all(check.conflict) if check.conflict else ():
+            self._settle(subscription)
+        # A client for threads reads from its seeds only during a call.
+        if (self._subscriber.needs_table_refresh or check.unchecked) and now >= self._refresh_at:
             self._refresh_at = now + _REFRESH_EVERY_S
             source.request_table_refresh()
         self._subscriber.tick(now)
@@ -324,16 +333,20 @@ class Receiver:
             self._on_invalid(address, error, now)
             return
         if subscription is not None:
-            confirmation = self._confirmations.get(subscription)
-            if confirmation is not None and not confirmation.done():
-                if subscription.error is not None:
-                    confirmation.set_exception(subscription.error)
-                else:
-                    confirmation.set_result(None)
-            elif subscription.error is not None:
-                self.forget(subscription)
+            self._settle(subscription)
         if topic == topics.HEARTBEAT and self._subscriber.needs_table_refresh:
             self._finish_turn()
+
+    def _settle(self, subscription: SubscriptionState) -> None:
+        """Confirm a subscription, or end it with its error."""
+        confirmation = self._confirmations.get(subscription)
+        if confirmation is not None and not confirmation.done():
+            if subscription.error is not None:
+                confirmation.set_exception(subscription.error)
+            else:
+                confirmation.set_result(None)
+        elif subscription.error is not None:
+            self.forget(subscription)
 
     # -- slow subscriptions ---------------------------------------------------------------------------------------
 

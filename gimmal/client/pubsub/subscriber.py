@@ -17,7 +17,7 @@ from gimmal.backoff import backoff_s
 from gimmal.client.arguments import name_text
 from gimmal.client.pubsub.feed import Feed, MessageSink
 from gimmal.cluster.table import ALIVE, Table
-from gimmal.errors import GimmalError, Overloaded, PermissionDenied
+from gimmal.errors import GimmalError, NoRoute, Overloaded, PermissionDenied
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.wire import topics
 from gimmal.wire.messages import ErrorCode, ErrorReply, Message, Publication
@@ -283,6 +283,14 @@ class Subscriber:
             name = name_text(topics.name_in(subscription.topic) or b"")
             subscription.error = PermissionDenied(f"subscribe {name!r}: {reason}")
         return subscription
+
+    def fail_all(self, reason: str) -> list[SubscriptionState]:
+        """Give each subscription a `NoRoute` as its error; return them, to be ended."""
+        subscriptions = list(self._subscription_by_token.values())
+        for subscription in subscriptions:
+            name = name_text(topics.name_in(subscription.topic) or b"")
+            subscription.error = NoRoute(f"subscribe {name!r}: {reason}")
+        return subscriptions
 
     def _pass(self, feed: Feed, address: str, publication: Publication) -> None:
         feed.receive(address, publication)

@@ -24,6 +24,7 @@ from typing import Any, Final, TypeVar
 
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.calls import Call
+from gimmal.client.core.cluster_check import ClusterCheck
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, CancelToken, Deadline, Flow, FlowCancelled
 from gimmal.client.net.diagnosis import FirstTable
@@ -158,6 +159,11 @@ class NetworkClient:
         return self.core.network
 
     @property
+    def cluster_check(self) -> ClusterCheck:
+        """What this client knows of the clusters of its seeds."""
+        return self.core.cluster_check
+
+    @property
     def partitions(self) -> int:
         """The number of partitions of the cluster."""
         table = self.core.table
@@ -190,7 +196,7 @@ class NetworkClient:
         with self._lock:
             self._update_sockets()
         first_table = FirstTable(self.core, seeds, timeout, self.key)
-        while self.core.table is None:
+        while not first_table.is_done():
             self._read_once(None, first_table.check())
 
     def run(self, call: Call[T], timeout: float) -> T:
@@ -289,6 +295,8 @@ class NetworkClient:
         is_alone, self._last_thread = self._last_thread == thread, thread
         now = time.monotonic()
         if self.core.next_deadline() <= now:  # with fast replies, no other call to `tick` happens
+            if self.core.cluster_check.unchecked and self._reader is None:  # nor a look at the other sockets
+                self._receive_all(self._poller.addresses)
             self._release(self.core.tick(now))
         self.core.start(call, timeout, now)
         sent_to = self._transport.flush()

@@ -6,14 +6,15 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 import zmq
 
+import gimmal
 from gimmal.client.admin.requests import ask_status
-from gimmal.errors import GimmalError
+from gimmal.errors import GimmalError, NoRoute
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import FetchStatus
 from tests.integration.waiting import PATIENCE_S, wait_until
@@ -184,3 +185,39 @@ def test_sighup_stops_a_node_in_an_orderly_way_unless_it_is_ignored(tmp_path: Pa
                 assert cause in one.log()
         finally:
             signal.signal(signal.SIGHUP, before)
+
+
+# --- one cluster, never two
+
+
+@pytest.mark.slow
+def test_a_first_node_that_restarts_empty_rejoins_or_stops(tmp_path: Path) -> None:
+    with node(tmp_path, "--name=n1", "--partitions=4") as first, ExitStack() as stack:
+        joining = f"--join={first.peer}"
+        others = [stack.enter_context(node(tmp_path, f"--name={name}", joining)) for name in ("n2", "n3")]
+        wait_until(lambda: all(one.status().get("meta_role") == "voter" for one in others), "all nodes vote")
+        seeds = ",".join(one.client for one in (first, *others))
+        cluster = first.status()["cluster"]
+        same = "--name=n1", "--partitions=4", f"--client={first.client}", f"--peer={first.peer}"
+        first.process.kill()
+        first.end()
+        with node(tmp_path, *same) as again:
+            again.client = first.client
+            again.wait_until_serving()
+            assert again.status()["cluster"] == cluster
+            for one in others:
+                one.process.send_signal(signal.SIGSTOP)
+        with node(tmp_path, *same) as second:
+            second.client = first.client
+            second.wait_until_serving()
+            with gimmal.connect(seeds, timeout=1.0) as db, db.subscribe("news") as subscription:
+                second.process.send_signal(signal.SIGSTOP)  # else it would end before the client has seen both
+                for one in others:
+                    one.process.send_signal(signal.SIGCONT)
+                with pytest.raises(NoRoute, match="the seeds belong to different clusters"):
+                    subscription.get(PATIENCE_S)
+                with pytest.raises(NoRoute):
+                    db.get("key")
+            second.process.send_signal(signal.SIGCONT)
+            assert second.end() == 1
+            assert f"it is a member of cluster {cluster}" in second.log()

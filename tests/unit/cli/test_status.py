@@ -332,3 +332,15 @@ def test_diverged_replicas_fail_the_checks(nodes: Nodes, capsys: pytest.CaptureF
     output = " ".join(capsys.readouterr().out.split())
     assert "replicas diverged: the leaders lack acknowledged writes of n2 in partitions 0, 3." in output
     assert "--from-data-dir" in output
+
+
+def test_a_node_of_another_cluster_is_reported_and_not_taken_for_a_member(
+    nodes: Nodes, capsys: pytest.CaptureFixture[str]
+) -> None:
+    nodes.statuses["n1:1"] = status_of("n1", cluster="d0" * 16, table_version=99)
+    nodes.clusters["n1:1"] = replace(CLUSTER, id="d0" * 16, table_version=99, nodes=CLUSTER.nodes[:1])
+    assert main(["status", "--seeds", "n1:1,n2:1,n3:1", "--json"]) == 1
+    report = json.loads(capsys.readouterr().out)
+    assert (report["cluster"], report["nodes"][0]["state"]) == (CLUSTER.id, "unreachable")
+    assert report["nodes_of_other_clusters"] == [{"name": "n1", "address": "n1:1", "cluster": "d0" * 16}]
+    assert report["notes"][0].startswith("n1 at n1:1 belongs to another cluster")

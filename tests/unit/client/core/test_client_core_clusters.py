@@ -6,10 +6,11 @@ import pytest
 
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import GatherCall
-from gimmal.errors import OperationTimeout, RemoteProtocolError, Unavailable
+from gimmal.errors import NoRoute, OperationTimeout, RemoteProtocolError, Unavailable
 from gimmal.store.queues import commands as wire
 from gimmal.wire.messages import Request
 from tests.harness.cluster.fake_network import CLUSTER, DROP, PARTITIONS, World, only_towards, three_nodes
+from tests.harness.cluster.tables import StaticNode, static_table
 
 OTHER = CLUSTER[::-1]
 
@@ -118,3 +119,65 @@ def test_a_client_cannot_continue_in_a_cluster_with_another_number_of_partitions
     error = lost.error()
     assert isinstance(error, RemoteProtocolError)
     assert "connect a new client" in str(error)
+
+
+SEEDS = ["h1:1", "h2:1", "h3:1"]
+
+
+def split_off_first_node(world: World) -> None:
+    """Restart n1 as a cluster of its own."""
+    table = world.table
+    world.become(static_table(OTHER, [StaticNode("n1", "h1:1", "h1:2", "h1:3")], PARTITIONS))
+    world.table = table
+
+
+@pytest.mark.parametrize("late", [{"h1:1"}, {"h2:1", "h3:1"}])
+def test_a_client_whose_late_seed_names_another_cluster_sends_nothing_until_they_agree(late: set[str]) -> None:
+    world = World()
+    split_off_first_node(world)
+    world.disconnected |= late
+    client = world.connect(SEEDS)
+    world.disconnected.clear()
+    world.run(0.1)
+    calls = [client.get("a"), client.incr("a"), client.look()]
+    world.run(6.0)
+    for call in calls:
+        assert "the seeds belong to different clusters" in str(call.error())
+    assert isinstance(calls[0].error(), NoRoute)
+    assert client.sent(Request) == []
+    world.become(world.table, ("n1",))
+    healed = client.incr("a")
+    world.run(3.0)
+    assert healed.result() == 1
+    assert client.core.table == world.table
+
+
+def test_a_client_waits_for_seeds_only_if_its_table_is_too_small_to_have_them() -> None:
+    world = World()
+    split_off_first_node(world)
+    for dead, awaited in (({"h1:1"}, []), ({"h2:1", "h3:1"}, ["h2:1", "h3:1"])):
+        world.disconnected = dead
+        core = world.connect(SEEDS).core
+        assert core.table is not None
+        assert core.cluster_check.awaited(core.table) == awaited
+
+
+def test_a_client_that_reaches_only_the_split_off_node_does_not_follow_it() -> None:
+    world = begun_anew()
+    client = world.writer(SEEDS)
+    split_off_first_node(world)
+    world.disconnected |= {"h2:1", "h3:1"}
+    read = client.get(world.keys_of("h1:1", 1)[0])
+    world.run(6.0)
+    assert read.error()
+    assert client.core.table == world.table
+
+
+def test_a_client_follows_a_single_node_that_has_restarted_empty() -> None:
+    world = World(table=static_table(CLUSTER, [StaticNode("n1", "h1:1", "h1:2", "h1:3")], PARTITIONS))
+    world.disconnected.add("h2:1")
+    client = world.writer(["h1:1", "h2:1"])
+    split_off_first_node(world)
+    read = client.get("a")
+    world.run(1.0)
+    assert read.result() is None
