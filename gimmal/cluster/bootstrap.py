@@ -251,8 +251,7 @@ class _LockOwner:
 class _Claim(NamedTuple):
     """The last message of a cluster that takes the address of this node for that of a member."""
 
-    cluster: bytes
-    sender: str
+    sender: str  # as a text for operators
     heard_at: float
     since: float  # of the first message after a pause of `_RECENT_S`
 
@@ -303,7 +302,7 @@ class Bootstrapper:
             return self._lock_reason(self._locked_by)
         if claim := self._recent_claim():
             waits = "an invitation" if self._is_first else "a node in --join"
-            return f"waiting for {waits}: node {claim.sender} of cluster {claim.cluster.hex()} sends to this address"
+            return f"waiting for {waits}: {claim.sender} sends to this address"
         if not self._expect:
             return "waiting for a cluster, or for a node that bootstraps one"
         missing = self._expect - 1 - len(self._recent())
@@ -351,7 +350,7 @@ class Bootstrapper:
             return [GenesisReceived(message)]
         return []
 
-    def on_claimed(self, message: PeerMessage, now: float) -> None:
+    def on_claimed(self, sender: str, now: float) -> None:
         """Note a message of a member of a cluster. A node without seeds does not bootstrap while they arrive.
 
         Raises:
@@ -359,13 +358,12 @@ class Bootstrapper:
         """
         self._now = now
         earlier = self._recent_claim()
-        self._claim = _Claim(message.cluster, message.sender, now, earlier.since if earlier else now)
+        self._claim = _Claim(sender, now, earlier.since if earlier else now)
         if self._is_first and now - self._claim.since >= _CLAIMED_MAX_S:
             raise SecondCluster(
-                f"node {self._me.name} does not bootstrap a cluster: node {message.sender!r} of cluster "
-                f"{message.cluster.hex()} takes {self._me.peer} for the address of a member. To join that cluster, "
-                "start this node with --join and the peer addresses of its nodes. For a new cluster, use other "
-                "addresses, or stop the nodes of that one"
+                f"node {self._me.name} does not bootstrap a cluster: {sender} takes {self._me.peer} for the address of "
+                "a member. To join that cluster, start this node with --join and the peer addresses of its nodes. For "
+                "a new cluster, use other addresses, or stop the nodes of that one"
             )
 
     def _on_hello(self, message: Hello) -> list[Event]:

@@ -13,6 +13,7 @@ A node that stores its replicas does not register before `on_restored`.
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
+from gimmal import __version__
 from gimmal.cluster.raft import Save
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.cluster_clock import FAR_MS, TIMED, ClusterClock, describe_offset
@@ -27,6 +28,7 @@ from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.types import Instant
 from gimmal.wire import limits
+from gimmal.wire.codec import VERSION
 from gimmal.wire.messages import (
     AdminReply,
     AdminRequest,
@@ -146,6 +148,11 @@ class NodeCore:
             self._cluster_clock.receive(message, control.table, now)
         control.receive(message, now.seconds)
         self._sync_planes(now)
+
+    def on_other_protocol(self, version: int, now: Instant) -> None:
+        """Process that a node has sent a frame of another protocol version. Raises `SecondCluster`."""
+        self.control.has_work = True
+        self.control.lifecycle.on_other_protocol(version, now.seconds)
 
     def on_unreachable(self, address: str, now: Instant) -> None:
         """Process that a connection to a peer address broke, and that the address does not answer any more."""
@@ -317,6 +324,7 @@ class NodeCore:
         """Return the status of the node."""
         status = {"name": self.name, **self.control.status(), **self.data.status()}
         status |= self.control.majority_status(now.seconds)
+        status["version"], status["protocol"] = __version__, VERSION
         status["uptime_s"] = int(now.seconds - self._started_at_s)
         status["clock_offset_ms"] = self._cluster_clock.offset_ms
         status |= self.transport_status()

@@ -25,7 +25,7 @@ from gimmal.node.net.authenticator import AccessControl, open_access
 from gimmal.node.net.faults import FaultFile
 from gimmal.node.server import Server
 from gimmal.node.storage.files import LogFiles
-from gimmal.node.storage.journal import JournalFile, confirm_sync, recover_journal
+from gimmal.node.storage.journal import JournalFile, check_formats, confirm_sync, recover_journal
 from gimmal.node.storage.wal import WriteAheadLog, scrub
 
 _WORD_BITS: Final = 64
@@ -68,8 +68,8 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     `open_http` returns the service for the setting `http`. It uses a client, which this package cannot import.
 
     Raises:
-        ConfigError: an address or the data directory is in use, the directory belongs to another node, or the
-            faults file cannot be read.
+        ConfigError: an address or the data directory is in use, the directory belongs to another node or has a
+            later format, or the faults file cannot be read.
         JournalError, LogError: the data directory cannot be read or written.
         SecondCluster: the node has no seeds, and would serve a second cluster beside its own.
     """
@@ -78,6 +78,8 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     reuse_large_buffers()
     access = open_access(config, os.environ)
     faults = FaultFile(config.name, faults_file) if faults_file is not None else None
+    if config.data_dir is not None:
+        check_formats(config.data_dir)
     journal = JournalFile(config.data_dir) if config.data_dir is not None else None
     content = recover_journal(journal, config.name) if journal is not None else b""
     uuid = secrets.token_bytes(16)

@@ -38,9 +38,9 @@ from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite
 from gimmal.signals import stop_signals
 from gimmal.types import Instant
-from gimmal.wire.codec import decode, encode, frames
-from gimmal.wire.messages import FROM_CLIENTS, ErrorCode, ErrorReply, KeepAlive, Message
-from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
+from gimmal.wire.codec import UnsupportedVersion, decode, encode, frames
+from gimmal.wire.messages import FROM_CLIENTS, KINDS, ErrorCode, ErrorReply, KeepAlive, Message
+from gimmal.wire.peer_messages import FROM_NODES, Hello, PeerMessage
 
 logger = logging.getLogger("gimmal.node")
 
@@ -241,6 +241,9 @@ class Server:
                 if frame is None:
                     raise RemoteProtocolError("a message with more than one frame")
                 message = decode(frame, FROM_NODES)
+            except UnsupportedVersion as error:
+                self._on_other_protocol(peer, frame or b"", error, now)
+                continue
             except RemoteProtocolError as error:
                 self._on_malformed(error, now)
                 self._redirect_client(peer, frame)
@@ -466,6 +469,13 @@ class Server:
         self._malformed += 1
         if self._log_limit.allows("malformed", now.seconds):
             logger.warning("malformed message on the peer address (%d since the start): %s", self._malformed, error)
+
+    def _on_other_protocol(self, peer: bytes, frame: bytes, error: UnsupportedVersion, now: Instant) -> None:
+        """Report a frame of another version. The sender of a Hello gets a reply: no other frame would show it ours."""
+        self._core.on_other_protocol(error.version, now)
+        kind = KINDS.get(frame[1])
+        if kind is not None and kind.message_class is Hello:
+            self._nodes.send(peer, encode(ErrorReply(b"", 0, 0, 0, int(ErrorCode.MALFORMED), str(error))))
 
     def _redirect_client(self, peer: bytes, frame: bytes | None) -> None:
         """Reply to a request of a client on the peer address with the address to use."""

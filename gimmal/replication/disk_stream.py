@@ -43,7 +43,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.snapshot import chunks
 from gimmal.types import Incarnation
 from gimmal.wire import limits
-from gimmal.wire.codec import encode
+from gimmal.wire.codec import encode_stored
 from gimmal.wire.peer_messages import BLANK, RESTORED, TRUSTED, Append, PeerMessage, SnapshotAck, SnapshotChunk
 
 _CHUNK_BYTES = 128 * 1024
@@ -54,7 +54,7 @@ _CHUNKS_PER_WRITE: Final = 4
 
 def append_frame(sections: Iterable[Section], number: int = 0) -> bytes:
     """Return the message with new entries of some replicas."""
-    return encode(Append(*BLANK, number, (), tuple(sections)))
+    return encode_stored(Append(*BLANK, number, (), tuple(sections)))
 
 
 def state_parts(partition: int, replica: StoredReplica, *, is_repeated: bool) -> Iterator[list[bytes]]:
@@ -70,7 +70,7 @@ def state_parts(partition: int, replica: StoredReplica, *, is_repeated: bool) ->
     piece, following = next(pieces), next(pieces, None)  # one ahead, to mark the last chunk
     for index in count():
         # The checksum is 0: each frame of the log has one.
-        part = [encode(SnapshotChunk(*BLANK, *tag, index, following is None, 0, piece))]
+        part = [encode_stored(SnapshotChunk(*BLANK, *tag, index, following is None, 0, piece))]
         if index == 0 and entries:
             part.append(append_frame([(partition, 0, replica.commit, replica.commit_epoch, replica.commit, entries)]))
         yield part

@@ -12,13 +12,12 @@ a later snapshot.
 
 from typing import Final
 
-from gimmal.errors import ConfigError
 from gimmal.replication.log import Log, LogMemory, Section, epoch_of
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.snapshot import Assembly
 from gimmal.types import Entry
-from gimmal.wire.codec import VERSION, UnsupportedVersion, decode_stored
+from gimmal.wire.codec import decode_stored
 from gimmal.wire.peer_messages import Append, SnapshotChunk
 
 REPEATED: Final = 0
@@ -105,18 +104,8 @@ class StoredReplicas:
         self._incoming: dict[int, tuple[Assembly, StoredReplica]] = {}  # without its state, which is not complete
 
     def receive(self, frame: bytes) -> None:
-        """Apply the next message.
-
-        Raises:
-            ConfigError: the message has another version.
-        """
-        try:
-            message = decode_stored(frame)
-        except UnsupportedVersion as reason:
-            raise ConfigError(
-                f"cannot read the stored replicas: they have protocol version {reason.version}, and this version of "
-                f"gimmal reads version {VERSION}. Start the version that has written them"
-            ) from None
+        """Apply the next message."""
+        message = decode_stored(frame)
         if isinstance(message, Append):
             if message.number == NEXT_PROCESS:
                 self._incoming.clear()

@@ -24,6 +24,9 @@ from gimmal.wire.messages import KINDS, ErrorReply, Message, PreviousProblem, Wi
 
 VERSION: Final = 3
 _VERSION_BYTE: Final = bytes([VERSION])
+_STORED_BYTE: Final = b"\x03"
+"""The first byte of a stored message. It is no version: the header of its segment has that (`gimmal.wire.segments`)."""
+
 _HEADER_BYTES: Final = 2
 SMALL_VALUE_BYTES: Final = 16 * 1024
 """Size of a value that is decoded directly: it cannot take more than some megabytes of memory."""
@@ -115,15 +118,18 @@ def decode(frame: bytes, expected: Container[int] = KINDS) -> Message:
     raise RemoteProtocolError(f"malformed {message_class.__name__}: a field has the wrong type, size or range")
 
 
+def encode_stored(message: Message) -> bytes:
+    """Return the frame of a message for the log of a node. It does not depend on the protocol version."""
+    prefix, fields = _ENCODERS[type(message)]
+    return _STORED_BYTE + prefix[1:] + _pack(fields(message))
+
+
 def decode_stored(frame: bytes) -> Message:
-    """Return the message of a frame that this node has stored. Its fields are not checked.
+    """Return the message of a frame of `encode_stored`. Its fields are not checked.
 
     Raises:
-        UnsupportedVersion: the frame has another protocol version.
         RemoteProtocolError: the frame is not msgpack.
     """
-    if frame[0] != VERSION:
-        raise UnsupportedVersion(frame[0])
     return KINDS[frame[1]].message_class(*unpack_tree(frame[_HEADER_BYTES:]))
 
 

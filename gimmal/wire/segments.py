@@ -3,6 +3,8 @@
     header   "GIMMALOG", format u16, cluster id (16 bytes), first u64, synced u64, oldest u64, mark (4 bytes), CRC-32
     frame    mark (4 bytes), length of the payload u32, CRC-32, number u64, synced u64, payload
 
+- `format` is the version of everything in a segment: frames, messages, commands and snapshots. All formats have this
+  header, so that an earlier version does not take a segment for a damaged one.
 - Frames are numbered from 1 over all segments. `first` is the number of the first frame of a segment.
 - `synced` is the last frame that was known to be on the disk when this header or frame was written. So a reader can
   distinguish an incomplete write from damage.

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cli.admin.meta_group import fetch_cluster
-from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute
+from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute, RemoteProtocolError
 from gimmal.monitoring.readiness import outage, shown_state
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ class NodeReport:
             "partitions_in_sync": row.partitions_in_sync if row else 0,
             "weight": row.weight if row else None,
             **{name: self.status.get(name) for name in (*own, "clock_offset_ms", "subscriptions", "slow_subscribers")},
-            **{name: self.status.get(name) for name in (*_CLIENT_MEMORY, *_STORAGE)},
+            **{name: self.status.get(name) for name in (*_CLIENT_MEMORY, *_STORAGE, "version", "protocol")},
         }
 
 
@@ -237,6 +237,8 @@ def _fetch_status(addresses: "Sequence[str]", timeout: float) -> dict[str, NodeS
         try:
             return ask_status(address, timeout)
         except UnsupportedVersion as error:
+            return {"state": "unreachable", "why": str(error), "protocol": error.version}
+        except RemoteProtocolError as error:  # a node of the next version names both in its reply
             return {"state": "unreachable", "why": str(error)}
         except GimmalError:
             return {}

@@ -102,6 +102,8 @@ def _row(node: NodeReport) -> dict[str, str]:
         "memory": _shown(memory) if memory is None else shown_bytes(memory),
         "operations": _shown(fields["operations"]),
         "connections": _shown(fields["connections"]),
+        "version": str(fields["version"] or "-"),
+        "protocol": str(fields["protocol"] or "-"),
     }
 
 

@@ -43,6 +43,7 @@ from gimmal.node.control.voter_search import VoterSearch
 from gimmal.node.event_log import EventLog
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.wire import peer_messages as messages
+from gimmal.wire.codec import VERSION, UnsupportedVersion
 from gimmal.wire.peer_messages import BLANK, PeerMessage
 
 if TYPE_CHECKING:
@@ -216,7 +217,14 @@ class NodeLifecycle:
     def on_claimed(self, message: PeerMessage, now: float) -> None:
         """Note a message of a member of a cluster, while this node has none. Raises `SecondCluster`."""
         if self._bootstrapper is not None:
-            self._bootstrapper.on_claimed(message, now)
+            self._bootstrapper.on_claimed(f"node {message.sender} of cluster {message.cluster.hex()}", now)
+
+    def on_other_protocol(self, version: int, now: float) -> None:
+        """Log a frame of another protocol version. Its sender may be a member of this node's cluster."""
+        text = f"message of a node ignored: {UnsupportedVersion(version)}"
+        self._event_log.log_limited("error", "protocol", text, now)
+        if self._bootstrapper is not None:
+            self._bootstrapper.on_claimed(f"a node of protocol version {version} (this one has {VERSION})", now)
 
     def on_bootstrap_message(self, message: PeerMessage, now: float) -> list[Event]:
         """Process a Lock, Locked or Release."""

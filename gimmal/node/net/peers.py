@@ -36,6 +36,7 @@ from gimmal.endpoints import NO_ADDRESS, Endpoint, look_up, numeric
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits
+from gimmal.wire.codec import VERSION, UnsupportedVersion
 
 _ANSWERED_WITHIN_S: Final = 0.25
 """Longer than most round trips. The kernel answers, also for a process that hangs."""
@@ -216,7 +217,7 @@ class Link:
             return events
 
     def is_answered(self) -> bool:
-        """Return whether the other side has sent a frame. Nodes never do."""
+        """Return whether the other side has sent a frame. Nodes of this protocol version never do."""
         return bool(self.socket.getsockopt(_EVENTS) & _POLLIN)  # type: ignore[operator] # pyzmq: int or bytes
 
     def close(self) -> None:
@@ -419,10 +420,12 @@ class PeerLinks:
             return
         if not peer.has_answered:
             peer.has_answered = True
-            logger.warning(
-                "%s is not a peer address: it sent a reply. Use the node's peer address, not its client address",
-                peer.address,
-            )
+            frame = peer.link.socket.recv(_NOBLOCK)
+            if frame and frame[0] != VERSION:
+                logger.error("%s refuses this node: %s", peer.address, UnsupportedVersion(frame[0]))
+            else:
+                text = "%s is not a peer address: it sent a reply. Use the node's peer address, not its client address"
+                logger.warning(text, peer.address)
         self._begin_outage(peer)
 
     def _start_probe(self, peer: Peer, broken: Endpoint | None) -> None:

@@ -23,7 +23,8 @@ from typing import Final, Protocol
 from gimmal.cluster.raft import JournalCorrupt, Save, read_journal, rewritten
 from gimmal.errors import WAY_OUT, ConfigError, GimmalError
 from gimmal.node.control.meta_member import ProcessStarts, node_name
-from gimmal.node.storage.files import DiskReserve, DurableFiles, sync_path, write_all
+from gimmal.node.storage.files import DiskReserve, DurableFiles, LogError, LogFiles, sync_path, write_all
+from gimmal.wire.segments import HEADER_BYTES, read_header
 
 logger = logging.getLogger("gimmal.node")
 
@@ -160,6 +161,20 @@ class JournalStorage(Protocol):
 
     def replace(self, data: bytes) -> None:
         """Replace the whole content, and return when the new content is on the disk."""
+
+
+def check_formats(directory: Path) -> None:
+    """Raise ConfigError if a later version has written a file of a data directory. Changes nothing in it.
+
+    A start rewrites the journal before it reads the log, so it has to check both first. Other faults of the files are
+    left to their readers, which hold the lock.
+    """
+    with contextlib.suppress(OSError, JournalCorrupt):
+        read_journal((directory / _JOURNAL).read_bytes())
+    files = LogFiles(directory)
+    with contextlib.suppress(OSError, LogError):
+        for first in files.segments():
+            read_header(files.read(first, HEADER_BYTES))
 
 
 def recover_journal(journal: JournalStorage, name: str) -> bytes:

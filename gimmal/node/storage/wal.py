@@ -130,7 +130,6 @@ class WriteAheadLog:
         If the log lacks messages, only the first `append` deletes the earlier files. By then the journal says so.
 
         Raises:
-            ConfigError: another version has written the log.
             LogError: the log cannot be read or written.
         """
         for percent in self.read():

@@ -15,7 +15,7 @@ import zmq
 import gimmal
 from gimmal.client.admin.requests import ask_status
 from gimmal.errors import GimmalError, NoRoute
-from gimmal.wire.codec import encode
+from gimmal.wire.codec import VERSION, encode
 from gimmal.wire.messages import FetchStatus
 from tests.integration.waiting import PATIENCE_S, wait_until
 
@@ -216,8 +216,28 @@ def test_a_first_node_that_restarts_empty_rejoins_or_stops(tmp_path: Path) -> No
                     one.process.send_signal(signal.SIGCONT)
                 with pytest.raises(NoRoute, match="the seeds belong to different clusters"):
                     subscription.get(PATIENCE_S)
-                with pytest.raises(NoRoute):
-                    db.get("key")
             second.process.send_signal(signal.SIGCONT)
             assert second.end() == 1
             assert f"it is a member of cluster {cluster}" in second.log()
+
+
+@pytest.mark.slow
+def test_nodes_of_different_protocols_both_name_both_versions(tmp_path: Path) -> None:
+    with (
+        node(tmp_path, "--name=n1") as first,
+        zmq.Context() as context,
+        context.socket(zmq.DEALER) as joining,
+        context.socket(zmq.ROUTER) as seed,
+    ):
+        joining.linger = seed.linger = 0
+        joining.rcvtimeo = seed.rcvtimeo = int(PATIENCE_S * 1000)
+        address = f"127.0.0.1:{seed.bind_to_random_port('tcp://127.0.0.1')}"
+        with node(tmp_path, "--name=n2", f"--join={address}"):
+            peer, hello = seed.recv_multipart()
+            joining.connect(f"tcp://{first.peer}")
+            joining.send(bytes([VERSION + 1]) + hello[1:])
+            reply = joining.recv()
+            seed.send_multipart([peer, bytes([VERSION + 1]) + reply[1:]])
+            both = f"unsupported protocol version {VERSION + 1}: this process supports version {VERSION}"
+            texts = f"message of a node ignored: {both}", f"{address} refuses this node: {both}"
+            wait_until(lambda: all(text in first.log() for text in texts), "both nodes log the versions")

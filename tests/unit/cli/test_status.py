@@ -59,6 +59,8 @@ def status_of(name: str, **changes: int | str) -> Facts:
         "slow_subscribers": 1,
         "clock_offset_ms": 2,
         "storage": "memory",
+        "version": "0.1.0",
+        "protocol": 3,
         **CLIENT_MEMORY,
     }
     return known | changes
@@ -107,12 +109,12 @@ def test_each_node_is_a_line_with_its_state_and_role(nodes: Nodes, capsys: pytes
     heading, *rows, why, last = capsys.readouterr().out.splitlines()
     assert heading.split() == [
         *("node", "client", "address", "state", "incarnation", "role", "table"),
-        *("led", "held", "entries", "memory", "operations", "connections"),
+        *("led", "held", "entries", "memory", "operations", "connections", "version", "protocol"),
     ]
     assert [row.split() for row in rows] == [
-        ["n1", "n1:1", "serving", "1", "leader", "7", "2", "4", "1,234", "2.0", "KiB", "5", "12"],
-        ["n2", "n2:1", "joining", "2", "voter", "6", "2", "4", "1,234", "2.0", "KiB", "5", "12"],
-        ["n3", "n3:1", "unreachable", "3", "none", "-", "2", "4", "-", "-", "-", "-"],
+        ["n1", "n1:1", "serving", "1", "leader", "7", "2", "4", "1,234", "2.0", "KiB", "5", "12", "0.1.0", "3"],
+        ["n2", "n2:1", "joining", "2", "voter", "6", "2", "4", "1,234", "2.0", "KiB", "5", "12", "0.1.0", "3"],
+        ["n3", "n3:1", "unreachable", "3", "none", "-", "2", "4", "-", "-", "-", "-", "-", "-"],
     ]
     assert why == "n2: n2 is not registered"
     assert last == f"cluster {CLUSTER.id}, table version 7, 4 partitions"
@@ -147,6 +149,8 @@ def test_the_json_output_has_the_same_content(nodes: Nodes, capsys: pytest.Captu
         "addresses": {"default": {"client": "n1:1", "pubsub": "n1:3"}},
         "incarnation": 1,
         "role": "leader",
+        "version": "0.1.0",
+        "protocol": 3,
         "partitions_led": 2,
         "partitions_held": 4,
         "partitions_in_sync": 4,

@@ -7,6 +7,7 @@ import pytest
 from gimmal.cluster.bootstrap import INVITED_WITHIN_S, SecondCluster
 from gimmal.cluster.meta.commands import REGISTER
 from gimmal.wire import peer_messages as messages
+from gimmal.wire.codec import VERSION
 from gimmal.wire.messages import FetchTable
 from gimmal.wire.peer_messages import BLANK
 from tests.harness.cluster.meta_states import registration
@@ -116,3 +117,13 @@ def test_a_member_without_a_table_names_its_cluster_to_clients() -> None:
     node.core.receive(b"client", FetchTable(b"", 0, 0, 0), node.instant)
     ((_, reply),) = node.core.drain()
     assert reply.cluster == OTHER_CLUSTER
+
+
+def test_a_first_node_does_not_bootstrap_beside_nodes_of_another_protocol() -> None:
+    node = Node()
+    node.core.on_other_protocol(VERSION + 1, node.instant)
+    node.wait(2)
+    status = node.status()
+    assert (status["cluster"], status["protocol"]) == ("", VERSION)
+    assert f"protocol version {VERSION + 1} (this one has {VERSION})" in status["why"]
+    assert f"protocol version {VERSION + 1}: this process supports version {VERSION}" in node.log[0]

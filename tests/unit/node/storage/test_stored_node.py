@@ -406,11 +406,6 @@ def test_entries_that_do_not_continue_a_replica_are_noticed() -> None:
     assert stored.replicas[3].last == 6
 
 
-def test_messages_of_another_protocol_version_are_refused() -> None:
-    with pytest.raises(ConfigError, match="they have protocol version 99"):
-        StoredReplicas().receive(bytes([99, 80]))
-
-
 def test_a_log_without_its_journal_is_refused() -> None:
     node = StoredNode()
     node.kill()

@@ -1,0 +1,133 @@
+"""Describes the shapes of all messages and stored records, by format. `python -m tests.formats` writes `formats.txt`.
+
+Shapes come from the tables of messages and commands. Where a function checks a tree, they come from the fields of its
+named tuple, or from the records that a node writes for the data of `tests.data`.
+"""
+
+import argparse
+import struct
+import sys
+import tempfile
+from collections.abc import Iterator
+from enum import IntEnum
+from pathlib import Path
+from typing import Any
+
+from gimmal.cluster import raft, table
+from gimmal.cluster.meta import commands as meta_commands
+from gimmal.node.control.meta_member import ProcessStarts
+from gimmal.store.engine import READ_STATE
+from gimmal.wire import commands, schema, segments
+from gimmal.wire.codec import VERSION, unpack_tree
+from gimmal.wire.messages import KINDS, ErrorCode, Refusal
+from gimmal.wire.peer_messages import Append, SnapshotChunk
+from tests.data import started, write
+from tests.harness.cluster.stored_node import PARTITIONS
+
+PATH = Path(__file__).with_suffix(".txt")
+
+Formats = dict[str, list[str]]
+"""The lines of each format, by its name and version, such as "protocol 3"."""
+
+
+def described(shape: schema.Shape) -> str:
+    """Return the structure of a shape. Limits are left out: a higher one keeps all earlier data valid."""
+    if isinstance(shape, schema.Where):
+        return described(shape.shape)
+    if isinstance(shape, schema.Maybe):
+        return f"{described(shape.shape)}?"
+    if isinstance(shape, schema.Row | schema.Many):
+        return f"({', '.join(map(described, shape.shapes))}){'*' if isinstance(shape, schema.Many) else ''}"
+    if isinstance(shape, schema.OneOf):
+        return "|".join(shape.choices)
+    return next(kind for kind in type(shape).__mro__ if schema.Shape in kind.__bases__).__name__.strip("_")
+
+
+def _messages(*only: type) -> Iterator[str]:
+    for number, kind in sorted(KINDS.items()):
+        if not only or kind.message_class in only:
+            fields = ", ".join(f"{name} {described(shape)}" for name, shape in kind.shapes.items())
+            yield f"message {number}: {fields}"
+
+
+def _commands(*, only_logged: bool) -> Iterator[str]:
+    for code, spec in sorted(commands.COMMANDS.items()):
+        is_of_gimmal = spec.write is None or spec.write.__module__.startswith("gimmal")  # tests add rows
+        if is_of_gimmal and (spec.write is not None or not only_logged):
+            yield f"command {code} {spec.name}: {described(schema.Row(*spec.shapes, *spec.added))}"
+
+
+def _meta_group() -> Iterator[str]:
+    for code, spec in sorted(meta_commands.COMMANDS.items()):
+        yield f"meta command {code} {spec.name}: {described(spec.arguments)}"
+    yield from _fields(meta_commands.Registration, meta_commands.Restored, raft.Configuration)
+    yield from _fields(table.NodeRow, table.PartitionRow, table.ReturnedReplica, table.Addresses)
+
+
+def _fields(*kinds: Any) -> Iterator[str]:
+    return (f"{kind.__name__}: {', '.join(kind._fields)}" for kind in kinds)
+
+
+def _numbers(*kinds: type[IntEnum]) -> Iterator[str]:
+    return (f"{kind.__name__}: {', '.join(f'{one.value} {one.name}' for one in kind)}" for kind in kinds)
+
+
+def _kinds_of(title: str, records: list[Any]) -> list[str]:
+    """Return the number of fields of each kind of record. The first item of a record is its kind."""
+    return [f"{title} {kind}: {length} fields" for kind, length in sorted({(one[0], len(one) - 1) for one in records})]
+
+
+def _journal_records(data: bytes) -> Iterator[Any]:
+    while data:
+        (length,) = struct.unpack_from(">I", data)
+        yield unpack_tree(data[8 : 8 + length])
+        data = data[8 + length :]
+
+
+def current() -> Formats:
+    """Return the formats of this code."""
+    with tempfile.TemporaryDirectory() as name:
+        directory = Path(name)
+        write(directory)
+        records = list(_journal_records((directory / "journal").read_bytes()))
+        (log_format,) = struct.unpack_from(">H", min((directory / "log").iterdir()).read_bytes(), 8)
+        (backup_format,) = struct.unpack_from(">H", (directory / "backup").read_bytes(), 8)
+        node = started(directory)
+    chunks = [node.ask((READ_STATE, 1, 0), partition=partition)[2] for partition in range(PARTITIONS)]
+    items = _kinds_of("snapshot item", [item for chunk in chunks for item in unpack_tree(chunk)[1]])
+    frame = f"empty frame: {segments.encode_frame(b'mark', 1, 2, b'').hex()}"
+    header = f"header: {segments.HEADER_BYTES} bytes, {', '.join(segments.Header._fields)}"
+    assert node.core.control.table is not None
+    meta_group = [*_meta_group(), f"table: {len(node.core.control.table.to_wire())} fields"]
+    codes = _numbers(Refusal, ErrorCode, meta_commands.Outcome)
+    return {
+        f"protocol {VERSION}": [*_messages(), *codes, *_commands(only_logged=False), *meta_group, *items],
+        f"log {log_format}": [header, frame, *_messages(Append, SnapshotChunk), *_commands(only_logged=True), *items],
+        f"journal {records[0][1]}": [*_kinds_of("record", records), *_fields(ProcessStarts), *meta_group],
+        f"backup {backup_format}": [frame, *items],
+    }
+
+
+def recorded() -> Formats:
+    """Return the formats in `formats.txt`."""
+    sections = [section.splitlines() for section in PATH.read_text().split("\n\n")] if PATH.exists() else []
+    return {title.strip("[]"): lines for title, *lines in sections}
+
+
+def changed_without_a_version(before: Formats, after: Formats) -> list[str]:
+    """Return the formats that have other shapes and the same version."""
+    return [title for title, lines in after.items() if before.get(title, lines) != lines]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--unreleased", action="store_true", help="accept changes: no release has these versions")
+    formats = current()
+    changed = changed_without_a_version(recorded(), formats)
+    if not parser.parse_args().unreleased and changed:
+        sys.exit(f"changed without a new version: {', '.join(changed)}. Raise it, or add --unreleased")
+    PATH.write_text("\n\n".join("\n".join([f"[{title}]", *lines]) for title, lines in formats.items()) + "\n")
+
+
+if __name__ == "__main__":
+    main()
