@@ -170,7 +170,7 @@ def check_formats(directory: Path) -> None:
     left to their readers, which hold the lock.
     """
     with contextlib.suppress(OSError, JournalCorrupt):
-        read_journal((directory / _JOURNAL).read_bytes())
+        read_journal((directory / JOURNAL).read_bytes())
     files = LogFiles(directory)
     with contextlib.suppress(OSError, LogError):
         for first in files.segments():
