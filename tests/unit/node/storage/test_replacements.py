@@ -30,7 +30,9 @@ class StoredFollower(ReplicaGroup):
         self.cuts.clear()
         while len(self.keys("n3")) <= KEYS:
             self.store()
-            self.run(0.1)
+            self.now += 0.1  # `run` would wait for the disk
+            self["n1"].tick(self.instant())
+            self.settle()
 
     def _new(self, name: str) -> ReplicaManager:
         manager = super()._new(name)
