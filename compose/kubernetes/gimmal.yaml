@@ -2,7 +2,7 @@
 #
 # Before, make the keys that it mounts: ../README.md.
 # Set `image` to an image that your cluster can pull; compose/Dockerfile builds it. Programs in the cluster connect to
-# "gimmal:7700".
+# "gimmal:7700", or to "gimmal.NAMESPACE:7700" from another namespace.
 
 # DNS names of the nodes. They are published before the nodes are ready, because nodes need them to form the cluster.
 apiVersion: v1
@@ -78,6 +78,8 @@ spec:
     spec:
       terminationGracePeriodSeconds: 20
       automountServiceAccountToken: false
+      # Else each Service whose name begins with "gimmal" adds variables with the prefix of the settings.
+      enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -108,20 +110,26 @@ spec:
             - name: GIMMAL_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # The advertised names contain it, so that they resolve in other namespaces too.
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
             - {name: GIMMAL_CLIENT, value: "0.0.0.0:7700"}
             - {name: GIMMAL_PEER, value: "0.0.0.0:7701"}
             - {name: GIMMAL_PUBSUB, value: "0.0.0.0:7702"}
             - {name: GIMMAL_HTTP, value: "0.0.0.0:7703"}
             - {name: GIMMAL_HTTP_PASSWORD_FILE, value: /run/secrets/gimmal-http/password}
-            - {name: GIMMAL_ADVERTISE_CLIENT, value: "$(GIMMAL_NAME).gimmal-nodes:7700"}
-            - {name: GIMMAL_ADVERTISE_PEER, value: "$(GIMMAL_NAME).gimmal-nodes:7701"}
-            - {name: GIMMAL_ADVERTISE_PUBSUB, value: "$(GIMMAL_NAME).gimmal-nodes:7702"}
+            - {name: GIMMAL_ADVERTISE_CLIENT, value: "$(GIMMAL_NAME).gimmal-nodes.$(NAMESPACE).svc:7700"}
+            - {name: GIMMAL_ADVERTISE_PEER, value: "$(GIMMAL_NAME).gimmal-nodes.$(NAMESPACE).svc:7701"}
+            - {name: GIMMAL_ADVERTISE_PUBSUB, value: "$(GIMMAL_NAME).gimmal-nodes.$(NAMESPACE).svc:7702"}
             - {name: GIMMAL_CLUSTER_KEY_FILE, value: /run/secrets/gimmal/cluster.key}
             - {name: GIMMAL_ACCESS_FILE, value: /run/config/gimmal/access.toml}
             - {name: GIMMAL_BOOTSTRAP, value: "true"}
             - {name: GIMMAL_EXPECT, value: "3"}
             - name: GIMMAL_JOIN
-              value: "gimmal-0.gimmal-nodes:7701,gimmal-1.gimmal-nodes:7701,gimmal-2.gimmal-nodes:7701"
+              value: "gimmal-0.gimmal-nodes.$(NAMESPACE).svc:7701,\
+                gimmal-1.gimmal-nodes.$(NAMESPACE).svc:7701,\
+                gimmal-2.gimmal-nodes.$(NAMESPACE).svc:7701"
             - {name: GIMMAL_DATA_DIR, value: /data/node}
             - {name: GIMMAL_MAX_MEMORY, value: 512mb}
           # A node has five minutes to start.

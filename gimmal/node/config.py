@@ -44,11 +44,10 @@ CLUSTER_KEY: Final = "GIMMAL_CLUSTER_KEY"
 
 _NOT_SETTINGS: Final = ("config", "seeds", "url", "key", "key_file", "cluster_key")
 """Environment variables of the `gimmal` command and of clients that are not settings of a node, and `CLUSTER_KEY`."""
-_KUBERNETES: Final = re.compile(
-    r"GIMMAL_(SERVICE_HOST|SERVICE_PORT(_[A-Z0-9_]+)?|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
+_OF_SERVICE: Final = re.compile(
+    r"_(SERVICE_HOST|SERVICE_PORT(_[A-Z0-9_]+)?|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
 )
-"""Variables that Kubernetes sets in every container beside a Service named `gimmal`, such as `GIMMAL_SERVICE_HOST` and
-`GIMMAL_PORT_7700_TCP_ADDR`. A node ignores them."""
+"""The endings of the variables that Kubernetes sets for each Service, such as `GIMMAL_REDIS_PORT_6379_TCP_ADDR`."""
 _BOOLEANS: Final = {
     "true": True,
     "yes": True,
@@ -390,7 +389,7 @@ def load_config(
             given[name] = (value, f"in {file}")
     for variable, value in environment.items():
         name = variable.removeprefix("GIMMAL_").lower()
-        if variable.startswith("GIMMAL_") and name not in _NOT_SETTINGS and not _KUBERNETES.fullmatch(variable):
+        if variable.startswith("GIMMAL_") and name not in _NOT_SETTINGS and not _is_of_service(variable, environment):
             given[name] = (value, f"in the environment as {variable}")
     for name, value in flags.items():
         if value is not None:
@@ -413,3 +412,12 @@ def _read_toml(file: Path) -> dict[str, Any]:
         raise ConfigError(f"cannot read the configuration file {file}: {reason.strerror}") from None
     except (ValueError, RecursionError) as reason:
         raise ConfigError(f"the configuration file {file} is not TOML: {reason}") from None
+
+
+def _is_of_service(variable: str, environment: Mapping[str, str]) -> bool:
+    """Return whether Kubernetes has set a variable for a Service, such as `gimmal` or `gimmal-redis`.
+
+    Each Service has a `NAME_SERVICE_HOST`. Without it, a name like `GIMMAL_CLIENT_PORT` is a mistake of the user.
+    """
+    services = [name.removesuffix("_SERVICE_HOST") for name in environment if name.endswith("_SERVICE_HOST")]
+    return any(variable.startswith(name) and _OF_SERVICE.fullmatch(variable, len(name)) for name in services)

@@ -81,14 +81,17 @@ def test_the_validator_detects_a_wrong_field() -> None:
 def test_the_kubernetes_example_has_valid_node_settings() -> None:
     *_, stateful_set = resources()
     name = "gimmal-1"
-    environment = {
-        variable["name"]: variable.get("value", name).replace("$(GIMMAL_NAME)", name)
-        for variable in stateful_set["spec"]["template"]["spec"]["containers"][0]["env"]
-    }
+    pod, fields = stateful_set["spec"]["template"]["spec"], {"metadata.name": name, "metadata.namespace": "db"}
+    environment: dict[str, Any] = {}
+    for variable in pod["containers"][0]["env"]:  # a value can refer to earlier variables only
+        value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+        environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda found: environment[found[1]], value)
     config = settings_of(environment)
     assert config.name == name
     assert config.expect == stateful_set["spec"]["replicas"]
     assert config.advertise_peer in config.join
+    assert config.advertise_client == "gimmal-1.gimmal-nodes.db.svc:7700", "it resolves in other namespaces"
+    assert pod["enableServiceLinks"] is False
 
 
 def test_the_nodes_of_the_kubernetes_example_have_keys() -> None:

@@ -230,9 +230,9 @@ class ErrorBuilder:
             return NoRoute(f"{text}, nothing was sent; retry when the partition has a leader{after}")
         if link.is_ready and before:
             return NoRoute(f"{text}, nothing was sent: {before}")
+        node = self._routes.describe_node(link.address)
         return NoRoute(
-            f"{text}: {self._routes.describe_node(link.address)} is not reachable, nothing was sent; "
-            f"check that it runs, then retry{after}"
+            f"{text}: {node} is not reachable, nothing was sent; {_advice(link, 'check that it runs')}{after}"
         )
 
     def held(self, call: Call[Any], number: int, session: WriteSession) -> GimmalError:
@@ -243,7 +243,8 @@ class ErrorBuilder:
         if session.id:
             text += f" to {limits.SESSION_REPLIES_MAX} earlier writes, so it was not sent; send fewer writes at a time"
         else:
-            text += " to the request for a write session, so it was not sent; check the node, then retry"
+            advice = _advice(self._routes.leader_link(session.partition), "check the node")
+            text += f" to the request for a write session, so it was not sent; {advice}"
         return OperationTimeout(text, maybe_applied=False)
 
     def no_cluster_info(self, call: Call[Any], before: str) -> GimmalError:
@@ -260,3 +261,10 @@ def _maybe_applied(call: Call[Any]) -> str:
     if call.is_publish:
         return "it was sent and may have reached its subscribers"
     return "it was sent and may have been applied: read before you write it again"
+
+
+def _advice(link: Link, check: str) -> str:
+    """Return what to do about a node that has not replied."""
+    if link.name_error:
+        return f"{link.name_error}. Check that the node runs, and advertises a name that this client can resolve"
+    return f"{check}, then retry"

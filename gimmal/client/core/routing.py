@@ -15,9 +15,20 @@ class Link:
     """The connection to one node, since `opened_at`. Operations wait in `queue` until the socket is writable.
 
     `is_watched` is set while the node may delay a reply: then the client must notice a lost connection.
+    `name_error` says why the host name of the address does not resolve; else it is empty.
     """
 
-    __slots__ = ("address", "deadline", "incarnation", "is_ready", "is_watched", "opened_at", "queue", "receipt")
+    __slots__ = (
+        "address",
+        "deadline",
+        "incarnation",
+        "is_ready",
+        "is_watched",
+        "name_error",
+        "opened_at",
+        "queue",
+        "receipt",
+    )
 
     def __init__(self, address: str, now: float) -> None:
         self.address = address
@@ -25,6 +36,7 @@ class Link:
         self.incarnation = 0
         self.is_ready = False
         self.is_watched = False
+        self.name_error = ""
         self.queue: list[Operation] = []
         self.receipt = 0
         self.deadline = 0.0  # the latest of those in `queue`

@@ -129,6 +129,7 @@ class NodeSockets:
 
     `on_found` is called from another thread when `connect_found` has to be called. With a `key`, all connections are
     encrypted. `found_by_address` has the addresses that need a search, with the result of the last one.
+    `name_errors` says, by address, why the last search could not resolve the name.
     """
 
     def __init__(
@@ -144,6 +145,7 @@ class NodeSockets:
         self._options = {**_OPTIONS, **options}
         self.by_address: dict[str, Socket] = {}
         self.found_by_address: dict[str, Found | None] = {}
+        self.name_errors: dict[str, str] = {}
         self.is_closed = False
         self._on_found = on_found
         self._searched: set[str] = set()
@@ -192,6 +194,7 @@ class NodeSockets:
 
     def close(self, address: str) -> None:
         """Close a socket, if there is one for this address."""
+        self.name_errors.pop(address, None)
         self.found_by_address.pop(address, None)
         socket = self.by_address.pop(address, None)
         if socket is not None:
@@ -255,8 +258,11 @@ class NodeSockets:
                 self.found_by_address[address] = found
         return replaced
 
-    def end_search(self, address: str, found: Found | None) -> bool:
+    def end_search(self, address: str, found: Found | None, name_error: str) -> bool:
         """Handle the result of an attempt in the thread of a search; return whether the search ends with it."""
+        if address in self.by_address and name_error != self.name_errors.get(address, ""):
+            self.name_errors[address] = name_error
+            self._on_found()
         if found is not None:
             self._found.put((address, found))
             self._on_found()
@@ -271,10 +277,10 @@ def _search(
     find_sockets: "ReferenceType[NodeSockets]", address: str, preferred: Found | None, kind: int, key: ClientKey | None
 ) -> None:
     while True:
-        endpoint = find_endpoint(address, preferred.endpoint if preferred is not None else None).endpoint
+        endpoint, reasons = find_endpoint(address, preferred.endpoint if preferred is not None else None)
         found = _find_key(endpoint, kind, key) if endpoint is not None else None
         sockets = find_sockets()
-        if sockets is None or sockets.end_search(address, found):
+        if sockets is None or sockets.end_search(address, found, reasons.get(None, "")):
             return
         del sockets
         time.sleep(random.uniform(*_SEARCH_PAUSE_S))  # noqa: S311 - many clients shall not come at once

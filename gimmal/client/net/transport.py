@@ -126,6 +126,8 @@ class Transport:
             self.core.on_connection_replaced(address, now)
         for address in self._sockets.found_by_address:
             link = links.get(address)
+            if link is not None:
+                link.name_error = self._sockets.name_errors.get(address, "")
             if link is None or link.is_ready:
                 self._searched_at_s.pop(address, None)
             elif now >= self._searched_at_s.get(address, -math.inf) + _SEARCH_EVERY_S:

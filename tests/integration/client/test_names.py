@@ -83,3 +83,19 @@ def test_the_error_has_the_reason_for_each_seed(tmp_path: Path, names: Names) ->
             assert first == f"{refused}: Connection refused"
             assert second == f"{one.peer}: this is the peer address of node node1: use its client address, {one.client}"
             assert third.startswith("unknown.invalid:1: cannot resolve 'unknown.invalid': ")
+
+
+@pytest.mark.slow
+def test_the_error_says_that_an_advertised_name_does_not_resolve(tmp_path: Path, names: Names) -> None:
+    ports = [address.rpartition(":")[2] for address in free_addresses(3)]
+    names.ends["node.test"] = []
+    with (
+        node(tmp_path, *flags("127.0.0.1", ports, tmp_path)),
+        gimmal.connect(f"127.0.0.1:{ports[0]}", timeout=LONG_S) as db,
+    ):
+        with pytest.raises(gimmal.GimmalError, match=r"cannot resolve 'node\.test'.* advertises a name"):
+            db.get("key", timeout=3)
+        with pytest.raises(gimmal.GimmalError, match=r"cannot resolve 'node\.test'"):
+            db.set("key", 1, timeout=1)
+        names.ends["node.test"] = [("127.0.0.1", 0)]
+        assert db.set("key", 1)

@@ -136,8 +136,10 @@ KUBERNETES = {
 """Environment variables that Kubernetes sets for a Service named gimmal."""
 
 
-def test_variables_of_a_kubernetes_service_named_gimmal_are_ignored(tmp_path: Path) -> None:
+def test_variables_of_kubernetes_services_are_ignored(tmp_path: Path) -> None:
     assert load_config({}, {**KUBERNETES, "GIMMAL_NAME": "n1"}) == NodeConfig(name="n1")
+    for service in ("GIMMAL_REDIS", "GIMMAL_HTTP_METRICS"):
+        assert load_config({}, {name.replace("GIMMAL", service): "1" for name in KUBERNETES}) == NodeConfig()
     assert "unknown setting 'port'" in complaint({"port": 7700})
     assert "unknown setting 'service_host'" in complaint(file=toml(tmp_path, 'service_host = "10.0.0.1"\n'))
 
@@ -146,11 +148,11 @@ def test_variables_of_a_kubernetes_service_named_gimmal_are_ignored(tmp_path: Pa
     "name",
     [
         *("GIMMAL_PORTS", "GIMMAL_PORT_7700", "GIMMAL_PORT_CLIENT", "GIMMAL_PORT_7700_TCP_HOST", "GIMMAL_HOST"),
-        *("GIMMAL_SERVICE", "GIMMAL_SERVICE_HOST_2", "GIMMAL_SERVICE_PORT_", "GIMMAL_A_SERVICE_HOST", "GIMMAL_port"),
+        *("GIMMAL_SERVICE", "GIMMAL_SERVICE_HOST_2", "GIMMAL_SERVICE_PORT_", "GIMMAL_CLIENT_PORT", "GIMMAL_port"),
     ],
 )
 def test_other_variables_with_the_prefix_are_errors(name: str) -> None:
-    assert f"unknown setting {name.removeprefix('GIMMAL_').lower()!r}" in complaint(env={name: "7700"})
+    assert f"unknown setting {name.removeprefix('GIMMAL_').lower()!r}" in complaint(env={**KUBERNETES, name: "7700"})
 
 
 BAD: dict[str, list[Any]] = {

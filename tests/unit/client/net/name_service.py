@@ -19,7 +19,7 @@ class Names:
     def look_up(self, host: str, port: int, *family: int, **options: Any) -> Any:
         if host not in self.ends:
             return _REAL(host, port, *family, **options)
-        if options.get("flags", 0) & socket.AI_NUMERICHOST:
+        if options.get("flags", 0) & socket.AI_NUMERICHOST or not self.ends[host]:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         assert self.may_reply.wait(_WAIT_S)
         return [one for end in self.ends[host] for one in _REAL(end[0], end[1] or port, *family, **options)]
