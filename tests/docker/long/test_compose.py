@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -182,8 +182,8 @@ def test_added_nodes_hold_data_until_they_are_drained(project: Project) -> None:
         wait_until(lambda: [node.name for node in db.cluster().nodes] == list(NODES))
 
 
-def remove_extra_nodes(project: Project) -> None:
-    for name in EXTRA_NODES:
+def remove_extra_nodes(project: Project, names: Sequence[str] = EXTRA_NODES) -> None:
+    for name in names:
         assert "is drained" in project.run("exec", "-T", "node1", "gimmal", "drain", name)
     project.run("up", "-d", "--scale", "extra=0")
 
@@ -217,6 +217,34 @@ def test_keys_and_queues_survive_the_removal_of_all_containers(project: Project)
     left = set(range(50)) - {completed.payload, failed.payload}
     assert attempts == {payload: 1 + (payload == retried.payload) for payload in left}
     remove_extra_nodes(project)
+
+
+def test_a_cluster_whose_further_nodes_vote_survives_the_removal_of_all_containers(project: Project) -> None:
+    extra, values = (*EXTRA_NODES, "extra-3"), {f"voted:{number}": number for number in range(1_000)}
+    project.run("up", "-d", "--scale", "extra=3")
+    with gimmal.connect(project.seeds, timeout=CALL_S) as db:
+
+        def is_replaced(voter: str) -> bool:
+            return voter not in db.cluster().voters
+
+        wait_until(lambda: len(db.cluster().nodes) == 6 and not imbalance(db.cluster()))
+        db.set_many(values)
+        db.queue("votes").produce_many(range(50))
+        for name in NODES:  # a rolling restart that is slow enough to move each vote
+            project.run("stop", name)
+            wait_until(partial(is_replaced, name))
+            project.run("up", "-d", "--no-deps", "--force-recreate", name)
+            project.wait()
+        assert sorted(db.cluster().voters) == list(extra)
+    project.run("down")
+    assert project.run("ps", "-q") == ""
+    project.run("up", "-d", "--scale", "extra=3")
+    project.wait()
+    with gimmal.connect(project.seeds, timeout=CALL_S) as db:
+        assert db.get_many(values) == values
+        assert db.queue("votes").stats()["pending"] == 50
+        assert db.set("voted", "again")
+    remove_extra_nodes(project, extra)
 
 
 def test_data_survives_the_kill_of_a_node(project: Project) -> None:
