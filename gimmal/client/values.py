@@ -9,7 +9,7 @@ from typing import Any, Final
 from gimmal.client.serializer import Serializer
 from gimmal.errors import CommandError, GimmalError, IntegerOverflow, InvalidArgument, TooLarge
 from gimmal.wire import limits
-from gimmal.wire.codec import SMALL_VALUE_BYTES, check_value, pack_value, unpack_value
+from gimmal.wire.codec import FEW_KEYS_BYTES, SMALL_VALUE_BYTES, check_value, is_extension, pack_value, unpack_value
 
 _PLAIN_TYPES: Final = frozenset([str, bytes, int, float, bool, type(None)])
 _KEY_TYPES: Final = (str, bytes, int)
@@ -32,12 +32,13 @@ class Values:
             TypeError: the serializer does not support the value's type.
             IntegerOverflow: an integer is outside signed 64 bits, and there is no serializer that could store it.
             InvalidArgument: a str has a lone surrogate, which UTF-8 cannot encode.
-            TooLarge: more than 8 MiB, or more than 1,000,000 items.
+            TooLarge: more than 8 MiB, more than 1,000,000 items, or more than 1,000 entries in a dict with int keys.
         """
+        has_integer_keys = False
         if self._serializer is not None and not (type(value) is int and _has_64_bits(value)):
             value = _bytes_of(self._serializer.dumps(value))
         elif type(value) not in _PLAIN_TYPES:
-            _check(value, 0)
+            has_integer_keys = _check(value, 0)
         try:
             data = pack_value(value)
         except OverflowError:
@@ -50,6 +51,8 @@ class Values:
             if len(data) > limits.VALUE_BYTES_MAX:
                 raise TooLarge(f"the value takes {len(data)} bytes; the limit is {limits.VALUE_BYTES_MAX}")
             check_value(data)
+        if has_integer_keys and len(data) > FEW_KEYS_BYTES:
+            unpack_value(data)  # raises what each reader would
         return data
 
     def decode(self, data: bytes, start: int = 0) -> Any:
@@ -86,21 +89,28 @@ def unreadable(name: str, error: Exception) -> GimmalError:
     return named
 
 
-def _check(value: Any, depth: int) -> None:
-    """Raise TypeError unless a value, and all inside it, decodes to an equal value (a tuple to a list)."""
+def _check(value: Any, depth: int) -> bool:
+    """Raise TypeError unless a value, and all inside it, decodes to an equal value (a tuple to a list).
+
+    Return whether it has a dict with an int key.
+    """
     if depth > _DEPTH_MAX:
         raise TypeError(f"the value is nested more than {_DEPTH_MAX} deep")
+    has_integer_keys = False
     if isinstance(value, dict):
         for key, inner in value.items():
-            if not isinstance(key, _KEY_TYPES) or isinstance(key, bool):
-                raise TypeError(f"a dict key of type {type(key).__name__} cannot be stored; use str, bytes or int")
-            _check(key, depth + 1)
-            _check(inner, depth + 1)
-    elif isinstance(value, list | tuple):
+            if type(key) is not str:
+                if not isinstance(key, _KEY_TYPES) or isinstance(key, bool):
+                    raise TypeError(f"a dict key of type {type(key).__name__} cannot be stored; use str, bytes or int")
+                _check(key, depth + 1)
+                has_integer_keys = has_integer_keys or isinstance(key, int)
+            has_integer_keys = _check(inner, depth + 1) or has_integer_keys
+    elif isinstance(value, list) or (isinstance(value, tuple) and not is_extension(value)):
         for inner in value:
-            _check(inner, depth + 1)
+            has_integer_keys = _check(inner, depth + 1) or has_integer_keys
     elif isinstance(value, int):
         if not _has_64_bits(value):
             raise IntegerOverflow("an integer in the value is outside signed 64 bits")
     elif not isinstance(value, str | bytes | float | None):
         raise TypeError(f"a value of type {type(value).__name__} cannot be stored; supported are {_ACCEPTED}")
+    return has_integer_keys

@@ -31,6 +31,15 @@ _HEADER_BYTES: Final = 2
 SMALL_VALUE_BYTES: Final = 16 * 1024
 """Size of a value that is decoded directly: it cannot take more than some megabytes of memory."""
 
+FEW_KEYS_BYTES: Final = 2 * limits.INTEGER_KEYS_MAX
+"""Size of a value that cannot have too many keys: an entry of a dict takes at least two bytes."""
+
+_HARMLESS_KEYS: Final = 32
+_SECRETLY_HASHED: Final = frozenset([str, bytes])
+_NO_EXTENSIONS: Final = "it has an extension type, such as a timestamp"
+_SCALAR_MARKERS: Final = frozenset(
+    [*range(0x80), *range(0xA0, 0xC7), *range(0xCA, 0xD4), *range(0xD9, 0xDC), *range(0xE0, 0x100)]
+)
 _LONG_STRING_MARKERS: Final = b"\xc5\xc6\xda\xdb"  # of bytes and texts, which have no items
 
 _ENCODERS: Final = {
@@ -171,19 +180,69 @@ def check_value(data: bytes, start: int = 0) -> None:
 
 
 def unpack_value(data: bytes, start: int = 0) -> Any:
-    """Return the value of the msgpack bytes from `start` on.
+    """Return the value of the msgpack bytes from `start` on. The time is at most proportional to their size.
 
     Raises:
-        RemoteProtocolError: they are not one value.
-        TooLarge: the value has too many items.
+        RemoteProtocolError: they are not one value, or it has an extension type.
+        TooLarge: the value has too many items, or too many keys that are neither text nor bytes.
     """
-    is_large = len(data) > SMALL_VALUE_BYTES
-    if is_large:
-        check_value(data, start)
     try:
-        return msgpack.unpackb(memoryview(data)[start:] if is_large else data[start:], strict_map_key=False)
-    except (ValueError, TypeError, msgpack.UnpackException) as reason:
-        raise RemoteProtocolError(f"the stored value is not msgpack: {reason or type(reason).__name__}") from None
+        if data[start] in _SCALAR_MARKERS:
+            return msgpack.unpackb(memoryview(data)[start:] if len(data) > SMALL_VALUE_BYTES else data[start:])
+        if len(data) > FEW_KEYS_BYTES:
+            return _unpack_long(data, start)
+        return msgpack.unpackb(data[start:], strict_map_key=False, max_ext_len=0, ext_hook=_refuse_extension)
+    except (ValueError, TypeError, IndexError, msgpack.UnpackException) as reason:
+        text = _NO_EXTENSIONS if "max_ext_len" in str(reason) else str(reason) or type(reason).__name__
+        raise RemoteProtocolError(f"the stored value is not msgpack as gimmal writes it: {text}") from None
+
+
+def _unpack_long(data: bytes, start: int) -> Any:
+    if len(data) > SMALL_VALUE_BYTES:
+        check_value(data, start)
+    content = memoryview(data)[start:] if len(data) > SMALL_VALUE_BYTES else data[start:]
+    try:
+        return msgpack.unpackb(content, max_ext_len=0, ext_hook=_refuse_extension)  # only text and bytes as keys
+    except ValueError:
+        pass
+    if has_more_items(data, len(data) - 1, start):  # msgpack allocates the declared number of pairs for the hook
+        raise ValueError("it declares more items than it has bytes")
+    return msgpack.unpackb(
+        content, strict_map_key=False, max_ext_len=0, ext_hook=_refuse_extension, object_pairs_hook=_Dicts().build
+    )
+
+
+class _Dicts:
+    """Builds the dicts of one value, and limits those whose keys a writer can make collide.
+
+    Python hashes text and bytes with a secret, and numbers without one. If numbers collide, the time to build their
+    dict grows with the square of its size.
+    """
+
+    def __init__(self) -> None:
+        self._squares = 0
+
+    def build(self, pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+        count = len(pairs)
+        if count > _HARMLESS_KEYS and not _SECRETLY_HASHED.issuperset([type(key) for key, _ in pairs]):
+            self._squares += count * count
+            if count > limits.INTEGER_KEYS_MAX:
+                raise TooLarge(
+                    f"a dict with int keys has {count:,} entries, and the limit is {limits.INTEGER_KEYS_MAX:,}: "
+                    "use str keys, or a list of pairs"
+                )
+            if self._squares > limits.INTEGER_KEY_SQUARES_MAX:
+                raise TooLarge("the value has too many large dicts with int keys: use str keys, or lists of pairs")
+        return dict(pairs)
+
+
+def _refuse_extension(*_: object) -> None:
+    raise ValueError(_NO_EXTENSIONS)  # a limit of 0 still accepts empty ones
+
+
+def is_extension(value: object) -> bool:
+    """Return whether a tuple would be packed as an extension type."""
+    return isinstance(value, msgpack.ExtType)
 
 
 def pack_integer(number: int) -> bytes:

@@ -34,6 +34,12 @@ VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
 VALUE_ITEMS_MAX: Final = 1_000_000
 """Entries of all lists and dicts in a value: a client needs up to 100 MB and 0.1 s for them."""
 
+INTEGER_KEYS_MAX: Final = 1_000
+INTEGER_KEY_SQUARES_MAX: Final = 100 * INTEGER_KEYS_MAX**2
+"""Entries of a dict with a key that is neither text nor bytes, and the sum of their squares in a value.
+
+If all keys collide, a client needs about 0.1 s for them."""
+
 SET_MANY_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 1024 * 1024
 """Bytes of keys and values in one SET_MANY, which is one message."""
 

@@ -120,7 +120,7 @@ def test_a_large_value_is_stored_and_read(make: Callable[[], Any]) -> None:
 
 def test_a_value_at_the_limit_can_be_read() -> None:
     assert len(Values().decode(array(VALUE_ITEMS_MAX, b"\x01"))) == VALUE_ITEMS_MAX
-    assert len(Values().decode(b"\xdf" + array(500_000, b"\xcd\x01\x00\x01")[1:])) == 1
+    assert len(Values().decode(b"\xdf" + array(500_000, b"\xa2ab\x01")[1:])) == 1
 
 
 @pytest.mark.slow
