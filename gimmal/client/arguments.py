@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, NoReturn, SupportsIndex, TypeAlias
 from gimmal.client.commands import Key
 from gimmal.client.numbers import integer, milliseconds, seconds
 from gimmal.errors import InvalidArgument
+from gimmal.store.queues.commands import has_tag, shard_key
 from gimmal.wire import limits
 
 DEFAULT_GROUP: Final = "default"
@@ -30,18 +31,14 @@ class QueueName(NamedTuple):
     is_tagged: bool
 
     def key(self, shard: int) -> bytes:
-        """Return the key whose slot the shard is in. The `/` keeps the keys of all queues different.
-
-        `gimmal.store.queues.commands.queue_of` is the inverse.
-        """
-        return self.name + b"/" if self.is_tagged else b"{%b/%d}" % (self.name, shard)
+        """Return the key whose slot the shard is in."""
+        return shard_key(self.name, shard)
 
 
 def parse_queue_name(name: Key) -> QueueName:
     """Return the `QueueName` of a name given by a user."""
     data = name_bytes("the name of a queue", name)
-    start = data.find(b"{") + 1
-    return QueueName(data, bool(start) and data.find(b"}", start) > start)
+    return QueueName(data, has_tag(data))
 
 
 def name_bytes(what: str, name: Key, *, min_bytes: int = 1, max_bytes: int = limits.QUEUE_NAME_BYTES_MAX) -> bytes:

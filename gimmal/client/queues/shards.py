@@ -20,6 +20,7 @@ from gimmal.client.flows import Flow
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
 from gimmal.store.queues import commands as wire
 from gimmal.types import Command
+from gimmal.wire import limits
 
 if TYPE_CHECKING:
     from random import Random
@@ -31,6 +32,7 @@ ATTEMPTS_MAX: Final = 5
 
 _FRESH_S: Final = 60.0
 _REFRESH_TIMEOUT_S: Final = 0.5
+_STRAYS_TIMEOUT_S: Final = 2.0
 _LEASE_MS: Final = 1
 _SHARDS: Final = 4
 _VERSION: Final = -1
@@ -209,13 +211,38 @@ class QueueShards:
 
         The others are deleted once more: a client that knew the queue may have declared them again in the meantime.
         """
-        found = yield from self.find()
-        others = range(1, found.shard_count)
+        try:
+            count = (yield from self.find()).shard_count
+        except QueueNotFound:
+            count = 0
+        others = [*range(1, count), *(yield from self._find_strays(max(count, 1)))]
+        if not (count or others):
+            raise self.not_found()
         for shards in (others, [0], others):
             yield from self.call([(shard, (wire.DELETE_QUEUE,)) for shard in shards])
         info = self._cache.info_by_name.get(self.queue_name.name)
         if info is not None:
             self.forget(info, is_deleted=True)
+
+    def _find_strays(self, first: int) -> Flow[list[int]]:
+        """Return the shards from `first` on that exist, although shard 0 does not count them.
+
+        A client leaves such shards if it declares a queue while that is deleted. They may be in any partition, and one
+        that does not reply must not prevent the deletion of every queue.
+        """
+        numbers = range(first, 1 if self.queue_name.is_tagged else limits.SHARDS_MAX)
+        if not numbers:
+            return []
+        call = GatherCall([self.part(shard, (wire.DESCRIBE,)) for shard in numbers], max_timeout_s=_STRAYS_TIMEOUT_S)
+        yield call
+        replies = dict(zip(numbers, call.outcome(), strict=True))
+        for reply in replies.values():
+            if isinstance(reply, GimmalError) and not isinstance(reply, QueueNotFound):
+                logger.warning(
+                    "queue %r may have further shards; delete it again if it is listed: %s", self.name, reply
+                )
+                break
+        return [shard for shard, reply in replies.items() if not isinstance(reply, GimmalError)]
 
     # -- declaring ------------------------------------------------------------------------------------------------
 

@@ -42,6 +42,29 @@ class Outcome(IntEnum):
     STALE = 1  # the client does not hold this delivery: the message was redelivered or is a dead letter
 
 
+def has_tag(queue: bytes) -> bool:
+    """Return whether the name of a queue has a `{tag}`. Such a queue has one shard, in the slot of the tag."""
+    start = queue.find(b"{") + 1
+    return start > 0 and queue.find(b"}", start) > start
+
+
+def shard_key(queue: bytes, number: int) -> bytes:
+    """Return the key whose slot a shard of a queue is in. The `/` keeps the keys of all queues different."""
+    return queue + b"/" if has_tag(queue) else b"{%b/%d}" % (queue, number)
+
+
+def is_shard_of_a_queue(key: bytes, shard_count: int) -> bool:
+    """Return whether `shard_key` makes this key for a queue with so many shards. Clients find no other shards."""
+    queue, digits = queue_of(key), shard_number(key)
+    return (
+        0 < len(queue) <= limits.QUEUE_NAME_BYTES_MAX
+        and digits.isdigit()
+        and int(digits) < shard_count
+        and shard_key(queue, int(digits)) == key
+        and (shard_count == 1 or not has_tag(queue))
+    )
+
+
 def queue_of(shard: bytes) -> bytes:
     """Return the name of the queue that a shard belongs to, by the key of the shard."""
     return shard[1:-1].rpartition(b"/")[0] if shard.endswith(b"}") else shard[:-1]
@@ -187,8 +210,21 @@ def _without_update(command: Command) -> Command:
     return command if version is None else (code, key, (*settings, 1))
 
 
+def _declares_a_shard(command: Command) -> bool:
+    _, key, given = command
+    return is_shard_of_a_queue(key, Settings().updated(given, 0).shards)
+
+
 DECLARE: Final = PART.write(
-    40, "declare", _declare, SHARD, _SETTINGS, right=_QUEUE_USER, growth=_declare_growth, restricted=_without_update
+    40,
+    "declare",
+    _declare,
+    SHARD,
+    _SETTINGS,
+    right=_QUEUE_USER,
+    growth=_declare_growth,
+    rule=_declares_a_shard,
+    restricted=_without_update,
 )
 
 

@@ -17,7 +17,7 @@ def test_a_producer_cannot_replace_settings_with_a_declaration() -> None:
     ):
         web.queue("jobs", shards=2, max_retries=5).produce("kept")
         shards, before = (b"{jobs/0}", b"{jobs/1}"), ops.queues()[0].settings
-        deleting = tuple(Settings(idle_ttl_ms=1, version=limits.INTEGER_MAX))
+        deleting = tuple(Settings(shards=2, idle_ttl_ms=1, version=limits.INTEGER_MAX))
         web._run(Call([(0, (DECLARE, shard, deleting)) for shard in shards], list), None)
         assert [queue.settings for queue in ops.queues()] == [before]
         ops.queue("jobs").update(max_retries=7)

@@ -23,7 +23,7 @@ def with_changed(code: int, place: int, value: Any) -> Command:
 
 @pytest.mark.parametrize("code", BY_CODE)
 def test_names_have_a_maximum_length(code: int) -> None:
-    assert is_well_formed(with_changed(code, 1, b"q" * limits.SHARD_KEY_BYTES_MAX))
+    assert is_well_formed(with_changed(code, 1, b"{%b/0}" % (b"q" * limits.QUEUE_NAME_BYTES_MAX)))
     assert not is_well_formed(with_changed(code, 1, b"q" * (limits.SHARD_KEY_BYTES_MAX + 1)))
     if G in BY_CODE[code]:
         assert is_well_formed(with_changed(code, 2, b"g" * limits.QUEUE_NAME_BYTES_MAX))
