@@ -55,6 +55,10 @@ class Patterns(NamedTuple):
         """Return whether the right is granted for all names with a prefix."""
         return prefix.startswith(self.prefixes)
 
+    def cover_patterns(self, other: "Patterns") -> bool:
+        """Return whether the right is granted for all names of other patterns."""
+        return self.cover(other.names) and all(map(self.cover_prefix, other.prefixes))
+
 
 @dataclass(frozen=True, slots=True)
 class Client:
@@ -93,6 +97,15 @@ class Client:
             if patterns and (patterns.cover(spec.names(command)) if prefix is None else patterns.cover_prefix(prefix)):
                 return True
         return False
+
+    def keeps_commands_of(self, earlier: "Client") -> bool:
+        """Return whether the client may send every command that it could send with earlier rights."""
+        if self.is_admin or earlier.is_admin:
+            return self.is_admin
+        return all(
+            right == SUBSCRIBE or self.patterns.get(right, Patterns()).cover_patterns(patterns)
+            for right, patterns in earlier.patterns.items()
+        )
 
     def explain(self, rights: Iterable[str]) -> str:
         """Return what the client may do instead of a refused command that needs one of these rights."""

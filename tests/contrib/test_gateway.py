@@ -17,6 +17,7 @@ from redis.retry import Retry
 
 import gimmal
 from gimmal.cli import main
+from gimmal.gateway import channels
 from gimmal.gateway.dispatch import Dispatcher, error_text
 from gimmal.gateway.resp import encode
 from gimmal.gateway.scans import SCANS_MAX
@@ -208,6 +209,13 @@ def test_a_write_that_may_be_applied_is_not_retried() -> None:
 def test_unsafe_and_invalid_options_are_refused(option: str, error: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["redis", "--seeds=127.0.0.1:1", option]) == 2
     assert error in capsys.readouterr().err
+
+
+def test_a_subscriber_is_disconnected_when_its_subscription_fails() -> None:
+    connection, subscription = mock.Mock(), mock.MagicMock()
+    subscription.__aiter__.side_effect = gimmal.PermissionDenied("the right was withdrawn")
+    asyncio.run(channels._forward(connection, subscription, (b"message",)))
+    assert "the right was withdrawn" in connection.disconnect.call_args.args[0]
 
 
 def test_other_addresses_need_a_password_or_insecure() -> None:

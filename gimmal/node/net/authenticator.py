@@ -41,7 +41,7 @@ class AccessControl:
         self._file = file
         self._text = ""
         self._problem = ""
-        self._client_by_key: dict[str, Client] = {}
+        self.client_by_key: Mapping[str, Client] = {}  # replaced, never changed
         self._access = Access({})
         self._adopt(read_text(file, "access file") if file is not None else "")
 
@@ -52,7 +52,7 @@ class AccessControl:
             raise ConfigError(f"the access file {self._file} is invalid: {reason}") from None
         self._text = text
         owners = {encode(key): client for client in self._access.clients.values() for key in client.keys}
-        self._client_by_key = owners | dict.fromkeys(map(encode, self.key.publics), CLUSTER_CLIENT)
+        self.client_by_key = owners | dict.fromkeys(map(encode, self.key.publics), CLUSTER_CLIENT)
 
     def reload(self) -> bool:
         """Read the files again; return whether the key or the rights have changed. Log an error once."""
@@ -95,7 +95,7 @@ class AccessControl:
 
     def client_of(self, key: str) -> Client | None:
         """Return the owner of a public key; None if the node does not accept it."""
-        return self._client_by_key.get(key)
+        return self.client_by_key.get(key)
 
     def admits(self, key: str, domain: bytes) -> bool:
         """Return whether a connection with this public key may use the socket with this ZAP domain."""

@@ -1,9 +1,10 @@
 """Passes the messages of clients with keys to the core, without the operations for which a client has no right.
 
-A key that was withdrawn ends its connections: libzmq asks the authenticator only about new ones.
+A key that was withdrawn ends its connections: libzmq asks the authenticator only about new ones. So does a right
+that was withdrawn: operations are checked when they arrive, and a consume request may then wait for a minute.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -60,13 +61,14 @@ class Authorizer:
 
     def update(self) -> bytes | None:
         """Use the files if they have changed. Return the secret for all sockets if it is another one than before."""
-        before = self._access.key
+        before, clients_before = self._access.key, self._access.client_by_key
         if not self._access.reload():
             return None
         key = self._access.key
         if not set(before.publics) <= set(key.publics):
             self._connections.end_nodes()  # their messages are not checked one by one
         self._end_withdrawn()
+        self._end_restricted(clients_before)
         return key.pairs[0].secret if key.pairs[0] != before.pairs[0] else None
 
     def _end_withdrawn(self) -> None:
@@ -80,6 +82,14 @@ class Authorizer:
                 if not self._access.admits(key, domain):
                     del socket.key_by_descriptor[descriptor]
                     end(descriptor)
+
+    def _end_restricted(self, before: Mapping[str, Client]) -> None:
+        """End the connections of clients that have lost a right. They connect again, and resend their operations."""
+        now = self._access.client_by_key
+        keys = {key for key in before.keys() & now.keys() if not now[key].keeps_commands_of(before[key])}
+        for descriptor, key in list(self._clients.key_by_descriptor.items()):
+            if key in keys:
+                self._connections.end_client(descriptor)
 
     def receive(self, peer: bytes, message: Message, now: Instant) -> None:
         """Pass on a message as far as the client has the rights that it needs."""

@@ -1,10 +1,17 @@
-"""Only an administrator changes the settings of a queue, whatever commands other clients send."""
+"""Rights for queues: only an administrator changes settings, and a withdrawn right ends a consume that waits."""
 
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from gimmal import PermissionDenied
+from gimmal.client.admin.requests import ask_status
 from gimmal.client.core.calls import Call
 from gimmal.store.queues.commands import DECLARE, DESCRIBE
 from gimmal.store.queues.shard import Settings
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits
+from tests.integration.waiting import wait_until
 
 CALL_S = 30.0
 
@@ -23,3 +30,19 @@ def test_a_producer_cannot_replace_settings_with_a_declaration() -> None:
         ops.queue("jobs").update(max_retries=7)
         found = ops._run(Call([(0, (DESCRIBE, shard)) for shard in shards], list), None)
         assert [Settings(*settings).max_retries for settings, _ in found] == [7, 7]
+
+
+@pytest.mark.slow
+def test_a_consume_that_waits_ends_when_its_right_is_withdrawn() -> None:
+    with (
+        LocalCluster(1, keys=True, partitions=1) as cluster,
+        cluster.connect(key=cluster.new_key("worker", consume=["jobs"], read=["motd"]), timeout=CALL_S) as worker,
+        ThreadPoolExecutor() as threads,
+    ):
+        assert cluster._keys is not None
+        waiting = threads.submit(worker.queue("jobs").consume, "worker", timeout=CALL_S)
+        wait_until(lambda: bool(ask_status(cluster.seeds, CALL_S, cluster._key)["consumes_waiting"]), "it waits")
+        cluster._keys.replace_access(cluster._keys.access_file.read_text().replace('"jobs"', ""))
+        with pytest.raises(PermissionDenied):
+            waiting.result()
+        assert worker.get("motd") is None

@@ -198,3 +198,21 @@ def test_all_channels_of_a_pattern_have_its_literal_prefix() -> None:
 def test_a_text_is_not_granted_as_its_characters() -> None:
     with pytest.raises(ValueError, match="list of texts"):
         with_key("", "web", bytes(32), {"subscribe": "news.*"})
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "keeps"),
+    [
+        ('consume = ["a", "b*"]', 'consume = ["b*", "a", "c"]', True),
+        ('consume = ["a", "ab*"]', 'consume = ["a*"]', True),
+        ('consume = ["a*"]', 'consume = ["a", "ab*"]', False),
+        ('consume = ["a"]', 'produce = ["a"]', False),
+        ("consume = []", "", True),
+        ("subscribe = true", "", True),
+        ('read = ["*"]', "admin = true", True),
+        ("admin = true", 'read = ["*"]', False),
+    ],
+)
+def test_a_lost_right_is_detected(before: str, after: str, keeps: bool) -> None:
+    earlier, later = (Access.parse(f"[clients.web]\n{text}").clients["web"] for text in (before, after))
+    assert later.keeps_commands_of(earlier) == keeps
