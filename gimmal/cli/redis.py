@@ -19,7 +19,9 @@ def redis(
         Path | None,
         typer.Option(metavar="FILE", help="File with the password for clients. Default: GIMMAL_REDIS_PASSWORD."),
     ] = None,
-    insecure: Annotated[bool, typer.Option("--insecure", help="Listen beyond loopback without a password.")] = False,
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Serve a key, or beyond loopback, without a password.")
+    ] = False,
     gateway: Annotated[
         list[str] | None,
         typer.Option(metavar="NODE=HOST:PORT", help="The gateway beside a node, for CLUSTER SLOTS. Repeat for each."),
@@ -34,12 +36,13 @@ def redis(
 ) -> None:
     """Serve Redis clients: strings, counters, expiry, SCAN and channels.
 
-    Clients get the rights of the gateway's key (GIMMAL_KEY_FILE). So an address other than loopback needs a password.
-    Connections of Redis clients are not encrypted.
+    Clients get the rights of the gateway's key (GIMMAL_KEY_FILE). With a key, or on an address other than loopback, it
+    needs a password. Connections of Redis clients are not encrypted.
     """
     import asyncio  # noqa: PLC0415 - see gimmal.cli
     import logging  # noqa: PLC0415
 
+    from gimmal.client.options import NO_KEY, find_key, find_own_key  # noqa: PLC0415
     from gimmal.gateway.server import run_gateway  # noqa: PLC0415
     from gimmal.gateway.settings import Settings  # noqa: PLC0415
 
@@ -52,15 +55,22 @@ def redis(
     if commands:
         _print_commands(as_json=as_json)
         return
+    key = find_own_key(seeds)
+    if key is None and find_key(None) is not None:
+        raise ConfigError(
+            "cannot start the gateway: the environment has only the key of the cluster, which has all rights. Make a "
+            "key for the gateway with `gimmal keys new`, and name it in GIMMAL_KEY_FILE"
+        )
     settings = Settings(
         listen=listen,
         password=_password(password_file),
+        has_key=key is not None,
         is_insecure=insecure,
         clients_max=max_clients,
         gateway_by_node=dict(map(_node_and_address, gateway or [])),
     )
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    asyncio.run(run_gateway(gimmal.connect_async(seeds, timeout=timeout), settings, print_address))
+    asyncio.run(run_gateway(gimmal.connect_async(seeds, timeout=timeout, key=key or NO_KEY), settings, print_address))
 
 
 def _print_commands(*, as_json: bool) -> None:

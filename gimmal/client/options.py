@@ -128,6 +128,11 @@ def find_key(
     return parse_client_key(read_text(Path(given), "key file"), str(given))
 
 
+def find_own_key(seeds: str | Iterable[str]) -> ClientKey | None:
+    """Return the key as `find_key` does, but ignore the variables of a node."""
+    return find_key(None, seeds, {name: os.environ.get(name, "") for name in (_FILES[0], _CONTENTS[0])})
+
+
 _TIMEOUT_S: Final = 5.0
 
 

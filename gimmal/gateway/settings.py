@@ -18,6 +18,7 @@ class Settings:
 
     listen: str
     password: bytes | None = field(default=None, repr=False)
+    has_key: bool = False
     is_insecure: bool = False
     clients_max: int = 1_000
     gateway_by_node: Mapping[str, str] = field(default_factory=dict)
@@ -25,6 +26,11 @@ class Settings:
     def __post_init__(self) -> None:
         if self.password is not None and len(self.password) not in _PASSWORD_BYTES:
             raise ConfigError("cannot use the password: it needs 16 to 512 bytes; make one with `openssl rand -hex 24`")
+        if self.has_key and not (self.password or self.is_insecure):
+            raise ConfigError(
+                "cannot serve a key without a password: every user of this machine would get its rights. Use "
+                "--password-file or GIMMAL_REDIS_PASSWORD, or --insecure if all users are trusted"
+            )
         for address in (self.listen, *self.gateway_by_node.values()):
             host_and_port(address)
 

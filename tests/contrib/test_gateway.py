@@ -22,6 +22,8 @@ from gimmal.gateway.dispatch import Dispatcher, error_text
 from gimmal.gateway.resp import encode
 from gimmal.gateway.scans import SCANS_MAX
 from gimmal.gateway.settings import Settings
+from gimmal.security.key_files import cluster_key_text
+from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.testing import LocalCluster
 from gimmal.testing.processes import free_ports
 from tests.contrib.gateway_process import gateway
@@ -216,6 +218,22 @@ def test_a_subscriber_is_disconnected_when_its_subscription_fails() -> None:
     subscription.__aiter__.side_effect = gimmal.PermissionDenied("the right was withdrawn")
     asyncio.run(channels._forward(connection, subscription, (b"message",)))
     assert "the right was withdrawn" in connection.disconnect.call_args.args[0]
+
+
+@pytest.mark.parametrize(
+    ("variable", "options", "error"),
+    [
+        ("GIMMAL_KEY", [], "cannot serve a key without a password"),
+        ("GIMMAL_CLUSTER_KEY", ["--insecure"], "only the key of the cluster"),
+    ],
+)
+def test_a_key_is_served_only_on_purpose(
+    variable: str, options: list[str], error: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv(variable, cluster_key_text(ClusterKey((KeyPair.create(),))))
+    assert main(["redis", "--seeds=127.0.0.1:1", "--timeout=0.1", *options]) != 0
+    assert error in " ".join(capsys.readouterr().err.split())
+    assert Settings(listen="127.0.0.1:1", has_key=True, is_insecure=True).endpoint()
 
 
 def test_other_addresses_need_a_password_or_insecure() -> None:
