@@ -39,7 +39,6 @@ class ClusterView:
             "at_s": now.seconds,
             "why": core.control.status_reason(),
             "outage": outage([core.status(now)]),
-            "needs_key": bool(self._key()),
             "partitions": [_partition(row) for row in partitions],
             "nodes": await asyncio.gather(*map(self._node, nodes)),
         }

@@ -37,13 +37,12 @@ _HEADERS: Final = (
 
 
 class Request(NamedTuple):
-    """A request. `path` has no query, the names of `headers` are in lower case, and `peer` is a `host:port`."""
+    """A request. `path` has no query, and the names of `headers` are in lower case."""
 
     method: str
     path: str
     headers: dict[str, str]
     body: bytes
-    peer: str
 
 
 class Response(NamedTuple):
@@ -89,7 +88,7 @@ async def serve(listener: socket.socket, handler: Handler) -> None:
         while True:
             await _readable(listener)
             try:
-                connection, (host, port, *_) = listener.accept()
+                connection, _ = listener.accept()
             except OSError:  # the process has no descriptor left, or the peer has aborted
                 await asyncio.sleep(_ACCEPT_AGAIN_S)
                 continue
@@ -98,7 +97,7 @@ async def serve(listener: socket.socket, handler: Handler) -> None:
                 oldest = next(iter(tasks))
                 del tasks[oldest]
                 oldest.cancel()
-            task = asyncio.create_task(_exchange(connection, f"{host}:{port}", handler))
+            task = asyncio.create_task(_exchange(connection, handler))
             task.add_done_callback(partial(close, connection))
             tasks[task] = None
 
@@ -113,13 +112,13 @@ async def _readable(source: socket.socket) -> None:
         loop.remove_reader(source.fileno())
 
 
-async def _exchange(connection: socket.socket, peer: str, handler: Handler) -> None:
+async def _exchange(connection: socket.socket, handler: Handler) -> None:
     send = partial(asyncio.get_running_loop().sock_sendall, connection)
     with suppress(OSError):  # also the timeout
         async with asyncio.timeout(CONNECTION_S):
             request = None
             try:
-                request = await _read_request(connection, peer)
+                request = await _read_request(connection)
                 response = await _respond(request, handler)
             except HttpError as error:
                 response = error.response
@@ -138,7 +137,7 @@ async def _respond(request: Request, handler: Handler) -> Response:
         raise HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error: see the log of the node") from None
 
 
-async def _read_request(connection: socket.socket, peer: str) -> Request:
+async def _read_request(connection: socket.socket) -> Request:
     data = b""
     while b"\r\n\r\n" not in data:
         if len(data) >= HEAD_BYTES_MAX:
@@ -160,7 +159,7 @@ async def _read_request(connection: socket.socket, peer: str) -> Request:
         body += await _receive(connection, length - len(body))
     method, target = start.group(1, 2)
     path, _, _ = target.partition("?")
-    return Request(method, path, headers, body[:length], peer)
+    return Request(method, path, headers, body[:length])
 
 
 async def _receive(connection: socket.socket, bytes_max: int) -> bytes:

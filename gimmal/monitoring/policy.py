@@ -1,9 +1,9 @@
 """Decides which HTTP requests are permitted. Probes need no permission.
 
-- Names and counts need the password. A node with a key and without a password does not serve them.
+- Names, counts and dead letters need the password. A node with a key and without a password does not serve them.
 - Without a password, a request must name this node as its host. Otherwise a web site could point its own name at the
   node, and read from it through the browser of an operator (DNS rebinding).
-- On a node with a key, dead letters need the key of a client, with the same rights as on the client port.
+- No request changes anything, and browsers show no response to another site. So there is no check of the origin.
 """
 
 import hmac
@@ -17,10 +17,7 @@ from gimmal.errors import ConfigError
 from gimmal.monitoring.http_server import HttpError, Request
 from gimmal.node.config import NodeConfig, is_loopback
 from gimmal.node.net.authenticator import AccessControl
-from gimmal.security.key_files import parse_client_key, read_text
-from gimmal.security.key_pairs import encode
-from gimmal.types import Command
-from gimmal.wire.commands import COMMANDS
+from gimmal.security.key_files import read_text
 
 _PASSWORD_LENGTH_MIN: Final = 16
 """Attempts are not limited, so a password must be too long to guess."""
@@ -46,7 +43,7 @@ class Policy:
             )
 
     def check_viewer(self, request: Request) -> None:
-        """Check that a request may see the names and counts of the cluster."""
+        """Check that a request may see the names, counts and dead letters of the cluster."""
         host = _host_of(request.headers.get("host", ""))
         if self._password:
             if not hmac.compare_digest(_password_in(request), self._password):
@@ -55,25 +52,6 @@ class Policy:
             raise _denied("a node with a key serves only probes without a password. Set --http-password-file")
         elif host not in self._hosts and not _is_ip_address(host):
             raise _denied("the URL has another host name than the node. Use its IP address, or --http-password-file")
-
-    def check_command(self, request: Request, key_file: str, command: Command) -> None:
-        """Check that a request with this content of a key file may send a command."""
-        is_own_page = request.headers.get("sec-fetch-site", "same-origin") == "same-origin"
-        # A browser sends this type for another site only after a CORS preflight, which no node confirms.
-        if not is_own_page or request.headers.get("content-type") != "application/json":
-            raise _denied("the request may come from another site. Send it with Content-Type: application/json")
-        if self._access is None:
-            return
-        if not is_loopback(request.peer):
-            raise _denied("keys are accepted only from this machine, because HTTP is not encrypted. Use a tunnel")
-        try:
-            client = self._access.client_of(encode(parse_client_key(key_file, "the file").pair.public))
-        except (ConfigError, RecursionError):
-            raise _denied("dead letters need the key file of a client") from None
-        if client is None:
-            raise _denied("the key is not in the access file of the node")
-        if not client.may(command):
-            raise _denied(client.explain(COMMANDS[command[0]].rights))
 
 
 def _denied(reason: str) -> HttpError:

@@ -46,10 +46,6 @@ class QueueView:
         """Return some dead letters of a group, with the start of their payloads."""
         return await self._run(lambda db: _dead_letters(db, queue, group))
 
-    async def redrive(self, queue: bytes, group: bytes) -> Any:
-        """Requeue all dead letters of a group; return how many."""
-        return await self._run(lambda db: db.queue(queue).redrive(group=group))
-
     async def _run(self, call: Callable[[Client], Any]) -> Any:
         status, result = await asyncio.wrap_future(self._thread.submit(self._call, call))
         if status != HTTPStatus.OK:

@@ -11,7 +11,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
-from gimmal.client.arguments import name_bytes, parse_queue_name
+from gimmal.client.arguments import name_bytes
 from gimmal.client.options import NO_KEY, KeySource
 from gimmal.errors import InvalidArgument
 from gimmal.monitoring import metrics
@@ -24,7 +24,6 @@ from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.node.net.authenticator import AccessControl
-from gimmal.store.queues.commands import DEAD_LETTERS, REDRIVE
 
 logger = logging.getLogger("gimmal.node")
 
@@ -69,7 +68,6 @@ class Routes:
             ("GET", "/api/cluster"): _Shared(self._nodes),
             ("GET", "/api/queues"): _Shared(self._groups),
             ("POST", "/api/dead-letters"): self._dead_letters,
-            ("POST", "/api/redrive"): self._redrive,
         }
 
     async def respond(self, request: Request) -> Response:
@@ -104,26 +102,13 @@ class Routes:
         return _json(await self._queues.groups())
 
     async def _dead_letters(self, request: Request) -> Response:
-        return _json(await self._queues.dead_letters(*self._permitted_group(request, DEAD_LETTERS)))
-
-    async def _redrive(self, request: Request) -> Response:
-        names = self._permitted_group(request, REDRIVE)
-        count = await self._queues.redrive(*names)
-        text = "dead letters redriven over HTTP: %d of queue '%s', group '%s', for %s"
-        logger.info(text, count, *map(metrics.shown_name, names), request.peer)
-        return _json(count)
-
-    def _permitted_group(self, request: Request, code: int) -> tuple[bytes, bytes]:
-        """Return the queue and the group of a request, if it may send the command `code` for them."""
         try:
             fields = json.loads(request.body)
             queue, group = (name_bytes(name, bytes.fromhex(fields[name])) for name in ("queue", "group"))
-            key_file = str(fields.get("key", ""))
         except (ValueError, TypeError, KeyError, RecursionError, InvalidArgument):
             text = "cannot read the request: send a JSON object with 'queue' and 'group' in hex digits"
             raise HttpError(HTTPStatus.BAD_REQUEST, text) from None
-        self._policy.check_command(request, key_file, (code, parse_queue_name(queue).key(0), group))
-        return queue, group
+        return _json(await self._queues.dead_letters(queue, group))
 
 
 class _Shared:

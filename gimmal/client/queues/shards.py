@@ -238,9 +238,7 @@ class QueueShards:
         replies = dict(zip(numbers, call.outcome(), strict=True))
         for reply in replies.values():
             if isinstance(reply, GimmalError) and not isinstance(reply, QueueNotFound):
-                logger.warning(
-                    "queue %r may have further shards; delete it again if it is listed: %s", self.name, reply
-                )
+                logger.warning("queue %r may have further shards; if it is listed, delete it: %s", self.name, reply)
                 break
         return [shard for shard, reply in replies.items() if not isinstance(reply, GimmalError)]
 

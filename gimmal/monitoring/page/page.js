@@ -80,7 +80,6 @@ function showCluster(next) {
   cluster = next;
   document.title = `${cluster.name} · gimmal`;
   $("source").textContent = `live from node ${cluster.name}`;
-  $("key-field").hidden = !(cluster.needs_key && isSecureContext);
   update($("nodes"), cluster.nodes.map((node) => nodeRow(node, previous)));
   update($("partitions"), cluster.nodes.flatMap(({ name }) => [element("b", {}, name), replicasOn(name)]));
 }
@@ -191,50 +190,31 @@ function sparkline(values) {
 
 let opened;
 
-// Sends a request about the opened group. `show` gets the reply, and returns the note below the letters.
-async function requestLetters(path, show) {
-  const asked = opened;
-  $("redrive").disabled = true;
-  $("letters-note").textContent = "Waiting for the cluster…";
-  try {
-    const key = await $("key").files[0]?.text();
-    const reply = await request(path, { queue: asked.queue.hex, group: asked.group.hex, key });
-    if (asked === opened) $("letters-note").textContent = show(reply);
-  } catch (error) {
-    if (asked === opened) $("letters-note").textContent = error.message;
-  }
-}
-
-function openLetters(group) {
+async function openLetters(group) {
   opened = group;
   $("letters-title").textContent = `Dead letters of ${group.queue.text}, group ${group.group.text}`;
+  $("letters-note").textContent = "Waiting for the cluster…";
   update($("letters"), []);
   if (!$("dialog").open) $("dialog").showModal();
-  requestLetters("api/dead-letters", (letters) => {
+  try {
+    const letters = await request("api/dead-letters", { queue: group.queue.hex, group: group.group.hex });
+    if (group !== opened) return;
     update($("letters"), letters.map(letterRow));
-    $("redrive").disabled = !letters.length;
     const shown = letters.length < group.dead_letter ? `Showing ${letters.length} of ${group.dead_letter}. ` : "";
-    return `${shown}A redrive requeues all dead letters of the group, and resets their failures.`;
-  });
+    $("letters-note").textContent = `${shown}The command "gimmal queue redrive" requeues dead letters.`;
+  } catch (error) {
+    if (group === opened) $("letters-note").textContent = error.message;
+  }
 }
 
 function letterRow({ id, payload, error, attempts, failed_at }) {
   return row([id, element("code", {}, payload), error], [number(attempts), new Date(failed_at * 1000).toLocaleString()]);
 }
 
-function redrive() {
-  requestLetters("api/redrive", (count) => {
-    update($("letters"), []);
-    return `Requeued ${counted(count, "message")}.`;
-  });
-}
-
 $("filter").oninput = showGroups;
 $("queues").onclick = ({ target }) => {
   if (target.matches("button")) openLetters(groups.get(target.value));
 };
-$("key").onchange = () => openLetters({ ...opened });
-$("redrive").onclick = redrive;
 $("close").onclick = () => $("dialog").close();
 
 poll("cluster", showCluster, (text) => showHealth("bad", `Out of date: ${text}`));

@@ -50,8 +50,8 @@ def wait_for_metric(url: str, name: str, value: float, **labels: str) -> None:
     wait_until(lambda: metric(url, name, **labels) == value, f"{name} {labels} is {value}")
 
 
-def group_of(queue: bytes, key: Path | None = None) -> dict[str, str]:
-    return {"queue": queue.hex(), "group": b"default".hex(), "key": key.read_text() if key else ""}
+def group_of(queue: bytes) -> dict[str, str]:
+    return {"queue": queue.hex(), "group": b"default".hex()}
 
 
 def test_commands_are_counted_and_timed(db: Client, url: str) -> None:
@@ -98,15 +98,13 @@ def test_all_metrics_are_documented(url: str) -> None:
     assert [name for name in names if f"`{name}`" not in page] == []
 
 
-def test_dead_letters_are_shortened_and_can_be_redriven(db: Client, url: str) -> None:
+def test_dead_letters_are_shortened(db: Client, url: str) -> None:
     queue, group = db.queue(b"dead\xff"), group_of(b"dead\xff")
     for payload in ({"a": b"1"}, "x" * 1_000, b"x" * 100_000):
         add_dead_letter(queue, payload)
     letters = json.loads(fetch(url, "/api/dead-letters", body=group)[1])
     assert [letter["payload"] for letter in letters] == ["{'a': b'1'}", f"'{'x' * 499}…", "(100,005 bytes)"]
-    assert fetch(url, "/api/redrive", body=group) == (200, "3")
-    assert queue.stats()["pending"] == 3
-    assert fetch(url, "/api/redrive", body=group_of(b"missing"))[0] == 404
+    assert fetch(url, "/api/dead-letters", body=group_of(b"missing"))[0] == 404
 
 
 def test_a_node_reads_only_some_large_dead_letters(db: Client, url: str) -> None:
@@ -118,30 +116,24 @@ def test_a_node_reads_only_some_large_dead_letters(db: Client, url: str) -> None
 
 @pytest.mark.parametrize("body", [[], 5, {}, {"queue": 1, "group": 2}, {"queue": "x", "group": "61"}, group_of(b"")])
 def test_a_malformed_body_is_refused(url: str, body: Any) -> None:
-    assert fetch(url, "/api/redrive", body=body)[0] == 400
+    assert fetch(url, "/api/dead-letters", body=body)[0] == 400
 
 
-def test_other_sites_can_neither_read_nor_redrive(db: Client, url: str) -> None:
-    add_dead_letter(db.queue("guarded"), 0)
+def test_other_sites_cannot_read(url: str) -> None:
     rebound = {"Host": "127.0.0.1.example.com:7703"}
-    for headers in (rebound, {"Content-Type": "text/plain"}, {"Sec-Fetch-Site": "same-site"}):
-        assert fetch(url, "/api/redrive", headers, group_of(b"guarded"))[0] == 403
-    assert fetch(url, "/api/redrive")[0] == 404
-    assert db.queue("guarded").stats()["dead_letter"] == 1
+    assert fetch(url, "/api/dead-letters", rebound, group_of(b"guarded"))[0] == 403
     assert [fetch(url, path, rebound)[0] for path in ("/metrics", "/api/queues", "/healthz")] == [403, 403, 200]
 
 
-def test_a_node_with_a_key_needs_the_password_and_the_rights_of_a_client() -> None:
+def test_a_node_with_a_key_needs_the_password() -> None:
     with LocalCluster(1, partitions=16, http=True, keys=True) as cluster, cluster.connect(timeout=30) as db:
         url, viewer = cluster.urls["n1"], login(HTTP_PASSWORD)
         add_dead_letter(db.queue("jobs"), "secret")
         wait_until(lambda: fetch(url, "/readyz") == (200, "serving\n"), "the node is ready")
         for path in ("/", "/metrics", "/api/cluster", "/api/queues"):
             assert [fetch(url, path, headers)[0] for headers in ({}, login("wrong"), viewer)] == [401, 401, 200]
-        worker, ops = cluster.new_key("worker", consume=["jobs"]), cluster.new_key("ops", admin=True)
-        for path, statuses in {"/api/dead-letters": [403, 200, 200], "/api/redrive": [403, 403, 200]}.items():
-            assert [fetch(url, path, viewer, group_of(b"jobs", key))[0] for key in (None, worker, ops)] == statuses
-        assert fetch(url, "/api/dead-letters", viewer, group_of(b"jobs2", worker))[0] == 403
+        statuses = [fetch(url, "/api/dead-letters", headers, group_of(b"jobs"))[0] for headers in ({}, viewer)]
+        assert statuses == [401, 200]
 
 
 def test_lag_and_probes_show_a_slow_and_a_failed_follower() -> None:

@@ -73,9 +73,7 @@ def test_the_page_follows_a_killed_node_and_a_filling_queue(browser: Chrome) -> 
         browser.find_element(CSS, "#queues button").click()
         wait_for_text(browser, "#letters", "ada@example.com")
         screenshot(browser, "#dialog", "page-dead-letters")
-        browser.find_element(CSS, "#redrive").click()
-        wait_for_text(browser, "#letters-note", "Requeued 3 messages.")
-        assert emails.stats()["pending"] == 3
+        wait_for_text(browser, "#letters-note", "gimmal queue redrive")
         browser.find_element(CSS, "#close").click()
 
         cluster.start("n3")
@@ -87,16 +85,12 @@ def test_the_page_follows_a_killed_node_and_a_filling_queue(browser: Chrome) -> 
         wait_for_text(browser, "#health", "Out of date: no reply")
 
 
-def test_dead_letters_need_a_key_file_and_markup_stays_text(browser: Chrome) -> None:
+def test_markup_stays_text(browser: Chrome) -> None:
     markup = '"><img class=injected src=x onerror=alert(1)>'
     with LocalCluster(1, partitions=16, http=True, keys=True) as cluster, cluster.connect(timeout=30) as db:
         add_dead_letter(db.queue(markup), markup, markup)
         browser.get(cluster.urls["n1"].replace("//", f"//any:{HTTP_PASSWORD}@"))
         wait_for_text(browser, "#queues", markup)
         browser.find_element(CSS, "#queues button").click()
-        wait_for_text(browser, "#letters-note", "need the key file")
-        browser.find_element(CSS, "#key").send_keys(str(cluster.new_key("worker", consume=["*"])))
         wait_for_text(browser, "#letters", markup)
         assert browser.find_elements(CSS, ".injected") == []
-        browser.find_element(CSS, "#redrive").click()
-        wait_for_text(browser, "#letters-note", "access denied")

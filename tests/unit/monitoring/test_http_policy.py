@@ -9,16 +9,14 @@ from gimmal.monitoring.http_server import HttpError, Request
 from gimmal.monitoring.policy import Policy
 from gimmal.node.config import NodeConfig
 from gimmal.node.net.authenticator import AccessControl
-from gimmal.security.key_files import cluster_key_text
 from gimmal.security.key_pairs import ClusterKey, KeyPair
-from gimmal.store.queues.commands import REDRIVE
 
 EXPOSED = "0.0.0.0:7703"
 KEY = ClusterKey((KeyPair.create(),))
 
 
-def request(peer: str = "127.0.0.1:1", **headers: str) -> Request:
-    return Request("POST", "/", {"host": "localhost", "content-type": "application/json", **headers}, b"", peer)
+def request(**headers: str) -> Request:
+    return Request("GET", "/", {"host": "localhost", **headers}, b"")
 
 
 def test_an_exposed_address_needs_a_long_password(tmp_path: Path) -> None:
@@ -44,14 +42,3 @@ def test_addresses_and_the_advertised_name_are_hosts_of_the_node(host: str) -> N
 def test_a_node_with_a_key_shows_nothing_without_a_password() -> None:
     with pytest.raises(HttpError, match="only probes"):
         Policy(NodeConfig(http=EXPOSED, insecure=True), AccessControl(KEY)).check_viewer(request())
-
-
-def test_only_known_keys_from_this_machine_are_accepted() -> None:
-    policy, command = Policy(NodeConfig(http=EXPOSED), AccessControl(KEY)), (REDRIVE, b"{q/0}", b"default")
-    policy.check_command(request("::1:5000"), cluster_key_text(KEY), command)
-    with pytest.raises(HttpError, match="only from this machine"):
-        policy.check_command(request("10.0.0.5:1"), cluster_key_text(KEY), command)
-    with pytest.raises(HttpError, match="not in the access file"):
-        policy.check_command(request(), cluster_key_text(ClusterKey((KeyPair.create(),))), command)
-    with pytest.raises(HttpError, match="need the key file"):
-        policy.check_command(request(), "a = " + "[" * 4_000, command)
