@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from gimmal.client.core.machine import ClientCore
-from gimmal.cluster.table import ALIVE, REBALANCE_ALL, Addresses
+from gimmal.cluster.table import ALIVE, COMPLETE, REBALANCE_ALL, Addresses
 
 VOTER: Final = "voter"
 
@@ -38,7 +38,8 @@ class PartitionInfo:
     `is_lost` is true if all nodes with the complete data have restarted without it. During a reassignment, `adding` are
     the nodes that get a replica, and `removing` those of `replicas` that will lose theirs. `eligible` are nodes that
     have the complete data and are not in sync. `returned` has the number of the last entry on each node that has
-    restored its replica and waits for others. `has_lost_writes` is true if a loss of acknowledged writes was accepted.
+    restored its replica and waits for others. `intact` are those of them that have restored all their writes.
+    `has_lost_writes` is true if a loss of acknowledged writes was accepted.
     """
 
     leader: str | None
@@ -50,6 +51,7 @@ class PartitionInfo:
     eligible: tuple[str, ...] = ()
     returned: tuple[tuple[str, int], ...] = ()
     has_lost_writes: bool = False
+    intact: tuple[str, ...] = ()
 
     @property
     def holders(self) -> tuple[str, ...]:
@@ -112,6 +114,7 @@ def cluster_info(core: ClientCore) -> Cluster:
                 eligible=tuple(member.name for member in row.eligible),
                 returned=tuple((replica.name, replica.last) for replica in row.returned),
                 has_lost_writes=row.reset_epoch > 0,
+                intact=tuple(replica.name for replica in row.returned if replica.state == COMPLETE),
             )
             for row in table.partitions
         ),

@@ -107,7 +107,7 @@ def losses(before: Table, after: Table) -> list[str]:
     if lost:
         lines.append(
             f"{named_partitions(lost)} lost: all in-sync replicas have lost their data. "
-            "To restart them empty, run `gimmal recover --accept-loss`"
+            "To continue with what the other replicas have, run `gimmal recover --accept-loss`"
         )
     return lines
 

@@ -346,6 +346,30 @@ define(
 
 
 @dataclass(slots=True)
+class FetchLogEnds(Message):
+    """Client to node: request the ends of the logs of the node's replicas."""
+
+
+define(FetchLogEnds, 20, FROM_CLIENTS)
+
+
+@dataclass(slots=True)
+class LogEnds(Message):
+    """Node to client: (partition, epoch, sequence number) of the last entry of each replica, committed or not."""
+
+    ends: tuple[tuple[int, int, int], ...]
+
+
+define(
+    LogEnds,
+    21,
+    TO_CLIENTS,
+    items_max=limits.TABLE_ITEMS_MAX,
+    ends=rows_of(NATURAL, NATURAL, NATURAL, high=limits.PARTITIONS_MAX),
+)
+
+
+@dataclass(slots=True)
 class AdminRequest(Message):
     """Client to node: an operator's command for the meta group (`gimmal.cluster.meta.commands`)."""
 

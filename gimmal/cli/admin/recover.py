@@ -1,16 +1,17 @@
 """`gimmal recover` and `gimmal unsafe-elect` make partitions available again that have no complete replica.
 
 Both can lose acknowledged writes, so both need an explicit decision. `recover` changes something only with
-`--accept-loss`, and only partitions that were lost or abandoned in the table that it read. `unsafe-elect` needs the
+`--accept-loss`, and only partitions that have not changed since it compared their replicas. `unsafe-elect` needs the
 name of the new leader.
 """
 
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
 
 import typer
 
-from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
-from gimmal.cli.admin.report import fetch_outage
+from gimmal.cli.admin.meta_group import TIMEOUT_S, print_result, send_command
+from gimmal.cli.admin.redundancy import shown_numbers
+from gimmal.cli.admin.report import fetch_for_decision
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
     DONE,
@@ -19,53 +20,60 @@ from gimmal.cli.app import (
     Seeds,
     Timeout,
     app,
+    counted,
     print_json,
     print_problem,
     print_text,
 )
+from gimmal.errors import NoRoute
 
 if TYPE_CHECKING:
-    from gimmal.client.cluster_info import Cluster
+    from gimmal.cli.admin.report import ClusterReport
+    from gimmal.client.cluster_info import Cluster, PartitionInfo
 
 
 @app.command()
 def recover(
     *,
     accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Make the listed partitions available. Their data is lost.")
+        bool, typer.Option("--accept-loss", help="Make the listed partitions available. Writes may be lost.")
     ] = False,
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
-    """List partitions that have lost data, or accept the loss.
+    """List partitions that have no complete replica to lead them, or accept the loss.
 
-    A partition is lost when all its in-sync replicas have failed and restarted without data; --accept-loss resets it to
-    empty. After a restart of all nodes, a partition waits until enough replicas are back; --accept-loss continues with
-    the most complete one. A partition is abandoned when all nodes with a complete replica were given up with `gimmal
-    forget`; --accept-loss elects the replica with the most writes. Exit status 0: there is no such partition.
+    Their in-sync replicas have restarted without data, have not all returned, or were given up with `gimmal forget`.
+    --accept-loss continues each with the live replica that has the most writes, which may be empty. Exit status 0:
+    there is no such partition, and no replica has diverged.
     """
-    from gimmal.cluster.meta.commands import RECOVER, Outcome  # noqa: PLC0415 - see gimmal.cli
-
-    if outage := fetch_outage(seeds, timeout):
-        return print_result(outage, is_done=False, as_json=as_json, outage=outage)
-    cluster = fetch_cluster(seeds, timeout)
-    lost = [number for number, partition in enumerate(cluster.partitions) if partition.is_lost]
-    waiting = {number: row.returned for number, row in enumerate(cluster.partitions) if not row.leader and row.returned}
-    abandoned = _abandoned(cluster)
-    reset_count, texts = 0, _described(lost, waiting, abandoned)
-    if accept_loss and (lost or waiting):
-        reply = send_command(seeds, (RECOVER, cluster.table_version), timeout)
-        reset_count, texts = reply.value if reply.outcome == Outcome.DONE else 0, [reply.text]
-    if accept_loss and abandoned:
-        elected, reason = _elect_most_complete(abandoned, cluster, seeds, timeout)
-        text = f"{elected} of {len(abandoned)} abandoned partitions have a leader{reason}"
-        texts = [*texts, text] if lost or waiting else [text]
-        reset_count += elected
-    status = DONE if reset_count == len(lost) + len(waiting) + len(abandoned) else FAILED
+    report = fetch_for_decision(seeds, timeout)
+    if report.outage:
+        return print_result(report.outage, is_done=False, as_json=as_json, outage=report.outage)
+    if report.cluster is None:
+        raise NoRoute("the nodes have not formed a cluster yet: gimmal status shows what they wait for")
+    if report.foreign:  # the command could reach the wrong one
+        raise NoRoute(
+            "nodes of several clusters have replied: gimmal status names them. Stop those of the wrong cluster"
+        )
+    ends = _fetch_ends(report, timeout)
+    situations = _situations(report.cluster, ends)
+    texts = [report.divergence] if report.divergence else []
+    texts += [situation.described(numbers) for situation, numbers in situations.items()]
+    started = 0
+    if accept_loss and ends:
+        started = _elect_best(ends, report.cluster.table_version, seeds, timeout)
+        texts.append(f"{started} of {counted(len(ends), 'partition')} continued with the best live replica")
+        texts += ["the others have no live node, or have changed: run gimmal recover again"] * (started < len(ends))
+    elif ends:
+        texts.append("To continue with the live replicas that have the most writes: gimmal recover --accept-loss")
+    texts = texts or ["no partition is lost"]
+    status = DONE if started == len(ends) and not report.divergence else FAILED
     if as_json:
-        fields = {"lost": lost, "waiting": {str(number): dict(ends) for number, ends in waiting.items()}}
-        print_json({**fields, "abandoned": abandoned, "started": reset_count, "message": "; ".join(texts)})
+        groups = [{"partitions": numbers, **situation._asdict()} for situation, numbers in situations.items()]
+        fields = {"without_leader": groups, "started": started, "divergence": report.divergence}
+        print_json({**fields, "message": "; ".join(texts)})
     else:
         for text in texts:
             (print_text if status == DONE or not accept_loss else print_problem)(text)
@@ -95,55 +103,99 @@ def unsafe_elect(
     return print_result(reply.text, is_done=is_done, as_json=as_json, partition=partition, node=node, elected=is_done)
 
 
-def _abandoned(cluster: "Cluster") -> list[int]:
-    """Return the partitions without a leader whose complete replicas are all on nodes that were given up."""
-    given_up = {node.name for node in cluster.nodes if not node.weight}
-    return [
-        number
-        for number, partition in enumerate(cluster.partitions)
-        if partition.leader is None
-        and partition.eligible
-        and not partition.returned
-        and given_up.issuperset(partition.eligible)
-    ]
+_Ends: TypeAlias = dict[str, tuple[int, int]]
+"""(epoch, sequence number) of the last entry of a partition's log, by the name of each live node that holds it."""
 
 
-def _elect_most_complete(partitions: list[int], cluster: "Cluster", seeds: str, timeout: float) -> tuple[int, str]:
-    """Elect in each partition the live replica with the most committed entries; return the number, and a reason."""
-    from gimmal.client.admin.requests import ask_digests  # noqa: PLC0415
-    from gimmal.cluster.meta.commands import UNSAFE_ELECT, Outcome  # noqa: PLC0415
+class _Situation(NamedTuple):
+    """The nodes of a partition without a leader.
+
+    - `awaited`: failed nodes that were in sync.
+    - `intact`: live nodes that were in sync, and have restored all that they had acknowledged.
+    - `alive`, `with_data`: the live nodes with a replica, and those whose replica is not empty.
+    """
+
+    awaited: tuple[str, ...]
+    intact: tuple[str, ...]
+    alive: tuple[str, ...]
+    with_data: tuple[str, ...]
+
+    def described(self, numbers: list[int]) -> str:
+        """Return the line for the partitions in this situation."""
+        reason = f"waiting for {' and '.join(self.awaited)}" if self.awaited else "no complete replica is left"
+        if self.intact:
+            verbs = "was in sync and has" if len(self.intact) == 1 else "were in sync and have"
+            outlook = f"{' and '.join(self.intact)} {verbs} returned, so no loss is to be expected"
+        elif self.with_data:
+            outlook = f"the replicas on {' and '.join(self.with_data)} may lack the last writes"
+        else:
+            outlook = "all live replicas are empty" if self.alive else "no node with a replica is alive"
+        return f"{counted(len(numbers), 'partition')} without a leader ({shown_numbers(numbers)}): {reason}; {outlook}"
+
+
+def _needs_decision(partition: "PartitionInfo", given_up: set[str]) -> bool:
+    """Return whether a partition has no leader, and no complete replica on a node that may only be unreachable."""
+    return partition.leader is None and (bool(partition.returned) or given_up.issuperset(partition.eligible))
+
+
+def _fetch_ends(report: "ClusterReport", timeout: float) -> dict[int, _Ends]:
+    """Return the ends of the live replicas of each partition that needs a decision.
+
+    Raises:
+        NoRoute: a node that the cluster counts as alive does not reply, or has another table. It may have the best one.
+    """
+    from gimmal.client.admin.requests import ask_log_ends  # noqa: PLC0415 - see gimmal.cli
     from gimmal.cluster.table import FENCED  # noqa: PLC0415
 
-    replicas_by_node = {
-        node.name: ask_digests(next(iter(node.addresses.values())).client, timeout)
-        for node in cluster.nodes
-        if node.state != FENCED
+    cluster = report.cluster
+    assert cluster is not None, "only a cluster has partitions"
+    given_up = {node.name for node in cluster.nodes if not node.weight}
+    found: dict[int, _Ends] = {
+        number: {} for number, partition in enumerate(cluster.partitions) if _needs_decision(partition, given_up)
     }
-    count, reason = 0, ""
-    for number in partitions:
-        commits: dict[str, int] = {}
-        for name in cluster.partitions[number].holders:
-            if name in replicas_by_node:
-                commits[name], _ = replicas_by_node[name].get(number, (0, b""))
-        if not commits:
-            reason = f"; partition {number}: none of its nodes is alive"
+    for node in report.nodes:
+        held = [number for number in found if node.name in cluster.partitions[number].holders]
+        if not held or node.row is None or node.row.state == FENCED:
             continue
-        reply = send_command(seeds, (UNSAFE_ELECT, number, max(commits, key=commits.__getitem__)), timeout)
-        count += reply.outcome == Outcome.DONE
-        reason = reason if reply.outcome == Outcome.DONE else f"; {reply.text}"
-    return count, reason
+        reply = ask_log_ends(node.address, timeout)
+        if (reply.cluster.hex(), reply.source) != (cluster.id, node.row.incarnation):
+            raise NoRoute(f"cannot compare the replicas: {node.name} is starting or has restarted; retry")
+        ends = {number: (epoch, last) for number, epoch, last in reply.ends}
+        for number in held:
+            found[number][node.name] = ends.get(number, (0, 0))
+    return found
 
 
-def _described(lost: list[int], waiting: dict[int, tuple[tuple[str, int], ...]], abandoned: list[int]) -> list[str]:
-    texts = []
-    for number, ends in waiting.items():
-        shown = ", ".join(f"{last} on {name}" for name, last in ends)
-        texts.append(f"partition {number} waits for other replicas. Its last entries: {shown}")
-    if waiting:
-        texts.append(f"{len(waiting)} waiting. To continue with their last entries: gimmal recover --accept-loss")
-    if lost:
-        texts.append(f"{len(lost)} lost: {', '.join(map(str, lost))}. To reset to empty: gimmal recover --accept-loss")
-    if abandoned:
-        text = f"{len(abandoned)} abandoned: {', '.join(map(str, abandoned))}"
-        texts.append(f"{text}. To continue with incomplete replicas: gimmal recover --accept-loss")
-    return texts or ["no partition is lost"]
+def _situations(cluster: "Cluster", ends: dict[int, _Ends]) -> dict[_Situation, list[int]]:
+    """Return the numbers of the partitions in each situation."""
+    found: dict[_Situation, list[int]] = {}
+    for number, live in ends.items():
+        partition = cluster.partitions[number]
+        were_in_sync = {*partition.eligible, *(name for name, _ in partition.returned)}
+        situation = _Situation(
+            awaited=tuple(sorted(were_in_sync - live.keys())),
+            intact=tuple(sorted(live.keys() & partition.intact)),
+            alive=tuple(sorted(live)),
+            with_data=tuple(sorted(name for name, (epoch, _) in live.items() if epoch)),
+        )
+        found.setdefault(situation, []).append(number)
+    return found
+
+
+def _elect_best(ends: dict[int, _Ends], version: int, seeds: str, timeout: float) -> int:
+    """Elect in each partition a live replica with the greatest end; return how many have a leader now."""
+    from gimmal.cluster.meta.commands import RECOVER, RECOVERED_MAX, Outcome  # noqa: PLC0415 - see gimmal.cli
+
+    choices = [
+        (number, tuple(name for name, end in live.items() if end == max(live.values())))
+        for number, live in ends.items()
+        if live
+    ]
+    count = 0
+    for first in range(0, len(choices), RECOVERED_MAX):
+        reply = send_command(seeds, (RECOVER, version, tuple(choices[first : first + RECOVERED_MAX])), timeout)
+        if reply.outcome != Outcome.DONE:
+            print_problem(reply.text)
+            break
+        count += reply.value
+    return count

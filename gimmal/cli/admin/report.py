@@ -175,10 +175,19 @@ def fetch_outage(seeds: str, timeout: float) -> str:
     Raises:
         NoRoute: no node replied.
     """
+    return fetch_for_decision(seeds, timeout).outage
+
+
+def fetch_for_decision(seeds: str, timeout: float) -> ClusterReport:
+    """Return the report for a command that changes the cluster. It waits only briefly for failed nodes.
+
+    Raises:
+        NoRoute: no node replied.
+    """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
 
-    return fetch_report(parse_seeds(seeds), min(check_timeout(timeout), _OUTAGE_TIMEOUT_S)).outage
+    return fetch_report(parse_seeds(seeds), min(check_timeout(timeout), _OUTAGE_TIMEOUT_S))
 
 
 def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:

@@ -31,7 +31,9 @@ from gimmal.wire.messages import (
     ErrorCode,
     ErrorReply,
     FetchDigests,
+    FetchLogEnds,
     FetchStatus,
+    LogEnds,
     Message,
     Status,
 )
@@ -75,6 +77,19 @@ def ask_digests(address: str, timeout: float, key: KeySource = None) -> dict[int
             time.sleep(_RETRY_AFTER_S)
         upcoming = message.upcoming
     return found
+
+
+def ask_log_ends(address: str, timeout: float, key: KeySource = None) -> LogEnds:
+    """Return the ends of the logs on a node. The header has the incarnation and the table of its replicas.
+
+    Raises:
+        NoRoute: the node did not reply within `timeout` seconds.
+        RemoteProtocolError: the reply is not that of a gimmal node of this version.
+    """
+    message = _ask(address, FetchLogEnds(b"", 0, 0, 0), timeout, key)
+    if isinstance(message, LogEnds):
+        return message
+    raise RemoteProtocolError(f"request for the ends of logs to {address}: unexpected reply {message}")
 
 
 def send_admin_command(address: str, command: tuple[Any, ...], timeout: float, key: KeySource = None) -> AdminReply:

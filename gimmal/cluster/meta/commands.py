@@ -502,33 +502,35 @@ TRANSFER_LEADERSHIP: Final = _define(
 
 
 def _recover(state: MetaState, index: int, command: Command) -> Result:
-    _, version = command
-    may_lead = state.may_lead()
-    continued = restarted = waiting = 0
-    for partition, row in enumerate(state.partitions):
-        if row.leader is not None or row.changed_at > version:
+    _, version, choices = command
+    may_lead, count = state.may_lead(), 0
+    for partition, names in choices:
+        row = state.partitions[partition] if partition < len(state.partitions) else None
+        if row is None or row.leader is not None or row.changed_at > version:
             continue
-        names = [name for name in row.assigned if name in may_lead]
-        if state.elect_incomplete(index, partition, may_lead):
-            continued += 1
-        elif row.is_lost and names:
-            state.start_empty(index, partition, state.least_busy(names))
-            restarted += 1
-        else:
-            waiting += not row.eligible
-    if continued or restarted:
+        # A node that has restarted or returned since may have another replica than the operator has compared.
+        if any(state.nodes[name].changed_at > version for name in row.assigned if name in state.nodes):
+            continue
+        candidates = [name for name in names if name in may_lead and name in row.assigned]
+        if candidates:
+            name = state.least_busy(candidates)
+            state.write(
+                index, partition, rows.with_unclean_leader(row, Incarnation(name, state.nodes[name].incarnation))
+            )
+            count += 1
+    if count:
         state.mark_changed(index)
-    text = f"{restarted} lost partitions restarted empty"
-    text += f"; {continued} continue with an incomplete replica" if continued else ""
-    text += f"; {waiting} still lost: none of their nodes is alive" if waiting else ""
-    return Result(Outcome.DONE, continued + restarted, text)
+    return Result(Outcome.DONE, count)
 
 
-RECOVER: Final = _define(7, "recover", _recover, Proposer.OPERATOR, Row(INDEX))
-"""(version of the table): accept the loss of partitions that were lost or waited for replicas then.
+RECOVERED_MAX: Final = 256
+_CHOICES: Final = rows_of(NATURAL, Many(TABLE_NAME, high=limits.ASSIGNED_MAX), high=RECOVERED_MAX)
 
-They continue with the returned replica that has the greatest end, or start empty if there is none. Partitions that are
-lost later, or have no live replica now, need another RECOVER."""
+RECOVER: Final = _define(7, "recover", _recover, Proposer.OPERATOR, Row(INDEX, _CHOICES))
+"""(version of the table, choices): accepts a loss in partitions without a leader. Returns how many have one now.
+
+Each choice is (partition, names): the live nodes whose logs had the greatest end. One of them becomes the leader,
+unless the partition or one of its nodes has changed since that version."""
 
 
 def _elect_returned(state: MetaState, index: int, command: Command) -> Result:

@@ -118,14 +118,6 @@ class MetaState:
 
     # -- for the handlers of commands -------------------------------------------------------------------------------
 
-    def elect_incomplete(self, index: int, partition: int, may_lead: frozenset[str]) -> bool:
-        """Elect the returned replica with the greatest end, which may lack writes. Return whether there is one."""
-        row = self.partitions[partition]
-        best = rows.most_complete(row, may_lead, self.least_busy)
-        if best is not None:
-            self.write(index, partition, rows.with_unclean_leader(row, best.incarnation))
-        return best is not None
-
     def may_get_replicas(self, name: str) -> bool:
         row = self.nodes.get(name)
         return row is not None and row.status == ALIVE and row.effective_weight > 0

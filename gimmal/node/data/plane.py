@@ -39,8 +39,10 @@ from gimmal.wire.messages import (
     ErrorCode,
     ErrorReply,
     FetchDigests,
+    FetchLogEnds,
     FetchTable,
     KeepAlive,
+    LogEnds,
     Message,
     PreviousProblem,
     Refusal,
@@ -53,7 +55,7 @@ if TYPE_CHECKING:
     from random import Random
 
 _DIGEST_BYTES: Final = 32
-"""About the size of one digest in a message."""
+"""About the size of one digest, or the end of one log, in a message."""
 
 _TABLE_ROW_BYTES: Final = 64
 """About the size of one partition in a table."""
@@ -103,6 +105,7 @@ class DataPlane:
         self._receivers: dict[type[Message], Callable[[bytes, Any, Instant], None]] = {
             FetchTable: self._on_fetch_table,
             FetchDigests: self._on_fetch_digests,
+            FetchLogEnds: self._on_fetch_log_ends,
             KeepAlive: self._on_keepalive,
             Disconnect: lambda peer, message, now: self.serving.queue_dispatcher.on_disconnect(message.client),
         }
@@ -461,6 +464,14 @@ class DataPlane:
             upcoming, digests = self.serving.digest_responder.digests(message.first)
             client.on_sent(_DIGEST_BYTES * len(digests))
             self.send(peer, Digests(*self.header(), upcoming, digests))
+
+    def _on_fetch_log_ends(self, peer: bytes, message: FetchLogEnds, now: Instant) -> None:
+        client = self._clients.seen(peer, now)
+        if not client.is_overloaded:
+            replicas = self.serving.replica_manager.replicas.values()
+            ends = tuple([(replica.partition, replica.log.last_epoch, replica.log.last) for replica in replicas])
+            client.on_sent(_DIGEST_BYTES * len(ends))
+            self.send(peer, LogEnds(*self.header(), ends))
 
     def _under_replicated_count(self) -> int:
         """Return how many partitions of this node lack an in-sync replica, here or on another node."""

@@ -68,6 +68,11 @@ class Meta:
         restored = ((row.uuid, state),), tuple((partition, *end) for partition, end in enumerate(ends))
         return self.do(commands.REGISTER, tuple(registration(name, row.uuid[-1] + 1)), restored)
 
+    def recover(self, version: int | None = None) -> Result:
+        """Accept the loss in all partitions without a leader, as if their replicas had equal ends."""
+        choices = tuple((number, row.assigned) for number, row in enumerate(self.table.partitions) if not row.eligible)
+        return self.do(commands.RECOVER, self.table.version if version is None else version, choices)
+
     def alter(self, partition: int, members: str, number: int = 1, **changes: Any) -> Result:
         """Request an ISR of these members as the leader of a partition."""
         row = self.row(partition)

@@ -1,7 +1,6 @@
 """Admin requests to the meta group: any node forwards them, and each gets one reply or times out."""
 
 import json
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -9,7 +8,6 @@ import pytest
 from gimmal.cli import main
 from gimmal.cli.admin import meta_group
 from gimmal.cli.admin import recover as command
-from gimmal.client.cluster_info import PartitionInfo
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.errors import NoRoute
@@ -17,9 +15,8 @@ from gimmal.wire import peer_messages as messages
 from gimmal.wire.messages import AdminReply, AdminRequest
 from tests.harness.cluster.meta_states import Meta
 from tests.harness.cluster.single_node import Node, joined, lone
-from tests.unit.cli.test_status import CLUSTER
 
-RECOVER = (commands.RECOVER, 1)
+RECOVER = (commands.RECOVER, 1, ())
 
 
 def replies(node: Node) -> list[tuple[bytes, Outcome, int, str]]:
@@ -48,7 +45,7 @@ def test_the_leader_applies_admin_requests_of_its_own_clients() -> None:
     node = lone()
     assert send(node, RECOVER) == []
     node.wait(0.1)
-    assert replies(node) == [(b"ops", Outcome.DONE, 0, "0 lost partitions restarted empty")]
+    assert replies(node) == [(b"ops", Outcome.DONE, 0, "")]
 
 
 def test_a_follower_forwards_equal_admin_requests_once() -> None:
@@ -105,37 +102,24 @@ def test_the_number_of_pending_admin_requests_is_limited() -> None:
     assert [bool(reply) for reply in refused] == [False] * 64 + [True] * 6
 
 
-def test_accepting_a_loss_restarts_lost_partitions_empty() -> None:
+def test_accepting_a_loss_restarts_lost_partitions() -> None:
     meta = Meta("ab", ("ab",))
     for name in "ab":
         meta.fence(name)
     for name in "ab":
         meta.register(name, process=2)
-    assert meta.do(*(commands.RECOVER, meta.table.version)).value == 1
+    assert meta.recover().value == 1
 
 
 # -- the commands -----------------------------------------------------------------------------
 
 
 class Cluster:
-    """The cluster that the commands see, and the requests that they send."""
+    """The requests that the commands send, and their reply."""
 
     def __init__(self) -> None:
-        self.lost: list[int] = []
-        self.waiting: dict[int, tuple[tuple[str, int], ...]] = {}
         self.requests: list[tuple[Any, ...]] = []
         self.reply = AdminReply(b"", 0, 0, 0, int(Outcome.DONE), 0, "done")
-
-    def fetch(self, seeds: str, timeout: float) -> Any:
-        partitions = tuple(
-            PartitionInfo(
-                None if number in self.lost or number in self.waiting else "n1",
-                *(("n1",), (), number in self.lost),
-                returned=self.waiting.get(number, ()),
-            )
-            for number in range(4)
-        )
-        return replace(CLUSTER, partitions=partitions)
 
     def operate(self, seeds: str, what: tuple[Any, ...], timeout: float) -> AdminReply:
         self.requests.append(what)
@@ -156,54 +140,8 @@ def test_a_command_skips_nodes_outside_the_cluster(monkeypatch: pytest.MonkeyPat
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     cluster = Cluster()
-    monkeypatch.setattr(command, "fetch_outage", lambda seeds, timeout: "")
-    monkeypatch.setattr(command, "fetch_cluster", cluster.fetch)
     monkeypatch.setattr(command, "send_command", cluster.operate)
     return cluster
-
-
-def test_recover_changes_nothing_without_accept_loss(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["recover"]) == 0
-    assert capsys.readouterr().out == "no partition is lost\n"
-    assert main(["recover", "--accept-loss"]) == 0
-    cluster.lost = [1, 3]
-    assert main(["recover"]) == 1
-    assert capsys.readouterr().out.endswith("2 lost: 1, 3. To reset to empty: gimmal recover --accept-loss\n")
-    assert cluster.requests == []
-
-
-def test_recover_accepts_the_loss_of_the_partitions_that_it_lists(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str]
-) -> None:
-    cluster.lost = [1, 3]
-    cluster.reply.value = 2
-    assert main(["recover", "--accept-loss", "--json"]) == 0
-    result = json.loads(capsys.readouterr().out)
-    assert result == {"lost": [1, 3], "waiting": {}, "abandoned": [], "started": 2, "message": "done"}
-    assert cluster.requests == [(commands.RECOVER, CLUSTER.table_version)]
-
-
-def test_recover_shows_the_entries_of_partitions_that_wait_for_replicas(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str]
-) -> None:
-    cluster.waiting = {2: (("n1", 120), ("n3", 118))}
-    assert main(["recover"]) == 1
-    first, last = capsys.readouterr().out.splitlines()
-    assert first == "partition 2 waits for other replicas. Its last entries: 120 on n1, 118 on n3"
-    assert last == "1 waiting. To continue with their last entries: gimmal recover --accept-loss"
-    cluster.reply.value = 1
-    assert main(["recover", "--accept-loss"]) == 0
-    assert cluster.requests == [(commands.RECOVER, CLUSTER.table_version)]
-
-
-@pytest.mark.parametrize(("outcome", "value"), [(Outcome.DONE, 1), (Outcome.UNDECIDED, 0), (Outcome.REFUSED, 0)])
-def test_recover_fails_if_partitions_remain_lost(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str], outcome: Outcome, value: int
-) -> None:
-    cluster.lost = [1, 3]
-    cluster.reply = AdminReply(b"", 0, 0, 0, int(outcome), value, "because")
-    assert main(["recover", "--accept-loss"]) == 1
-    assert capsys.readouterr().err == "because\n"
 
 
 def test_unsafe_elect_takes_a_partition_and_a_node(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:

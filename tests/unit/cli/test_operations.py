@@ -104,8 +104,7 @@ def meta(monkeypatch: pytest.MonkeyPatch) -> Meta:
     monkeypatch.setenv("GIMMAL_SEEDS", "n1:1")
     monkeypatch.setattr(requests, "send_admin_command", found.send)
     monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(THREE, **found.status))
-    for module in ("nodes", "recover"):
-        monkeypatch.setattr(f"gimmal.cli.admin.{module}.fetch_outage", lambda seeds, timeout: "")
+    monkeypatch.setattr("gimmal.cli.admin.nodes.fetch_outage", lambda seeds, timeout: "")
     monkeypatch.setattr("gimmal.client.sync.client.connect", lambda seeds, timeout: found)
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     monkeypatch.setattr(time, "sleep", lambda seconds: now.__setitem__(0, now[0] + seconds))
@@ -232,19 +231,6 @@ ABANDONED = cluster_of(
         partition("n1", "n2", "n4", leader=None, in_sync=(), eligible=("n4",)),
     ],
 )
-
-
-def test_recover_elects_the_most_complete_replicas_of_abandoned_partitions(
-    meta: Meta, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    positions = {"n1:1": {1: (5, b"")}, "n2:1": {1: (7, b"")}}
-    monkeypatch.setattr(requests, "ask_digests", lambda address, timeout: positions[address])
-    meta.clusters = [ABANDONED]
-    text = "1 abandoned: 1. To continue with incomplete replicas: gimmal recover --accept-loss"
-    assert run(capsys, "recover") == (1, [text], "")
-    assert meta.sent == []
-    assert run(capsys, "recover", "--accept-loss") == (0, ["1 of 1 abandoned partitions have a leader"], "")
-    assert meta.sent == [(commands.UNSAFE_ELECT, 1, "n2")]
 
 
 def test_partitions_without_a_leader_are_shown_with_the_nodes_that_have_their_data() -> None:

@@ -54,7 +54,7 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> Nodes:
     monkeypatch.setenv("GIMMAL_CLIENT", "n1:7700")
     monkeypatch.setattr(requests, "ask_status", nodes.status)
     monkeypatch.setattr(report, "_fetch_status", nodes.statuses)
-    for module in ("report", "nodes", "recover"):
+    for module in ("report", "nodes"):
         monkeypatch.setattr(f"gimmal.cli.admin.{module}.fetch_cluster", nodes.cluster)
     return nodes
 

@@ -26,9 +26,11 @@ from gimmal.wire.messages import (
     Disconnect,
     ErrorReply,
     FetchDigests,
+    FetchLogEnds,
     FetchStatus,
     FetchTable,
     KeepAlive,
+    LogEnds,
     Message,
     Publication,
     Relayed,
@@ -104,6 +106,11 @@ GOLDEN: dict[str, tuple[Message, str]] = {
         Digests(CLUSTER, 2, 0, 9, -1, ((3, 2, 40, b"12345678"),)),
         "030b96c410000102030405060708090a0b0c0d0e0f020009ff9194030228c4083132333435363738",
     ),
+    "fetch log ends": (FetchLogEnds(CLUSTER, 2, 0, 9), "031494c410000102030405060708090a0b0c0d0e0f020009"),
+    "log ends": (
+        LogEnds(CLUSTER, 2, 0, 9, ((3, 2, 40),)),
+        "031595c410000102030405060708090a0b0c0d0e0f0200099193030228",
+    ),
     "keep alive": (
         KeepAlive(CLUSTER, 0, 2, 1, CLUSTER),
         "030c95c410000102030405060708090a0b0c0d0e0f000201c410000102030405060708090a0b0c0d0e0f",
@@ -140,13 +147,13 @@ def test_golden_bytes(name: str) -> None:
 
 def test_every_kind_has_golden_bytes() -> None:
     """Those between nodes have theirs in `test_peer_codec.py`."""
-    assert sorted(encode(message)[1] for message, _ in GOLDEN.values()) == [1, 2, 3, 4, 4, *range(5, 18)]
+    assert sorted(encode(message)[1] for message, _ in GOLDEN.values()) == [1, 2, 3, 4, 4, *range(5, 18), 20, 21]
     assert {encode(message)[1] for message, _ in GOLDEN.values()} == KINDS.keys() - FROM_NODES
 
 
 def test_clients_and_nodes_accept_only_their_kinds_of_messages() -> None:
-    assert sorted(FROM_CLIENTS) == [1, 3, 5, 8, 10, 12, 13, 15]
-    assert sorted(TO_CLIENTS) == [2, 4, 6, 7, 9, 11]
+    assert sorted(FROM_CLIENTS) == [1, 3, 5, 8, 10, 12, 13, 15, 20]
+    assert sorted(TO_CLIENTS) == [2, 4, 6, 7, 9, 11, 21]
     assert sorted(TO_SUBSCRIBERS) == [7, 14]
     for message, _ in GOLDEN.values():
         frame = encode(message)

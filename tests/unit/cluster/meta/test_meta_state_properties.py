@@ -37,7 +37,7 @@ def random_step(meta: Meta, rng: random.Random, number: int) -> None:
             else:
                 meta.transfer_leadership(partition, rng.choice(NAMES), number=number)
     elif kind < 0.97:
-        meta.do(commands.RECOVER, table.version)
+        meta.recover(table.version)
     elif kind < 0.98:
         meta.do(commands.UNSAFE_ELECT, rng.randrange(len(table.partitions)), node.name)
     else:

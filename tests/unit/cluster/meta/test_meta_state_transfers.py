@@ -106,17 +106,17 @@ def test_an_automatic_reset_records_its_epoch() -> None:
 def test_an_accepted_loss_resets_the_partition_under_a_live_leader() -> None:
     meta = lost("abc", ("ab", "ba", "cab", "c"))
     meta.fence("a")
-    done = meta.do(commands.RECOVER, meta.table.version)
+    done = meta.recover()
     assert (done.outcome, done.value) == (Outcome.DONE, 2)
     assert [meta.shown(number) for number in (0, 1)] == ["b/4 isr b elr -", "b/3 isr b elr -"]
     assert [row.reset_epoch for row in meta.table.partitions] == [4, 3, 0, 0]
     assert meta.row(0).in_sync[0].number == meta.incarnation("b")
-    assert meta.do(commands.RECOVER, meta.table.version).value == 0, "only once"
+    assert meta.recover().value == 0, "only once"
 
 
 def test_the_leaders_of_reset_partitions_are_balanced() -> None:
     meta = lost("ab", ("ab",) * 4)
-    assert meta.do(commands.RECOVER, meta.table.version).value == 4
+    assert meta.recover().value == 4
     assert sorted(str(row.leader) for row in meta.table.partitions) == ["a", "a", "b", "b"]
 
 
@@ -124,17 +124,25 @@ def test_a_loss_is_accepted_only_with_a_live_holder() -> None:
     meta = lost()
     meta.fence("a")
     meta.fence("b")
-    done = meta.do(commands.RECOVER, meta.table.version)
-    assert (done.value, "1 still lost" in done.text) == (0, True)
+    done = meta.recover()
+    assert done.value == 0
     meta.unfence("a")
     assert meta.row(0).is_lost, "the loss of a's replica was not accepted"
-    assert meta.do(commands.RECOVER, meta.table.version).value == 1
+    assert meta.recover().value == 1
 
 
 def test_a_later_loss_is_not_accepted() -> None:
     meta = lost()
-    assert meta.do(commands.RECOVER, meta.row(0).changed_at - 1).value == 0
+    assert meta.recover(meta.row(0).changed_at - 1).value == 0
     assert meta.row(0).is_lost
+
+
+def test_a_loss_is_not_accepted_if_a_node_has_restarted_since_the_comparison() -> None:
+    meta = lost()
+    version = meta.table.version
+    meta.fence("a")
+    meta.register("a", process=3)
+    assert meta.recover(version).value == 0
 
 
 def test_a_recovery_changes_lost_partitions_only() -> None:
@@ -142,7 +150,7 @@ def test_a_recovery_changes_lost_partitions_only() -> None:
     meta.fence("a")
     meta.fence("b")
     version = meta.table.version
-    assert meta.do(commands.RECOVER, version).value == 0
+    assert meta.recover(version).value == 0
     assert meta.table.version == version
 
 
@@ -181,7 +189,7 @@ def test_lost_and_reset_partitions_are_logged() -> None:
     (text,) = losses(start, meta.table)
     assert text.startswith("partitions 0, 1 lost: ")
     before = meta.table
-    meta.do(commands.RECOVER, meta.table.version)
+    meta.recover()
     assert [line.partition(";")[0] for line in losses(before, meta.table)] == [
         "partition 0 restarted with the data of a",
         "partition 1 restarted with the data of b",
@@ -199,7 +207,7 @@ def handover(*changes: Any, name: Any = "a", incarnation: Any = 1, number: Any =
 def test_valid_commands_are_well_formed() -> None:
     assert is_well_formed(handover())
     assert is_well_formed(handover(*((number, 1, 1, "b") for number in range(limits.PARTITIONS_MAX))))
-    assert is_well_formed((commands.RECOVER, 7))
+    assert is_well_formed((commands.RECOVER, 7, ((0, ("a", "b")),)))
     assert is_well_formed((commands.UNSAFE_ELECT, 0, "a"))
 
 
@@ -214,7 +222,8 @@ def test_valid_commands_are_well_formed() -> None:
         handover((0, 1, 1)),
         handover(*((0, 1, 1, "b"),) * (limits.PARTITIONS_MAX + 1)),
         (commands.TRANSFER_LEADERSHIP, "a", 1, 1, [(0, 1, 1, "b")]),
-        *((commands.RECOVER, value) for value in (-1, True, None, "1", 2**60)),
+        *((commands.RECOVER, value, ()) for value in (-1, True, None, "1", 2**60)),
+        *((commands.RECOVER, 7, (choice,)) for choice in ((0,), (0, ()), (0, "a"), (-1, ("a",)), (0, (5,)))),
         (commands.RECOVER,),
         (commands.UNSAFE_ELECT, 0),
         *((commands.UNSAFE_ELECT, value, "a") for value in (-1, True, None, limits.PARTITIONS_MAX)),

@@ -204,11 +204,7 @@ def test_damaged_replicas_wait_for_an_operator(names: str) -> None:
         meta.restart(name, (1, 9 - number), state=DAMAGED)
     assert meta.do(commands.ELECT_RETURNED, meta.table.version).value == 0
     assert (meta.row(0).leader, meta.row(0).is_lost) == (None, False)
-    result = meta.do(commands.RECOVER, meta.table.version)
-    assert (result.value, result.text) == (
-        1,
-        "0 lost partitions restarted empty; 1 continue with an incomplete replica",
-    )
+    assert meta.do(commands.RECOVER, meta.table.version, ((0, ("a",)),)).value == 1
     assert (meta.row(0).leader, meta.row(0).survivor) == ("a", "a")
 
 
@@ -216,8 +212,8 @@ def test_recover_continues_with_one_replica_of_several() -> None:
     meta = all_failed()
     version = meta.table.version
     meta.restart("a", (1, 9))
-    assert meta.do(commands.RECOVER, version).value == 0, "a has returned since"
-    assert meta.do(commands.RECOVER, meta.table.version).value == 1
+    assert meta.do(commands.RECOVER, version, ((0, ("a",)),)).value == 0, "a has returned since"
+    assert meta.do(commands.RECOVER, meta.table.version, ((0, ("a",)),)).value == 1
     assert (meta.row(0).leader, meta.row(0).reset_epoch) == ("a", 3)
 
 

@@ -224,7 +224,8 @@ def test_a_single_node_with_a_damaged_log_waits_for_an_operator(seed: int) -> No
             node.start()
         table = node.core.control.table
         assert table is not None
-        node.core.control.operate(b"peer", (RECOVER, table.version), node.seconds)
+        choices = tuple((partition, ("n1",)) for partition in range(PARTITIONS))
+        node.core.control.operate(b"peer", (RECOVER, table.version, choices), node.seconds)
         node.wait(1.0)
         assert node.ask(incr()) in range(1, 7)
     else:  # a header
