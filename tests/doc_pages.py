@@ -389,6 +389,7 @@ def complaint_about_output(command: Command, status: int, printed: str) -> str |
     if command.output is None:
         return f"{start} ends with {status}\n{printed}" if status else None
     shown, printed = command.output.strip() + "\n", printed.strip() + "\n"
+    shown = shown.replace("...\n", "...", 1) if shown.startswith("...\n") else shown  # it may stand for no line
     is_same = doctest.OutputChecker().check_output(shown, printed, doctest.ELLIPSIS)
     return None if is_same else f"{start} prints\n{printed}and the page shows\n{shown}"
 
