@@ -16,16 +16,16 @@ def outage(statuses: Iterable[Mapping[str, int | str]]) -> str:
 
     A lease proves that a majority of the voters has replied within the last second.
     """
-    members = [status for status in statuses if status.get("voters")]
+    members = [status for status in statuses if "voters" in status and status["cluster"]]
     if not members or any(status["has_lease"] for status in members):
         return ""
     if any(status["has_meta_leader"] for status in members):
         return "no lease: the leader of the meta group has not granted one. Retry; if this lasts, check the network"
     if all(status["state"] == "loading" for status in members):
         return "no lease: the stored replicas are not loaded yet"
-    best = max(members, key=lambda status: (status["table_version"], status["voters_reachable"]))
+    best = max(members, key=lambda status: (status["table_version"], status["voters_reachable"], status["voters"]))
     reachable, voters = int(best["voters_reachable"]), int(best["voters"])
-    counts = f"{reachable} of {voters} voters reachable"
+    counts = f"{reachable} of {voters} voters reachable" if voters else "no voter reachable"
     if reachable > voters // 2:
         return with_way_out(f"no leader of the meta group: {counts}. Retry; if this lasts, read the logs of the voters")
     return with_way_out(f"no majority: {counts}. Start the other voters, or repair the network")

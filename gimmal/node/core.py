@@ -129,10 +129,10 @@ class NodeCore:
         elif kind is AdminRequest and message.cluster in (b"", self.control.cluster):
             self.control.operate(peer, message.command, now.seconds)  # type: ignore[attr-defined]
         elif kind is FetchTable and self.data.table is None:
-            text = self.control.status_reason()[: limits.TEXT_BYTES_MAX]
+            text = self.control.lifecycle.reason_for_clients()[: limits.TEXT_BYTES_MAX]
             cluster = self.control.meta.cluster  # a client compares the clusters of its seeds, also without a table
             self.data.send(peer, ErrorReply(cluster, *self.data.header()[1:], int(ErrorCode.NOT_READY), text))
-        elif kind is Request and not self.data.leads_any and (reason := self.control.status_reason()):
+        elif kind is Request and not self.data.leads_any and (reason := self.control.lifecycle.reason_for_clients()):
             self.data.refuse(peer, message, reason, now)  # type: ignore[arg-type]
         else:
             self.data.receive(peer, message, now)

@@ -124,9 +124,9 @@ class ClusterReport:
 
     @property
     def outage(self) -> str:
-        """Why the cluster is unavailable, although it has a table; else empty."""
-        own = self.cluster.id if self.cluster is not None else None
-        return outage(node.status for node in self.nodes if node.status.get("cluster") == own)
+        """Why the cluster is unavailable; empty if it is available, or was not formed yet."""
+        own = [node for node in self.nodes if self.cluster is None or node.status.get("cluster") == self.cluster.id]
+        return outage(node.status for node in own)
 
     @property
     def divergence(self) -> str:

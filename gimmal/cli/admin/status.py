@@ -189,7 +189,9 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
 
     report = fetch_report(parse_seeds(seeds), check_timeout(timeout))
     if report.cluster is None:
-        raise NoRoute("the nodes have not formed a cluster yet: gimmal status shows what they wait for")
+        raise NoRoute(
+            report.outage or "the nodes have not formed a cluster yet: gimmal status shows what they wait for"
+        )
     found = losses(report)
     is_safe = not (report.outage or report.divergence) and bool(found) and all(loss.is_harmless for loss in found)
     if as_json:

@@ -110,7 +110,7 @@ def _row(node: NodeReport) -> dict[str, str]:
 def _summary(report: ClusterReport) -> str:
     cluster = report.cluster
     if cluster is None:
-        return "no cluster yet"
+        return "no cluster table" if report.outage else "no cluster yet"
     partitions = cluster.partitions
     text = f"cluster {cluster.id}, table version {cluster.table_version}, {len(partitions)} partitions"
     leaderless = sum(partition.leader is None for partition in partitions)

@@ -36,7 +36,7 @@ from gimmal.cluster.meta.commands import Outcome, Registration, Restored, read_r
 from gimmal.cluster.meta.group import genesis, read_genesis
 from gimmal.cluster.raft import Snapshot
 from gimmal.cluster.table import FENCED, Addresses, Table
-from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.errors import ConfigError, RemoteProtocolError, with_way_out
 from gimmal.node.config import NodeConfig
 from gimmal.node.control.meta_member import MetaMember, node_name
 from gimmal.node.control.voter_search import VoterSearch
@@ -182,6 +182,11 @@ class NodeLifecycle:
     def _is_alone(self) -> bool:
         names = [row.name for row in self._table.nodes] if self._table is not None else []
         return names == [self.me.name] and len(self.voters()) == 1
+
+    def reason_for_clients(self) -> str:
+        """Return `status_reason`, with the way out if this node waits for a leader of the meta group."""
+        is_waiting = self.state() == "joining" and self.cluster and not self.incarnation and not self._refusal
+        return with_way_out(self.status_reason()) if is_waiting else self.status_reason()
 
     def _no_reply_reason(self) -> str:
         names = ", ".join(map(node_name, self.voters()))

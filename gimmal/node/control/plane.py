@@ -313,7 +313,7 @@ class ControlPlane:
     def operate(self, peer: bytes, command: tuple[Any, ...], now: float) -> None:
         """Forward an operator's command to the meta group; the result comes with `drain_for_operators`."""
         self.has_work = True
-        self._admin_requests.add(peer, command, "" if self.incarnation else self.status_reason(), now)
+        self._admin_requests.add(peer, command, "" if self.incarnation else self.lifecycle.reason_for_clients(), now)
 
     def drain_for_operators(self) -> list[tuple[bytes, Result]]:
         """Return and clear the (client, result) pairs of operators' commands."""

@@ -33,3 +33,20 @@ def test_each_error_points_to_the_way_out(capsys: pytest.CaptureFixture[str], tm
             assert (status, WAY_OUT in error) == (1, True), error
         assert "the result is unknown" in error
         assert "NoRoute" in gimmal("rebalance", "--pause", "--seeds", "127.0.0.1:1", "--timeout", "0.2")[2]
+
+
+@pytest.mark.slow
+def test_survivors_that_restart_say_the_same(capsys: pytest.CaptureFixture[str]) -> None:
+    gimmal = Shell(capsys)
+    with LocalCluster(4, partitions=8, data_dir=True) as cluster:
+        with cluster.connect(timeout=30) as db:
+            voters = db.cluster().voters
+        (other,) = set(cluster.names) - set(voters)
+        cluster.kill(*cluster.names)
+        for name in (other, voters[0]):  # a node without a vote has no cluster table after a restart
+            cluster.start(name)
+            address = cluster.addresses[name]
+            wait_until(lambda: gimmal("health", "--node", address)[1].startswith("no majority"), "it has loaded")  # noqa: B023
+            for words in (("status",), ("doctor",), ("recover",), ("get", "key"), ("rebalance", "--pause")):
+                status, output, error = gimmal(*words, "--seeds", address, "--timeout", "2")
+                assert (status, WAY_OUT in (output or error).splitlines()[0]) == (1, True), (name, output, error)

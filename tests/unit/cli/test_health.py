@@ -15,6 +15,7 @@ FACTS = {
     "why": "",
     "has_lease": 1,
     "has_meta_leader": 1,
+    "cluster": "c0",
     "voters": 3,
     "voters_lacking": 0,
     "voters_reachable": 2,
