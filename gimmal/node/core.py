@@ -36,6 +36,7 @@ from gimmal.wire.messages import (
     ErrorReply,
     FetchStatus,
     FetchTable,
+    Mark,
     Message,
     Request,
     Status,
@@ -134,6 +135,8 @@ class NodeCore:
             self.data.send(peer, ErrorReply(cluster, *self.data.header()[1:], int(ErrorCode.NOT_READY), text))
         elif kind is Request and not self.data.leads_any and (reason := self.control.lifecycle.reason_for_clients()):
             self.data.refuse(peer, message, reason, now)  # type: ignore[arg-type]
+        elif kind is Mark:
+            self.data.send(peer, message)
         else:
             self.data.receive(peer, message, now)
 

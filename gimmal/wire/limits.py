@@ -8,6 +8,15 @@ MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 ENCRYPTION_BYTES: Final = 33
 """Bytes that encryption adds to a frame. The limits of ZeroMQ sockets (MAXMSGSIZE) include them."""
 
+FRAMING_BYTES_MAX: Final = 9 + ENCRYPTION_BYTES
+"""Bytes that ZeroMQ adds to a frame on a connection: flags, length and encryption."""
+
+SEND_WINDOW_BYTES: Final = 16 * 1024 * 1024
+"""Bytes that a client sends to a node before it waits until the node has read them (`Mark`)."""
+
+INPUT_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Bytes of one client connection that wait in a node: twice a full window and one more frame. Above it, it is ended."""
+
 PLAIN_FRAME_BYTES_MAX: Final = 256 * 1024
 """Size up to which a frame is decoded directly: in the worst case, empty arrays, this takes about 20 MB.
 

@@ -185,6 +185,16 @@ define(Reply, 2, TO_CLIENTS, receipt=NATURAL, numbers=NUMBERS, results=TUPLE, re
 
 
 @dataclass(slots=True)
+class Mark(Message):
+    """Client to node, which returns it at once: the node has read all earlier frames. The header is empty."""
+
+    position: int
+
+
+define(Mark, 18, FROM_CLIENTS, TO_CLIENTS, position=NATURAL)
+
+
+@dataclass(slots=True)
 class FetchTable(Message):
     """Client to node: request the cluster table. The header has the version that the client knows (0: none)."""
 

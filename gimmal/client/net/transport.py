@@ -3,13 +3,16 @@
 A `Transport` is not thread-safe and does not wait, except in `receive_blocking`. The descriptor of a ZeroMQ socket is
 edge-triggered, and every call on the socket may consume the signal. So after `flush`, the owner must receive from all
 `ready_addresses`.
+
+Frames that exceed the `SendWindow` of a socket wait here, as they would in its queue. Meanwhile the link is not ready,
+so later operations stay in the core.
 """
 
 import logging
 import math
 import os
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import repeat
@@ -24,14 +27,15 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.client.core.routing import Link
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.net.diagnosis import RefusedLinks
+from gimmal.client.net.send_window import SendWindow
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.client.numbers import seconds
 from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.store.queues.commands import CLIENT_BYTES
 from gimmal.wire import limits
-from gimmal.wire.codec import UnsupportedVersion, decode, frames
-from gimmal.wire.messages import TO_CLIENTS
+from gimmal.wire.codec import UnsupportedVersion, decode, encode, frames
+from gimmal.wire.messages import TO_CLIENTS, Mark, Request
 
 logger = logging.getLogger("gimmal.client")
 
@@ -77,6 +81,8 @@ class Transport:
         self._refused_links = RefusedLinks(key) if key is not None else None
         self._socket_by_address = self._sockets.by_address
         self._received_by_address: dict[str, deque[bytes]] = {}
+        self._window_by_address: defaultdict[str, SendWindow] = defaultdict(SendWindow)
+        self._blocked: dict[str, SendWindow] = {}  # those in which frames wait
         self._links: object = None
         self.address_by_descriptor: dict[int, str] = {}  # replaced when sockets change, never modified
         self._warned_at_s = -math.inf
@@ -116,6 +122,7 @@ class Transport:
         for address in [address for address in self._socket_by_address if address not in links]:
             self._sockets.close(address)
             self._received_by_address.pop(address, None)
+            self._window_by_address.pop(address, None)
         self.address_by_descriptor = {_descriptor(socket): at for at, socket in self._socket_by_address.items()}
         self._links = links if is_complete else None
 
@@ -152,17 +159,43 @@ class Transport:
 
     def flush(self) -> list[str]:
         """Send the core's messages to all writable sockets; return the addresses that were sent to."""
-        sent_to = []
+        sent_to = self._send_waiting() if self._blocked else []
         for address, message in self.core.drain():
             socket = self._socket_by_address.get(address)
             if socket is None:
                 continue  # a table request to a node that has left the cluster
+            window = self._window_by_address[address]
             for part, frame in frames(message):
-                try:
-                    socket.send(frame, _NOBLOCK)
-                except zmq.Again:
+                if (window.is_full or window.waiting) and isinstance(part, Request):
+                    self._blocked[address] = window
+                    window.waiting.append((frame, time.monotonic() + part.milliseconds_left / 1000))
+                elif not _send(socket, window, frame):
                     self.core.on_blocked(address, part)
             sent_to.append(address)
+        return sent_to
+
+    def _send_waiting(self) -> list[str]:
+        """Send the frames that fit into their windows now; return the addresses that were sent to."""
+        sent_to, now = [], time.monotonic()
+        for address, window in list(self._blocked.items()):
+            socket, link = self._socket_by_address.get(address), self.core.links.get(address)
+            if socket is None or link is None:
+                del self._blocked[address]
+                window.waiting.clear()
+                continue
+            is_connected = True
+            if not window.is_full or window.is_mark_late(now):
+                sent_to.append(address)
+                is_connected = not window.is_full or _send_mark(socket, window)
+            while is_connected and window.waiting and not window.is_full:
+                frame, deadline = window.waiting.popleft()
+                if now < deadline:  # else its calls have ended, long ago if a client for threads was idle since
+                    is_connected = _send(socket, window, frame)
+            if not is_connected:
+                window.waiting.clear()  # lost like the queue of the socket: the core sends the operations again
+            link.is_ready = is_connected and not window.waiting
+            if not window.waiting:
+                del self._blocked[address]
         return sent_to
 
     def ready_addresses(self, addresses: Iterable[str]) -> list[str]:
@@ -227,7 +260,11 @@ class Transport:
         received = self._received_by_address[address]
         while received:
             try:
-                finished += self.core.receive(address, decode(received[0], TO_CLIENTS), now)
+                message = decode(received[0], TO_CLIENTS)
+                if type(message) is Mark:
+                    self._window_by_address[address].on_mark_returned(message.position)
+                else:
+                    finished += self.core.receive(address, message, now)
             except RemoteProtocolError as error:
                 self.core.counters["protocol_errors"] += 1
                 self._warn(f"invalid message from node at {address}: {error}")
@@ -247,6 +284,25 @@ class Transport:
         if not link.is_ready:
             return bool(events & _POLLOUT)
         return (link.is_watched or self._sockets.searches_keys) and not events & _POLLOUT
+
+
+def _send(socket: zmq.Socket[bytes], window: SendWindow, frame: bytes) -> bool:
+    """Send a frame, and a mark if one is due; return whether the socket has accepted the frame."""
+    try:
+        socket.send(frame, _NOBLOCK)
+    except zmq.Again:
+        return False
+    if window.on_sent(frame):
+        _send_mark(socket, window)
+    return True
+
+
+def _send_mark(socket: zmq.Socket[bytes], window: SendWindow) -> bool:
+    try:
+        socket.send(encode(Mark(b"", 0, 0, 0, window.mark(time.monotonic()))), _NOBLOCK)
+    except zmq.Again:
+        return False
+    return True
 
 
 def _events(socket: zmq.Socket[bytes]) -> int:

@@ -25,6 +25,7 @@ from gimmal.wire.messages import (
     FetchStatus,
     FetchTable,
     KeepAlive,
+    Mark,
     Message,
     Request,
     Subscribe,
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from gimmal.node.core import NodeCore
 
 _TEXT_MAX: Final = 300
-_FOR_ALL: Final = frozenset([FetchTable, FetchStatus, KeepAlive, Disconnect])
+_FOR_ALL: Final = frozenset([FetchTable, FetchStatus, KeepAlive, Disconnect, Mark])
 """Messages that need no right."""
 
 

@@ -31,6 +31,7 @@ from gimmal.wire.messages import (
     FetchTable,
     KeepAlive,
     LogEnds,
+    Mark,
     Message,
     Publication,
     Relayed,
@@ -129,6 +130,7 @@ GOLDEN: dict[str, tuple[Message, str]] = {
         "030f95c40000000091c40e0172313233343536373863000161",
     ),
     "subscribe_reply": (SubscribeReply(b"", 2, 0, 9, True), "031095c400020009c3"),
+    "mark": (Mark(b"", 0, 0, 0, 7), "031295c40000000007"),
     "relayed": (Relayed(b"", 0, 0, 0, b"n", b"ab"), "031196c400000000c4016ec4026162"),
     "operate": (AdminRequest(b"", 0, 0, 0, (8, 3, "n2")), "030895c400000000930803a26e32"),
     "operated": (
@@ -147,13 +149,13 @@ def test_golden_bytes(name: str) -> None:
 
 def test_every_kind_has_golden_bytes() -> None:
     """Those between nodes have theirs in `test_peer_codec.py`."""
-    assert sorted(encode(message)[1] for message, _ in GOLDEN.values()) == [1, 2, 3, 4, 4, *range(5, 18), 20, 21]
+    assert sorted(encode(message)[1] for message, _ in GOLDEN.values()) == [1, 2, 3, 4, 4, *range(5, 19), 20, 21]
     assert {encode(message)[1] for message, _ in GOLDEN.values()} == KINDS.keys() - FROM_NODES
 
 
 def test_clients_and_nodes_accept_only_their_kinds_of_messages() -> None:
-    assert sorted(FROM_CLIENTS) == [1, 3, 5, 8, 10, 12, 13, 15, 20]
-    assert sorted(TO_CLIENTS) == [2, 4, 6, 7, 9, 11, 21]
+    assert sorted(FROM_CLIENTS) == [1, 3, 5, 8, 10, 12, 13, 15, 18, 20]
+    assert sorted(TO_CLIENTS) == [2, 4, 6, 7, 9, 11, 18, 21]
     assert sorted(TO_SUBSCRIBERS) == [7, 14]
     for message, _ in GOLDEN.values():
         frame = encode(message)

@@ -1,0 +1,111 @@
+"""A client never sends so much that a node ends its connection, and continues when frames or marks are lost."""
+
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import zmq
+
+from gimmal.client.core.calls import Call
+from gimmal.client.net.transport import Transport
+from gimmal.store import keys as kv
+from gimmal.wire import limits
+from gimmal.wire.codec import decode, encode
+from gimmal.wire.messages import Mark, Request, TableRows
+from tests.harness.cluster.data_planes import CLUSTER, TABLE
+
+NODE = "h:1"
+KEYS = (b"k" * 1_000,) * 4_000
+
+
+class Node:
+    """The socket to a node that reads only when the test says so, and the clock of the client."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.is_connected = True
+        self.unread: list[bytes] = []
+        self.replies: list[bytes] = []
+        self.numbers: list[int] = []
+        self.transport = Transport([NODE], None)
+        sockets: dict[str, Any] = {NODE: self}
+        self.transport._socket_by_address, self.transport._received_by_address = sockets, {NODE: deque()}
+
+    def send(self, frame: bytes, flags: int) -> None:
+        if not self.is_connected:
+            raise zmq.Again
+        self.unread.append(frame)
+        assert sum(map(len, self.unread)) < limits.INPUT_BYTES_MAX // 2
+
+    def recv(self, flags: int) -> bytes:
+        if not self.replies:
+            raise zmq.Again
+        return self.replies.pop(0)
+
+    def getsockopt(self, option: int) -> int:
+        return int(zmq.POLLOUT) if self.is_connected else 0
+
+    def start(self, count: int) -> None:
+        """Start calls of 4 MB each."""
+        for _ in range(count):
+            self.transport.core.start(Call([(0, (kv.GET_MANY, KEYS))], list), 5.0, self.now)
+            self.transport.flush()
+
+    def read(self, rounds: int) -> None:
+        for _ in range(rounds):
+            self.transport.flush()
+            unread, self.unread = self.unread, []
+            for message in map(decode, unread):
+                if isinstance(message, Mark):
+                    self.replies.append(encode(message))
+                elif isinstance(message, Request):
+                    self.numbers += [number for number, *_ in message.operations]
+            self.transport.receive(NODE)
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
+    one = Node()
+    monkeypatch.setattr("time.monotonic", lambda: one.now)
+    one.transport.core.receive(NODE, TableRows(CLUSTER, 1, 0, 1, TABLE.to_wire()), one.now)
+    one.transport.core.on_ready(NODE)
+    yield one
+    one.transport.close()
+
+
+def test_requests_wait_until_the_node_has_read_earlier_ones(node: Node) -> None:
+    node.start(12)
+    node.read(4)
+    assert node.numbers == list(range(1, 13))
+    assert node.transport.core.links[NODE].is_ready
+
+
+def test_frames_and_marks_that_were_lost_do_not_block_the_window(node: Node) -> None:
+    node.start(7)
+    node.unread.clear()
+    node.read(2)
+    assert not node.numbers
+    node.now += 1.0
+    node.read(2)
+    assert node.numbers == [6, 7]
+
+
+@pytest.mark.parametrize("reason", ["timeout", "no connection"])
+def test_a_waiting_frame_is_not_sent_much_later(node: Node, reason: str) -> None:
+    node.start(6)
+    node.now += 6.0 if reason == "timeout" else 1.0
+    node.is_connected = reason == "timeout"
+    node.transport.flush()
+    node.is_connected = True
+    node.read(3)
+    assert node.numbers == [1, 2, 3, 4, 5]
+
+
+def test_a_mark_that_was_not_sent_opens_no_window(node: Node) -> None:
+    node.start(6)
+    node.replies.append(encode(Mark(b"", 0, 0, 0, 2**40)))
+    node.transport.receive(NODE)
+    sent = len(node.unread)
+    node.transport.flush()
+    assert len(node.unread) == sent
