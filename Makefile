@@ -22,7 +22,7 @@ PURE_TESTS := tests/unit tests/transcripts tests/sim tests/fuzz tests/test_compi
 PROCESS_TESTS := tests/test_docs.py tests/integration tests/contrib
 CONTAINER_TESTS := tests/docker/test_containers.py
 SECURITY_TESTS := tests/unit/security tests/unit/node/test_attacks.py tests/unit/wire/test_items.py \
-    $(patsubst %,tests/unit/node/net/test_%.py,descriptor_view authenticator handshake_log) tests/integration/security
+    $(patsubst %,tests/unit/node/net/test_%.py,accepted connection_limits authenticator handshake_log) tests/integration/security
 RULE_TESTS := tests/test_tidy.py tests/test_architecture.py tests/test_unasync.py
 
 # $(call group,name,tests and options) runs a group of tests and records its time. pytest exits with 5 if ARGS selects

@@ -1,137 +1,32 @@
-"""Limits the connections of a node: in all, for each address, and per second.
+"""Limits the connections of a node: their number, in all and for each address, and the input that waits for the node.
 
-libzmq accepts every connection, and reports its descriptor. `shutdown` on the descriptor ends the connection. Then
-libzmq closes it, as if the peer had disconnected.
-
-libzmq may close a descriptor at any time, and use its number again. So a connection is only used through a duplicate of
-the descriptor, and only if the address of its peer is the same as at first. The duplicate has a fixed descriptor, which
-works when no other is left.
+libzmq accepts every connection, and reads it as fast as it can. So the node ends a connection afterwards. A connection
+is *admitted* when its handshake is complete. With keys, that of a stranger never is.
 """
 
 import fcntl
 import logging
+import os
 import resource
-import socket
 import struct
 import sys
 import termios
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable
-from itertools import islice
-from math import inf
-from typing import Any, Final, Protocol
+from contextlib import suppress
+from typing import Final
 
 import zmq
 
-from gimmal.node.net.backpressure import Backpressure, DescriptorView
+from gimmal.node.event_log import RateLimit
+from gimmal.node.net.accepted import AcceptedConnection, DescriptorView, Traffic, possible_descriptors, traffic_of
 from gimmal.node.net.handshake_log import FAILURES, HandshakeLog
+from gimmal.node.net.memory_watch import MemoryWatch
 from gimmal.node.net.peers import LINKS_MAX
-from gimmal.node.net.sockets import NO_CONNECTION, BoundSocket, ReceivingSocket
-
-BURST_S: Final = 10.0
-ADDRESSES_MAX: Final = 16_384
-_PER_SECOND_MIN: Final = 100.0
-_LOOPBACK: Final = ("127.0.0.1", bytes(8))  # as `network_of` names 127.0.0.1 and ::1
-
-
-class ConnectionRates:
-    """A token bucket for each recent address. It holds `max_per_address` connections, and at least 1,000.
-
-    With keys, a handshake takes about 1 ms of a node's CPU. An address may open the connections of `BURST_S` at once,
-    as its clients do after a restart of the node. Loopback has no limit: health checks and local proxies use it.
-    """
-
-    def __init__(self, max_per_address: int) -> None:
-        self._per_second = max(_PER_SECOND_MIN, max_per_address / BURST_S)
-        self._buckets: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()  # used tokens, and as of when
-
-    def admit(self, network: Hashable, now_s: float) -> bool:
-        """Count a new connection; return False if its address has opened too many."""
-        if network in _LOOPBACK:
-            return True
-        used, at_s = self._buckets.pop(network, (0.0, now_s))
-        used = max(0.0, used - (now_s - at_s) * self._per_second)
-        is_admitted = used + 1 <= BURST_S * self._per_second
-        self._buckets[network] = used + is_admitted, now_s
-        if len(self._buckets) > ADDRESSES_MAX:
-            self._buckets.popitem(last=False)
-        return is_admitted
-
-
-IDLE_S: Final = 3.0
-_CHECKED_MAX: Final = 16
-"""Connections that are checked for each new one. The next one continues with others."""
-
-
-class Connection(Protocol):
-    """A connection, as the operating system sees it."""
-
-    @property
-    def network(self) -> Hashable:
-        """The address that the connections are counted for."""
-
-    def idle_s(self) -> float:
-        """Return the seconds since data was sent or received; infinity if the connection has ended."""
-
-    def shut_down(self) -> None:
-        """End the connection."""
-
-
-class ConnectionLimits:
-    """Limits the connections of clients or nodes, in all and for each address. `closed` counts those over a limit.
-
-    At a limit, a new connection replaces one that was idle for `IDLE_S`. If there is none, the new one is closed.
-    Heartbeats are sent every second, so only abandoned and hostile connections are idle for that long. They can fill a
-    node, but they do not keep others out.
-    """
-
-    def __init__(self, connections_max: int, max_per_address: int) -> None:
-        self._connections_max = connections_max
-        self._max_per_address = max_per_address
-        self._connections: dict[Connection, None] = {}  # an ordered set: the one not checked for longest comes first
-        self._by_network: dict[Hashable, dict[Connection, None]] = {}
-        self._rates = ConnectionRates(max_per_address)
-        self.closed = 0
-
-    def __len__(self) -> int:
-        return len(self._connections)
-
-    def add(self, connection: Connection, now_s: float) -> None:
-        """Count a new connection. If a limit is reached, shut down an idle one or this one."""
-        own = self._by_network.get(connection.network, {})
-        if (
-            not self._rates.admit(connection.network, now_s)
-            or (len(own) >= self._max_per_address and not self._close_idle(own))
-            or (len(self._connections) >= self._connections_max and not self._close_idle(self._connections))
-        ):
-            self.closed += 1
-            connection.shut_down()
-            return
-        self._connections[connection] = None
-        self._by_network.setdefault(connection.network, {})[connection] = None
-
-    def remove(self, connection: Connection) -> None:
-        """Forget a connection that has ended, if it counts."""
-        if connection in self._connections:
-            del self._connections[connection]
-            own = self._by_network[connection.network]
-            del own[connection]
-            if not own:
-                del self._by_network[connection.network]
-
-    def _close_idle(self, connections: dict[Connection, None]) -> bool:
-        """Shut down an idle connection; return whether one was found among those that were not checked for longest."""
-        for connection in list(islice(connections, _CHECKED_MAX)):
-            if connection.idle_s() >= IDLE_S:
-                self.closed += 1
-                self.remove(connection)
-                connection.shut_down()
-                return True
-            del connections[connection]
-            connections[connection] = None
-        return False
-
+from gimmal.node.net.sockets import NO_CONNECTION, BoundSocket, ReceivingSocket, SubscriberSocket
+from gimmal.node.net.subscriber_pacing import SubscriberPacing
+from gimmal.wire import limits
 
 logger = logging.getLogger("gimmal.node")
 
@@ -139,14 +34,100 @@ _EVENTS_PER_TURN: Final = 256
 _ACCEPTED: Final = int(zmq.EVENT_ACCEPTED)
 _DISCONNECTED: Final = int(zmq.EVENT_DISCONNECTED)
 _NOBLOCK: Final = int(zmq.NOBLOCK)
-_TIMES: Final = struct.Struct("=44xI4xI")
-"""Of `struct tcp_info` in linux/tcp.h: milliseconds since data was last sent, and received."""
-_IPV4_IN_IPV6: Final = "::ffff:"
-_IPV6_NETWORK_BYTES: Final = 8
 _SILENT_S: Final = 3.0
 _SLOW_BYTES: Final = 64 * 1024
 _DESCRIPTORS_PER_LINK: Final = 5
 _OTHER_DESCRIPTORS: Final = 64
+_HEARTBEAT_BYTES_PER_S: Final = 1_024
+"""More than the heartbeats of a client, which libzmq does not pass on."""
+
+
+class Connection:
+    """A connection of a bound socket. Only the thread of the `MemoryWatch` calls `has_sent_too_much`."""
+
+    def __init__(self, accepted: AcceptedConnection, bound: BoundSocket, now_s: float) -> None:
+        self.accepted = accepted
+        self._bound = bound
+        self._waiting_bytes = 0.0
+        self._checked = 0, 0, now_s  # bytes received, bytes read, and the time
+
+    @property
+    def is_admitted(self) -> bool:
+        """Whether the connection is open, and its handshake complete.
+
+        libzmq reports a complete handshake without its connection. But only then does it send more than a refusal.
+        """
+        traffic = self.accepted.traffic()
+        return traffic is not None and traffic.sent_bytes > self._bound.refusal_bytes_max
+
+    def has_sent_too_much(self, now_s: float) -> bool:
+        """Return whether more than `INPUT_BYTES_MAX` wait that the event loop has not read."""
+        descriptor = self.accepted.descriptor
+        read_bytes, traffic = self._bound.connections.read_bytes(descriptor), self.accepted.traffic()
+        if traffic is None or read_bytes != self._bound.connections.read_bytes(descriptor):
+            return False  # both numbers have to be of the same time
+        (received_before, read_before, before_s), self._checked = (
+            self._checked,
+            (traffic.received_bytes, read_bytes, now_s),
+        )
+        left_bytes = max(0, read_bytes - read_before) + _HEARTBEAT_BYTES_PER_S * (now_s - before_s)
+        self._waiting_bytes = max(0.0, self._waiting_bytes + traffic.received_bytes - received_before - left_bytes)
+        return self._waiting_bytes > limits.INPUT_BYTES_MAX
+
+
+class _Group:
+    """Connections that share a limit. `new` has those that may not be admitted yet, the oldest first."""
+
+    def __init__(self) -> None:
+        self.all: set[Connection] = set()
+        self.new: OrderedDict[Connection, None] = OrderedDict()
+
+    def pop_not_admitted(self) -> Connection | None:
+        while self.new:
+            connection, _ = self.new.popitem(last=False)
+            if not connection.is_admitted:
+                return connection
+        return None
+
+
+class ConnectionLimits:
+    """Limits the connections of clients or nodes, in all and for each address. `closed` counts those over a limit.
+
+    At a limit, a new connection replaces the oldest one that is not admitted. If all are, the new one is closed.
+    """
+
+    def __init__(self, connections_max: int, max_per_address: int) -> None:
+        self._connections_max = connections_max
+        self._max_per_address = max_per_address
+        self._total = _Group()
+        self._by_network: dict[Hashable, _Group] = {}
+        self.closed = 0
+
+    def __len__(self) -> int:
+        return len(self._total.all)
+
+    def add(self, connection: Connection) -> None:
+        """Count a new connection. If that exceeds a limit, end another one or this one."""
+        own = self._by_network.setdefault(connection.accepted.network, _Group())
+        for group in (own, self._total):
+            group.all.add(connection)
+            group.new[connection] = None
+        for group, count_max in ((own, self._max_per_address), (self._total, self._connections_max)):
+            if len(group.all) > count_max:
+                ended = group.pop_not_admitted() or connection
+                self.closed += 1
+                self.remove(ended)
+                ended.accepted.reset()
+
+    def remove(self, connection: Connection) -> None:
+        """Forget a connection that has ended, if it counts."""
+        if connection in self._total.all:
+            own = self._by_network[connection.accepted.network]
+            for group in (own, self._total):
+                group.all.remove(connection)
+                group.new.pop(connection, None)
+            if not own.all:
+                del self._by_network[connection.accepted.network]
 
 
 def shares(descriptors: int) -> tuple[int, int]:
@@ -159,71 +140,20 @@ def shares(descriptors: int) -> tuple[int, int]:
     return descriptors - own, from_nodes
 
 
-class AcceptedConnection:
-    """A connection that libzmq has accepted. Raises OSError if it has ended."""
-
-    def __init__(self, view: DescriptorView, descriptor: int) -> None:
-        self._view = view
-        self._descriptor = descriptor
-        with view.open(descriptor) as one:
-            self._peer = one.getpeername()
-        if not isinstance(self._peer, tuple):  # another socket of the process has its descriptor now
-            raise ConnectionError("the connection has ended")
-        self.network = network_of(self._peer[0])
-        self.host: str = self._peer[0].removeprefix(_IPV4_IN_IPV6)
-
-    def idle_s(self) -> float:
-        """Return the seconds since data was sent or received; infinity if the connection has ended."""
-        try:
-            with self._view.open(self._descriptor) as one:
-                if one.getpeername() != self._peer:
-                    return inf
-                sent_ms, received_ms = _TIMES.unpack(one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TIMES.size))
-                return float(min(sent_ms, received_ms) / 1000)
-        except OSError:
-            return inf
-
-    def shut_down(self) -> None:
-        """End the connection."""
-        try:
-            with self._view.open(self._descriptor) as one:
-                if one.getpeername() == self._peer:
-                    one.shutdown(socket.SHUT_RDWR)
-        except OSError:
-            pass  # it has ended
-
-
-def network_of(host: str) -> Hashable:
-    """Return what connections are counted for: an IPv4 address, or the network of an IPv6 address (/64).
-
-    The hosts of an IPv6 network can choose any address in it.
-    """
-    host = host.partition("%")[0]
-    if ":" not in host:
-        return host
-    if host.startswith(_IPV4_IN_IPV6) and "." in host:
-        return host.removeprefix(_IPV4_IN_IPV6)
-    return socket.inet_pton(socket.AF_INET6, host)[:_IPV6_NETWORK_BYTES]
-
-
 class ConnectionMonitor(ReceivingSocket):
-    """Receives the events of one bound socket, and counts its connections."""
+    """Receives the events of one bound socket, and counts its connections. `overrun` of them have sent too much."""
 
-    def __init__(
-        self,
-        bound: BoundSocket,
-        limits: ConnectionLimits,
-        view: DescriptorView,
-        on_accepted: Callable[[int], None],
-    ) -> None:
+    def __init__(self, bound: BoundSocket, counted: ConnectionLimits, view: DescriptorView) -> None:
         super().__init__(bound.events)
         self._bound = bound
         self._check_at_s: dict[bytes, float] = {}  # by peer that has sent a keepalive
         self._handshakes = HandshakeLog(bound.domain)
-        self._limits = limits
+        self.overrun = 0
+        self.on_accepted: Callable[[AcceptedConnection], None] = lambda accepted: None
+        self._limits = counted
         self._view = view
-        self._on_accepted = on_accepted
-        self._connection_by_descriptor: dict[int, AcceptedConnection] = {}
+        self._log_limit = RateLimit()
+        self._connection_by_descriptor: dict[int, Connection] = {}
         self._open_connections = bound.connections
         self._open_connections.read_events = self._receive_all
 
@@ -243,8 +173,8 @@ class ConnectionMonitor(ReceivingSocket):
         """Process events; return whether the limit of one turn was reached before all were processed."""
         try:
             for _ in range(_EVENTS_PER_TURN):
-                event: Any = self._socket.recv_multipart(_NOBLOCK)[0]
-                kind, value = struct.unpack("=HI", event)
+                kind, value = struct.unpack("=HI", self._socket.recv(_NOBLOCK))
+                self._socket.recv(_NOBLOCK)  # the address of the socket
                 if kind & FAILURES:
                     self._handshakes.on_failure(kind, value)
                 else:
@@ -265,13 +195,36 @@ class ConnectionMonitor(ReceivingSocket):
             self._limits.remove(before)
         if kind == _ACCEPTED:
             try:
-                connection = AcceptedConnection(self._view, descriptor)
+                accepted = AcceptedConnection(self._view, descriptor, self._bound.port)
             except OSError:
                 return  # it has ended
-            self._handshakes.on_accepted(descriptor, connection.host)
+            self._handshakes.on_accepted(descriptor, accepted.host)
+            connection = Connection(accepted, self._bound, time.monotonic())
             self._connection_by_descriptor[descriptor] = connection
-            self._limits.add(connection, time.monotonic())
-            self._on_accepted(descriptor)
+            self._limits.add(connection)
+            self.on_accepted(accepted)
+
+    def end_long_handshake(self, descriptor: int, traffic: Traffic) -> None:
+        """End a connection that has sent more than a handshake, if it is one of this socket and is not admitted."""
+        if traffic.sent_bytes <= self._bound.refusal_bytes_max:
+            with suppress(OSError):
+                accepted = AcceptedConnection(self._view, descriptor, self._bound.port)
+                if accepted.cookie == traffic.cookie:
+                    self._end_overrun(accepted)
+
+    def end_far_ahead(self) -> None:
+        """End the connections of which too much input waits, and drop that input."""
+        now_s = time.monotonic()
+        for connection in self._connection_by_descriptor.copy().values():
+            if connection.has_sent_too_much(now_s):
+                self._open_connections.discard_input(connection.accepted.descriptor)
+                self._end_overrun(connection.accepted)
+
+    def _end_overrun(self, accepted: AcceptedConnection) -> None:
+        accepted.reset()
+        self.overrun += 1
+        if self._log_limit.allows(accepted.host, time.monotonic()):
+            logger.warning("connection ended: %s has sent too much to port %d", accepted.host, self._bound.port)
 
     @property
     def descriptors(self) -> list[int]:
@@ -290,18 +243,19 @@ class ConnectionMonitor(ReceivingSocket):
         for peer in [peer for peer, at_s in self._check_at_s.items() if at_s <= now_s]:
             del self._check_at_s[peer]
             descriptor = self._open_connections.descriptor_by_peer.get(peer, NO_CONNECTION)
-            if (connection := self._connection_by_descriptor.get(descriptor)) is None:
+            connection = self._connection_by_descriptor.get(descriptor)
+            if connection is None or (traffic := connection.accepted.traffic()) is None:
                 continue
-            if (idle_s := connection.idle_s()) >= _SILENT_S:
-                connection.shut_down()
+            if traffic.idle_s >= _SILENT_S:
+                connection.accepted.shut_down()
             else:
-                self._check_at_s[peer] = now_s + _SILENT_S - idle_s
+                self._check_at_s[peer] = now_s + _SILENT_S - traffic.idle_s
 
     def shut_down(self, descriptor: int) -> None:
         """End a connection of this socket."""
         connection = self._connection_by_descriptor.get(descriptor)
         if connection is not None:
-            connection.shut_down()
+            connection.accepted.shut_down()
 
 
 def _unsent_bytes(descriptor: int) -> int:
@@ -322,7 +276,7 @@ class Connections:
 
     def __init__(
         self,
-        for_clients: tuple[BoundSocket, BoundSocket],
+        for_clients: tuple[BoundSocket, SubscriberSocket],
         for_nodes: BoundSocket,
         connections_max: int,
         max_per_address: int,
@@ -338,11 +292,26 @@ class Connections:
         self._nodes = ConnectionLimits(max_from_nodes, max_from_nodes)
         self._view = DescriptorView()
         requests, subscribers = for_clients
-        self._backpressure = Backpressure(requests.progress, subscribers.progress)
-        self.requests = ConnectionMonitor(requests, self._clients, self._view, self._backpressure.add_client)
-        self._subscribers = ConnectionMonitor(subscribers, self._clients, self._view, self._backpressure.add_subscriber)
-        self._from_nodes = ConnectionMonitor(for_nodes, self._nodes, self._view, lambda descriptor: None)
+        self.requests = ConnectionMonitor(requests, self._clients, self._view)
+        self._subscribers = ConnectionMonitor(subscribers, self._clients, self._view)
+        self._pacing = SubscriberPacing(subscribers)
+        self._subscribers.on_accepted = self._pacing.add
+        self._from_nodes = ConnectionMonitor(for_nodes, self._nodes, self._view)
         self.monitors = self.requests, self._subscribers, self._from_nodes
+        self._status = os.open("/proc/self/status", os.O_RDONLY)
+        self._watch = MemoryWatch(self._end_overrun)
+
+    def _end_overrun(self) -> None:
+        """End the connections that have sent too much. This runs in the thread of the watch.
+
+        A busy loop has not read the events of new connections, so handshakes are searched among all descriptors.
+        """
+        for descriptor in possible_descriptors(self._status):
+            traffic = traffic_of(descriptor)
+            if traffic is not None and traffic.received_bytes > limits.HANDSHAKE_BYTES_MAX:
+                for monitor in self.monitors:
+                    monitor.end_long_handshake(descriptor, traffic)
+        self.requests.end_far_ahead()  # subscribers are paused, and nodes have flow control
 
     def slow_subscribers(self, relayed: Iterable[int]) -> list[int]:
         """Return the descriptors of the subscribers for which messages wait in the operating system."""
@@ -368,10 +337,13 @@ class Connections:
             "connections": len(self._clients),
             "node_connections": len(self._nodes),
             "connections_refused": self._clients.closed + self._nodes.closed,
-            "connections_paused": self._backpressure.pauses,
+            "connections_paused": self._pacing.pauses,
+            "connections_overrun": sum(monitor.overrun for monitor in self.monitors),
         }
 
     def close(self) -> None:
         """Stop watching, and close the descriptors that belong to no monitor."""
-        self._backpressure.close()
+        self._watch.close()
+        self._pacing.close()
+        os.close(self._status)
         self._view.close()

@@ -8,7 +8,7 @@ number, and libzmq 4.3.5 would abort the process: `docs/decisions/0015-routers-i
 
 The receive queues have no ZeroMQ limit (RCVHWM 0). With a limit, libzmq 4.3.5 aborts the process when a connection
 breaks while its queue is full and contains a ZeroMQ heartbeat. Any peer could cause that. So the node limits the work
-of one turn instead, and reads the rest in the next turn.
+of one turn instead, and reads the rest in the next turn. `connections` ends a connection of which too much waits.
 """
 
 import os
@@ -42,6 +42,8 @@ class OpenConnections:
 
     def __init__(self) -> None:
         self.descriptor_by_peer: dict[bytes, int] = {}
+        self.read_bytes_by_peer: dict[bytes, int] = {}
+        self.discarded: set[bytes] = set()  # peers whose waiting messages are dropped
         self.read_events: Callable[[], object] = lambda: None
         self.on_ended: Callable[[bytes], object] = lambda peer: None
         self._peer_by_descriptor: dict[int, bytes] = {}
@@ -61,6 +63,19 @@ class OpenConnections:
         if descriptor in self._accepted and descriptor not in self._peer_by_descriptor:
             self._peer_by_descriptor[descriptor] = peer
             self.descriptor_by_peer[peer] = descriptor
+            self.read_bytes_by_peer[peer] = 0
+
+    def read_bytes(self, descriptor: int) -> int:
+        """Return the bytes that were read from a connection. Any thread may call this."""
+        return self.read_bytes_by_peer.get(self._peer_by_descriptor.get(descriptor, b""), 0)
+
+    def discard_input(self, descriptor: int) -> None:
+        """Drop the waiting messages of a connection that the node ends. Any thread may call this.
+
+        ZeroMQ connects again at once. If the node processed them, those of many connections would pile up.
+        """
+        if (peer := self._peer_by_descriptor.get(descriptor)) is not None:
+            self.discarded.add(peer)
 
     def on_accepted(self, descriptor: int) -> None:
         """Process that a connection was accepted."""
@@ -72,7 +87,7 @@ class OpenConnections:
         self._accepted.discard(descriptor)
         peer = self._peer_by_descriptor.pop(descriptor, None)
         if peer is not None:
-            del self.descriptor_by_peer[peer]
+            del self.descriptor_by_peer[peer], self.read_bytes_by_peer[peer]
             self.on_ended(peer)
 
 
@@ -88,6 +103,11 @@ _RECEIVE_BYTES_MAX: Final = 128 * 1024
 
 EFFORT_MAX: Final = 4_096
 NO_CONNECTION: Final = -1
+_REFUSAL_BYTES_MAX: Final = 64 + 20
+"""The greeting, and an ERROR of 12 bytes. A READY in its place has at least 28: https://rfc.zeromq.org/spec/23."""
+_WELCOME_BYTES: Final = 170
+"""With keys, this command comes between them: https://rfc.zeromq.org/spec/26."""
+_FRAMING_BYTES: Final = limits.FRAMING_BYTES_MAX
 _USER_ID: Final = "User-Id"
 _EVENT_BYTES_MAX: Final = topics.TOPIC_BYTES_MAX + 256  # the ZeroMQ handshake has to fit too
 # Plain integers: arithmetic on pyzmq's enumerations costs more than a send.
@@ -119,54 +139,16 @@ _OPTIONS: Final[Options] = {
 }
 
 
-def _poller_of(descriptor: int) -> "select.poll":
-    poller = select.poll()
-    poller.register(descriptor, select.POLLIN)
-    return poller
-
-
-class Progress:
-    """How far the loop has processed a socket. `Backpressure` reads it in another thread."""
-
-    __slots__ = ("_has_more", "_poller", "processed_bytes", "times_empty")
-
-    def __init__(self) -> None:
-        self.times_empty = 0
-        self.processed_bytes = 0
-        self._has_more = False
-        self._poller = select.poll()
-
-    def watch(self, descriptor: int) -> None:
-        """Use the descriptor of the socket."""
-        self._poller = _poller_of(descriptor)
-
-    def begin(self) -> None:
-        """Record that the loop receives messages now. libzmq may take long to process what has arrived."""
-        self._has_more = True
-
-    def end(self, size_bytes: int, *, has_more: bool) -> None:
-        """Record that the loop has received messages, and whether others wait."""
-        self.processed_bytes += size_bytes
-        self.times_empty += not has_more
-        self._has_more = has_more
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether messages wait that the loop has not received."""
-        return self._has_more or bool(self._poller.poll(0))
-
-
 class ReceivingSocket:
     """A socket that a loop can wait for."""
 
     def __init__(self, socket: zmq.Socket[bytes]) -> None:
-        self.progress = Progress()
         self._use(socket)
 
     def _use(self, socket: zmq.Socket[bytes]) -> None:
         self._socket = socket
-        self._poller = _poller_of(self.fileno())
-        self.progress.watch(self.fileno())
+        self._poller = select.poll()
+        self._poller.register(self.fileno(), select.POLLIN)
 
     def fileno(self) -> int:
         """Return the edge-triggered descriptor that signals a change of state."""
@@ -189,7 +171,8 @@ class BoundSocket(ReceivingSocket):
     """A bound socket of one type. The constructor raises `zmq.ZMQError` if the address cannot be bound.
 
     With keys, `key_by_descriptor` has the public keys of the connections that have sent a message. `events`
-    receives those of all connections, also of the first ones.
+    receives those of all connections, also of the first ones. `refusal_bytes_max` is the most that the socket sends to
+    a connection that it does not admit.
     """
 
     def __init__(self, context: _Context, address: str, kind: int, options: Options) -> None:
@@ -197,6 +180,8 @@ class BoundSocket(ReceivingSocket):
         self._options = {**_OPTIONS, **options}
         super().__init__(self._bind(context.socket(kind)))
         _, self._listener = struct.unpack("=HI", self.events.recv_multipart()[0])  # the first one is LISTENING
+        self.port = int(self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
+        self.refusal_bytes_max = _REFUSAL_BYTES_MAX + (_WELCOME_BYTES if zmq.CURVE_SERVER in options else 0)
         self.connections = OpenConnections()
         self.key_by_descriptor: dict[int, str] = {}
 
@@ -280,26 +265,33 @@ class ListeningSocket(BoundSocket):
         """
         received: list[tuple[bytes, bytes | None]] = []
         receive_peer, receive, get = self._receive_peer, self._socket.recv, self._socket.getsockopt
-        known = self.connections.descriptor_by_peer
-        size_bytes, has_more = 0, True
-        self.progress.begin()
+        read, discarded = self.connections.read_bytes_by_peer, self.connections.discarded
+        size_bytes = 0
         try:
-            while len(received) < _RECEIVE_FRAMES_MAX and size_bytes < _RECEIVE_BYTES_MAX:
+            for _ in range(_RECEIVE_FRAMES_MAX):
                 peer = receive_peer()
+                if peer in discarded:
+                    while get(_RCVMORE):
+                        receive(_NOBLOCK, copy=False)
+                    continue
                 # A ROUTER always has a frame behind the identity.
-                frame: bytes | None = receive(_NOBLOCK) if peer in known else self._receive_first(peer)
+                frame: bytes | None = receive(_NOBLOCK) if peer in read else self._receive_first(peer)
+                frame_bytes = len(frame or b"") + _FRAMING_BYTES
                 while get(_RCVMORE):
-                    receive(_NOBLOCK)
+                    frame_bytes += len(receive(_NOBLOCK)) + _FRAMING_BYTES
                     frame = None
+                if peer in read:
+                    read[peer] += frame_bytes
                 received.append((peer, frame))
-                size_bytes += len(frame or b"")
-                if len(received) == 1 and not self.has_more():  # the usual case, and cheaper than the exception
-                    has_more = False
+                size_bytes += frame_bytes
+                if size_bytes >= _RECEIVE_BYTES_MAX:
                     break
+                if len(received) == 1 and not self.has_more():  # the usual case, and cheaper than the exception
+                    return received, False
         except zmq.Again:
-            has_more = False
-        self.progress.end(size_bytes, has_more=has_more)
-        return received, has_more
+            discarded.clear()
+            return received, False
+        return received, True
 
     def _receive_first(self, peer: bytes) -> bytes:
         """Receive the first frame of a peer, and with it the descriptor of its connection."""
@@ -332,12 +324,22 @@ class SubscriberSocket(BoundSocket):
     """The XPUB for subscribers. It receives subscription events, and sends messages to the subscribers of a topic.
 
     At most `waiting_max` messages are queued for each subscriber. Further ones are dropped for this subscriber only.
+    `times_empty` and `is_behind` show another thread how far the loop has processed the subscriptions.
     """
 
     def __init__(self, context: _Context, address: str, waiting_max: int, keys: Options = _NO_KEYS) -> None:
         size_max = _EVENT_BYTES_MAX + limits.ENCRYPTION_BYTES
         options = {zmq.MAXMSGSIZE: size_max, zmq.SNDHWM: waiting_max, zmq.XPUB_NODROP: 1}
         super().__init__(context, address, zmq.XPUB, {**options, **keys})
+        self.times_empty = 0
+        self.is_behind = False
+
+    def has_more(self) -> bool:
+        """Return whether events wait. libzmq first processes all subscriptions that have arrived."""
+        self.is_behind = True
+        self.is_behind = super().has_more()
+        self.times_empty += not self.is_behind
+        return self.is_behind
 
     def receive(self) -> tuple[list[tuple[bytes, int]], bool]:
         """Return subscription events, and whether the limit of one turn was reached before the socket was empty.
@@ -345,8 +347,7 @@ class SubscriberSocket(BoundSocket):
         An event comes with the descriptor of its connection, or with `NO_CONNECTION` if that has ended.
         """
         received: list[tuple[bytes, int]] = []
-        effort = 0
-        self.progress.begin()
+        effort, self.is_behind = 0, True
         try:
             while effort < EFFORT_MAX:
                 frame = self._socket.recv(_NOBLOCK, copy=False)
@@ -354,9 +355,8 @@ class SubscriberSocket(BoundSocket):
                 received.append((event, self._source_of(frame)))
                 effort += topics.effort_of(event)
         except zmq.Again:
-            self.progress.end(0, has_more=False)
+            self.times_empty, self.is_behind = self.times_empty + 1, False
             return received, False
-        self.progress.end(0, has_more=True)
         return received, True
 
     def send(self, topic: bytes, frame: bytes) -> bool:

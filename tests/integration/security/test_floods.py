@@ -1,12 +1,18 @@
 """Clients that make a node keep as much as they can: its memory stays within `max_memory` and 150 MB."""
 
+import asyncio
 import os
+import socket
+import struct
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import count
 
 import pytest
 import zmq
 
+import gimmal
+from gimmal.client.admin.requests import ask_status
 from gimmal.hashing import key_slot, partition_of
 from gimmal.store import keys as kv
 from gimmal.store.queues import Settings
@@ -16,6 +22,7 @@ from gimmal.testing import LocalCluster
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Reply, Request
+from tests.integration.security.test_connections import GREETING, ready
 from tests.integration.security.test_hostile import LONG_MS, LONG_S, MB, Enemy, memory_bytes, normal_use
 from tests.integration.waiting import wait_until
 
@@ -89,6 +96,29 @@ def test_requests_that_arrive_faster_than_a_node_processes_them(cluster: LocalCl
         enemy.send(request)
     enemy.finish()
     enemy.close()
+
+
+def test_a_client_of_gimmal_is_never_too_far_ahead() -> None:
+    """It starts 200 MB of writes at once."""
+
+    async def write(cluster: LocalCluster) -> None:
+        async with gimmal.connect_async(cluster.seeds, timeout=LONG_S) as db:
+            value = bytes(limits.VALUE_BYTES_MAX - 16)
+            assert all(await asyncio.gather(*[db.set("key", value) for _ in range(25)]))
+
+    with LocalCluster(nodes=3, partitions=1, data_dir=True, storage="disk") as cluster:
+        asyncio.run(write(cluster))
+        assert [ask_status(at, LONG_S)["connections_overrun"] for at in cluster.addresses.values()] == [0, 0, 0]
+
+
+def test_a_message_that_never_ends(cluster: LocalCluster) -> None:
+    """Each of its frames announces another one, so libzmq passes none of them on."""
+    host, _, port = cluster.addresses["n1"].rpartition(":")
+    with socket.create_connection((host, int(port)), LONG_S) as flood, suppress(ConnectionError):
+        flood.sendall(GREETING + ready(b""))
+        for _ in range(400):
+            flood.sendall(struct.pack(">BQ", 3, MB) + bytes(MB))
+    assert ask_status(cluster.addresses["n1"], LONG_S)["connections_overrun"] != 0
 
 
 def test_many_subscribers_that_do_not_read(cluster: LocalCluster) -> None:

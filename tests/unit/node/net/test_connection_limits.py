@@ -1,49 +1,53 @@
-"""Limits for the number of connections."""
+"""Limits for the number of connections, and for their input."""
 
-import math
-import socket
-from contextlib import closing
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
-from gimmal.node.net.backpressure import DescriptorView
-from gimmal.node.net.connections import (
-    ADDRESSES_MAX,
-    IDLE_S,
-    AcceptedConnection,
-    ConnectionLimits,
-    ConnectionRates,
-    network_of,
-    shares,
-)
+from gimmal.node.net.accepted import Traffic, network_of
+from gimmal.node.net.connections import Connection, ConnectionLimits, shares
+from gimmal.wire.limits import INPUT_BYTES_MAX
 
 
-class FakeConnection:
-    """A connection whose idle time the test sets."""
+class Fake:
+    """A connection whose counters the test sets."""
 
-    def __init__(self, network: str, idle_s: float = 0.0) -> None:
+    descriptor = 7
+
+    def __init__(self, network: str = "a", *, is_admitted: bool = True) -> None:
         self.network = network
-        self.seconds = idle_s
+        self.sent_bytes = 100 + is_admitted
+        self.received_bytes = self.read_bytes = self.checks = 0
         self.is_open = True
-        self.checks = 0
+        accepted: Any = self
+        bound: Any = SimpleNamespace(
+            refusal_bytes_max=100, connections=SimpleNamespace(read_bytes=lambda _: self.read_bytes)
+        )
+        self.connection = Connection(accepted, bound, 0.0)
 
-    def idle_s(self) -> float:
+    def traffic(self) -> Traffic | None:
         self.checks += 1
-        return self.seconds
+        return Traffic(b"", 0.0, self.sent_bytes, self.received_bytes) if self.is_open else None
 
-    def shut_down(self) -> None:
+    def reset(self) -> None:
         self.is_open = False
 
-
-def added(limits: ConnectionLimits, network: str, count: int, idle_s: float = 0.0) -> list[FakeConnection]:
-    connections = [FakeConnection(network, idle_s) for _ in range(count)]
-    for connection in connections:
-        limits.add(connection, 0.0)
-    return connections
+    def is_overrun(self, *, received: int = 0, read: int = 0, now_s: float = 0.0) -> bool:
+        self.received_bytes += received
+        self.read_bytes += read
+        return self.connection.has_sent_too_much(now_s)
 
 
-def open_count(connections: list[FakeConnection]) -> int:
-    return sum(connection.is_open for connection in connections)
+def added(limits: ConnectionLimits, network: str, count: int, *, is_admitted: bool = True) -> list[Fake]:
+    fakes = [Fake(network, is_admitted=is_admitted) for _ in range(count)]
+    for fake in fakes:
+        limits.add(fake.connection)
+    return fakes
+
+
+def open_count(fakes: list[Fake]) -> int:
+    return sum(fake.is_open for fake in fakes)
 
 
 def test_one_address_cannot_use_the_connections_of_others() -> None:
@@ -59,38 +63,50 @@ def test_all_addresses_together_have_a_limit() -> None:
 
 
 @pytest.mark.parametrize("network", ["a", "b"])
-def test_a_new_connection_replaces_an_idle_one(network: str) -> None:
-    limits = ConnectionLimits(600, 600)
-    idle = added(limits, "a", 600, IDLE_S)
-    (new,) = added(limits, network, 1)
-    assert new.is_open
-    assert open_count(idle) == 599
-    assert len(limits) == 600
+def test_a_new_connection_replaces_the_oldest_that_is_not_admitted(network: str) -> None:
+    limits = ConnectionLimits(10, 10)
+    clients, strangers = added(limits, "a", 4), added(limits, "a", 6, is_admitted=False)
+    new = added(limits, network, 2, is_admitted=False)
+    assert [fake.is_open for fake in strangers] == [False, False, True, True, True, True]
+    assert (open_count(clients + new), len(limits)) == (6, 10)
 
 
-def test_active_connections_are_never_closed() -> None:
+@pytest.mark.parametrize("is_admitted", [True, False])
+def test_admitted_connections_are_never_replaced_and_rarely_checked(*, is_admitted: bool) -> None:
     limits = ConnectionLimits(100, 100)
-    active = added(limits, "a", 99)
-    idle = added(limits, "a", 1, IDLE_S)
-    new = added(limits, "a", 100)
-    assert open_count(active) == 99
-    assert (open_count(idle), open_count(new)) == (0, 1), "the idle one is found after some attempts"
-    assert max(connection.checks for connection in active) <= 100 * 16 // 99 + 2, "the checks take turns"
+    clients = added(limits, "a", 100)
+    assert open_count(added(limits, "a", 500, is_admitted=is_admitted)) == 0
+    assert open_count(clients) == 100
+    assert max(fake.checks for fake in clients) == 1
 
 
 def test_an_ended_connection_no_longer_counts() -> None:
     limits = ConnectionLimits(10, 10)
-    for connection in added(limits, "a", 10):
-        limits.remove(connection)
-        limits.remove(connection)
-    assert len(limits) == 0
+    for fake in added(limits, "a", 10):
+        limits.remove(fake.connection)
+        limits.remove(fake.connection)
+    assert (len(limits), limits._by_network) == (0, {})
     assert open_count(added(limits, "a", 10)) == 10
 
 
 def test_an_ended_connection_makes_room_although_its_end_was_not_reported() -> None:
     limits = ConnectionLimits(10, 10)
-    added(limits, "a", 10, math.inf)
+    for fake in added(limits, "a", 10):
+        fake.reset()
     assert open_count(added(limits, "a", 10)) == 10
+
+
+def test_only_input_that_was_not_read_counts() -> None:
+    client = Fake()
+    assert not client.is_overrun(received=INPUT_BYTES_MAX)
+    assert not any(client.is_overrun(received=10**9, read=10**9) for _ in range(3))
+    assert client.is_overrun(received=1)
+
+
+def test_heartbeats_do_not_add_up_and_an_idle_time_gives_no_credit() -> None:
+    client, year_s = Fake(), 365 * 24 * 3600
+    assert not client.is_overrun(received=400 * year_s, now_s=year_s)
+    assert client.is_overrun(received=INPUT_BYTES_MAX + 1, now_s=year_s)
 
 
 @pytest.mark.parametrize(
@@ -113,42 +129,3 @@ def test_connections_are_counted_for_a_network(first: str, second: str, *, is_sa
 )
 def test_clients_leave_descriptors_for_links_to_nodes(descriptors: int, expected: tuple[int, int]) -> None:
     assert shares(descriptors) == expected
-
-
-def test_an_address_opens_a_limited_number_of_connections_per_second() -> None:
-    limits = ConnectionLimits(10_000, 1_000)
-
-    def accepted(network: str, now_s: float) -> int:
-        connections = [FakeConnection(network) for _ in range(1_500)]
-        for connection in connections:
-            limits.add(connection, now_s)
-            limits.remove(connection)
-        return open_count(connections)
-
-    assert [accepted("a", now_s) for now_s in (0.0, 1.0, 3.0)] == [1_000, 100, 200]
-    assert accepted("b", 3.0) == 1_000
-    assert accepted("a", 1_000.0) == 1_000
-
-
-@pytest.mark.parametrize("host", ["127.0.0.1", "::ffff:127.0.0.1", "::1"])
-def test_loopback_has_no_limit_of_connections_per_second(host: str) -> None:
-    rates = ConnectionRates(1_000)
-    assert all(rates.admit(network_of(host), 0.0) for _ in range(2_000))
-
-
-def test_the_rates_of_a_limited_number_of_addresses_are_stored() -> None:
-    rates = ConnectionRates(1_000)
-    assert all(rates.admit(number, 0.0) for number in range(ADDRESSES_MAX + 10))
-    assert len(rates._buckets) == ADDRESSES_MAX
-
-
-@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="the machine has no IPv6")
-def test_the_whole_address_of_a_peer_is_read_from_an_ipv6_socket() -> None:
-    """libzmq also accepts IPv4 connections with such a socket."""
-    with (
-        socket.create_server(("::ffff:127.0.0.1", 0), family=socket.AF_INET6, dualstack_ipv6=True) as server,
-        socket.create_connection(("127.0.0.1", server.getsockname()[1]), source_address=("127.0.0.9", 0)),
-        server.accept()[0] as accepted,
-        closing(DescriptorView()) as view,
-    ):
-        assert AcceptedConnection(view, accepted.fileno()).network == "127.0.0.9"

@@ -5,8 +5,7 @@ import struct
 
 import pytest
 
-from gimmal.node.net.backpressure import DescriptorView
-from gimmal.node.net.connections import AcceptedConnection
+from gimmal.node.net.accepted import AcceptedConnection, DescriptorView
 from gimmal.node.net.sockets import OpenConnections
 
 
@@ -80,5 +79,5 @@ def test_a_descriptor_may_belong_to_another_socket_when_its_connection_is_examin
     view = DescriptorView()
     ours, other = socket.socketpair()
     with ours, other, pytest.raises(OSError, match="has ended"):
-        AcceptedConnection(view, ours.fileno())
+        AcceptedConnection(view, ours.fileno(), 7700)
     view.close()

@@ -1,0 +1,44 @@
+"""Calls a function when the memory of the process has grown, in a thread of its own.
+
+To check all connections at short intervals would take too much CPU time. A connection that has not made the process
+grow does no harm. Reasons: `docs/decisions/0023-end-connections-that-send-too-much.md`.
+"""
+
+import mmap
+import os
+import threading
+import time
+from collections.abc import Callable
+from typing import Final
+
+GROWTH_BYTES: Final = 4 * 1024 * 1024
+_EVERY_S: Final = 0.01
+_PAUSE_FACTOR: Final = 3
+"""With many connections a call takes long. The pause after it leaves three quarters of the time to the event loop."""
+
+
+class MemoryWatch:
+    """Calls `on_grown` when the resident memory is `GROWTH_BYTES` above its lowest value since the last call."""
+
+    def __init__(self, on_grown: Callable[[], None]) -> None:
+        self._on_grown = on_grown
+        self._statm = os.open("/proc/self/statm", os.O_RDONLY)
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="gimmal-memory-watch", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        lowest_bytes, pause_s = 0, 0.0
+        while not self._closed.wait(max(_EVERY_S, pause_s)):
+            resident_bytes = int(os.pread(self._statm, 64, 0).split()[1]) * mmap.PAGESIZE
+            lowest_bytes, pause_s = min(lowest_bytes, resident_bytes), 0.0
+            if resident_bytes >= lowest_bytes + GROWTH_BYTES:
+                lowest_bytes, began_s = resident_bytes, time.thread_time()
+                self._on_grown()
+                pause_s = _PAUSE_FACTOR * (time.thread_time() - began_s)
+
+    def close(self) -> None:
+        """Stop the thread."""
+        self._closed.set()
+        self._thread.join()
+        os.close(self._statm)
