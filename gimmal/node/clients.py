@@ -9,7 +9,8 @@ others need.
 
 A ROUTER socket does not report whether a client reads. So each reply contains a receipt, a random number, which the
 client sends back with its next request: it has then read all replies up to that one. A client cannot guess a receipt,
-so one that does not read cannot pretend to.
+so one that does not read cannot pretend to. Above its limit, the operations of a client are refused. Refusals take
+memory too, so the connection ends if the client does not read them either.
 """
 
 from collections.abc import Callable, Hashable
@@ -50,13 +51,14 @@ WriteTicket: TypeAlias = tuple[Caller, int]
 class Usage:
     """The memory for one purpose, in bytes. `size_bytes` is that of all clients together."""
 
-    __slots__ = ("_by_peer", "_client_bytes_max", "_reserve_bytes", "_total_bytes_max", "size_bytes")
+    __slots__ = ("_by_peer", "_client_bytes_max", "_excess_bytes", "_reserve_bytes", "_total_bytes_max", "size_bytes")
 
     def __init__(self, client_bytes_max: int, total_bytes_max: int, reserve_bytes: int) -> None:
         self._client_bytes_max = client_bytes_max
         self._total_bytes_max = total_bytes_max
         self._reserve_bytes = reserve_bytes
         self._by_peer: dict[Hashable, int] = {}  # its values add up to `size_bytes`
+        self._excess_bytes = 0  # what clients use above their reserves
         self.size_bytes = 0
 
     def is_exceeded_by(self, peer: Hashable) -> bool:
@@ -64,14 +66,24 @@ class Usage:
         max_bytes = self._client_bytes_max if self.size_bytes <= self._total_bytes_max else self._reserve_bytes
         return self._by_peer.get(peer, 0) > max_bytes
 
+    def has_room(self, peer: Hashable, size_bytes: int) -> bool:
+        """Return whether more memory fits into a client's reserve, or into the limit for all above the reserves."""
+        fits_reserve = self._by_peer.get(peer, 0) + size_bytes <= self._reserve_bytes
+        return fits_reserve or self._excess_bytes + size_bytes <= self._total_bytes_max
+
     def add(self, peer: Hashable, size_bytes: int) -> None:
         self.size_bytes += size_bytes
-        self._by_peer[peer] = self._by_peer.get(peer, 0) + size_bytes
+        used = self._by_peer[peer] = self._by_peer.get(peer, 0) + size_bytes
+        if used > self._reserve_bytes:
+            self._excess_bytes += min(size_bytes, used - self._reserve_bytes)
 
     def subtract(self, peer: Hashable, size_bytes: int) -> None:
         """Stop counting memory of a client that was counted before."""
         self.size_bytes -= size_bytes
-        left = self._by_peer.get(peer, 0) - size_bytes
+        used = self._by_peer.get(peer, 0)
+        if used > self._reserve_bytes:
+            self._excess_bytes -= min(size_bytes, used - self._reserve_bytes)
+        left = used - size_bytes
         if left:
             self._by_peer[peer] = left
         else:
@@ -116,6 +128,9 @@ class ClientState:
     is_overloaded: bool = False
     """Whether requests are refused until the client has read its replies."""
 
+    refused_bytes: int = 0
+    """The size of the refusals that were sent above the limit, since the client last confirmed a reply."""
+
     def on_sent(self, size_bytes: int, receipt: int | None = None) -> None:
         """Count sent bytes, and store the receipt that will confirm them."""
         self.sent_bytes += size_bytes
@@ -130,7 +145,7 @@ class ClientState:
         if total is None:
             return
         self.unread.subtract(self.peer, total - self.read_bytes)
-        self.read_bytes = total
+        self.read_bytes, self.refused_bytes = total, 0
         confirmed = list(takewhile(lambda older: older != receipt, self.sent_bytes_by_receipt))
         for older in (*confirmed, receipt):
             del self.sent_bytes_by_receipt[older]
@@ -147,13 +162,17 @@ class ClientState:
 
 
 class Clients:
-    """All clients that have sent a message in the last `_FORGET_AFTER_S`. `memory` counts what they make it keep."""
+    """All clients that have sent a message in the last `_FORGET_AFTER_S`. `memory` counts what they make it keep.
+
+    `end_connection` is called for a client that does not read. That frees the replies in its queue.
+    """
 
     def __init__(self, rng: "Random") -> None:
         self._rng = rng
         self._client_by_peer: dict[bytes, ClientState] = {}
         self._sweep_at_s = 0.0
         self.memory = PeerMemory()
+        self.end_connection: Callable[[bytes], None] = lambda peer: None
 
     def seen(self, peer: bytes, now: Instant) -> ClientState:
         """Return the state of a client, which is created for a new one."""
@@ -164,11 +183,15 @@ class Clients:
         client.update_limit()
         return client
 
-    def on_reply(self, peer: bytes, size_bytes: int) -> int:
-        """Count a reply, and return its receipt."""
+    def on_reply(self, peer: bytes, size_bytes: int, refused_bytes: int = 0) -> int:
+        """Count a reply, of which `refused_bytes` are refusals, and return its receipt."""
         client = self._client_by_peer.get(peer)
         if client is None:
             return 0
+        if client.is_overloaded:
+            client.refused_bytes += refused_bytes
+            if client.refused_bytes > limits.UNREAD_REFUSAL_BYTES_MAX:
+                self.end_connection(peer)
         unread = client.sent_bytes_by_receipt
         # Refusals are replies too, and continue while the client does not read. So its oldest receipt is dropped.
         if len(unread) >= limits.UNREAD_REPLIES_MAX:
@@ -177,6 +200,12 @@ class Clients:
         client.on_sent(size_bytes, receipt)
         return receipt
 
+    def remove(self, peer: bytes) -> None:
+        """Forget a client, if it is known. Its replies no longer count."""
+        client = self._client_by_peer.pop(peer, None)
+        if client is not None:
+            self.memory.unread.subtract(peer, client.unread_bytes)
+
     def tick(self, now: Instant) -> None:
         """Remove clients without a message for `_FORGET_AFTER_S`: all their operations have timed out."""
         if now.seconds < self._sweep_at_s:
@@ -184,11 +213,16 @@ class Clients:
         self._sweep_at_s = now.seconds + _SWEEP_EVERY_S
         silent = now.seconds - _FORGET_AFTER_S
         for peer in [peer for peer, client in self._client_by_peer.items() if client.seen_at_s < silent]:
-            self.memory.unread.subtract(peer, self._client_by_peer.pop(peer).unread_bytes)
+            if self._client_by_peer[peer].unread_bytes > limits.UNREAD_SHARE_BYTES:
+                self.end_connection(peer)
+            self.remove(peer)
 
 
 RESULT_BYTES: Final = 24
 """The approximate size of a result without a value."""
+
+_SMALL_RESULT_BYTES: Final = 64 * 1024
+"""Smaller results are not checked one by one: they exceed the reserve of a client by little."""
 
 Header: TypeAlias = tuple[bytes, int, int, int]
 
@@ -201,6 +235,7 @@ class PendingReply:
     results: list[Any] = field(default_factory=list)
     refusals: list[tuple[int, int, str]] = field(default_factory=list)
     size_bytes: int = 0
+    refused_bytes: int = 0
 
 
 class Replies:
@@ -226,8 +261,11 @@ class Replies:
             pending = self._pending_by_peer[peer] = PendingReply()
         return pending
 
-    def add(self, peer: bytes, number: int, result: Any) -> None:
-        """Add the result of an operation, or a refusal if the result is too large."""
+    def add(self, peer: bytes, number: int, result: Any, *, is_read: bool = False) -> None:
+        """Add the result of an operation, or a refusal if the result is too large.
+
+        A read has changed nothing, so it is also refused if the unread replies of all clients leave no room for it.
+        """
         size_bytes = size_of(result) if type(result) is tuple else len(result) if type(result) is bytes else 0
         if size_bytes > limits.REPLY_BYTES_MAX:
             self.refuse(
@@ -236,6 +274,9 @@ class Replies:
                 Refusal.TOO_LARGE,
                 f"the result has {size_bytes} bytes, more than {limits.REPLY_BYTES_MAX}: request fewer keys",
             )
+            return
+        if is_read and size_bytes > _SMALL_RESULT_BYTES and not self.memory.unread.has_room(peer, size_bytes):
+            self.refuse(peer, number, Refusal.OVERLOADED, "too many replies to the clients of this node are unread")
             return
         pending = self._pending_by_peer.get(peer) or self.to(peer)
         pending.numbers.append(number)
@@ -258,13 +299,14 @@ class Replies:
             misses = result.count(None)
             self.misses += misses
             self.hits += len(result) - misses
-        self.add(peer, number, result)
+        self.add(peer, number, result, is_read=True)
 
     def refuse(self, peer: bytes, number: int, refusal: int, text: str) -> None:
         """Add a refusal: the error code and the reason."""
         pending = self.to(peer)
         pending.refusals.append((number, int(refusal), text))
         pending.size_bytes += len(text) + RESULT_BYTES
+        pending.refused_bytes += len(text) + RESULT_BYTES
 
     def drain(self) -> list[tuple[bytes, Reply]]:
         """Return and clear the (client, reply) pairs to be sent."""
@@ -277,7 +319,7 @@ class Replies:
         """Move the pending reply to a client into the outbox."""
         pending = self._pending_by_peer.pop(peer)
         if pending.numbers or pending.refusals:
-            receipt = self._clients.on_reply(peer, pending.size_bytes)
+            receipt = self._clients.on_reply(peer, pending.size_bytes, pending.refused_bytes)
             numbers, results, refusals = tuple(pending.numbers), tuple(pending.results), tuple(pending.refusals)
             self._outbox.append((peer, Reply(*self._header(), receipt, numbers, results, refusals)))
 

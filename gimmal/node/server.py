@@ -117,7 +117,7 @@ class Server:
         }
         self._ended_peers: list[bytes] = []
         self._clients.connections.on_ended = self._on_client_ended
-        core.data.watch_connections(self._clients.connections.is_open)
+        core.data.watch_connections(self._clients.connections.is_open, self._end_client)
         self._loop: asyncio.AbstractEventLoop
         self._stopped: asyncio.Event
         self._timer: asyncio.TimerHandle | None = None
@@ -316,6 +316,15 @@ class Server:
             self._connections.requests.end_silent(read_clocks().seconds)
             self._loop.call_later(_SILENCE_EVERY_S, self._end_silent_clients)
 
+    def _end_client(self, peer: bytes) -> None:
+        connections = self._clients.connections
+        descriptor = connections.descriptor_by_peer.get(peer)
+        if descriptor is not None:
+            connections.discard_input(descriptor)
+            self._connections.end_client(descriptor)
+            if self._log_limit.allows("unread", read_clocks().seconds):
+                logger.warning("connection ended: client %s does not read its replies", peer.hex())
+
     def _on_client_ended(self, peer: bytes) -> None:
         """Report the end of a client's connection in the next turn. The core may have found it, within its own turn."""
         if not self._ended_peers:
@@ -378,7 +387,8 @@ class Server:
         self._has_replied = bool(replies)
         for peer, reply in replies:
             for part in self._frames_of(reply, now):
-                self._clients.send(peer, part)
+                if not self._clients.send(peer, part) and peer not in self._clients.connections.descriptor_by_peer:
+                    self._on_client_ended(peer)  # again: its last requests were read after its end
 
     def send(
         self,

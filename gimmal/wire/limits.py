@@ -202,10 +202,14 @@ UNREAD_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 UNREAD_TOTAL_BYTES_MAX: Final = 256 * 1024 * 1024
 """The same for all clients of a node together. Above it, the node refuses clients above `UNREAD_SHARE_BYTES`."""
 
+UNREAD_SHARE_BYTES: Final = 2 * 1024 * 1024
+"""A client that has read so much confirms it at once, also if it has no further request."""
+
+UNREAD_REFUSAL_BYTES_MAX: Final = 16 * 1024 * 1024
+"""Refusals that a node sends to a client above its limit. Then it ends the connection."""
+
 UNCOMMITTED_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of log entries that a node has proposed and not committed. Above it, the node refuses writes (OVERLOADED)."""
-
-UNREAD_SHARE_BYTES: Final = 1024 * 1024
 
 CONSUMES_BYTES_MAX: Final = 4 * 1024 * 1024
 CONSUMES_TOTAL_BYTES_MAX: Final = 64 * 1024 * 1024

@@ -83,6 +83,7 @@ class Transport:
         self._received_by_address: dict[str, deque[bytes]] = {}
         self._window_by_address: defaultdict[str, SendWindow] = defaultdict(SendWindow)
         self._blocked: dict[str, SendWindow] = {}  # those in which frames wait
+        self._unconfirmed_bytes: dict[str, int] = {}  # received from each node since the last request to it
         self._links: object = None
         self.address_by_descriptor: dict[int, str] = {}  # replaced when sockets change, never modified
         self._warned_at_s = -math.inf
@@ -123,6 +124,7 @@ class Transport:
             self._sockets.close(address)
             self._received_by_address.pop(address, None)
             self._window_by_address.pop(address, None)
+            self._unconfirmed_bytes.pop(address, None)
         self.address_by_descriptor = {_descriptor(socket): at for at, socket in self._socket_by_address.items()}
         self._links = links if is_complete else None
 
@@ -165,6 +167,8 @@ class Transport:
             if socket is None:
                 continue  # a table request to a node that has left the cluster
             window = self._window_by_address[address]
+            if type(message) is Request:
+                self._unconfirmed_bytes[address] = 0
             for part, frame in frames(message):
                 if (window.is_full or window.waiting) and isinstance(part, Request):
                     self._blocked[address] = window
@@ -240,7 +244,8 @@ class Transport:
             if self._has_changed(link, events):
                 on_change = self.core.on_unready if link.is_ready else self.core.on_ready
                 on_change(address)
-        return self._take(address), has_more
+        finished = self._take(address)
+        return finished, self._confirm(address, socket) or has_more
 
     def receive_blocking(self, address: str) -> list[Call[Any]] | None:
         """Wait up to 2 ms for a message of a node; return None if none arrives.
@@ -251,7 +256,19 @@ class Transport:
             self._received_by_address[address].append(self._socket_by_address[address].recv())
         except zmq.Again:
             return None
-        return self._take(address)
+        finished = self._take(address)
+        self._confirm(address, self._socket_by_address[address])
+        return finished
+
+    def _confirm(self, address: str, socket: zmq.Socket[bytes]) -> bool:
+        """Send the receipt of large replies; return whether it was due. Until then they count as memory of the node."""
+        if self._unconfirmed_bytes.get(address, 0) < limits.UNREAD_SHARE_BYTES:
+            return False
+        self._unconfirmed_bytes[address] = 0
+        link = self.core.links.get(address)
+        if link is not None:
+            _send(socket, self._window_by_address[address], encode(Request(b"", 0, 0, 0, link.receipt, 0, ())))
+        return True
 
     def _take(self, address: str) -> list[Call[Any]]:
         """Handle the received frames. After an interrupt, the same frame is handled again."""
@@ -270,7 +287,7 @@ class Transport:
                 self._warn(f"invalid message from node at {address}: {error}")
                 if isinstance(error, UnsupportedVersion):
                     self.core.on_refused(address, f"{address}: {error}")
-            received.popleft()
+            self._unconfirmed_bytes[address] = self._unconfirmed_bytes.get(address, 0) + len(received.popleft())
         return finished
 
     def _warn(self, why: str) -> None:

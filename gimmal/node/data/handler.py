@@ -470,7 +470,7 @@ class OperationHandler:
         if pages is None:
             self._refuse_overloaded(caller, operation[0], _TOO_MANY_SCANS)
         else:
-            self._replies.add(caller.peer, operation[0], pages)
+            self._replies.add(caller.peer, operation[0], pages, is_read=True)
 
     def _publish(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Publish now, unless this turn has no time left or earlier messages wait: messages keep their order."""

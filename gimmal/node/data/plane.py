@@ -199,14 +199,16 @@ class DataPlane:
         else:
             receiver(peer, message, now)
 
-    def watch_connections(self, is_open: Callable[[bytes], bool]) -> None:
-        """Use `is_open` from now on. The caller will report the end of each client's connection."""
+    def watch_connections(self, is_open: Callable[[bytes], bool], end: Callable[[bytes], None]) -> None:
+        """Use these functions for the connections of clients. The caller will report the end of each connection."""
         self._knows_connections = True
         self._replies.can_reach = is_open
+        self._clients.end_connection = end
 
     def on_connection_ended(self, peer: bytes, now: Instant) -> None:
         """Process the end of a client's connection."""
         self._begin_work(now)
+        self._clients.remove(peer)
         self.serving.queue_dispatcher.on_connection_ended(peer)
 
     def _on_keepalive(self, peer: bytes, message: KeepAlive, now: Instant) -> None:

@@ -12,7 +12,7 @@ from gimmal.client.net.transport import Transport
 from gimmal.store import keys as kv
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.messages import Mark, Request, TableRows
+from gimmal.wire.messages import Mark, Reply, Request, TableRows
 from tests.harness.cluster.data_planes import CLUSTER, TABLE
 
 NODE = "h:1"
@@ -109,3 +109,13 @@ def test_a_mark_that_was_not_sent_opens_no_window(node: Node) -> None:
     sent = len(node.unread)
     node.transport.flush()
     assert len(node.unread) == sent
+
+
+def test_large_replies_are_confirmed_without_a_further_call(node: Node) -> None:
+    for receipt in (5, 7):
+        assert not node.unread
+        node.replies.append(
+            encode(Reply(CLUSTER, 1, 0, 1, receipt, (9,), (bytes(limits.UNREAD_SHARE_BYTES // 2),), ()))
+        )
+        node.transport.receive(NODE)
+    assert list(map(decode, node.unread)) == [Request(b"", 0, 0, 0, 7, 0, ())]

@@ -433,7 +433,7 @@ def test_a_consume_at_a_leader_that_is_not_ready_waits_for_its_full_time(queue: 
 def test_no_message_goes_to_a_connection_that_has_ended(queue: ReplicatedQueue) -> None:
     """The client may have been killed while it waited. If it was not, it sends the request again."""
     ended: set[bytes] = set()
-    queue.planes["n1"].watch_connections(lambda peer: peer not in ended)
+    queue.planes["n1"].watch_connections(lambda peer: peer not in ended, lambda peer: None)
     first = queue.consume(ANNA)
     ended.add(b"peer")
     queue.produce(b"a")
@@ -447,7 +447,7 @@ def test_no_message_goes_to_a_connection_that_has_ended(queue: ReplicatedQueue) 
 def test_the_end_of_a_connection_redelivers_what_its_client_holds(queue: ReplicatedQueue) -> None:
     ended: set[bytes] = set()
     plane = queue.planes["n1"]
-    plane.watch_connections(lambda peer: peer not in ended)
+    plane.watch_connections(lambda peer: peer not in ended, lambda peer: None)
     queue.produce(b"a")
     queue.consume(ANNA)
     queue.wait(1.0, ANNA)
@@ -463,7 +463,7 @@ def test_the_end_of_a_connection_redelivers_what_its_client_holds(queue: Replica
 def test_a_late_request_does_not_delay_the_loss_of_its_client(queue: ReplicatedQueue) -> None:
     ended: set[bytes] = set()
     plane = queue.planes["n1"]
-    plane.watch_connections(lambda peer: peer not in ended)
+    plane.watch_connections(lambda peer: peer not in ended, lambda peer: None)
     queue.produce(b"a")
     queue.consume(ANNA)
     queue.wait(1.0, ANNA)
