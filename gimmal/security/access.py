@@ -14,7 +14,7 @@ from gimmal.security.key_pairs import CLUSTER, check_name, decode_public
 from gimmal.types import Command
 from gimmal.wire import topics
 from gimmal.wire.commands import COMMANDS
-from gimmal.wire.rights import ADMIN, FOR_NAMES, SUBSCRIBE
+from gimmal.wire.rights import ADMIN, ANY_WRITE, FOR_NAMES, SUBSCRIBE
 
 KEYS: Final = "keys"
 _FIELDS: Final = (KEYS, *FOR_NAMES, ADMIN)
@@ -89,14 +89,14 @@ class Client:
     def may(self, command: Command) -> bool:
         """Return whether the client may send a command, which must be well-formed."""
         spec = COMMANDS[command[0]]
-        if self.is_admin or not spec.rights:
+        if self.is_admin:
             return True
         prefix = spec.prefix(command)
         for right in spec.rights:
             patterns = self.patterns.get(right)
             if patterns and (patterns.cover(spec.names(command)) if prefix is None else patterns.cover_prefix(prefix)):
                 return True
-        return False
+        return spec.rights == ANY_WRITE and any(self.patterns.get(right, Patterns()).texts for right in ANY_WRITE)
 
     def keeps_commands_of(self, earlier: "Client") -> bool:
         """Return whether the client may send every command that it could send with earlier rights."""

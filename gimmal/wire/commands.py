@@ -119,7 +119,7 @@ class Spec:
         self.name = name
         self.shapes = list(shapes)
         self.rule = rule
-        self.rights: tuple[str, ...] = (right,) if isinstance(right, str) else right  # empty: any client may send it
+        self.rights: tuple[str, ...] = (right,) if isinstance(right, str) else right  # empty for internal commands
         self.is_write = kind is Kind.WRITE
         self.is_internal = kind is Kind.INTERNAL
         self.is_point_read = kind is Kind.READ

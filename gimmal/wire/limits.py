@@ -88,9 +88,6 @@ SESSION_REPLY_BYTES_MAX: Final = 64 * 1024
 SESSIONS_MAX = 10_000
 """Write sessions of one partition."""
 
-SESSIONS_PER_CLIENT_MAX: Final = 8
-"""The same for one connection of a client. It needs one."""
-
 SESSION_IDLE_MS_MAX: Final = 10 * 60 * 1000
 """Time after which an idle write session is closed. It is longer than `TIMEOUT_MAX_S`, the time of all retries."""
 

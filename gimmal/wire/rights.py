@@ -17,5 +17,5 @@ ADMIN: Final = "admin"
 FOR_NAMES: Final = (READ, WRITE, PRODUCE, CONSUME, PUBLISH, SUBSCRIBE)
 """The rights that are granted for names of keys, queues or channels. `ADMIN` is granted or not."""
 
-ANY_CLIENT: Final[tuple[str, ...]] = ()
-"""In place of a right: every client may send the command."""
+ANY_WRITE: Final = (WRITE, PRODUCE, CONSUME)
+"""For a command without names that prepares writes: one of these rights is enough, for any name."""

@@ -426,8 +426,8 @@ def test_a_client_needs_a_right_for_all_that_it_changes(spec: Spec) -> None:
         new_keys, new_shards = contents_of(target.engine, 0)
         changed = [key.decode() for key in {*keys, *new_keys} if keys.get(key) != new_keys.get(key)]
         everything = list(rights.FOR_NAMES)
-        if not spec.rights:
-            assert (keys, shards) == (new_keys, new_shards), "any client may send it"
+        if spec.rights == rights.ANY_WRITE:
+            assert (keys, shards) == (new_keys, new_shards), "a right for any name permits it"
             return
         assert may(command, list(spec.rights), ["*"]) is (spec.rights != (rights.ADMIN,))
         assert not may(command, everything, ["other*"])

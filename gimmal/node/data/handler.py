@@ -30,7 +30,7 @@ from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
 from gimmal.node.data.partition_states import partition_states, unassigned_states
 from gimmal.node.data.purgatory import FREE_MEMORY, GROUP_WORK, NEXT_TURN, Purgatory
 from gimmal.node.data.scans import DigestResponder, Scanner, StateReaders
-from gimmal.node.data.sessions import IdleSessions, SessionQuota
+from gimmal.node.data.sessions import IdleSessions
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.node.queues.dispatcher import QueueDispatcher, QueueProposal
 from gimmal.node.queues.wait_queue import WaitingRequest
@@ -69,7 +69,6 @@ _TOO_MANY_SCANS: Final = "the limit of scans in one turn is reached; retry"
 _TOO_MANY_WRITES: Final = "too many writes wait for followers or the disk; retry"
 _TOO_MANY_FOR_MEMORY: Final = "too many writes wait for free memory; retry"
 _TOO_MANY_FOR_GROUPS: Final = "too many messages wait to be added to consumer groups; retry"
-_TOO_MANY_SESSIONS: Final = "this client opens too many write sessions; retry"
 _TOO_MANY_PUBLISHED: Final = "too many messages wait to be compared with patterns; retry"
 _TOO_MANY_DELAYED: Final = "the new leader is not ready and its queue of delayed operations is full; retry"
 
@@ -132,7 +131,6 @@ class OperationHandler:
         self._purgatory = Purgatory(replies.memory.delayed)
         self._expiry = Expiry(self._keys)
         self._idle_sessions = IdleSessions(self._sessions)
-        self._session_quota = SessionQuota(self._sessions)
         self._scanner = Scanner(self.served)
         self._state_readers = StateReaders()
         self._proposals: list[Iterator[QueueProposal]] = []  # of the queue dispatcher; the last one runs first
@@ -208,7 +206,6 @@ class OperationHandler:
         """Stop serving a partition. Consumers that wait for its messages are refused with MOVED."""
         if self.served.pop(partition, None) is not None:
             del self._keys[partition], self._sessions[partition], self._queues[partition]
-            self._session_quota.on_not_led(partition)
             self._broadcaster.stop_leading(partition)
             for request in self.queue_dispatcher.on_not_led(partition):
                 self._refuse_moved(request.caller, request.operation_number, partition)
@@ -567,12 +564,6 @@ class OperationHandler:
             and not replica.engine.sessions.is_over(session, number)  # a retry needs only its reply
         ):
             self._replies.refuse(caller.peer, number, Refusal.OUT_OF_DISK, f"{self.me.name}: {disk.refusal}")
-        elif command[0] == OPEN_SESSION and session:  # as a duplicate, it would hold its place in the quota for ever
-            self._replies.refuse(
-                caller.peer, number, Refusal.INVALID, "a write session cannot be opened inside another"
-            )
-        elif command[0] == OPEN_SESSION and not self._session_quota.may_open(replica.partition, caller.peer):
-            self._refuse_overloaded(caller, number, _TOO_MANY_SESSIONS)
         elif command[0] == queue_commands.PRODUCE and replica.engine.queues.receiver_count(command[1]) > 1:
             self._produce_for_groups(replica, caller, operation)
         else:
@@ -692,11 +683,7 @@ class OperationHandler:
             return
         if command is None or spec is None:
             return  # a duplicate gets its stored reply and has no other effect
-        if command[0] == OPEN_SESSION and type(ticket) is tuple:
-            opener, _ = ticket
-            for _, close in tuple(self._session_quota.on_opened(partition, opener.peer, result)):
-                self._propose(replica, None, _NO_ORIGIN, close)
-        elif spec.part is queue_commands.PART:
+        if spec.part is queue_commands.PART:
             may_write = self._may_write(replica)
             proposals = self.queue_dispatcher.on_committed(partition, ticket, command, result, may_write=may_write)
             self._propose_all(proposals)

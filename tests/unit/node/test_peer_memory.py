@@ -1,15 +1,18 @@
 """The memory that clients use on a node has a limit for each client and for all, and a reserve for small clients."""
 
 import sys
+from collections import OrderedDict
+
+import pytest
 
 from gimmal.node.clients import PeerMemory, Usage
 from gimmal.store import keys as kv
 from gimmal.store.queues import Settings
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.sessions import OPEN_SESSION, window_of
+from gimmal.store.sessions import OPEN_SESSION, Window, window_of
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal, Reply, Request
-from tests.harness.cluster.data_planes import CLUSTER, START, execute, home, new_core, request
+from tests.harness.cluster.data_planes import CLUSTER, START, execute, home, new_core
 
 
 def test_a_client_has_a_limit_and_a_reserve_when_all_use_too_much() -> None:
@@ -57,17 +60,21 @@ def test_one_client_cannot_use_up_all_waiting_consume_requests() -> None:
     assert PeerMemory().status().keys() <= core.status().keys()
 
 
-def test_one_client_cannot_use_up_all_sessions() -> None:
+@pytest.mark.source_only
+def test_opening_a_session_does_not_read_the_others() -> None:
+    class Counting(OrderedDict[int, Window]):
+        lookups = 0
+
+        def __contains__(self, session: object) -> bool:
+            self.lookups += 1
+            return super().__contains__(session)
+
     core = new_core()
-    core.receive(b"victim", request((OPEN_SESSION,)), START)
-    ((_, reply),) = core.drain()
-    assert isinstance(reply, Reply)
-    (victim,) = reply.results
-    windows = core.serving.served[0].engine.sessions.write_sessions
-    for _ in range(30):
-        execute(core, *[(OPEN_SESSION,)] * 500)
-        assert len(windows) <= limits.SESSIONS_PER_CLIENT_MAX + 1
-    assert victim in windows
+    windows = core.serving.served[0].engine.sessions.write_sessions = Counting()
+    for number in range(200):
+        execute(core, (OPEN_SESSION,), peer=b"%d" % number)
+    assert len(windows) == 200
+    assert windows.lookups <= 2 * 200
 
 
 def test_a_long_reply_takes_as_much_memory_as_is_counted() -> None:

@@ -16,6 +16,7 @@ from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command
 from gimmal.wire import rights, topics
 from gimmal.wire.commands import COMMANDS
+from gimmal.wire.rights import FOR_NAMES
 from tests.examples import command_of
 
 SHARD = b"{emails/3}"
@@ -98,8 +99,10 @@ def test_only_rights_for_all_queues_allow_to_list_them() -> None:
     assert granting('consume = ["*"]').may((queue_commands.LIST_QUEUES, b""))
 
 
-def test_every_client_may_open_a_write_session() -> None:
-    assert granting("").may((OPEN_SESSION,))
+@pytest.mark.parametrize("right", FOR_NAMES)
+def test_a_write_session_needs_a_right_that_writes(right: str) -> None:
+    assert granting(f'{right} = ["one"]').may((OPEN_SESSION,)) is (right in ("write", "produce", "consume"))
+    assert not granting(f"{right} = []").may((OPEN_SESSION,))
 
 
 def test_a_refusal_says_what_is_allowed() -> None:
