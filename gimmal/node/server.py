@@ -31,7 +31,7 @@ from gimmal.node.net.listeners import open_listeners
 from gimmal.node.net.peers import PeerLinks
 from gimmal.node.net.relay import Relay
 from gimmal.node.net.sockets import ReceivingSocket
-from gimmal.node.net.subscribers import CHECK_AFTER_BYTES, SubscriberBacklog, SubscriptionQuota, TopicMemory
+from gimmal.node.net.subscribers import CHECK_AFTER_BYTES, SubscriberBacklog, TopicMemory
 from gimmal.node.storage.flusher import Flusher, LogSchedule
 from gimmal.node.storage.journal import JournalFile
 from gimmal.node.storage.wal import WriteAheadLog
@@ -92,8 +92,7 @@ class Server:
         self._clients, self._nodes, self._subscribers = listeners.clients, listeners.nodes, listeners.subscribers
         served = self._clients, self._subscribers
         self._connections = Connections(served, self._nodes, config.connections_max, config.connections_per_address)
-        self._quota = SubscriptionQuota()
-        self._relay = Relay(self._clients, core, self._quota, self._connections.end_client, self._wake_relay)
+        self._relay = Relay(self._clients, core, self._connections.end_client, self._wake_relay)
         self._authorizer = (
             Authorizer(access, listeners, self._connections, core, self._relay) if access is not None else None
         )
@@ -272,13 +271,8 @@ class Server:
         self._finish_turn(now)
 
     def _on_subscription(self, event: bytes, descriptor: int, now: Instant) -> None:
-        name = (
-            self._authorizer.subscriber_name(descriptor) if self._authorizer is not None and event[:1] == b"\1" else ""
-        )
-        if name is None:
+        if event[:1] == b"\1" and self._authorizer is not None and not self._authorizer.may_subscribe(descriptor):
             self._end_subscriber(descriptor, "its right was withdrawn", now)
-        elif reason := self._quota.on_event(event, descriptor, name):
-            self._publish([(event[1:], ErrorReply(*self._core.data.header(), int(ErrorCode.TOO_MANY), reason))], now)
         else:
             self._core.data.on_subscription(event)
 

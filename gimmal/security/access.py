@@ -70,11 +70,6 @@ class Client:
     is_admin: bool = False
 
     @property
-    def limited_name(self) -> str:
-        """The name by which limits count this client; empty for an administrator, which has no limits by name."""
-        return "" if self.is_admin else self.name
-
-    @property
     def may_subscribe_to_all(self) -> bool:
         """Whether the client may subscribe to every channel and pattern."""
         return self.is_admin or self.patterns.get(SUBSCRIBE, Patterns()).cover_prefix(b"")

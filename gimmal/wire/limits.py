@@ -114,8 +114,6 @@ RECEIVERS_MAX = 100_000
 PATTERNS_MAX = 1_000
 """Different patterns at one node, which compares each new channel with all of them: in up to 5 ms."""
 
-PATTERNS_PER_CONNECTION_MAX: Final = 100
-
 SUBSCRIBE_MAX: Final = 256
 """Events in one Subscribe."""
 

@@ -108,14 +108,12 @@ class Authorizer:
             return
         self._core.receive(peer, message, now)
 
-    def subscriber_name(self, descriptor: int) -> str | None:
-        """Return the `limited_name` of the client of a connection to the XPUB; None if it has lost the right.
+    def may_subscribe(self, descriptor: int) -> bool:
+        """Return whether the client of a connection to the XPUB still has the right to it.
 
         `update` does not know the key of a connection before its first subscription.
         """
-        key = self._subscribers.key_by_descriptor.get(descriptor, "")
-        client = self._access.client_of(key)
-        return client.limited_name if client is not None and self._access.admits(key, SUBSCRIBERS) else None
+        return self._access.admits(self._subscribers.key_by_descriptor.get(descriptor, ""), SUBSCRIBERS)
 
     def _permitted(self, peer: bytes, request: Request, client: Client, now: Instant) -> Request:
         """Refuse the operations that the client may not send; return a request with the others."""

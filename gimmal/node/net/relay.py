@@ -14,7 +14,6 @@ import zmq
 
 from gimmal.node.net.authenticator import AccessControl
 from gimmal.node.net.sockets import EFFORT_MAX, ClientSocket
-from gimmal.node.net.subscribers import SubscriptionQuota
 from gimmal.security.access import Client
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import encode
@@ -52,13 +51,11 @@ class Relay:
         self,
         socket: ClientSocket,
         core: "NodeCore",
-        quota: SubscriptionQuota,
         end_connection: Callable[[int], object],
         wake: Callable[[], object],
     ) -> None:
         self._socket = socket
         self._core = core
-        self._quota = quota
         self._end_connection = end_connection
         self._wake = wake
         self._is_awake = False
@@ -121,15 +118,12 @@ class Relay:
         elif self._receiver_count >= limits.RECEIVERS_MAX:
             reason = f"the node has reached {limits.RECEIVERS_MAX} subscriptions"
         else:
-            reason = self._quota.add(receiver, connection.descriptor, connection.client.limited_name, peer)
-        if reason:
-            self._refuse(peer, receiver, ErrorCode.TOO_MANY, reason)
+            connection.receivers.add(receiver)
+            self._count(peer, receiver, 1)
             return
-        connection.receivers.add(receiver)
-        self._count(peer, receiver, 1)
+        self._refuse(peer, receiver, ErrorCode.TOO_MANY, reason)
 
     def _remove(self, peer: bytes, receiver: bytes) -> None:
-        self._quota.remove(receiver, peer)
         self._connections[peer].receivers.remove(receiver)
         self._count(peer, receiver, -1)
 

@@ -13,7 +13,7 @@ from gimmal import ChannelMessage, Gap, Subscription
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.options import find_key
 from gimmal.client.pubsub.receiver import Receiver, RelayLink
-from gimmal.errors import Overloaded, PermissionDenied
+from gimmal.errors import PermissionDenied
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import KeyPair
 from gimmal.testing import LocalCluster
@@ -65,18 +65,6 @@ def test_a_connection_that_was_silent_at_the_withdrawal_ends_when_it_subscribes(
         has_ended = monitor.poll(PATIENCE_MS)
         socket.disable_monitor()
     assert has_ended
-
-
-@pytest.mark.parametrize(("name", "right"), [("all", True), ("some", ["many.*"])])
-def test_a_connection_cannot_use_up_the_patterns(cluster: LocalCluster, name: str, right: object) -> None:
-    key = cluster.new_key(name, subscribe=right)
-    with cluster.connect(key=key, timeout=PATIENCE_S) as client, cluster.connect(key=key, timeout=PATIENCE_S) as other:
-        held = [client.subscribe(f"many.{number}*", pattern=True) for number in range(100)]
-        with pytest.raises(Overloaded, match="100 patterns"):
-            client.subscribe("many.more*", pattern=True)
-        other.subscribe("many.more*", pattern=True)
-        held.pop().unsubscribe()
-        client.subscribe("many.more*", pattern=True)
 
 
 def test_a_client_receives_the_granted_channels_only(cluster: LocalCluster) -> None:

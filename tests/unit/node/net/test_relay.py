@@ -8,7 +8,6 @@ import pytest
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.net import relay
 from gimmal.node.net.sockets import OpenConnections
-from gimmal.node.net.subscribers import SubscriptionQuota
 from gimmal.security.access import Client, Patterns
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import decode, encode
@@ -36,7 +35,7 @@ class Node:
         self.ended: list[int] = []
         self.is_full = False
         fake: Any = self
-        self.relay = relay.Relay(fake, fake, SubscriptionQuota(), self.ended.append, lambda: None)
+        self.relay = relay.Relay(fake, fake, self.ended.append, lambda: None)
 
     def send(self, peer: bytes, frame: bytes) -> bool:
         message = decode(bytes(frame))
@@ -103,7 +102,6 @@ def test_ended_subscriptions_and_connections_leave_nothing() -> None:
 def test_subscriptions_are_limited_for_a_connection_and_in_all(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "RELAYED_RECEIVERS_MAX", 2)
     monkeypatch.setattr(limits, "RECEIVERS_MAX", 3)
-    monkeypatch.setattr(Client, "limited_name", "")
     node = Node()
     node.subscribe(b"a", *map(receiver, range(3)))
     node.subscribe(b"b", *map(receiver, range(2)))
