@@ -180,14 +180,6 @@ TERM_MAX: Final = 2**53
 INDEX_MAX: Final = 2**53
 """Terms and indexes of the Raft log. Counting from 0 never reaches these values."""
 
-TERM_STEP_MAX: Final = 2**20
-"""Largest increase of a voter's term by one message, and once a second if the message has a still higher term.
-
-A faulty or hostile node would need centuries to use up all terms."""
-
-INDEX_STEP_MAX: Final = 2**40
-"""Largest increase of a Raft index by one snapshot: 35 years at 1,000 entries per second."""
-
 TIMEOUT_MAX_S: Final = 60.0
 """Longest timeout of an operation."""
 

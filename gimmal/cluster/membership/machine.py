@@ -71,7 +71,6 @@ Event: TypeAlias = MemberJoined | MemberAlive | MemberSuspected | MemberDead | N
 
 
 _VIEW_EVERY_S: Final = 1.0
-_REFUTATION_STEP_MAX: Final = 2**32
 _ALIVE: Final = State.ALIVE
 _SUSPECT: Final = State.SUSPECT
 _DEAD: Final = State.DEAD
@@ -341,8 +340,6 @@ class Membership:
         known = self._members.all.get(rumor.name)
         if rumor.incarnation > self._registered.get(rumor.name, rumor.incarnation):
             self.counters["unregistered incarnations"] += 1
-        elif known is not None and self._is_implausible(rumor, known):
-            self.counters["implausible refutations"] += 1
         elif known is None and self._table_version and rumor.incarnation <= self._table_version:
             self.counters["removed members"] += 1
         elif known is None and rumor.name not in self._registered and not self._has_room_for_unregistered():
@@ -354,10 +351,6 @@ class Membership:
                 self._put(known._replace(profile=rumor.profile), now)
             if rank(rumor) == rank(known) and rumor.state is _SUSPECT:
                 self._confirm(rumor, now)
-
-    def _is_implausible(self, rumor: Rumor, known: Member) -> bool:
-        """Return whether a refutation is higher than the member can have reached since the last known one."""
-        return rumor.incarnation == known.incarnation and rumor.refutation > known.refutation + _REFUTATION_STEP_MAX
 
     def _has_room_for_unregistered(self) -> bool:
         unregistered = len(self._members.all) - 1 - len(self._registered)
@@ -404,8 +397,6 @@ class Membership:
         if rumor.incarnation > self._rumored_incarnation:
             self._rumored_incarnation = rumor.incarnation
             self._events.append(NewerIncarnationSeen(rumor.incarnation))
-        elif self._is_implausible(rumor, own):
-            self.counters["implausible refutations"] += 1
         elif rank(rumor) > rank(own) and rumor.incarnation == own.incarnation:
             self.counters["refutations"] += 1
             if rumor.state is not _ALIVE:

@@ -25,7 +25,6 @@ from gimmal.cluster.raft.parameters import RaftParameters
 from gimmal.cluster.raft.quorum import is_up_to_date, tally
 from gimmal.cluster.raft.raft_log import AppendResult, RaftLog
 from gimmal.types import Command
-from gimmal.wire import limits
 from gimmal.wire.messages import Wire
 from gimmal.wire.peer_messages import (
     RAFT_BLANK,
@@ -76,7 +75,6 @@ def random_timeout(min_s: float, campaigns: int, rng: "Random") -> float:
     return backoff_s(max(0, campaigns - _GROWS_AFTER), min_s, _GROWTH_MAX * min_s) * (1 + rng.random())
 
 
-_APPROACH_EVERY_S: Final = 1.0
 _OUTDATED: Final = AppendResult(is_accepted=False, upto_index=0, upto_term=0)
 """The reply to a leader of an earlier term, which steps down because of the term in it."""
 
@@ -102,7 +100,7 @@ class Raft:
         self.leader: str | None = None  # the voter id of the leader of `term`; None if it is unknown or gone
         self._parameters = parameters
         self._rng = rng
-        self._heard_leader_at = self._approached_at = -inf
+        self._heard_leader_at = -inf
         self._leader_commit = 0  # the highest commit index that the leader of `term` has sent
         # The role follows from `_campaign` and `_leadership`, of which at most one is set.
         self._campaign: Campaign | None = None
@@ -214,10 +212,7 @@ class Raft:
     def receive(self, message: RaftMessage, now: float) -> list[Event]:
         """Handle a message; return the events. Malformed messages and those for other voters are ignored."""
         if message.target == self.me != message.voter:
-            if message.term <= self.term + limits.TERM_STEP_MAX:
-                self._handlers[type(message)](message, now)
-            else:
-                self._approach_term(message, now)
+            self._handlers[type(message)](message, now)
         return self._take_events()
 
     def tick(self, now: float) -> list[Event]:
@@ -408,16 +403,6 @@ class Raft:
         self._campaign = None
         self.term, self.vote, self.leader, self._leader_commit = term, None, None, 0
 
-    def _approach_term(self, message: RaftMessage, now: float) -> None:
-        """Raise the term by a limited step towards that of a message, and ignore the message.
-
-        A corrupt term must not use up all terms. But if other members have accepted it, this one has to follow.
-        """
-        is_pre_vote = isinstance(message, VoteRequest | Vote) and message.is_pre_vote
-        if not is_pre_vote and now >= self._approached_at + _APPROACH_EVERY_S:
-            self._approached_at = now
-            self._enter_term(self.term + limits.TERM_STEP_MAX, now)
-
     # -- leader
 
     def _lead(self, now: float) -> None:
@@ -530,9 +515,7 @@ class Raft:
             configuration = read_configuration(install.configuration)
         except (ValueError, TypeError):
             return
-        # Indexes only increase, so one corrupt snapshot could use them up.
-        is_plausible = install.index <= self.log.last_index + limits.INDEX_STEP_MAX
-        if not (is_plausible and 0 < install.index_term <= install.term):
+        if not 0 < install.index_term <= install.term:
             return
         if install.term < self.term:
             self._reply_to_leader(install, _OUTDATED)

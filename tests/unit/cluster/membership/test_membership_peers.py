@@ -107,22 +107,6 @@ def test_a_node_can_refute_every_suspicion() -> None:
     assert cluster.all_see_all_alive()
 
 
-def test_an_impossible_refutation_is_ignored() -> None:
-    cluster = Cluster("n1", "n2", "n3")
-    cluster.run(2)
-    lies = tuple(suspicion("n1", 2**53 - back) for back in range(3))
-    for listener, teller in (("n1", "n3"), ("n2", "n3"), ("n3", "n2")):
-        cluster.deliver(listener, Gossip(*BLANK, lies), sender=teller)
-        assert cluster.machines[listener].members["n1"].refutation < 10
-        assert cluster.machines[listener].counters["implausible refutations"] == 2
-    cluster.paused.add("n1")
-    cluster.run(15)
-    assert cluster.states("n2")["n1"] is State.DEAD
-    cluster.paused.clear()
-    cluster.run(40)
-    assert cluster.all_see_all_alive()
-
-
 def test_a_member_gets_a_view_at_most_once_a_second_and_an_unknown_node_none() -> None:
     cluster = Cluster("n1", "n2", "n3")
     machine = cluster.machines["n1"]

@@ -441,13 +441,6 @@ def messages_with_huge_numbers() -> list[RaftMessage]:
         AppendReply(*RAFT_BLANK, "b", "a", 2, False, HUGE, HUGE, HUGE),
         AppendReply(*RAFT_BLANK, "b", "a", 2, False, 0, HUGE, HUGE),
         VoteRequest(*RAFT_BLANK, "b", "a", 3, True, HUGE, HUGE),
-        InstallSnapshot(*RAFT_BLANK, "b", "a", 2, HUGE, 2, HUGE, ABC, ()),
-        VoteRequest(*RAFT_BLANK, "b", "a", HUGE, False, HUGE, HUGE),
-        VoteRequest(*RAFT_BLANK, "b", "a", HUGE, True, HUGE, HUGE),
-        Vote(*RAFT_BLANK, "b", "a", HUGE, False, is_granted=False),
-        append(HUGE, (1, 1), (HUGE, NOOP, ()), commit=HUGE),
-        AppendReply(*RAFT_BLANK, "b", "a", HUGE, False, HUGE, HUGE, HUGE),
-        InstallSnapshot(*RAFT_BLANK, "b", "a", HUGE, HUGE, HUGE, HUGE, ABC, ()),
     ]
 
 
@@ -468,27 +461,3 @@ def test_huge_numbers_in_messages_do_no_lasting_harm(message: RaftMessage, is_le
     raft.drain()
     assert raft.commit_index <= raft.last_index
     assert raft.last_index < 10, "a wrong index has no lasting effect"
-    assert raft.term < 2 * limits.TERM_STEP_MAX, "enough terms are left"
-
-
-def test_one_message_raises_the_term_by_a_limited_step() -> None:
-    raft = voter()
-    far = 1 + 3 * limits.TERM_STEP_MAX
-    raft.receive(VoteRequest(*RAFT_BLANK, "b", "a", far, True, 9, 9), 1.0)
-    assert raft.term == 1, "a pre-vote raises no term"
-    for now in (1.0, 1.1, 1.9):
-        raft.receive(append(far), now)
-        assert (raft.term, raft.leader) == (1 + limits.TERM_STEP_MAX, None)
-    raft.receive(append(far), 2.0)
-    assert (raft.term, raft.leader) == (1 + 2 * limits.TERM_STEP_MAX, None)
-    raft.receive(append(far), 2.1)
-    assert (raft.term, raft.leader) == (far, "b"), "the term has reached that of the leader"
-
-
-def test_one_snapshot_raises_the_log_index_by_a_limited_step() -> None:
-    raft = voter()
-    beyond = raft.last_index + limits.INDEX_STEP_MAX + 1
-    raft.receive(InstallSnapshot(*RAFT_BLANK, "b", "a", 2, beyond, 2, 0, ABC, ()), 1.0)
-    assert raft.last_index < 10
-    raft.receive(InstallSnapshot(*RAFT_BLANK, "b", "a", 2, beyond - 1, 2, 0, ABC, ()), 1.0)
-    assert raft.last_index == beyond - 1
