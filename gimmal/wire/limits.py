@@ -1,4 +1,4 @@
-"""The limits of the protocol. Each quantity that a peer chooses has one, so that it cannot exhaust a node's memory."""
+"""The limits of the protocol. They bound the memory and the work that a stranger, or a client by mistake, can cause."""
 
 from typing import Final
 
