@@ -19,7 +19,7 @@ from gimmal.replication.append_pipeline import AppendPipeline
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.divergence import LogPosition, has_diverged
 from gimmal.replication.follower import FollowerHandler
-from gimmal.replication.leader_state import PartitionState, Progress
+from gimmal.replication.leader_state import LeaderState, PartitionState, Progress
 from gimmal.replication.log import Batch, LogMemory, Section
 from gimmal.replication.replica import Committed, Replica
 from gimmal.replication.snapshot_transfer import COPY_RATE, SnapshotSender
@@ -194,6 +194,7 @@ class ReplicaManager:
         self._unsent_commits: dict[Replica, None] = {}  # not all followers know the commit position
         self._send_commits_at_s = inf
         self._check_isr_at_s = 0.0
+        self._overdue: dict[Incarnation, None] = {}  # followers that owe an acknowledgement for too long
         self._is_touched = True  # whether there may be work before the next deadline
         self._wakes_at_s = inf  # the next deadline; valid unless `_is_touched`
         self._table_version = 0
@@ -444,7 +445,10 @@ class ReplicaManager:
         pipeline = self._pipelines.get(sender)
         if pipeline is None:
             return
-        for replica, progress, seq in pipeline.on_ack(message, now.seconds):
+        acknowledged = pipeline.on_ack(message, now.seconds)
+        if self._overdue and sender in self._overdue and not self._is_overdue(pipeline, now.seconds):
+            self._on_caught_up(sender)
+        for replica, progress, seq in acknowledged:
             if progress.on_acknowledged(seq):
                 self._on_progress(replica, progress, now.seconds)
 
@@ -487,7 +491,13 @@ class ReplicaManager:
             return
         if replica.may_advance:
             self._advance(replica, now)
-        if progress not in leader_state.required_acks and leader_state.may_join(progress, replica.commit):
+        if progress not in leader_state.required_acks:
+            self._expand_isr(replica, leader_state, progress)
+
+    def _expand_isr(self, replica: Replica, leader_state: LeaderState, progress: Progress) -> None:
+        """Request to add a follower to the ISR if it may join."""
+        # In an idle partition, an unreachable follower still has all entries. It would join and leave for ever.
+        if progress.member not in self._overdue and leader_state.may_join(progress, replica.commit):
             self._propose_isr(replica, (*leader_state.view.in_sync, progress.member))
 
     def _propose_isr(self, replica: Replica, in_sync: tuple[Incarnation, ...]) -> None:
@@ -563,7 +573,7 @@ class ReplicaManager:
         pipelines = min((pipeline.next_deadline() for pipeline in self._pipelines.values()), default=inf)
         snapshots = self._snapshots.next_deadline()
         has_unacked = any(pipeline.unacked_since_s < inf for pipeline in self._pipelines.values())
-        check_isr_at_s = self._check_isr_at_s if has_unacked else inf
+        check_isr_at_s = self._check_isr_at_s if has_unacked or self._overdue else inf
         verify_at_s = self.leader_verifier.next_deadline()
         delete_at_s = min(self.unassigned.values(), default=inf)
         return min(
@@ -586,11 +596,28 @@ class ReplicaManager:
             pipeline.tick(now.seconds)
         if self._check_isr_at_s <= now.seconds:
             self._check_isr_at_s = now.seconds + _CHECK_ISR_EVERY_S
-            write_s = self.disk.write_s(now.seconds) if self.disk is not None else 0.0
-            for member, pipeline in self._pipelines.items():
-                # If all disks are slow, all replicas stay in sync. A follower may have to end two other writes first.
-                if now.seconds - pipeline.unacked_since_s > max(pipeline.slow_after_s(), 4 * write_s):
-                    self._shrink_isrs(member)
+            self._check_followers(now.seconds)
+
+    def _check_followers(self, now_s: float) -> None:
+        """Keep the followers whose acknowledgement is overdue out of the ISRs."""
+        overdue = [member for member, pipeline in self._pipelines.items() if self._is_overdue(pipeline, now_s)]
+        for member in [member for member in self._overdue if member not in overdue]:
+            self._on_caught_up(member)
+        for member in overdue:
+            self._overdue[member] = None
+            self._shrink_isrs(member)
+
+    def _is_overdue(self, pipeline: AppendPipeline, now_s: float) -> bool:
+        # If all disks are slow, all replicas stay in sync. A follower may have to end two other writes first.
+        write_s = self.disk.write_s(now_s) if self.disk is not None else 0.0
+        return now_s - pipeline.unacked_since_s > max(pipeline.slow_after_s(), 4 * write_s)
+
+    def _on_caught_up(self, member: Incarnation) -> None:
+        """Check all partitions of a follower that is not overdue any more: idle ones get no acknowledgement."""
+        del self._overdue[member]
+        for replica in self.replicas.values():
+            if replica.is_followed_by(member):
+                self._touch(replica)
 
     def _send_commits(self) -> None:
         """Send commit positions to the followers that no Append has reached since, and to the disk."""
@@ -626,8 +653,8 @@ class ReplicaManager:
                 for progress in leader_state.followers:
                     if progress.next <= last or progress.aligns_at is not None:
                         self._pipelines[progress.member].enqueue(replica, progress)
-                    if progress not in leader_state.required_acks and leader_state.may_join(progress, replica.commit):
-                        self._propose_isr(replica, (*leader_state.view.in_sync, progress.member))
+                    if progress not in leader_state.required_acks:
+                        self._expand_isr(replica, leader_state, progress)
         # Logs are shortened before batches are read, so that this turn finds the followers that need a snapshot.
         if self._retention.is_exceeded(self.uncommitted_bytes):
             self._retention.shorten(self.replicas.values(), self.uncommitted_bytes)
