@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from gimmal.replication.alter_partition import AlterPartitionQueue
 from gimmal.replication.append_pipeline import AppendPipeline
+from gimmal.replication.cut_off import SILENT_AFTER_S, CutOffLeaders
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.divergence import LogPosition, has_diverged
 from gimmal.replication.follower import FollowerHandler
@@ -48,27 +49,28 @@ class LeadershipTransfers:
     """The leadership transfers of one incarnation of a node that wait for their logs. Requests go to `alter_queue`.
 
     The leader stops serving, and requests the next leader when its log has committed. So clients need not repeat
-    writes. A slow disk of the leader does not delay that: then it is enough that the followers have the log.
+    writes. A slow disk of the leader does not delay that: then it is enough that the followers have the log. A
+    leader that is cut off from its followers does not wait: its log cannot commit, and they have all that has.
     """
 
     def __init__(self, alter_queue: AlterPartitionQueue) -> None:
         self._alter_queue = alter_queue
-        self._waiting: dict[Replica, None] = {}
+        self._waiting: dict[Replica, bool] = {}  # whether the leader is cut off
 
-    def begin(self, replica: Replica, target: str) -> None:
+    def begin(self, replica: Replica, target: str, *, is_cut_off: bool) -> None:
         """Stop serving a partition, to make node `target` its leader."""
         assert replica.leader_state is not None, "only a leader transfers its leadership"
         replica.leader_state.transferee = target
-        self._waiting[replica] = None
+        self._waiting[replica] = is_cut_off
 
     def request(self, *, has_slow_disk: bool) -> None:
         """Request the leaders of the partitions that are ready."""
-        for replica in list(self._waiting):
+        for replica, is_cut_off in list(self._waiting.items()):
             leader_state, last = replica.leader_state, replica.log.last
             if leader_state is None or not leader_state.transferee:
                 del self._waiting[replica]
             elif leader_state.pending_isr is None and (
-                replica.commit == last or (has_slow_disk and leader_state.is_replicated(last))
+                is_cut_off or replica.commit == last or (has_slow_disk and leader_state.is_replicated(last))
             ):
                 del self._waiting[replica]
                 view = leader_state.view
@@ -200,6 +202,7 @@ class ReplicaManager:
         self._table_version = 0
         self.unassigned: dict[int, float] = {}
         self._transfers = LeadershipTransfers(self.alter_queue)
+        self._cut_off = CutOffLeaders()
         self._committed: list[Committed] = []
         self._newly_diverged: list[int] = []
         self._outbox: list[tuple[Incarnation, PeerMessage]] = []
@@ -349,10 +352,18 @@ class ReplicaManager:
             self._dirty.append(replica)
         return committed
 
-    def transfer_leadership(self, replica: Replica, target: str) -> None:
-        """Stop serving a partition, and request `target` of its ISR as leader once the whole log has committed."""
+    def transfer_leadership(self, replica: Replica, target: str, *, is_cut_off: bool = False) -> None:
+        """Stop serving a partition, and request `target` of its ISR as leader: see `LeadershipTransfers`."""
         self._is_touched = True
-        self._transfers.begin(replica, target)
+        self._transfers.begin(replica, target, is_cut_off=is_cut_off)
+
+    def take_cut_off(self, now_s: float) -> list[tuple[Replica, str]]:
+        """Return (replica, next leader) for the leaderships to transfer now, because their followers are silent."""
+        return self._cut_off.take(self.replicas.values(), now_s)
+
+    def stalled(self) -> list[int]:
+        """Return the partitions that this node leads, and that cannot commit because a follower is silent."""
+        return sorted([number for number, replica in self.replicas.items() if self._cut_off.is_stalled(replica)])
 
     def send(self, member: Incarnation, message: PeerMessage) -> None:
         """Send a message of another component to a node with replicas, after the messages queued before."""
@@ -606,6 +617,8 @@ class ReplicaManager:
         for member in overdue:
             self._overdue[member] = None
             self._shrink_isrs(member)
+        silent = [member for member in overdue if now_s - self._pipelines[member].unacked_since_s >= SILENT_AFTER_S]
+        self._cut_off.on_checked(silent)
 
     def _is_overdue(self, pipeline: AppendPipeline, now_s: float) -> bool:
         # If all disks are slow, all replicas stay in sync. A follower may have to end two other writes first.
@@ -615,6 +628,7 @@ class ReplicaManager:
     def _on_caught_up(self, member: Incarnation) -> None:
         """Check all partitions of a follower that is not overdue any more: idle ones get no acknowledgement."""
         del self._overdue[member]
+        self._cut_off.on_heard(member)
         for replica in self.replicas.values():
             if replica.is_followed_by(member):
                 self._touch(replica)

@@ -161,6 +161,7 @@ def notes(report: "ClusterReport") -> list[str]:
             )
     found += [f"{name} votes, but lacks a part of the log of the meta group" for name in voters_without_log(report)]
     found += _unavailable(cluster)
+    found += _unwritable(report)
     found += _moves(report, cluster)
     if cluster.rebalancing != REBALANCE_ALL:
         state = "paused" if cluster.rebalancing == REBALANCE_NONE else "limited to repairs"
@@ -236,6 +237,18 @@ def _unavailable(cluster: "Cluster") -> list[str]:
     if waiting:
         text = f"{counted(len(waiting), 'partition')} without a leader ({shown_numbers(waiting)})"
         texts.append(f"{text}: too few complete replicas are back: start the other nodes, or run gimmal recover")
+    return texts
+
+
+def _unwritable(report: "ClusterReport") -> list[str]:
+    """Return the partitions that have a leader and accept no writes."""
+    numbers = report.numbers(lambda row: row.leader is not None and len(row.in_sync) <= len(row.replicas) // 2)
+    named = f"partition{'s' if len(numbers) > 1 else ''} {shown_numbers(numbers)}"
+    texts = [f"{named} cannot be written: too few replicas are in sync"] if numbers else []
+    for node in report.nodes:
+        if stalled := node.status.get("stalled_partitions"):
+            reason = f"the leader {node.name} gets no reply from an in-sync follower. Check their links and disks"
+            texts.append(f"{stalled} cannot be written: {reason}")
     return texts
 
 

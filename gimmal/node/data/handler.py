@@ -237,6 +237,13 @@ class OperationHandler:
             if last_sent.streams:
                 self.replica_manager.send(successor, last_sent)
 
+    def _transfer_if_cut_off(self) -> None:
+        """Give up the partitions whose followers this node does not reach."""
+        if self.now.seconds < self.lease_until_s:  # else it does not reach the meta group either, which fences it
+            for replica, target in self.replica_manager.take_cut_off(self.now.seconds):
+                self.stop_serving(replica.partition)
+                self.replica_manager.transfer_leadership(replica, target, is_cut_off=True)
+
     def _on_transfer(self, sender: Incarnation, message: ConsumersLastSeen | ChannelsLastSent) -> None:
         """Store what the leader of a partition reports to the next one. Ignore other senders."""
         replica = self.replica_manager.replicas.get(message.partition)
@@ -315,6 +322,7 @@ class OperationHandler:
             for transfer in controlled_shutdown.leadership_transfers(self.replica_manager):
                 self.transfer_leadership(transfer)
         self.replica_manager.tick(self.now)
+        self._transfer_if_cut_off()
         self._take_committed()
         self._purgatory.tick(self.now.seconds)
         self._state_readers.tick(self.now.seconds)

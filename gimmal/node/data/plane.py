@@ -510,6 +510,7 @@ class DataPlane:
             "expired": self.counters[commands.COMMANDS[kv.EXPIRE].name],
             "evicted": self.counters[commands.COMMANDS[kv.EVICT].name],
             **replica_manager.status(),
+            "stalled_partitions": named_partitions(replica_manager.stalled()),
             "diverged_partitions": named_partitions(self.diverged_partitions),
             **self._clients.memory.status(),
             **(self.disk.status() if self.disk is not None else {}),

@@ -337,6 +337,7 @@ def test_a_node_with_the_last_replicas_must_not_be_stopped(
         "1 partition has 1 of 3 replicas in sync",
         "1 partition has 2 of 3 replicas in sync",
         "n3 has failed: start it again, or add a node",
+        "partition 1 cannot be written: too few replicas are in sync",
         "n1 must not be stopped: the meta group would have no majority",
         "n2 must not be stopped: the meta group would have no majority",
         "do not stop n1, n2",

@@ -348,3 +348,13 @@ def test_a_node_of_another_cluster_is_reported_and_not_taken_for_a_member(
     assert (report["cluster"], report["nodes"][0]["state"]) == (CLUSTER.id, "unreachable")
     assert report["nodes_of_other_clusters"] == [{"name": "n1", "address": "n1:1", "cluster": "d0" * 16}]
     assert report["notes"][0].startswith("n1 at n1:1 belongs to another cluster")
+
+
+def test_partitions_that_cannot_be_written_are_named(nodes: Nodes, capsys: pytest.CaptureFixture[str]) -> None:
+    too_few = PartitionInfo("n1", ("n1", "n2", "n3"), ("n1",))
+    nodes.clusters["n1:1"] = replace(CLUSTER, partitions=(*PARTITIONS[:3], too_few))
+    nodes.statuses["n2:1"] = status_of("n2", stalled_partitions="partitions 0, 2")
+    assert [text.partition(". ")[0] for text in shown(capsys)["notes"] if "written" in text] == [
+        "partition 3 cannot be written: too few replicas are in sync",
+        "partitions 0, 2 cannot be written: the leader n2 gets no reply from an in-sync follower",
+    ]

@@ -1,6 +1,14 @@
 """Nodes that reach the meta group, and not each other."""
 
+from collections.abc import Iterable
+from itertools import combinations
+
+import pytest
+
+from gimmal.cluster.table import PartitionRow
+from gimmal.store.numbers import NOOP
 from tests.harness.replicas.replica_group import ReplicaGroup
+from tests.transcripts.nodes_stage import Stage
 
 
 def decide_for(group: ReplicaGroup, seconds: float) -> None:
@@ -23,3 +31,79 @@ def test_a_silent_follower_stays_out_of_the_isr_of_an_idle_partition_until_it_re
     group.cuts.clear()
     decide_for(group, 2.0)
     assert [len(row.in_sync) for row in group.rows.values()] == [3, 3]
+
+
+class Cluster:
+    """Five whole nodes in simulated time. `others` do not lead the meta group."""
+
+    def __init__(self) -> None:
+        self.stage = Stage()
+        self.do("copies 3", *(f"start n{number} expect 5 join n1 n2 n3" for number in range(1, 6)), "run 4")
+        self.cores = {name: process.core for name, process in self.stage.processes.items()}
+        self.others = [name for name, core in self.cores.items() if not core.control.meta.is_leader]
+        (self.meta_leader,) = self.cores.keys() - self.others
+
+    def do(self, *lines: str) -> None:
+        for line in lines:
+            list(self.stage.perform(line.split()[0], line.split()[1:]))
+
+    def cut(self, pairs: Iterable[tuple[str, str]]) -> None:
+        self.do(*(f"cut {one}->{other} {other}->{one}" for one, other in pairs))
+
+    @property
+    def rows(self) -> tuple[PartitionRow, ...]:
+        table = self.cores[self.meta_leader].control.table
+        assert table is not None
+        return table.partitions
+
+    def unwritten(self, seconds: float) -> list[int]:
+        """Append an entry to each partition; return those whose leader has uncommitted entries after some time."""
+        for process in self.stage.processes.values():
+            data, now = process.core.data, self.stage.instant()
+            data.has_work = True
+            for replica in data.serving.served.values():
+                data.serving.replica_manager.propose(replica, None, (0, 0, 0), (NOOP,), now.unix_ms)
+            list(self.stage.turn(process))
+        self.do(f"run {seconds}")
+        leaders = [
+            self.cores[str(row.leader)].data.serving.replica_manager.replicas[number]
+            for number, row in enumerate(self.rows)
+        ]
+        return [replica.partition for replica in leaders if replica.commit < replica.log.last]
+
+    def without_meta_leader(self) -> tuple[int, PartitionRow]:
+        return next((number, row) for number, row in enumerate(self.rows) if self.meta_leader not in row.replicas)
+
+
+def test_a_leader_that_reaches_only_the_meta_group_transfers_its_partitions_for_good() -> None:
+    cluster = Cluster()
+    number, row = cluster.without_meta_leader()
+    cluster.cut((str(row.leader), name) for name in cluster.others if name != row.leader)
+    assert cluster.unwritten(3.5) == []
+    assert cluster.rows[number].leader != row.leader
+    cluster.do("run 6")  # the balancer acts
+    settled = cluster.rows
+    assert cluster.unwritten(6) == []
+    assert cluster.rows == settled
+
+
+def test_a_leader_keeps_a_partition_if_the_other_replicas_are_too_few() -> None:
+    cluster = Cluster()
+    number, row = cluster.without_meta_leader()
+    failed, follower = (name for name in row.replicas if name != row.leader)
+    cluster.do(f"kill {failed}")
+    cluster.cut([(str(row.leader), follower)])
+    assert number in cluster.unwritten(4)
+    assert cluster.rows[number].epoch == row.epoch
+    assert str(number) in str(cluster.cores[str(row.leader)].data.status()["stalled_partitions"])
+
+
+@pytest.mark.slow
+def test_transfers_become_rare_if_no_replica_reaches_another_one() -> None:
+    cluster = Cluster()
+    number, row = cluster.without_meta_leader()
+    cluster.cut(combinations(cluster.others, 2))
+    assert number in cluster.unwritten(64)
+    assert 2 <= cluster.rows[number].epoch - row.epoch <= 12  # 32 without the longer waits
+    cluster.do("mend")
+    assert cluster.unwritten(3) == []

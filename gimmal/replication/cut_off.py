@@ -1,0 +1,77 @@
+"""Decides when a leader gives up a partition, because it is cut off from the followers.
+
+The meta group does not fence a node whose heartbeats arrive, and a leader cannot shrink the ISR below its minimal size.
+So only the leader can notice this fault. It cannot know which side is cut off: the next leader may be no better. Rules
+and reasons: `docs/replication.md`.
+"""
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from gimmal.replication.replica import Replica
+from gimmal.types import Incarnation
+
+SILENT_AFTER_S: Final = 2.0
+"""A follower is silent if it owes an acknowledgement for this long. By then a node that has failed is mostly fenced."""
+
+
+class _Transfer(NamedTuple):
+    """The last transfer of a partition by this node: the commit position then, and the wait before the next one."""
+
+    commit: int
+    at_s: float
+    wait_s: float
+
+
+class CutOffLeaders:
+    """The silent followers of one node, and the leaderships that it has given up because of them."""
+
+    def __init__(self) -> None:
+        self._silent: list[Incarnation] = []
+        self._is_due = False
+        self._last_transfers: dict[int, _Transfer] = {}  # by partition
+
+    def on_checked(self, silent: list[Incarnation]) -> None:
+        """Record which followers are silent now."""
+        self._silent, self._is_due = silent, bool(silent)
+
+    def on_heard(self, member: Incarnation) -> None:
+        """Record that a follower has replied."""
+        self._silent = [other for other in self._silent if other != member]
+
+    def is_stalled(self, replica: Replica) -> bool:
+        """Return whether a replica leads, and its commits need a silent follower."""
+        leader_state = replica.leader_state
+        return leader_state is not None and any(one.member in self._silent for one in leader_state.required_acks)
+
+    def take(self, replicas: Iterable[Replica], now_s: float) -> list[tuple[Replica, str]]:
+        """Return (replica, next leader) for the transfers that are due, once after each check."""
+        found: list[tuple[Replica, str]] = []
+        if not self._is_due:
+            return found
+        self._is_due = False
+        for replica in replicas:
+            target = self._successor(replica)
+            if not target:
+                continue
+            last, wait_s = self._last_transfers.get(replica.partition), 2 * SILENT_AFTER_S
+            if last is not None and last.commit >= replica.commit:  # the other leaders were no better
+                if now_s < last.at_s + last.wait_s:
+                    continue
+                wait_s = 2 * last.wait_s
+            self._last_transfers[replica.partition] = _Transfer(replica.commit, now_s, wait_s)
+            found.append((replica, target))
+        return found
+
+    def _successor(self, replica: Replica) -> str:
+        """Return an in-sync follower if this leader reaches too few replicas, and the others are enough; else ""."""
+        leader_state = replica.leader_state
+        if leader_state is None:
+            return ""
+        view = leader_state.view
+        live = [one.member for one in leader_state.followers if one.member in view.assigned and not one.has_diverged]
+        silent = [member for member in live if member in self._silent]
+        if 1 + len(live) - len(silent) >= view.min_in_sync or len(live) < view.min_in_sync:
+            return ""
+        names = [member.name for member in silent if member in view.in_sync]
+        return names[replica.partition % len(names)] if names else ""
