@@ -270,6 +270,7 @@ class DiskStream:
         self._changed: dict[Replica, Section | None] = {}  # with its new entries, or None to read them from its log
         self._unwritten_commits: dict[Replica, None] = {}
         self._write_commits_at_s = inf
+        self._are_commits_due = False
         self._in_flight: deque[_InFlight] = deque()  # in ascending order; the disk completes writes in this order
         self._write_s = 0.0  # the time of the last write
         self._slow_until_s = -inf
@@ -357,11 +358,16 @@ class DiskStream:
 
     def schedule_commits(self, now_s: float) -> None:
         """Set the deadline for commit positions that no write has had yet."""
-        if self._unwritten_commits and self._write_commits_at_s == inf:
+        if self._unwritten_commits and self._write_commits_at_s == inf and not self._are_commits_due:
             self._write_commits_at_s = now_s + _COMMITS_AFTER_S
 
+    def tick(self, now_s: float) -> None:
+        """Let the next `take` write the commit positions if their deadline has passed."""
+        if self._write_commits_at_s <= now_s:
+            self._write_commits_at_s, self._are_commits_due = inf, True
+
     def next_deadline(self) -> float:
-        """Return when to call `take` next, if no replica gets entries."""
+        """Return when to call `tick` next."""
         return self._write_commits_at_s
 
     def write_s(self, now_s: float) -> float:
@@ -378,10 +384,10 @@ class DiskStream:
     def take(self, replicas: Mapping[int, Replica], now_s: float) -> DiskWrite | None:
         """Return the messages to write now, or None. `replicas` has all of the node."""
         changed, self._changed = self._changed, {}
-        if self._unwritten_commits and (changed or self._write_commits_at_s <= now_s):
+        if self._unwritten_commits and (changed or self._are_commits_due):
             for replica in self._unwritten_commits:
                 changed.setdefault(replica, None)
-            self._unwritten_commits, self._write_commits_at_s = {}, inf
+            self._unwritten_commits, self._write_commits_at_s, self._are_commits_due = {}, inf, False
         if not changed and not self.has_parts:
             self._keep_appended()
             return None

@@ -603,6 +603,8 @@ class ReplicaManager:
         for partition in [number for number, at_s in self.unassigned.items() if at_s <= now.seconds][:1]:
             self.drop(partition)  # one in each turn: its log may be long
         self.leader_verifier.tick(now.seconds)
+        if self.disk is not None:
+            self.disk.tick(now.seconds)
         for pipeline in self._pipelines.values():
             pipeline.tick(now.seconds)
         if self._check_isr_at_s <= now.seconds:

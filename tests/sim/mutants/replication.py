@@ -33,6 +33,7 @@ from gimmal.replication.verify_leader import LeaderVerifier
 from gimmal.types import Incarnation
 from tests.changes import Change
 from tests.sim.mutants.mutant import Mutant, up_to
+from tests.sim.violation import RECOVERY
 
 
 def _always(answer: object) -> Callable[[Any], Any]:
@@ -380,7 +381,12 @@ SNAPSHOTS: Final = (
 )
 
 MISSING_ONCE: Final = (
-    Mutant("logs aligned below the last common entry", ((Log, "last_common", _one_less),), seeds=up_to(100)),
+    Mutant(
+        "logs aligned below the last common entry",
+        ((Log, "last_common", _one_less),),
+        seeds=up_to(100),
+        detected_by=(RECOVERY,),  # a follower refuses to truncate committed entries
+    ),
     Mutant("append numbers reused", ((ReplicaManager, "_pipeline_to", _numbered_anew),)),
     Mutant(
         "no snapshot from a leader without followers",
