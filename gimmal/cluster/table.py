@@ -349,6 +349,8 @@ def _partition_row(tree: tuple[Any, ...], span: range) -> PartitionRow:
     for names in (row.replicas, row.adding, row.removing):
         if type(names) is not tuple or not _are_names(names):
             raise ValueError("replicas of a partition are not names")
+    if not row.replicas or len(set(row.assigned)) != len(row.assigned):
+        raise ValueError("a partition has no replica, or several on one node")
     if not set(row.removing) <= set(row.replicas) or set(row.adding) & set(row.replicas):
         raise ValueError("the reassignment of a partition is inconsistent")
     return row._replace(

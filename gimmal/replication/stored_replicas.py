@@ -7,16 +7,19 @@ The first messages may continue states that are not needed any more: a snapshot 
 its replica was deleted. A snapshot that is incomplete when the messages of the next process begin does not count.
 
 Messages are missing if the log was damaged. Then a replica has the entries before the first missing one, or those after
-a later snapshot.
+a later snapshot. A malformed message counts as missing. It is checked as a follower checks the messages of its leader.
 """
 
 from typing import Final
 
+from gimmal.errors import RemoteProtocolError
 from gimmal.replication.log import Log, LogMemory, Section, epoch_of
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.snapshot import Assembly
 from gimmal.types import Entry
+from gimmal.wire import limits
+from gimmal.wire.checks import are_numbers, are_sections
 from gimmal.wire.codec import decode_stored
 from gimmal.wire.peer_messages import Append, SnapshotChunk
 
@@ -95,7 +98,7 @@ class StoredReplica:
 class StoredReplicas:
     """The replicas of a node by partition, after the messages that `receive` was called with.
 
-    `lacks_messages`: whether some messages did not continue the earlier ones.
+    `lacks_messages`: whether some messages were malformed, or did not continue the earlier ones.
     """
 
     def __init__(self) -> None:
@@ -105,14 +108,20 @@ class StoredReplicas:
 
     def receive(self, frame: bytes) -> None:
         """Apply the next message."""
-        message = decode_stored(frame)
-        if isinstance(message, Append):
+        try:
+            message = decode_stored(frame)
+        except RemoteProtocolError:
+            self.lacks_messages = True
+            return
+        if isinstance(message, Append) and _is_append(message):
             if message.number == NEXT_PROCESS:
                 self._incoming.clear()
             for section in message.sections:
                 self._append(section)
-        elif isinstance(message, SnapshotChunk):
+        elif isinstance(message, SnapshotChunk) and _is_chunk(message):
             self._add_chunk(message)
+        else:
+            self.lacks_messages = True
 
     def _append(self, section: Section) -> None:
         partition, _, prev, prev_epoch, commit, entries = section
@@ -138,6 +147,19 @@ class StoredReplicas:
                 del self._incoming[partition]
                 replica.engine = Engine.assembled(Footprint(), assembly)
                 self.replicas[partition] = replica
-        except (KeyError, ValueError):  # an earlier chunk is missing
+        except (LookupError, ValueError, TypeError):  # an earlier chunk is missing, or this one is malformed
             self._incoming.pop(partition, None)
             self.lacks_messages = True
+
+
+def _is_append(message: Append) -> bool:
+    """Check the sections of an Append. On the disk, they need not have the epoch of a leader."""
+    try:
+        return are_sections(tuple([(partition, limits.INTEGER_MAX, *rest) for partition, _, *rest in message.sections]))
+    except (LookupError, ValueError, TypeError):
+        return False
+
+
+def _is_chunk(message: SnapshotChunk) -> bool:
+    numbers = message.partition, message.epoch, message.base, message.base_epoch, message.now_ms, message.index
+    return are_numbers(numbers) and message.partition < limits.PARTITIONS_MAX

@@ -137,9 +137,12 @@ def decode_stored(frame: bytes) -> Message:
     """Return the message of a frame of `encode_stored`. Its fields are not checked.
 
     Raises:
-        RemoteProtocolError: the frame is not msgpack.
+        RemoteProtocolError: the frame is not msgpack, or has an unknown kind or the wrong number of fields.
     """
-    return KINDS[frame[1]].message_class(*unpack_tree(frame[_HEADER_BYTES:]))
+    try:
+        return KINDS[frame[1]].message_class(*unpack_tree(frame[_HEADER_BYTES:]))
+    except (LookupError, TypeError):
+        raise RemoteProtocolError("the frame has an unknown kind, or the wrong number of fields") from None
 
 
 def _refuse(*_: object) -> None:

@@ -12,7 +12,7 @@ from random import Random
 from typing import Final, TypeAlias
 
 from tests.changes import Change, changed
-from tests.fuzz import access_file, backups, json_lines
+from tests.fuzz import access_file, backups, commands, data_directory, json_lines
 from tests.sim.replication.trace import Trace
 from tests.sim.schedules import Schedules
 
@@ -35,6 +35,9 @@ FUZZERS: Final = {
     "access": Fuzzer(access_file.case, quick_count=200),
     "backups": Fuzzer(backups.case, quick_count=100),
     "import": Fuzzer(json_lines.case, quick_count=500),
+    "commands": Fuzzer(commands.case, quick_count=10),
+    "log": Fuzzer(data_directory.log_case, quick_count=30),
+    "journal": Fuzzer(data_directory.journal_case, quick_count=30),
 }
 
 

@@ -1,7 +1,13 @@
-"""A short run of each fuzzer."""
+"""A short run of each fuzzer, and faults that the fuzzer of commands has to detect."""
+
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
+from gimmal.security.access import Patterns
+from gimmal.store.sessions import Sessions
+from tests.changes import Change
 from tests.fuzz.registry import FUZZERS, cases_of
 
 
@@ -11,3 +17,31 @@ def test_a_fuzzer_finds_only_clear_errors(name: str) -> None:
     for seed in range(1, FUZZERS[name].quick_count + 1):
         outcome = cases.run_one(seed)
         assert not outcome.check, cases.report(outcome)
+
+
+def _hide_duplicates(apply: Callable[..., Any]) -> Callable[..., Any]:
+    """Let the leader take the stored reply to a repeated number for the result of the new command."""
+
+    def hiding(sessions: Sessions, *arguments: Any) -> Any:
+        duplicates = sessions.duplicates
+        reply = apply(sessions, *arguments)
+        sessions.duplicates = duplicates
+        return reply
+
+    return hiding
+
+
+@pytest.mark.slow
+@pytest.mark.source_only
+@pytest.mark.parametrize(
+    ("change", "check"),
+    [
+        ((Sessions, "apply", _hide_duplicates), "no error in a node"),
+        ((Patterns, "cover", lambda _: lambda *_: True), "rights"),
+        ((Patterns, "cover_prefix", lambda _: lambda *_: True), "rights"),
+    ],
+    ids=["repeated numbers", "rights for names", "rights for prefixes"],
+)
+def test_the_fuzzer_of_commands_detects_a_fault(change: Change, check: str) -> None:
+    outcomes = (cases_of("commands").run_one(seed, (change,)) for seed in range(1, 400))
+    assert next((outcome.check for outcome in outcomes if outcome.check), "") == check

@@ -20,10 +20,12 @@ import os
 from pathlib import Path
 from typing import Final, Protocol
 
-from gimmal.cluster.raft import JournalCorrupt, Save, read_journal, rewritten
-from gimmal.errors import WAY_OUT, ConfigError, GimmalError
+from gimmal.cluster.meta.group import replayed
+from gimmal.cluster.raft import JournalCorrupt, Save, Stored, read_journal, rewritten
+from gimmal.errors import WAY_OUT, ConfigError, GimmalError, RemoteProtocolError
 from gimmal.node.control.meta_member import ProcessStarts, node_name
 from gimmal.node.storage.files import DiskReserve, DurableFiles, LogError, LogFiles, sync_path, write_all
+from gimmal.wire import limits
 from gimmal.wire.segments import HEADER_BYTES, read_header
 
 logger = logging.getLogger("gimmal.node")
@@ -190,6 +192,7 @@ def recover_journal(journal: JournalStorage, name: str) -> bytes:
         if found.identity is None:
             return b""
         ProcessStarts.from_wire(found.identity.starts)
+        _check_content(found.stored)
     except JournalCorrupt as damage:
         raise JournalCorrupt(
             f"node {name} cannot use the data directory {journal.directory}: {damage}. If the other nodes have a "
@@ -209,6 +212,17 @@ def recover_journal(journal: JournalStorage, name: str) -> bytes:
     save = rewritten(found.identity, found.stored)
     journal.replace(save.data)
     return save.data
+
+
+def _check_content(stored: Stored) -> None:
+    """Raise JournalCorrupt if records that are valid by themselves do not form the state of a voter."""
+    last_term = stored.entries[-1].term if stored.entries else stored.snapshot.term
+    if not last_term <= stored.term <= limits.TERM_MAX or stored.snapshot.index > limits.INDEX_MAX:
+        raise JournalCorrupt(f"the journal is damaged: its log contradicts its term {stored.term}")
+    try:
+        replayed(stored)
+    except RemoteProtocolError as reason:
+        raise JournalCorrupt(f"the journal is damaged: {reason}") from None
 
 
 def confirm_sync(journal: JournalStorage, uuid: bytes) -> None:

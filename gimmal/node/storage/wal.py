@@ -151,6 +151,7 @@ class WriteAheadLog:
         """Read the replicas. Yield the finished part in percent."""
         files, reader, stored, read_bytes = self._files, self._reader, StoredReplicas(), 0
         segments, size_bytes = files.segments(), files.size_bytes()
+        unreadable = ""
         for first in segments:
             if first >= reader.oldest:
                 for payload in reader.payloads(first, files.content(first)):
@@ -160,12 +161,14 @@ class WriteAheadLog:
                     before, read_bytes = read_bytes, read_bytes + len(payload)
                     if before * 100 // size_bytes < read_bytes * 100 // size_bytes:
                         yield read_bytes * 100 // size_bytes
+            if stored.lacks_messages and not unreadable:
+                unreadable = f"messages are missing or malformed in segment {first:020}"
         if reader.skipped_bytes:
             logger.warning("log %s: skipped %d bytes of incomplete writes", files.directory, reader.skipped_bytes)
         self.replicas = stored.replicas
         self.is_damaged = self._is_deleted or bool(reader.damage) or stored.lacks_messages
         if self.is_damaged:
-            reason = "the folder was deleted" if self._is_deleted else reader.damage or "messages are missing"
+            reason = "the folder was deleted" if self._is_deleted else reader.damage or unreadable
             logger.error("log %s: damaged: %s", files.directory, reason)
         # The last segment may have no valid frame. Its file is kept until the new segments are complete.
         next_number = max([reader.next, *(first + 1 for first in segments)])

@@ -51,7 +51,8 @@ class StoredNode:
     event loop has waited `blocked_s` for such calls.
     """
 
-    def __init__(self, seed: int = 1, *, syncs_writes: bool = True) -> None:
+    def __init__(self, seed: int = 1, *, syncs_writes: bool = True, **settings: Any) -> None:
+        self.settings = settings
         self.rng = Random(seed)
         self.journal = Disk()
         self.segments = SegmentDisk(self.rng)
@@ -91,7 +92,13 @@ class StoredNode:
         self.schedule, self.call = LogSchedule(syncs_writes=self.syncs_writes), None
         self.checks_space_at_s = math.inf
         config = NodeConfig(
-            name="n1", client="n1:7700", peer="n1:7701", pubsub="n1:7702", partitions=PARTITIONS, data_dir=Path("data")
+            name="n1",
+            client="n1:7700",
+            peer="n1:7701",
+            pubsub="n1:7702",
+            partitions=PARTITIONS,
+            data_dir=Path("data"),
+            **self.settings,
         )
         self.core = NodeCore(config, content, self.rng, self.instant(), uuid=self.rng.randbytes(16))
 

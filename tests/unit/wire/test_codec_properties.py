@@ -108,7 +108,7 @@ SHAPES |= {
     ),
     queue.CANCEL: st.tuples(st.just(queue.CANCEL), KEYS, KEYS, CLIENTS, POSITIVE),
     queue.DECLARE: st.tuples(
-        st.just(queue.DECLARE), KEYS, st.tuples(*[st.none() | st.integers(1, limits.SHARDS_MAX)] * 9)
+        st.just(queue.DECLARE), st.just(b"{q/0}"), st.tuples(*[st.none() | st.integers(1, limits.SHARDS_MAX)] * 9)
     ),
     queue.LIST_QUEUES: st.tuples(st.just(queue.LIST_QUEUES), KEYS),
     queue.UPDATE: st.tuples(
