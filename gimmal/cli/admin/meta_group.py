@@ -1,15 +1,17 @@
 """Reads the cluster table, sends commands to the meta group and prints the result, for the commands of operators."""
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cli.app import DONE, FAILED, print_json, print_problem, print_text
-from gimmal.errors import WAY_OUT, NoRoute, OperationTimeout, with_way_out
+from gimmal.errors import WAY_OUT, GimmalError, NoRoute, OperationTimeout, with_way_out
 
 if TYPE_CHECKING:
     from gimmal.client.cluster_info import Cluster
     from gimmal.wire.messages import AdminReply
 
 TIMEOUT_S: Final = 5.0
+_SEED_TIMEOUT_S: Final = 0.5
 
 _UNKNOWN: Final = (
     "the result is unknown: the command may still take effect, also when a lost majority returns. "
@@ -29,7 +31,7 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
     """Send a command to one node after the other; return the decision of the meta group.
 
     Raises:
-        NoRoute: no node is reachable and a member. The command has no effect.
+        NoRoute: no node is reachable and a member, or the seeds belong to several clusters. The command has no effect.
         OperationTimeout: a node has the command, and the meta group has not decided in time.
     """
     from gimmal.client.admin.requests import send_admin_command  # noqa: PLC0415
@@ -37,9 +39,10 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
     from gimmal.cluster.meta.commands import Outcome  # noqa: PLC0415
 
-    check_timeout(timeout)
+    addresses = parse_seeds(seeds)
+    _check_one_cluster(addresses, min(check_timeout(timeout), _SEED_TIMEOUT_S))
     problems, is_sent = [], False
-    for address in parse_seeds(seeds):
+    for address in addresses:
         try:
             reply = send_admin_command(address, command, timeout)
         except (NoRoute, OperationTimeout) as error:
@@ -56,6 +59,20 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
     if is_sent:
         raise OperationTimeout(with_way_out(f"{text}; {_UNKNOWN}"), maybe_applied=True)
     raise NoRoute(with_way_out(text) if WAY_OUT in text else text)
+
+
+def _check_one_cluster(seeds: tuple[str, ...], timeout: float) -> None:
+    """Raise NoRoute if the seeds that reply name several clusters: a command would go to that of the first."""
+    from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
+
+    cluster_by_seed = {}
+    for seed in seeds if len(seeds) > 1 else ():
+        with suppress(GimmalError):
+            if cluster := ask_status(seed, timeout).get("cluster"):
+                cluster_by_seed[seed] = cluster
+    if len(set(cluster_by_seed.values())) > 1:
+        clusters = ", ".join(f"{seed} to {cluster}" for seed, cluster in cluster_by_seed.items())
+        raise NoRoute(f"the seeds belong to different clusters: {clusters}. Correct the seeds: see gimmal status")
 
 
 def print_result(text: str, *, is_done: bool, as_json: bool, **fields: Any) -> int:

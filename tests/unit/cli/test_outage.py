@@ -148,6 +148,7 @@ def test_a_command_that_was_sent_and_not_decided_has_an_unknown_result(
         return result
 
     monkeypatch.setattr(requests, "send_admin_command", send)
+    monkeypatch.setattr(requests, "ask_status", lambda *_: {})
     status, error = gimmal.json("rebalance", "--pause", "--seeds", "n1:7700")
     assert (status, error["error"]) == (1, kind)
     assert ("the result is unknown" in error["message"]) == error["message"].endswith(WAY_OUT) == (kind != "NoRoute")
