@@ -127,6 +127,11 @@ def decode(frame: bytes, expected: Container[int] = KINDS) -> Message:
     raise RemoteProtocolError(f"malformed {message_class.__name__}: a field has the wrong type, size or range")
 
 
+def is_error_of_other_version(frame: bytes) -> bool:
+    """Return whether a frame is the `ErrorReply` of another protocol version."""
+    return frame[1:2] == _ENCODERS[ErrorReply][0][1:] and frame[0] != VERSION
+
+
 def encode_stored(message: Message) -> bytes:
     """Return the frame of a message for the log of a node. It does not depend on the protocol version."""
     prefix, fields = _ENCODERS[type(message)]

@@ -36,7 +36,7 @@ from gimmal.endpoints import NO_ADDRESS, Endpoint, look_up, numeric
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits
-from gimmal.wire.codec import VERSION, UnsupportedVersion
+from gimmal.wire.codec import UnsupportedVersion, is_error_of_other_version
 
 _ANSWERED_WITHIN_S: Final = 0.25
 """Longer than most round trips. The kernel answers, also for a process that hangs."""
@@ -421,7 +421,7 @@ class PeerLinks:
         if not peer.has_answered:
             peer.has_answered = True
             frame = peer.link.socket.recv(_NOBLOCK)
-            if frame and frame[0] != VERSION:
+            if is_error_of_other_version(frame):
                 logger.error("%s refuses this node: %s", peer.address, UnsupportedVersion(frame[0]))
             else:
                 text = "%s is not a peer address: it sent a reply. Use the node's peer address, not its client address"

@@ -217,7 +217,7 @@ def test_a_first_node_that_restarts_empty_rejoins_or_stops(tmp_path: Path) -> No
                 with pytest.raises(NoRoute, match="the seeds belong to different clusters"):
                     subscription.get(PATIENCE_S)
             second.process.send_signal(signal.SIGCONT)
-            assert second.end() == 1
+            assert second.end() == 2
             assert f"it is a member of cluster {cluster}" in second.log()
 
 
