@@ -32,6 +32,7 @@ from gimmal.wire.schema import NATURAL, POSITIVE
 
 _DIGEST_BYTES: Final = 8
 _DIGEST_CHUNK_BYTES: Final = 64 * 1024  # part of the digest's definition: another size gives another digest
+_BYTES_PER_STEP: Final = 16
 
 
 class Engine:
@@ -82,7 +83,7 @@ class Engine:
 
     @property
     def item_count(self) -> int:
-        """The approximate number of items in a snapshot; `digest` takes time in proportion."""
+        """The approximate number of items in a snapshot; `freeze` takes time in proportion."""
         shards = self.queues.shards.values()
         in_queues = sum(len(shard.dedup) + len(shard.messages) * (1 + len(shard.groups)) for shard in shards)
         return len(self.keys.records) + len(self.sessions.write_sessions) + in_queues
@@ -107,7 +108,7 @@ class Engine:
         """Return an engine with the state of a complete snapshot. Raises ValueError if chunks are missing."""
         frozen, engine_queues = assembly.finish(footprint)
         engine = cls(footprint)
-        engine.keys.load(frozen.records, frozen.expires_at_ms, frozen.removals)
+        engine.keys.load(assembly.keys)
         engine.sessions.write_sessions.update(frozen.write_sessions)
         engine.queues = engine._parts[queues.PART] = engine_queues
         engine.numbers.offset, engine.numbers.epoch_starts = frozen.offset, frozen.epoch_starts
@@ -118,21 +119,10 @@ class Engine:
 
         States are equal if no operation can distinguish them. The time is proportional to the size of the state.
         """
-        keys = self.keys
-        queue_shards = freeze_queues(self.queues)
-        state = snapshot.Frozen(
-            keys.records,
-            keys.expires_at_ms,
-            keys.removals,
-            self.queues.deleted_last,
-            self._write_sessions(),
-            queue_shards,
-            self.numbers.offset,
-        )
-        digest = blake2b(digest_size=_DIGEST_BYTES)
-        for tree in snapshot.chunks(state, _DIGEST_CHUNK_BYTES):
-            digest.update(pack_tree(tree))
-        return digest.digest()
+        digest = Digest(self)
+        while not digest.result:
+            digest.advance()
+        return digest.result
 
     def discard(self) -> None:
         """Drop the whole state. It counts until `deleted` has freed it."""
@@ -142,6 +132,25 @@ class Engine:
 
     def _write_sessions(self) -> dict[int, sessions.Window]:
         return {session: window.copy() for session, window in self.sessions.write_sessions.items()}
+
+
+class Digest:
+    """The digest of a state, computed in steps. The state may change meanwhile. `result` is empty until the end."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.result = b""
+        self._chunks = snapshot.chunks(engine.freeze(), _DIGEST_CHUNK_BYTES)
+        self._hash = blake2b(digest_size=_DIGEST_BYTES)
+
+    def advance(self) -> int:
+        """Add the next chunk. Return the work, in steps that take as long as a small item."""
+        chunk = next(self._chunks, None)
+        if chunk is None:
+            self.result = self._hash.digest()
+            return 0
+        packed, (_, items) = pack_tree(chunk), chunk
+        self._hash.update(packed)
+        return max(len(items), len(packed) // _BYTES_PER_STEP) if items else limits.DIGEST_TURN_MAX
 
 
 _NO_CLIENT: Final = bytes(CLIENT_BYTES)

@@ -109,12 +109,11 @@ class Keys:
         self.footprint.size_bytes -= EXPIRY_OVERHEAD_BYTES
         return True
 
-    def load(self, records: dict[bytes, bytes], expires_at_ms: dict[bytes, int], removals: int) -> None:
-        """Add the keys of a snapshot to an empty state. The dicts are not copied."""
+    def load(self, other: "Keys") -> None:
+        """Take the keys of a snapshot, which have a footprint of their own, into an empty state. Nothing is copied."""
         assert not self.records, "only an empty state can load a snapshot"
-        self.records, self.expires_at_ms, self.removals = records, expires_at_ms, removals
-        self.footprint.entries += len(records)
-        self.footprint.size_bytes += self._size_bytes()
+        self.records, self.expires_at_ms, self.removals = other.records, other.expires_at_ms, other.removals
+        self.footprint.add(other.footprint)
 
     def discard(self) -> Iterator[None]:
         """Remove all keys and reset `removals`. The steps of the result free them (`gimmal.store.footprint`)."""
@@ -132,10 +131,6 @@ class Keys:
             expires_at_ms.popitem()
             footprint.size_bytes -= EXPIRY_OVERHEAD_BYTES
             yield
-
-    def _size_bytes(self) -> int:
-        sizes = map(record_bytes, self.records.keys(), self.records.values())
-        return sum(sizes) + EXPIRY_OVERHEAD_BYTES * len(self.expires_at_ms)
 
 
 def record_bytes(key: bytes, record: bytes) -> int:

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterator
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from gimmal.store.footprint import Footprint
-from gimmal.store.keys import VERSION_BYTES, Refused
+from gimmal.store.footprint import Deleted, Footprint
+from gimmal.store.keys import VERSION_BYTES, Keys, Refused
 from gimmal.store.numbers import EPOCH_STARTS_MAX, EpochStart
 from gimmal.store.queues import Queues
 from gimmal.store.queues import snapshot as queues
@@ -61,16 +61,17 @@ class Frozen(NamedTuple):
 def chunks(frozen: Frozen, bytes_max: int, items_max: float = inf) -> Iterator[Wire]:
     """Yield the chunks of a state, at least one.
 
-    A chunk has one item, or at most `items_max` items and about `bytes_max` bytes.
+    A chunk has one item, or at most `items_max` items and about `bytes_max` bytes. It may be empty.
     """
     position, items, size_bytes = 0, list[Wire](), 0
     for item, item_bytes in _items(frozen):
-        if items and (size_bytes + item_bytes > bytes_max or len(items) >= items_max):
+        if item is None or (items and (size_bytes + item_bytes > bytes_max or len(items) >= items_max)):
             yield position, tuple(items)
             position += len(items)
             items, size_bytes = [], 0
-        items.append(item)
-        size_bytes += item_bytes
+        if item is not None:  # else a pause
+            items.append(item)
+            size_bytes += item_bytes
     yield position, tuple(items)
 
 
@@ -102,9 +103,10 @@ def _reply_tree(number: int, reply: Any) -> Wire:
 
 
 class Assembly:
-    """Restores a state from the chunks of one snapshot."""
+    """Restores a state from the chunks of one snapshot. `keys` has the keys so far."""
 
     def __init__(self) -> None:
+        self.keys = Keys(Footprint())
         self._items = 0
         self._counts: tuple[int, ...] | None = None
         self._frozen = Frozen({}, {}, 0, 0, {}, [], 0)
@@ -133,13 +135,25 @@ class Assembly:
         found.deleted_last = self._frozen.deleted_last
         return self._frozen, found
 
+    @property
+    def size_bytes(self) -> int:
+        """The memory of the keys and queues so far."""
+        return self.keys.footprint.size_bytes + self._queues.queues.footprint.size_bytes
+
+    def discard(self, deleted: Deleted) -> None:
+        """Drop an incomplete state. `deleted` frees it."""
+        self._queues.queues.discard()
+        deleted.add(self.keys.discard())
+        deleted.take_over(self._queues.queues.deleted)
+
     def _take_head(self, item: Wire) -> None:
         _, removals, deleted_last, records, sessions, shards = item
         _check(self._items == 0 and self._counts is None, "the head is not the first item")
         _check(all(map(_is_natural, (removals, deleted_last, records, sessions, shards))), "malformed head")
         _check(sessions <= limits.SESSIONS_MAX, "too many sessions")
         self._counts = records, sessions, shards
-        self._frozen = Frozen({}, {}, removals, deleted_last, {}, [], 0)
+        self._frozen = Frozen(self.keys.records, self.keys.expires_at_ms, removals, deleted_last, {}, [], 0)
+        self.keys.removals = removals
 
     def _take_offset(self, item: Wire) -> None:
         _, offset = item
@@ -159,19 +173,18 @@ class Assembly:
 
     def _take_record(self, item: Wire) -> None:
         _, key, record, at_ms = item
-        records = self._frozen.records
         _check(
             type(key) is type(record) is bytes
             and 0 < len(key) <= limits.KEY_BYTES_MAX
             and VERSION_BYTES < len(record) <= _RECORD_BYTES_MAX
             and type(at_ms) is int
             and 0 <= at_ms <= _TIME_MS_MAX
-            and key not in records,
+            and key not in self.keys.records,
             "malformed record",
         )
-        records[key] = record
+        self.keys.put(key, None, record)
         if at_ms:
-            self._frozen.expires_at_ms[key] = at_ms
+            self.keys.set_expiry(key, at_ms)
 
     def _take_session(self, item: Wire) -> None:
         _, session, floor, highest, last_ms, replies = item

@@ -79,7 +79,7 @@ MATCHING_TURN_MAX: Final = 500_000
 """Cost of comparing new channels with patterns in one turn (`Patterns.cost_of`): about 10 ms."""
 
 DIGEST_TURN_MAX: Final = 20_000
-"""Keys after which a node computes no more digests in one turn: about 10 ms."""
+"""Steps of digests after which a node computes no more in one turn: about 10 ms."""
 
 SESSION_REPLIES_MAX: Final = 256
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024

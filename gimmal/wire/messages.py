@@ -343,15 +343,22 @@ define(FetchDigests, 10, FROM_CLIENTS, first=NATURAL)
 class Digests(Message):
     """Node to client: (partition, epoch, commit, digest) of replicas. `upcoming` is the next partition; -1: no more.
 
-    A digest is 8 bytes. Replicas with the same state after entry `commit` have the same digest.
+    A digest is 8 bytes. Replicas with the same state after entry `commit` have the same digest. `is_working`: the node
+    has computed a part of the digest of `upcoming`, and continues with the next request.
     """
 
     upcoming: int
     digests: tuple[tuple[int, int, int, bytes], ...]
+    is_working: bool = False
 
 
 define(
-    Digests, 11, TO_CLIENTS, upcoming=Int(-1, limits.INTEGER_MAX), digests=rows_of(NATURAL, NATURAL, NATURAL, DIGEST)
+    Digests,
+    11,
+    TO_CLIENTS,
+    upcoming=Int(-1, limits.INTEGER_MAX),
+    digests=rows_of(NATURAL, NATURAL, NATURAL, DIGEST),
+    is_working=BOOL,
 )
 
 

@@ -68,7 +68,7 @@ def ask_digests(address: str, timeout: float, key: KeySource = None) -> dict[int
         message = _ask(address, FetchDigests(b"", 0, 0, 0, upcoming), timeout, key)
         if not isinstance(message, Digests) or 0 <= message.upcoming < upcoming + bool(message.digests):
             raise RemoteProtocolError(f"digest request to {address}: unexpected reply {message}")
-        if message.digests:
+        if message.digests or message.is_working:
             found |= {partition: (commit, digest) for partition, _, commit, digest in message.digests}
             give_up_at = time.monotonic() + timeout
         elif message.upcoming >= 0:  # the node has too many digest requests

@@ -326,6 +326,7 @@ class OperationHandler:
         self._take_committed()
         self._purgatory.tick(self.now.seconds)
         self._state_readers.tick(self.now.seconds)
+        self.digest_responder.tick(self.now.seconds)
         if self.memory.tracks_use:
             self._evict()
         if self.replica_manager.freeing:

@@ -463,9 +463,9 @@ class DataPlane:
     def _on_fetch_digests(self, peer: bytes, message: FetchDigests, now: Instant) -> None:
         client = self._clients.seen(peer, now)
         if not client.is_overloaded:
-            upcoming, digests = self.serving.digest_responder.digests(message.first)
+            upcoming, digests, is_working = self.serving.digest_responder.digests(message.first, now.seconds)
             client.on_sent(_DIGEST_BYTES * len(digests))
-            self.send(peer, Digests(*self.header(), upcoming, digests))
+            self.send(peer, Digests(*self.header(), upcoming, digests, is_working))
 
     def _on_fetch_log_ends(self, peer: bytes, message: FetchLogEnds, now: Instant) -> None:
         client = self._clients.seen(peer, now)

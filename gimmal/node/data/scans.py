@@ -9,13 +9,13 @@ A node that computes for seconds without a heartbeat would be fenced.
 """
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from gimmal.cluster.table import Table
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.store import keys as kv
-from gimmal.store.engine import backup_chunks, highest_number
+from gimmal.store.engine import Digest, backup_chunks, highest_number
 from gimmal.store.keys import Refused
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -214,8 +214,25 @@ def row_count(tree: tuple[Any, ...]) -> int:
     return len(nodes) + len(partitions)
 
 
+DIGESTS_MAX: Final = 4
+DIGEST_KEPT_S: Final = 5.0
+_FROZEN_PER_STEP: Final = 16
+
+
+class _UnfinishedDigest(NamedTuple):
+    """The digest of a replica after entry `commit`. A client has requested it last at `asked_at_s`."""
+
+    epoch: int
+    commit: int
+    digest: Digest
+    asked_at_s: float
+
+
 class DigestResponder:
-    """Computes digests of the replicas of one incarnation: a limited number per turn.
+    """Computes digests of the replicas of one incarnation, with a limited number of steps per turn.
+
+    A large replica takes several requests, each of which continues its digest. At most `DIGESTS_MAX` are unfinished,
+    and they are dropped after `DIGEST_KEPT_S` without a request.
 
     A replica that is not assigned to the node any more has none: it gets no entries, and differs from the others.
     """
@@ -223,22 +240,32 @@ class DigestResponder:
     def __init__(self, replica_manager: ReplicaManager) -> None:
         self._replica_manager = replica_manager
         self._budget = limits.DIGEST_TURN_MAX
+        self._unfinished: dict[int, _UnfinishedDigest] = {}  # by partition
 
     def reset_turn_limits(self) -> None:
         self._budget = limits.DIGEST_TURN_MAX
 
-    def digests(self, first: int) -> tuple[int, tuple[tuple[int, int, int, bytes], ...]]:
-        """Return (next partition, digests) for the partitions from `first` on. The next partition is -1 at the end.
+    def tick(self, now_s: float) -> None:
+        """Free the digests that no client waits for."""
+        for partition in [key for key, one in self._unfinished.items() if one.asked_at_s + DIGEST_KEPT_S <= now_s]:
+            del self._unfinished[partition]
 
-        A digest is (partition, leader epoch, commit index, hash). If the limit of this turn is used up there are none,
-        and the next partition is `first`.
-        """
+    def digests(self, first: int, now_s: float) -> tuple[int, tuple[tuple[int, int, int, bytes], ...], bool]:
+        """Return the fields of a `Digests` for the partitions from `first` on."""
         found: list[tuple[int, int, int, bytes]] = []
         replicas, unassigned = self._replica_manager.replicas, self._replica_manager.unassigned
         for partition in sorted(number for number in replicas if number >= first and number not in unassigned):
-            if self._budget <= 0:
-                return partition if found else first, tuple(found)
-            replica = replicas[partition]
-            self._budget -= 1 + replica.engine.item_count
-            found.append((partition, replica.epoch, replica.commit, replica.engine.digest()))
-        return -1, tuple(found)
+            if self._budget <= 0 or (partition not in self._unfinished and len(self._unfinished) >= DIGESTS_MAX):
+                return partition if found else first, tuple(found), False
+            epoch, commit, digest, _ = self._unfinished.pop(partition, None) or self._begin(replicas[partition], now_s)
+            while self._budget > 0 and not digest.result:
+                self._budget -= digest.advance()
+            if not digest.result:
+                self._unfinished[partition] = _UnfinishedDigest(epoch, commit, digest, now_s)
+                return partition, tuple(found), True
+            found.append((partition, epoch, commit, digest.result))
+        return -1, tuple(found), False
+
+    def _begin(self, replica: Replica, now_s: float) -> _UnfinishedDigest:
+        self._budget -= 1 + replica.engine.item_count // _FROZEN_PER_STEP
+        return _UnfinishedDigest(replica.epoch, replica.commit, Digest(replica.engine), now_s)

@@ -416,8 +416,7 @@ def _extend(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[in
     lease_ms = command[5]
 
     def settle(shard: Shard, group: Group, number: int) -> None:
-        delivery = group.held[number]
-        delivery.lease, delivery.lease_ms = seq, lease_ms
+        group.extend(number, seq, lease_ms)
 
     return _for_each_held(queues, command, settle)
 

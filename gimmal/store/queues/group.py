@@ -234,9 +234,8 @@ class Group:
                 self.expiring.remove(number)
             numbers.append(number)
             delivery = deliveries.get(number)
-            if delivery is None:
-                delivery = deliveries[number] = Delivery()
-            elif delivery.attempts:
+            delivery = deliveries[number] = Delivery() if delivery is None else delivery.copy()
+            if delivery.attempts:
                 self.redelivered += 1
             delivery.grants += 1
             delivery.attempts += 1
@@ -272,7 +271,7 @@ class Group:
 
         It is redelivered from `due_ms` on (Unix ms; 0: now), or becomes a dead letter (None), which counts as settled.
         """
-        delivery = self.held[number]
+        delivery = self._writable(number)
         self._end(number, delivery)
         delivery.failed(failure)
         if due_ms is not None:
@@ -289,10 +288,20 @@ class Group:
 
     def cancel_grant(self, number: int) -> None:
         """Make a message in flight ready again. It does not count as an attempt, as no consumer received it."""
-        delivery = self.held[number]
+        delivery = self._writable(number)
         self.release(number)
         delivery.attempts -= 1
         self.redelivered -= delivery.attempts > 0
+
+    def extend(self, number: int, lease: int, lease_ms: int) -> None:
+        """Start the lease of a message in flight again, in the entry with sequence number `lease`."""
+        delivery = self._writable(number)
+        delivery.lease, delivery.lease_ms = lease, lease_ms
+
+    def _writable(self, number: int) -> Delivery:
+        """Return the delivery of a message in flight, as a copy that no snapshot has."""
+        delivery = self.deliveries[number] = self.held[number] = self.held[number].copy()
+        return delivery
 
     def _end(self, number: int, delivery: Delivery) -> None:
         delivery.is_held = False

@@ -73,6 +73,8 @@ class Delivery:
     - `lease_ms`: duration of the lease; 0 for the queue's setting.
     - `grants`: number of GRANTs. `attempts`: the same without those that no consumer received (CANCEL_GRANT).
     - `retries`: number of failures, without those in which the consumer was lost. `lost`: number of these.
+
+    Snapshots share the deliveries of a group. So a change goes to a `copy`, except one of `is_held`, which they ignore.
     """
 
     __slots__ = (
@@ -105,6 +107,15 @@ class Delivery:
         self.is_held = False
         self.is_redriven = False
         self.failures: tuple[Failure, ...] = ()
+
+    def copy(self) -> "Delivery":
+        """Return an equal delivery."""
+        other = Delivery()
+        other.grants, other.attempts, other.retries, other.lost = self.grants, self.attempts, self.retries, self.lost
+        other.token, other.lease, other.lease_ms = self.token, self.lease, self.lease_ms
+        other.client, other.consumer, other.request = self.client, self.consumer, self.request
+        other.is_held, other.is_redriven, other.failures = self.is_held, self.is_redriven, self.failures
+        return other
 
     def failed(self, failure: Failure) -> None:
         """Count a failure. Details are kept for the first one and the latest, `FAILURES_MAX` in total."""

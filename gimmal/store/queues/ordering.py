@@ -1,11 +1,14 @@
 """The order of delivery in a consumer group: by priority and age, and one at a time for each group key."""
 
 import heapq
+import weakref
 from bisect import bisect_left
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 from itertools import chain, filterfalse, islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+
+from gimmal.compilation import mypyc_attr
 
 _REBUILD_ABOVE: Final = 32
 
@@ -14,10 +17,25 @@ _NO_SET: Final[set[int]] = set()
 """Shared by all containers that are empty, and never changed. They save most of the memory of an empty group."""
 
 
+class FrozenReady(NamedTuple):
+    """A copy of `ReadyMessages`."""
+
+    fresh: list[int]
+    removed: frozenset[int]
+    others: list[int]
+
+
+def ascending(numbers: list[int]) -> Iterator[int]:
+    """Yield numbers in ascending order, and empty the list. Unlike `sorted`, this spreads the work over the items."""
+    heapq.heapify(numbers)
+    while numbers:
+        yield heapq.heappop(numbers)
+
+
 class ReadyMessages:
     """Numbers of ready messages: those with a higher priority first, then the oldest.
 
-    - `fresh`: messages without a priority that were never delayed or delivered, ascending. Most queues have no others.
+    - `fresh`: messages without a priority that were added in ascending order. Most queues have no others.
       `_removed` are still in it.
     - `_others`: all others. They are in one heap for each priority, which may have removed numbers as well.
 
@@ -38,6 +56,10 @@ class ReadyMessages:
     def __iter__(self) -> Iterator[int]:
         """Yield all numbers, in no order."""
         return chain(filterfalse(self._removed.__contains__, self.fresh), self._others)
+
+    def freeze(self) -> FrozenReady:
+        """Return a copy."""
+        return FrozenReady(list(self.fresh), frozenset(self._removed), list(self._others))
 
     def open_fresh(self) -> deque[int]:
         """Return `fresh`, to add messages to it."""
@@ -110,17 +132,53 @@ class ReadyMessages:
         return min([*heads, self.fresh[0]] if self.fresh else heads, default=0)
 
 
+_keys_of: Final[Any] = dict.keys
+"""Iterates over an `OrderedDict` that never moves an item, several times faster than its own method."""
+
+
+@mypyc_attr(weakrefs=True)
+class FrozenLanes:
+    """A copy of `MessageGroups`. It shares each lane until that changes, and then has its numbers in `kept`."""
+
+    def __init__(self, lanes: dict[bytes, int | OrderedDict[int, None]]) -> None:
+        self._keys = list(lanes)
+        self._lanes = list(lanes.values())
+        self.kept: dict[bytes, tuple[int, ...]] = {}
+
+    def items(self) -> Iterator[tuple[bytes, tuple[int, ...]]]:
+        """Yield each key with the numbers of its messages, in order."""
+        for key, lane in zip(self._keys, self._lanes, strict=True):
+            yield key, (lane,) if isinstance(lane, int) else self.kept.get(key) or tuple(_keys_of(lane))
+
+
 class MessageGroups:
     """The unsettled messages of each group key, in order. The first one can be delivered, those behind it wait.
 
     `waiting` counts those behind. A key with a single message has only its number here, which takes less memory.
     """
 
-    __slots__ = ("_lanes", "waiting")
+    __slots__ = ("_frozen", "_lanes", "waiting")
 
     def __init__(self) -> None:
         self._lanes: dict[bytes, int | OrderedDict[int, None]] = {}
+        self._frozen: tuple[weakref.ref[FrozenLanes], ...] = ()  # the copies that may be in use
         self.waiting = 0
+
+    def freeze(self) -> FrozenLanes:
+        """Return a copy. It takes no time for each lane or message."""
+        frozen = FrozenLanes(self._lanes)
+        if self.waiting:  # else it shares nothing that can change
+            self._frozen = (*[copy for copy in self._frozen if copy() is not None], weakref.ref(frozen))
+        return frozen
+
+    def _unshare(self, key: bytes, lane: OrderedDict[int, None]) -> None:
+        """Give the copies the numbers of a lane, before it changes for the first time since they were made."""
+        copies = [frozen for copy in self._frozen if (frozen := copy()) is not None]
+        if not copies:
+            self._frozen = ()
+        for frozen in copies:
+            if key not in frozen.kept:
+                frozen.kept[key] = tuple(_keys_of(lane))
 
     def add(self, key: bytes, number: int) -> bool:
         """Add a message behind the others of its key. Return whether it is the first."""
@@ -130,6 +188,8 @@ class MessageGroups:
             return True
         if isinstance(lane, int):
             lane = self._lanes[key] = OrderedDict.fromkeys((lane,))
+        elif self._frozen:
+            self._unshare(key, lane)
         lane[number] = None
         self.waiting += 1
         return False
@@ -145,6 +205,8 @@ class MessageGroups:
         if isinstance(lane, int):
             del self._lanes[key]
             return 0
+        if self._frozen:
+            self._unshare(key, lane)
         was_first = next(iter(lane)) == number
         del lane[number]
         self.waiting -= 1
@@ -166,7 +228,9 @@ class MessageGroups:
     def free(self) -> Iterator[int]:
         """Empty the lanes. Yield the number of each message behind another one, and 0 for the first ones."""
         while self._lanes:
-            _, lane = self._lanes.popitem()
+            key, lane = self._lanes.popitem()
+            if self._frozen and not isinstance(lane, int):
+                self._unshare(key, lane)
             while not isinstance(lane, int) and len(lane) > 1:
                 yield lane.popitem()[0]
             yield 0

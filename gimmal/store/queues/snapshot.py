@@ -9,11 +9,15 @@ DELAYED   (due_ms, number, due_ms, number, ...), ascending
 LANE      group key, numbers of its messages in order; repeated for more than 512
 DELIVERY  number, place, counts (`_COUNTS`), (client, consumer, request), failures
 END       number of items of the shard, including SHARD and END
+
+A node serves between two chunks, so no step may take long. `freeze` only copies containers, and creates no object for a
+message. `items` sorts as it goes, and `Assembly` checks each item when it arrives.
 """
 
-from collections import OrderedDict
+import heapq
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain, compress, filterfalse, islice, repeat
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -23,7 +27,9 @@ from gimmal.store.queues.commands import SETTING_RANGES
 from gimmal.store.queues.commands import SHARD as SHARD_KEY
 from gimmal.store.queues.group import FINISHED_MAX, Group
 from gimmal.store.queues.message import CAUSES, Delivery, Failure, Message, Terms
+from gimmal.store.queues.ordering import FrozenLanes, FrozenReady, ascending
 from gimmal.store.queues.shard import PER_GROUP_BYTES, Queues, Settings, Shard
+from gimmal.store.queues.time_index import times_and_numbers
 from gimmal.wire import limits
 from gimmal.wire.messages import Wire
 from gimmal.wire.schema import Row
@@ -45,31 +51,45 @@ _WAITS, _IS_HELD, _IS_DEAD = 0, 1, 2
 _NUMBERS_PER_ITEM: Final = 512
 _ITEM_BYTES: Final = 64
 _NUMBER_BYTES: Final = 9
+NUMBERS_PER_PAUSE = 50_000
+
+PAUSE: Final = (None, 0)
+"""In place of an item: the chunk ends here, also if it is empty. The pauses are the same for equal states."""
 
 
 class FrozenGroup(NamedTuple):
-    """An immutable copy of a group. It shares the deliveries of dead letters, which do not change."""
+    """A copy of a group, which later entries do not change. It shares the deliveries.
+
+    `size` counts unsettled messages and dead letters. `deliveries` has at least those of waiting messages. `held` and
+    `dead` are numbers, and their deliveries.
+    """
 
     name: bytes
     is_claimed: bool
     counts: tuple[int, int, int]
-    ready: list[int]
-    delayed: list[tuple[int, int]]
-    message_groups: list[tuple[bytes, tuple[int, ...]]]
-    deliveries: list[tuple[Any, ...]]
-    dead: list[tuple[int, Delivery]]
-    finished: list[tuple[int, int]]
+    size: int
+    ready: FrozenReady
+    delayed: list[list[int]]
+    message_groups: FrozenLanes
+    deliveries: dict[int, Delivery]
+    held: tuple[list[int], list[Delivery]]
+    dead: tuple[list[int], list[Delivery]]
+    finished: tuple[list[int], list[int]]
 
 
 class FrozenShard(NamedTuple):
-    """An immutable copy of a shard. It shares the messages, whose fields in a snapshot do not change."""
+    """A copy of a shard, which later entries do not change. It shares the messages.
+
+    With `has_unfreed`, some of them belong only to deleted groups. Those are no part of the state.
+    """
 
     key: bytes
     settings: Settings
     base: int
     last: int
-    dedup: list[tuple[bytes, tuple[int, int]]]
+    dedup: tuple[list[bytes], list[tuple[int, int]]]
     messages: list[Message]
+    has_unfreed: bool
     groups: list[FrozenGroup]
 
 
@@ -81,40 +101,34 @@ def freeze(queues: Queues) -> list[FrozenShard]:
             shard.settings,
             shard.base,
             shard.last,
-            list(shard.dedup.items()),
-            _needed_messages(shard),
+            _columns(shard.dedup),
+            list(shard.messages.values()),
+            shard.unfreed > 0,
             [_freeze_group(name, group) for name, group in shard.groups.items()],
         )
         for key, shard in queues.shards.items()
     ]
 
 
-def _needed_messages(shard: Shard) -> list[Message]:
-    """Return the messages that a group needs. Those of deleted groups are no part of the state, but may still exist."""
-    messages = shard.messages.values()
-    if not shard.unfreed:
-        return list(messages)
-    needed = {number for group in shard.groups.values() for number in group.numbers()}
-    return [message for message in messages if message.number in needed]
-
-
 def _freeze_group(name: bytes, group: Group) -> FrozenGroup:
-    waiting = sorted(number for number, delivery in group.deliveries.items() if not delivery.is_held)
-    deliveries = [
-        *(_delivery_tree(number, _WAITS, group.deliveries[number]) for number in waiting),
-        *(_delivery_tree(number, _IS_HELD, delivery) for number, delivery in group.held.items()),
-    ]
     return FrozenGroup(
         name,
         group.is_claimed,
         (group.completed, group.redelivered, group.expired),
-        sorted(group.ready),
-        sorted((due_ms, number) for number, due_ms in group.delayed.times.items()),
-        list(group.message_groups.items()),
-        deliveries,
-        list(group.dead.items()),
-        list(group.finished.items()),
+        group.unsettled_count + len(group.dead),
+        group.ready.freeze(),
+        group.delayed.freeze(),
+        group.message_groups.freeze(),
+        group.deliveries.copy() if len(group.deliveries) > len(group.held) else {},
+        _columns(group.held),
+        _columns(group.dead),
+        _columns(group.finished),
     )
+
+
+def _columns(items: dict[Any, Any]) -> tuple[list[Any], list[Any]]:
+    """Return keys and values. The methods of `dict` are faster, and right for an `OrderedDict` that moves no item."""
+    return list(dict.keys(items)), list(dict.values(items))
 
 
 def _delivery_tree(number: int, place: int, delivery: Delivery) -> tuple[Any, ...]:
@@ -133,16 +147,22 @@ def items(shards: Iterable[FrozenShard]) -> Iterator[tuple[Wire, int]]:
     for shard in shards:
         count = 1
         for item in _shard_items(shard):
-            count += 1
+            count += item is not PAUSE
             yield item
         yield (END, count), _ITEM_BYTES
 
 
 def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
     yield (SHARD, shard.key, tuple(shard.settings), shard.base, shard.last), 2 * _ITEM_BYTES + len(shard.key)
-    for dedup_id, (number, until_ms) in shard.dedup:
+    for dedup_id, (number, until_ms) in zip(*shard.dedup, strict=True):
         yield (DEDUP, dedup_id, number, until_ms), _ITEM_BYTES + len(dedup_id)
-    for message in shard.messages:
+    needed, numbers = set[int](), chain.from_iterable(map(_numbers, shard.groups if shard.has_unfreed else ()))
+    for _ in range(sum(group.size for group in shard.groups) // NUMBERS_PER_PAUSE):
+        needed.update(islice(numbers, 2 * NUMBERS_PER_PAUSE))
+        yield PAUSE
+    needed.update(numbers)
+    is_needed = map(needed.__contains__, map(attrgetter("number"), shard.messages))
+    for message in compress(shard.messages, is_needed) if shard.has_unfreed else shard.messages:
         terms = message.due_ms, message.expires_ms, message.priority
         tree = MESSAGE, message.number, message.payload, message.group_key, message.created_ms, terms
         yield tree, _ITEM_BYTES + len(message.payload) + len(message.group_key)
@@ -150,20 +170,39 @@ def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
         yield from _group_items(group)
 
 
+def _numbers(group: FrozenGroup) -> Iterator[int]:
+    """Return the numbers of all messages that a group needs, each at most twice."""
+    fresh, removed, others = group.ready
+    delayed = islice(times_and_numbers(group.delayed), 1, None, 2)
+    in_lanes = chain.from_iterable(numbers for _, numbers in group.message_groups.items())
+    return chain(filterfalse(removed.__contains__, fresh), others, delayed, in_lanes, group.held[0], group.dead[0])
+
+
+def _deliveries(group: FrozenGroup) -> Iterator[tuple[Any, ...]]:
+    """Yield the deliveries of waiting messages in ascending order, then those in flight, then the dead letters."""
+    waiting = group.deliveries
+    deque(map(waiting.pop, group.held[0] if waiting else (), repeat(None)), 0)
+    for number in ascending(list(waiting)):
+        yield _delivery_tree(number, _WAITS, waiting[number])
+    for place, columns in ((_IS_HELD, group.held), (_IS_DEAD, group.dead)):
+        for number, delivery in zip(*columns, strict=True):
+            yield _delivery_tree(number, place, delivery)
+
+
 def _group_items(group: FrozenGroup) -> Iterator[tuple[Wire, int]]:
     yield (GROUP, group.name, group.is_claimed, group.counts), _ITEM_BYTES + len(group.name)
-    for numbers in _portions(group.ready):
+    fresh, removed, others = group.ready
+    for numbers in _portions(heapq.merge(filterfalse(removed.__contains__, fresh), ascending(others.copy()))):
         yield (READY, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
-    for numbers in _portions(number for at in group.delayed for number in at):
+    for numbers in _portions(times_and_numbers(group.delayed)):
         yield (DELAYED, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
-    for key, lane in group.message_groups:
+    for key, lane in group.message_groups.items():
         for numbers in _portions(lane):
             yield (LANE, key, numbers), _ITEM_BYTES + len(key) + _NUMBER_BYTES * len(numbers)
-    dead = (_delivery_tree(number, _IS_DEAD, delivery) for number, delivery in group.dead)
-    for number, place, counts, identity, failures in chain(group.deliveries, dead):
+    for number, place, counts, identity, failures in _deliveries(group):
         size_bytes = 2 * _ITEM_BYTES + len(identity[1]) + sum(_ITEM_BYTES + len(text) for _, _, text, _ in failures)
         yield (DELIVERY, number, place, counts, identity, failures), size_bytes
-    for numbers in _portions(number for pair in group.finished for number in pair):
+    for numbers in _portions(chain.from_iterable(zip(*group.finished, strict=True))):
         yield (FINISHED, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
 
 
@@ -186,9 +225,12 @@ class Assembly:
         self._count = 0  # items of the shard so far
         self._group: Group | None = None
         self._open: set[int] = set()  # numbers that are ready, delayed, in flight or behind another in the group
-        self._ready: list[int] = []
-        self._firsts: set[int] = set()  # numbers of the first messages of the group's lanes
-        self._placed: set[int] = set()  # numbers that had a DELIVERY in the group
+        self._last_ready = 0
+        # Each message with a group key that is ready, delayed or in flight is the first of its lane. These are the
+        # numbers for which only one of the two is known so far.
+        self._unmatched: set[int] = set()
+        self._needed_count = 0  # messages of the shard that a group needs
+        self._dedup_ids: dict[int, bytes] = {}  # by the number of a message that may follow
 
     def finish(self, footprint: Footprint) -> Queues:
         """Return the complete queues, which the caller then owns, and count them in `footprint`."""
@@ -222,7 +264,9 @@ class Assembly:
         _check(type(dedup_id) is bytes and 0 < len(dedup_id) <= limits.KEY_BYTES_MAX, "malformed dedup id")
         _check(_is_number(number) and number <= shard.last and _is_natural(until_ms), "malformed dedup id")
         _check(dedup_id not in shard.dedup, "duplicate dedup id")
+        _check(not shard.messages, "a dedup id after the messages")
         shard.remember(dedup_id, number, until_ms)
+        self._dedup_ids[number] = dedup_id
 
     def _take_message(self, item: Wire) -> None:
         _, number, payload, group_key, created_ms, (due_ms, expires_ms, priority) = item
@@ -234,7 +278,7 @@ class Assembly:
         _check(all(map(_is_natural, (created_ms, due_ms, expires_ms))), "malformed message")
         _check(type(priority) is int and 0 <= priority <= limits.PRIORITY_MAX, "malformed message")
         terms = Terms(due_ms, expires_ms, priority)
-        shard.keep([Message(number, payload, group_key, b"", created_ms, terms)])
+        shard.keep([Message(number, payload, group_key, self._dedup_ids.pop(number, b""), created_ms, terms)])
 
     def _whole_shard(self) -> Shard:
         shard = self._shard
@@ -249,13 +293,8 @@ class Assembly:
             raise ValueError("invalid snapshot: END without SHARD")
         _check(type(count) is int and count == self._count, "items of a shard are missing")
         self._end_group()
-        self._shard = None
-        for message in shard.messages.values():
-            _check(message.needed_by > 0, "a message without a group")
-            shard.footprint.pin(PER_GROUP_BYTES * message.needed_by)  # `keep` saw it before its groups
-        for dedup_id, (number, _) in shard.dedup.items():
-            if number in shard.messages:
-                shard.messages[number].dedup_id = dedup_id
+        _check(self._needed_count == len(shard.messages), "a message without a group")
+        self._shard, self._needed_count, self._dedup_ids = None, 0, {}
 
     # -- groups
 
@@ -281,8 +320,28 @@ class Assembly:
         message = self._message(number)
         _check(number not in self._open and number not in self._in_group().dead, "a message in two states")
         self._open.add(number)
-        message.needed_by += 1
+        self._need(message)
         return message
+
+    def _need(self, message: Message) -> None:
+        self._needed_count += not message.needed_by
+        message.needed_by += 1
+        self.queues.footprint.pin(PER_GROUP_BYTES)  # `keep` saw it before its groups
+
+    def _place_waiting(self, number: Any) -> Message:
+        """Mark a message as ready, delayed or behind another one."""
+        message, group = self._place(number), self._in_group()
+        _check(not group.deliveries, "a waiting message after the deliveries")
+        if message.expires_ms:
+            group.expire_at(number, message.expires_ms)
+        return message
+
+    def _match(self, message: Message) -> None:
+        """Record that a message is the first of its lane, or that it is ready, delayed or in flight."""
+        if message.number in self._unmatched:
+            self._unmatched.remove(message.number)
+        elif message.group_key:
+            self._unmatched.add(message.number)
 
     def _message(self, number: Any) -> Message:
         assert self._shard is not None
@@ -293,17 +352,22 @@ class Assembly:
 
     def _take_ready(self, item: Wire) -> None:
         _, numbers = item
-        self._in_group()
+        ready = self._in_group().ready
         for number in numbers:
-            self._place(number)
-            _check(not self._ready or self._ready[-1] < number, "not in order")
-            self._ready.append(number)
+            message = self._place_waiting(number)
+            _check(self._last_ready < number, "not in order")
+            self._last_ready = number
+            self._match(message)
+            if message.priority:
+                ready.add(number, message.priority)
+            else:
+                ready.open_fresh().append(number)
 
     def _take_delayed(self, item: Wire) -> None:
         _, numbers = item
         group = self._in_group()
         for due_ms, number in zip(numbers[::2], numbers[1::2], strict=True):
-            self._place(number)
+            self._match(self._place_waiting(number))
             _check(_is_natural(due_ms) and due_ms > 0, "malformed time")
             last, last_ms = next(reversed(group.delayed.times.items()), (0, 0))
             _check((last_ms, last) < (due_ms, number), "not in order")
@@ -316,30 +380,35 @@ class Assembly:
         for number in numbers:
             _check(self._message(number).group_key == key, "a message in the lane of another group key")
             if group.message_groups.add(key, number):
-                self._firsts.add(number)
+                self._match(self._message(number))
             else:
-                self._place(number)
+                self._place_waiting(number)
 
     def _take_delivery(self, item: Wire) -> None:
         _, number, place, counts, identity, failures = item
         group = self._in_group()
         message = self._message(number)
-        _check(number not in self._placed and place in (_WAITS, _IS_HELD, _IS_DEAD), "malformed delivery")
-        self._placed.add(number)
+        is_first = number not in group.deliveries and number not in group.dead
+        _check(is_first and place in (_WAITS, _IS_HELD, _IS_DEAD), "malformed delivery")
         delivery = _read_delivery(counts, identity, failures)
         if place == _WAITS:
+            _check(number in self._open, "a delivery of a settled message")
+            is_behind = group.message_groups.waits(message.group_key, number)
+            _check(not (is_behind and delivery.token), "a delivered message behind another one in its lane")
+            if delivery.is_redriven:
+                group.expiring.remove(number)
             group.deliveries[number] = delivery
         elif place == _IS_HELD:
             numbers = delivery.token, delivery.attempts, delivery.lease, delivery.request
             is_held = min(numbers) > 0 and len(delivery.client) > 0
             _check(is_held, "a message in flight without a client")
-            self._place(number)
+            self._match(self._place(number))
             delivery.is_held = True
             group.deliveries[number] = group.held[number] = delivery
             group.by_client.setdefault(delivery.client, {}).setdefault(delivery.request, []).append(number)
         else:
             _check(number not in self._open, "a dead letter that is also unsettled")
-            message.needed_by += 1
+            self._need(message)
             group.dead[number] = delivery
 
     def _take_finished(self, item: Wire) -> None:
@@ -352,33 +421,8 @@ class Assembly:
         _check(len(finished) <= FINISHED_MAX, "too many tokens")
 
     def _end_group(self) -> None:
-        group = self._group
-        if group is None:
-            return
-        waiting = [number for number, delivery in group.deliveries.items() if not delivery.is_held]
-        _check(self._open.issuperset(waiting), "a delivery of a settled message")
-        in_front = (*self._ready, *group.delayed.times, *group.held)
-        _check(
-            self._firsts == {number for number in in_front if self._message(number).group_key},
-            "a lane without exactly one first message",
-        )
-        behind = [number for _, numbers in group.message_groups.items() for number in numbers[1:]]
-        _check(
-            not any(group.deliveries[number].token for number in behind if number in group.deliveries),
-            "a delivered message behind another one in its lane",
-        )
-        for number in self._ready:
-            priority = self._message(number).priority
-            if priority or number in group.deliveries:
-                group.ready.add(number, priority)
-            else:
-                group.ready.open_fresh().append(number)
-        for number in (*self._ready, *group.delayed.times, *behind):
-            expires_ms = self._message(number).expires_ms
-            if expires_ms and not (number in group.deliveries and group.deliveries[number].is_redriven):
-                group.expire_at(number, expires_ms)
-        self._group = None
-        self._open, self._placed, self._ready, self._firsts = set(), set(), [], set()
+        _check(not self._unmatched, "a lane without exactly one first message")
+        self._group, self._open, self._unmatched, self._last_ready = None, set(), set(), 0
 
     # Functions, not bound methods: a reference cycle would keep the assembly alive until the next garbage collection.
     _TAKE: Final[dict[int, Callable[["Assembly", Wire], None]]] = {

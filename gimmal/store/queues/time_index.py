@@ -116,6 +116,10 @@ class TimeIndex:
         block = self._blocks[whole] if whole < len(self._blocks) else []
         return whole, block[: bisect_left(block, after)]
 
+    def freeze(self) -> list[list[int]]:
+        """Return a copy of the items, for `times_and_numbers`."""
+        return [block.copy() for block in self._blocks]
+
     def free(self) -> Iterator[int]:
         """Empty the timetable, and yield the number of each message."""
         while self.times:
@@ -124,6 +128,14 @@ class TimeIndex:
             self._blocks.pop()
             yield 0
         self._lasts, self._oldest = [], []
+
+
+def times_and_numbers(blocks: list[list[int]]) -> Iterator[int]:
+    """Yield time and number of each message of a frozen index, the earliest first."""
+    for block in blocks:
+        for item in block:
+            yield item >> _NUMBER_BITS
+            yield item & _NUMBER
 
 
 def _lowest(items: list[int]) -> int:

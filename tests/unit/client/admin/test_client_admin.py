@@ -32,6 +32,11 @@ def test_a_page_is_requested_again_if_the_node_is_busy(monkeypatch: pytest.Monke
     assert first_slots == [0, 5, 5, 5]
 
 
+def test_a_node_that_works_on_a_large_replica_is_not_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    with_replies(monkeypatch, FIRST, Digests(*HEADER, 5, (), is_working=True), LAST)
+    assert requests.ask_digests("here", -1.0).keys() == {0, 5}
+
+
 def test_a_node_that_stays_busy_fails_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
     with_replies(monkeypatch, FIRST, NOT_NOW)
     with pytest.raises(NoRoute, match="busy"):
