@@ -1,4 +1,4 @@
-"""Lets the memory allocator reuse the buffers of large messages."""
+"""Lets the memory allocator reuse the buffers of large messages, and return the memory of deleted data."""
 
 from functools import cache
 from typing import Final
@@ -16,3 +16,12 @@ def reuse_large_buffers() -> None:
     allocators. The pages of the block are never touched.
     """
     bytes(_REUSED_BYTES)
+
+
+def return_free_memory() -> None:
+    """Let glibc return its free pages to the kernel, also those between used blocks. Other allocators need no call."""
+    import ctypes  # noqa: PLC0415 - clients do not need it
+
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    if trim is not None:
+        trim(ctypes.c_size_t(_REUSED_BYTES))

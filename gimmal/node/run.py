@@ -13,7 +13,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Final, TypeAlias
 
-from gimmal.allocator import reuse_large_buffers
+from gimmal.allocator import return_free_memory, reuse_large_buffers
 from gimmal.cluster.raft import read_journal
 from gimmal.errors import ConfigError
 from gimmal.node.clocks import read_boot_id, read_clocks
@@ -57,6 +57,8 @@ _DESCRIPTORS: Final = 65_536
 """A client takes one descriptor, a link to another node about five. The usual limit of a process is 1,024."""
 
 _COLLECT_EVERY_S: Final = 0.05
+_RETURN_EVERY_S: Final = 1.0
+_RETURNED_BYTES_MIN: Final = 16 * 1024 * 1024
 
 _Service: TypeAlias = Callable[[], Coroutine[None, None, None]]
 _OpenHttp: TypeAlias = Callable[[NodeConfig, NodeCore, AccessControl | None], _Service]
@@ -94,6 +96,7 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
         services.append(open_http(config, core, access))
     server = Server(core, config, journal, faults, log, access)
     limit_collections()
+    services.append(partial(_return_memory, core))
     if config.stores_replicas and config.data_dir is not None:
         services.append(partial(scrub, config.data_dir, core.on_log_damaged))
     asyncio.run(_serve(server, services))
@@ -109,6 +112,20 @@ async def _serve(server: Server, services: list[_Service]) -> None:
     done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     for task in done:
         task.result()
+
+
+async def _return_memory(core: NodeCore) -> None:
+    """Return free memory to the system when the data has shrunk by a quarter, or a snapshot has replaced some."""
+    peak_bytes = snapshots = 0
+    while True:
+        await asyncio.sleep(_RETURN_EVERY_S)
+        replica_manager = core.data.serving.replica_manager
+        size_bytes, taken = replica_manager.footprint.size_bytes, replica_manager.snapshots_taken
+        peak_bytes = max(peak_bytes, size_bytes)
+        has_shrunk = peak_bytes - size_bytes >= max(_RETURNED_BYTES_MIN, peak_bytes // 4)
+        if (has_shrunk or taken != snapshots) and not replica_manager.freeing:
+            peak_bytes, snapshots = size_bytes, taken
+            await asyncio.to_thread(return_free_memory)
 
 
 def _open_log(config: NodeConfig, journal: bytes) -> WriteAheadLog | None:

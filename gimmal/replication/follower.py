@@ -18,6 +18,7 @@ from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.log import Section
 from gimmal.replication.replica import Replica
 from gimmal.replication.snapshot_transfer import RESEND_AFTER_S, IncomingSnapshot
+from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.types import Incarnation
 from gimmal.wire.peer_messages import (
@@ -41,7 +42,7 @@ class FollowerHandler:
     """Handles the leaders' messages for all replicas of node `me`. Replies go to `outbox`.
 
     `on_changed` is called with each replica that has logged or applied entries, and with their section of the message;
-    with None if it has installed a snapshot.
+    with None if it has replaced or dropped state. `has_room` says whether the node has memory for so many more bytes.
     `snapshots_taken` counts the installed snapshots.
     """
 
@@ -51,7 +52,9 @@ class FollowerHandler:
         replicas: Mapping[int, Replica],
         on_changed: Callable[[Replica, Section | None], None],
         outbox: list[tuple[Incarnation, PeerMessage]],
+        has_room: Callable[[int], bool],
     ) -> None:
+        self._has_room = has_room
         self._me = me
         self._replicas = replicas
         self._on_changed = on_changed
@@ -68,14 +71,14 @@ class FollowerHandler:
     def on_partition_state(self, replica: Replica, view: PartitionState, now: float, *, is_new_epoch: bool) -> None:
         """Start to align a replica with its leader, if the newer row has started a leader epoch."""
         if is_new_epoch:
-            self._incoming.pop(replica.partition, None)
+            self._abandon(replica)
         if view.leader is not None and view.leader != self._me and replica.aligned_epoch != view.epoch:
             self._unaligned[replica] = False
             self._send_at_s = now
 
     def drop(self, replica: Replica) -> None:
         """Stop aligning a replica."""
-        self._incoming.pop(replica.partition, None)
+        self._abandon(replica)
         self._unaligned.pop(replica, None)
 
     # -- entries ----------------------------------------------------------------------------------------------------
@@ -186,6 +189,7 @@ class FollowerHandler:
             return  # installing it would undo committed entries
         incoming = self._incoming.get(message.partition)
         if not is_complete and (incoming is None or incoming.is_before(message)):
+            self._abandon(replica)
             incoming = self._incoming[message.partition] = IncomingSnapshot(message)
         if not is_complete and incoming is not None and not incoming.is_of(message):
             return  # a late chunk of an earlier snapshot
@@ -193,7 +197,7 @@ class FollowerHandler:
             is_complete = True
         received = incoming.count if incoming is not None else 0
         if is_complete:
-            self._incoming.pop(message.partition, None)
+            self._abandon(replica)
         ack = SnapshotAck(*BLANK, message.partition, message.epoch, message.base, received, is_complete)
         ack.destination = sender.number
         self._outbox.append((sender, ack))
@@ -202,16 +206,34 @@ class FollowerHandler:
         """Add a chunk to its snapshot; install the snapshot and return True if it is complete."""
         try:
             if not incoming.take(message):
+                self._make_room(replica)
                 return False
             engine = incoming.engine(Footprint())
         except (ValueError, TypeError) as reason:
             raise RemoteProtocolError(f"malformed snapshot of partition {replica.partition}: {reason}") from None
+        del self._incoming[replica.partition]
         replica.reset(engine, message.base, message.base_epoch, message.now_ms)
         replica.aligned_epoch = message.epoch  # a snapshot is a prefix of the leader's log
         self._on_changed(replica, None)
         self.snapshots_taken += 1
         self._unaligned.pop(replica, None)
         return True
+
+    def _abandon(self, replica: Replica) -> None:
+        """Drop the incomplete snapshot of a replica, if there is one. It is freed in portions."""
+        incoming = self._incoming.pop(replica.partition, None)
+        if incoming is not None:
+            incoming.assembly.discard(replica.engine.deleted)
+            self._on_changed(replica, None)
+
+    def _make_room(self, replica: Replica) -> None:
+        """Empty a replica that gets a snapshot, if both do not fit into memory and the partition does not need it."""
+        if not replica.log.last or not replica.is_dispensable:
+            return
+        if not self._has_room(sum([incoming.assembly.size_bytes for incoming in self._incoming.values()])):
+            replica.reset(Engine(Footprint()), 0, 0, replica.log.now_ms)
+            replica.aligned_epoch = 0
+            self._on_changed(replica, None)
 
 
 def _split(histories: list[LogHistory]) -> Iterator[list[LogHistory]]:

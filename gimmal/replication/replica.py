@@ -99,6 +99,17 @@ class Replica:
         leader_state = self.leader_state
         return leader_state is not None and leader_state.committed(self.log.last) > self.commit
 
+    @property
+    def is_dispensable(self) -> bool:
+        """Whether the partition can lose this replica and one more, and still has all committed entries.
+
+        While the ISR has `min_in_sync` replicas, none outside it can be elected. A void replica waits for the survivor.
+        """
+        view = self.view
+        if view is None or self.me in view.in_sync or self.standing != TRUSTED:
+            return False
+        return len(view.in_sync) >= max(2, view.min_in_sync) and view.reset_epoch <= self.log.last_epoch
+
     def is_followed_by(self, member: Incarnation) -> bool:
         """Return whether this replica leads, and `member` follows it."""
         return self.leader_state is not None and member in self.leader_state.followers_by_member

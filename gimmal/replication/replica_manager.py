@@ -169,6 +169,7 @@ class ReplicaManager:
     - `unassigned`: the partitions whose replica belongs to other nodes now, with the time at which it is deleted here.
       That is infinity unless its log is trusted.
     - `memory_usage`: counts the memory of all replicas; None on a node without memory limits.
+    - `max_memory_bytes`: the setting of the node. It decides whether a replica stays until its snapshot is complete.
     - `copy_rate`: bytes per second, as in `SnapshotSender`.
     - `disk`: the stream to the disk; None if this node does not store its replicas. Set it before the first table.
     """
@@ -185,6 +186,7 @@ class ReplicaManager:
         self.alter_queue = AlterPartitionQueue()
         self.leader_verifier = LeaderVerifier()
         self.memory_usage = memory_usage
+        self.max_memory_bytes: int | None = None
         self.disk: DiskStream | None = None
         self.freeing: dict[Replica, None] = {}
         self.uncommitted_bytes = 0
@@ -208,7 +210,7 @@ class ReplicaManager:
         self._outbox: list[tuple[Incarnation, PeerMessage]] = []
         self._to_leaders: list[tuple[Incarnation, PeerMessage]] = []  # confirm what the replicas have stored
         # The handler keeps references to `replicas` and `_to_leaders`, so both are only changed in place.
-        self._follower = FollowerHandler(me, self.replicas, self._on_logged, self._to_leaders)
+        self._follower = FollowerHandler(me, self.replicas, self._on_logged, self._to_leaders, self._has_room)
         self._handlers: dict[type[PeerMessage], Callable[[Any, Incarnation, Instant], None]] = {
             Append: lambda message, sender, now: self._follower.on_append(message, sender),
             AppendAck: self._on_append_ack,
@@ -403,6 +405,16 @@ class ReplicaManager:
             total.add(replica.engine.keys.footprint)
         return total
 
+    @property
+    def snapshots_taken(self) -> int:
+        """The number of snapshots that this node has installed."""
+        return self._follower.snapshots_taken
+
+    def _has_room(self, size_bytes: int) -> bool:
+        """Return whether snapshots of this size fit beside the replicas. Small ones do so also on a full node."""
+        limit_bytes = self.max_memory_bytes
+        return not limit_bytes or self.footprint.size_bytes + size_bytes <= limit_bytes + limit_bytes // 20
+
     def _touch(self, replica: Replica) -> None:
         """Check a replica at the end of the turn: it may have entries for its followers."""
         if not replica.is_dirty:
@@ -415,7 +427,7 @@ class ReplicaManager:
             "log_bytes": self._retention.memory.size_bytes,
             "uncommitted_bytes": self.uncommitted_bytes,
             **self._snapshots.status(),
-            "snapshots_taken": self._follower.snapshots_taken,
+            "snapshots_taken": self.snapshots_taken,
             "replicas_diverged": len(self.diverged()),
         }
 

@@ -293,7 +293,7 @@ class IncomingSnapshot:
     def __init__(self, chunk: SnapshotChunk) -> None:
         self.count = 0
         self._place = (chunk.epoch, chunk.base)
-        self._assembly = Assembly()
+        self.assembly = Assembly()
 
     def is_of(self, chunk: SnapshotChunk) -> bool:
         """Return whether a chunk belongs to this snapshot."""
@@ -312,7 +312,7 @@ class IncomingSnapshot:
         # Other chunks are dropped, not buffered. The acknowledgement repeats `count`, and the leader sends them again
         # after its timeout.
         if chunk.index == self.count and checksum(chunk.chunk) == chunk.checksum:
-            self._assembly.take(chunk.chunk)
+            self.assembly.take(chunk.chunk)
             self.count += 1
             return chunk.is_last
         return False
@@ -323,4 +323,4 @@ class IncomingSnapshot:
         Raises:
             ValueError: the chunks are not a consistent state.
         """
-        return Engine.assembled(footprint, self._assembly)
+        return Engine.assembled(footprint, self.assembly)

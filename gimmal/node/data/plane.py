@@ -116,6 +116,7 @@ class DataPlane:
         me = Incarnation(self.name, incarnation)
         replica_manager = ReplicaManager(me, self._log_bytes, memory_usage, self._copy_rate)
         replica_manager.disk = self.disk
+        replica_manager.max_memory_bytes = self._memory_limits.max_memory_bytes
         return OperationHandler(
             replica_manager,
             memory_limits=self._memory_limits,

@@ -1,0 +1,71 @@
+"""The memory that the processes of nodes take with a long queue."""
+
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from gimmal.client.admin.requests import ask_status
+from gimmal.testing import LocalCluster
+from tests.integration.cluster.test_catching_up import resident_mib
+from tests.integration.cluster.test_replicas import has_all_in_sync
+from tests.integration.waiting import wait_until
+
+MAX_MEMORY_MIB = 256
+_PAYLOAD_BYTES, _BATCH = 100_000, 20
+_BATCHES = MAX_MEMORY_MIB * 2**20 * 55 // 100 // (_PAYLOAD_BYTES * _BATCH)
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+def peak_mib(cluster: LocalCluster, name: str) -> int:
+    status = Path(f"/proc/{cluster.pids[name]}/status").read_text(encoding="utf-8")
+    return int(re.findall(r"VmHWM:\s+(\d+) kB", status)[0]) // 1024
+
+
+def fill(cluster: LocalCluster) -> None:
+    """Replace all messages of a queue by new ones, which take 55 % of `max_memory`."""
+    with cluster.connect(timeout=60.0) as client:
+        queue = client.queue("jobs")
+        queue.produce(b"first")
+        queue.purge()
+        for _ in range(_BATCHES):
+            queue.produce_many([os.urandom(_PAYLOAD_BYTES)] * _BATCH)
+
+
+def test_nodes_send_receive_and_load_a_long_queue_within_their_memory(report: Callable[[str], None]) -> None:
+    with LocalCluster(2, data_dir=True, partitions=4, max_memory=f"{MAX_MEMORY_MIB}mb") as cluster:
+
+        def peak_when_in_sync() -> int:
+            cluster.wait_healthy(120.0)
+            wait_until(lambda: has_all_in_sync(cluster), "all replicas are in sync")
+            assert int(ask_status(cluster.addresses["n3"], 30.0)["memory_bytes"]) > MAX_MEMORY_MIB * 2**19
+            return peak_mib(cluster, "n3")
+
+        fill(cluster)
+        cluster.add_node()
+        cluster.wait_balanced(120.0)
+        peaks = {"new node": peak_when_in_sync(), "sender": max(peak_mib(cluster, "n1"), peak_mib(cluster, "n2"))}
+        cluster.kill("n3")
+        fill(cluster)
+        cluster.start("n3")
+        peaks["returning node"] = peak_when_in_sync()
+        cluster.kill("n3")
+        cluster.start("n3")
+        peaks["restarted node"] = peak_when_in_sync()
+        assert cluster.compare_copies(30.0).is_good
+    report(f"\npeak memory in MiB with max_memory of {MAX_MEMORY_MIB} MiB: {peaks}")
+    assert max(peaks.values()) < 1.5 * MAX_MEMORY_MIB
+
+
+def test_memory_and_disk_space_return_after_a_purge() -> None:
+    with LocalCluster(1, data_dir=True) as cluster, cluster.connect(timeout=60.0) as client:
+        empty_mib = resident_mib(cluster, "n1")
+        for number in range(100):  # the keys lie between the messages, so that the heap cannot simply shrink
+            client.queue("jobs").produce_many([bytes(10_000)] * 100)
+            client.set(f"key:{number}", bytes(10_000))
+        client.queue("jobs").purge()
+        wait_until(lambda: resident_mib(cluster, "n1") < empty_mib + 30, "the memory has returned")
+        wait_until(lambda: int(ask_status(cluster.addresses["n1"], 30.0)["disk_bytes"]) < 2**22, "the log is short")
