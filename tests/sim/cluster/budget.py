@@ -11,13 +11,17 @@
 - Before the bootstrap, no machine may be lost for good if fewer than `--expect` would remain.
 - A node that may coordinate a bootstrap is not lost for good before it has joined: its locks would last a minute.
 - The last seed of a node may not be drained or lost for good: a node without a journal could not find the cluster.
-- Nodes outside the cluster must stay fewer than any `--expect`, or they would bootstrap a second cluster.
+- Nodes outside the cluster must stay fewer than any `--expect` above 1, or they would bootstrap a second cluster.
+- The files of one machine may be damaged in any way if a crash without its disk would be allowed, or if all machines
+  store their replicas. Its disk then counts as the one that may fail.
+
+`tests/sim/cluster/recovery` has the faults beyond this budget, each with the way out that the documentation names.
 """
 
 from typing import TYPE_CHECKING
 
 from gimmal.cluster.table import ALIVE, PartitionRow
-from tests.sim.cluster.host import HOME, Host
+from tests.sim.cluster.host import FOREIGN, HOME, Host
 
 if TYPE_CHECKING:
     from tests.sim.cluster.checks.raft_checks import GroupHistory
@@ -31,6 +35,7 @@ class Budget:
         self._world = world
         self._may_lose = may_lose
         self._cleared_members = 0
+        self.damaged: Host | None = None  # the machine whose files have been damaged
 
     def may_crash(self, host: Host) -> bool:
         """Return whether the process of a machine may crash now."""
@@ -46,6 +51,35 @@ class Budget:
             return bool(host.identity.incarnation) or self._keeps_few_outside(host)
         return self._keeps_few_outside(host) and self._can_elect_without(host)
 
+    def may_damage(self, host: Host) -> bool:
+        """Return whether the process of a machine may end now, and lose any part of its files."""
+        if self.damaged not in (None, host):
+            return False
+        is_only_disk = self._stores_replicas() and not self._has_twins()
+        keeps_data = self._may_lose or is_only_disk or self._keeps_replicas_without(host)
+        return self._has_cluster() and keeps_data and self._keeps_few_outside(host) and self._can_elect_without(host)
+
+    def has_forgotten(self, before: Host, after: Host) -> bool:
+        """Return whether a voter returns with an older journal, and another voter lacks what it has forgotten."""
+        if before.raft is None or before.voter not in (*before.voters, *before.learners) or after.voter != before.voter:
+            return False
+        if after.raft is not None and (after.raft.term, _log_end(after)) == (before.raft.term, _log_end(before)):
+            return False
+        others = [host for host in self._world.hosts if host.voter in before.voters and host is not after]
+        lacking = [host for host in others if _log_end(host) < max(_log_end(before), (before.raft.term, 0))]
+        return bool(lacking) or len(others) < len({*before.voters} - {before.voter})
+
+    def may_have_disaster(self) -> bool:
+        """Return whether each acknowledged write is on the disks of the cluster, so that the way out can return it."""
+        hosts = [host for host in self._world.hosts if host.group != FOREIGN]
+        is_intact = not self._world.counts["partitions_lost"] and all(
+            host.group == HOME and not host.retired for host in hosts
+        )
+        return is_intact and self._stores_replicas()
+
+    def _has_twins(self) -> bool:
+        return any(host.is_impostor and not host.retired for host in self._world.hosts)
+
     def may_retire(self, host: Host) -> bool:
         """Return whether a machine may be removed permanently, with its disk."""
         return self._can_elect_without(host) if self._has_cluster() else self._can_bootstrap_without(host)
@@ -54,6 +88,8 @@ class Budget:
         """Return whether the process of a machine may end now, and the machine be removed permanently."""
         if host.settings.expect and not host.identity.incarnation:
             return False
+        if self.damaged not in (None, host) and not self._may_lose:
+            return False  # a second disk
         keeps_data = self._may_lose or self._keeps_replicas_without(host)
         return self.may_crash(host) and self.may_retire(host) and keeps_data and self.may_leave(host.name)
 
@@ -98,7 +134,7 @@ class Budget:
         """
         hosts = [host for host in self._world.hosts if host.group == HOME and not host.retired]
         outside = sum(1 for host in hosts if host is victim or not host.identity.incarnation) + (victim is None)
-        return all(outside < host.settings.expect for host in hosts if host.settings.expect)
+        return all(outside < host.settings.expect for host in hosts if host.settings.expect > 1)
 
     def _stores_replicas(self) -> bool:
         """Return whether all replicas return with their processes."""

@@ -70,8 +70,8 @@ class Disk:
 
     directory = Path("data")
 
-    def __init__(self) -> None:
-        self._files = [_File()]  # the last one is the journal; after a power loss, an earlier one may be
+    def __init__(self, content: bytes = b"") -> None:
+        self._files = [_File(content)]  # the last one is the journal; after a power loss, an earlier one may be
         self._unsynced: Save | None = None
 
     @property
@@ -232,6 +232,18 @@ class SegmentDisk:
         """Damage a segment at a random place."""
         first = self._rng.choice(self.segments())
         self.damage(first, self._rng.randrange(len(self._files[first].content)))
+
+    def cut(self) -> None:
+        """Cut a segment at a random place, often the last one."""
+        first = self._rng.choice((self.segments()[-1], self._rng.choice(self.segments())))
+        content = self.read(first)
+        self._files[first] = _File(content[: self._rng.randint(0, len(content))])
+
+    def copy(self) -> "SegmentDisk":
+        """Return a disk with the present content of the segments."""
+        other = SegmentDisk(self._rng)
+        other._files = {first: _File(self.read(first)) for first in self._files}
+        return other
 
     def damage(self, first: int, position: int) -> None:
         """Change one byte of a segment."""

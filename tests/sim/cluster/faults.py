@@ -4,7 +4,8 @@
 so that tests can check that each kind occurs.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import combinations, count
 from typing import TYPE_CHECKING, Final
 
 from tests.sim.cluster import plan as kinds
@@ -41,7 +42,8 @@ class Faults:
         self._clients = clients
         self._rng = world.rng
         self._cuts: list[Cut] = []
-        self._is_over = False
+        self.is_over = False
+        self._numbers = count(1)
         self._last_leader: tuple[Host | None, int, int] = (None, 0, 0)
         self._last_candidate: tuple[Host | None, int, bool] = (None, 0, False)
         self._methods: dict[str, Callable[[], None]] = {
@@ -52,8 +54,10 @@ class Faults:
             kinds.CRASH: self.crash,
             kinds.CRASH_IN_WRITE: self.crash_in_write,
             kinds.CLOCKS: self.clocks,
+            kinds.PARTIAL: self.partial_partition,
+            kinds.NEW_ADDRESS: self.new_addresses,
         }
-        assert set(self._methods) == set(kinds.RECURRING)
+        assert set(self._methods) == {*kinds.RECURRING, *kinds.RECURRING_RARELY}
 
     def begin(self) -> None:
         """Schedule the first fault; each one schedules the next."""
@@ -63,7 +67,7 @@ class Faults:
             self._world.plan(self._plan.faults_after_s, self._watch_leaders)
 
     def _inject_next(self) -> None:
-        if self._is_over:
+        if self.is_over:
             return
         names, weights = list(self._plan.weights), list(self._plan.weights.values())
         if len(self._home()) > 1:
@@ -112,6 +116,13 @@ class Faults:
             self.cut([(one, other)], self._lasts_s())
             self._record("one_way_partitions", f"one-way partition from {_names(one)} to {_names(other)}")
 
+    def partial_partition(self) -> None:
+        """Cut some links between hosts in both directions. Other hosts may still reach both ends."""
+        pairs = list(combinations(self._home(), 2))
+        cut = self._rng.sample(pairs, self._rng.randint(1, (len(pairs) + 1) // 2))
+        self.cut(both_ways(cut), 2 * self._lasts_s())
+        self._record("partial_partitions", f"links {', '.join(_names([*pair]) for pair in cut)} are cut")
+
     def _sides(self) -> Cut:
         one, other = self._sides_of_hosts()
         if one and other and self._rng.random() < _WITH_CLIENTS:
@@ -147,7 +158,7 @@ class Faults:
 
     def _watch_leaders(self) -> None:
         """React to a new candidate, a new meta leader or a new partition leader."""
-        if self._is_over:
+        if self.is_over:
             return
         latest = self._world.checks.replicas.latest_leader
         if latest != self._last_leader:
@@ -168,7 +179,7 @@ class Faults:
     def isolate_leader(self, target: Host) -> None:
         """Drop the messages of a candidate or leader before its requests have reached all nodes."""
         others: list[Machine] = [host for host in self._home() if host is not target]
-        if self._is_over or not others:
+        if self.is_over or not others:
             return
         receivers = others if self._rng.random() < 0.5 else self._rng.sample(others, self._rng.randint(1, len(others)))
         self.cut([([target], receivers)], self._lasts_s())
@@ -179,7 +190,7 @@ class Faults:
 
     def disturb_new_leader(self, target: Host) -> None:
         """Pause, kill or isolate a new partition leader before all replicas follow it."""
-        if self._is_over or not target.is_up:
+        if self.is_over or not target.is_up:
             return
         self._record("new_leader_faults", f"{target.name} is a new partition leader")
         chance = self._rng.random()
@@ -222,8 +233,27 @@ class Faults:
     def _clear_crash_point(self, host: Host, generation: int) -> None:
         if host.generation == generation:
             host.crash_point = ""
-            if not host.is_up and not self._is_over:
+            if not host.is_up and not self.is_over:
                 self.restart_later(host)
+
+    def new_addresses(self) -> None:
+        """Restart one machine or all with other addresses: new ones, or those that the others have had."""
+        if any(host.is_up and not host.identity.incarnation for host in self._home()):
+            return  # it would look for the cluster at its outdated seeds
+        chosen = self._home() if self._rng.random() < 0.6 else [self._rng.choice(self._home())]
+        for host in chosen:
+            if self._budget.may_crash(host):
+                self._world.kill(host)
+                self.restart_later(host)
+        hosts = [host for host in chosen if not host.is_up]
+        old = [host.address for host in hosts]
+        new = [kinds.address_of(f"{host.name}-{next(self._numbers)}") for host in hosts]
+        if len(hosts) > 1 and self._rng.random() < 0.3:
+            new = [*old[1:], old[0]]
+        if hosts:
+            self._world.readdress(dict(zip(old, new, strict=True)))
+            event = "all_addresses_changed" if len(hosts) == len(self._home()) else "some_addresses_changed"
+            self._record(event, f"{_names([*hosts])} get the addresses {', '.join(new)}")
 
     def restart_later(self, host: Host) -> None:
         """Schedule the restart of a process."""
@@ -247,13 +277,18 @@ class Faults:
 
     # -- healing ----------------------------------------------------------------------------------------------
 
+    def stop(self) -> None:
+        """Prevent new faults. Those that have begun end at their times."""
+        self.is_over = True
+        for host in self._world.hosts:
+            host.crash_point = ""
+
     def heal(self) -> None:
         """End all faults, prevent new ones, and restart processes that are down."""
-        self._is_over = True
+        self.stop()
         self._cuts.clear()
         self._world.network.heal(self._healthy_conditions())
         for host in self._world.hosts:
-            host.crash_point = ""
             host.stopped_until = min(host.stopped_until, self._world.now)
             if host.is_up:
                 self._world.poke(host)
@@ -264,9 +299,14 @@ class Faults:
     def _healthy_conditions(self) -> NetworkConditions:
         return NetworkConditions(uses_codec=self._plan.conditions.uses_codec)
 
-    def _record(self, count: str, text: str) -> None:
-        self._world.counts[count] += 1
+    def _record(self, event: str, text: str) -> None:
+        self._world.counts[event] += 1
         self._world.note(text)
+
+
+def both_ways(pairs: Iterable[tuple[Host, Host]]) -> list[Cut]:
+    """Return the cuts of the links between pairs of machines."""
+    return [([source], [target]) for pair in pairs for source, target in (pair, pair[::-1])]
 
 
 def _names(hosts: list[Machine]) -> str:

@@ -13,12 +13,14 @@ from gimmal.replication.replica_manager import LOG_BYTES
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.network import Link
-from tests.sim.cluster.stored_log import StoredLog
+from tests.sim.cluster.segment_log import SegmentLog
 from tests.sim.cluster.subject import UNREGISTERED, Identity, Inspector, RaftState, ReplicaState
 
 NEVER: Final = float("inf")
 HOME: Final = "home"
 FOREIGN: Final = "foreign"
+SECOND: Final = "second "
+"""With a cluster id, the group of machines that have left the planned cluster for another one."""
 
 
 def client_address_of(address: str) -> str:
@@ -69,7 +71,7 @@ class Host:
     group: str = HOME
     is_impostor: bool = False
     disk: Disk | None = None
-    stored_log: StoredLog | None = None  # of its replicas
+    stored_log: SegmentLog | None = None  # of its replicas
     links: dict[str, Link] = field(default_factory=dict)
     generation: int = 0
     retired: bool = False

@@ -10,7 +10,7 @@ pass each message through the codec. A message to a machine without a process is
 
 import copy
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
@@ -102,6 +102,16 @@ class Network:
     def attach(self, host: "Machine") -> None:
         assert host.address not in self._hosts, f"{host.address} is taken"
         self._hosts[host.address] = host
+
+    def readdress(self, addresses: Mapping[str, str]) -> None:
+        """Move machines to other addresses, given by their present ones. The faults of their links move with them."""
+        moved = {new: self._hosts.pop(old) for old, new in addresses.items()}
+        self._hosts |= moved
+        for source in self._hosts.values():
+            links = {new: source.links.pop(old) for old, new in addresses.items() if old in source.links}
+            for new in moved:
+                source.links.pop(new, None)
+            source.links |= links
 
     def link(self, source: "Machine", address: str) -> Link:
         link = source.links.get(address)

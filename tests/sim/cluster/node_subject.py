@@ -151,6 +151,9 @@ class NodeInspector:
     def replica_digest(self, partition: int) -> bytes:
         return self._data.serving.replica_manager.replicas[partition].engine.digest()
 
+    def reports_loss(self) -> bool:
+        return bool(self._data.diverged_partitions)
+
     def _duplicates(self) -> int:
         serving = self._data.serving
         return sum(replica.engine.sessions.duplicates for replica in serving.replica_manager.replicas.values())
@@ -198,5 +201,6 @@ def start_node(host: "Host", journal: bytes, rng: Random, now: Instant) -> tuple
     )
     core = NodeCore(config, journal, rng, now, uuid=host.uuid, log_bytes=settings.log_bytes)
     if host.stored_log is not None:
-        core.on_restored(host.stored_log.start(), now)
+        log = host.stored_log.open(journal)
+        core.on_restored(log.replicas, now, is_damaged=log.is_damaged)
     return core, NodeInspector(core)

@@ -1,4 +1,4 @@
-"""The operator of the simulated cluster: drains nodes, gives up failed ones, and changes the replication factor.
+"""The operator of the simulated cluster: drains and gives up nodes, recovers partitions, and changes the replicas.
 
 A command goes to a random node each second, until the newest table shows its effect or the cluster refuses it for good.
 """
@@ -8,9 +8,10 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cluster.meta import commands
-from gimmal.cluster.table import Table
+from gimmal.cluster.table import COMPLETE, Table
 from gimmal.wire.messages import AdminRequest
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.checks.liveness import members
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.node_subject import COPIES
 
@@ -33,6 +34,7 @@ class Operator:
         self._budget = budget
         self._rng = Random(f"operator {plan.seed}")
         self._weights: dict[str, int] = {}  # the last weight that was requested for each node
+        self.recovered_without_loss: set[int] = set()  # `gimmal recover` has said that no loss is to be expected
 
     def begin(self) -> None:
         """Schedule the operations of the plan."""
@@ -98,6 +100,25 @@ class Operator:
             if row.leader is None and names and not is_waiting:
                 self._send((commands.UNSAFE_ELECT, number, max(returned, key=returned.__getitem__, default=names[0])))
 
+    def recover(self) -> None:
+        """Run `gimmal recover --accept-loss` whenever all nodes are back, if the files of one were damaged."""
+        if self._budget.damaged is None:
+            return
+        self._world.plan_in(_RETRY_AFTER_S, self.recover)
+        table, hosts = self._world.checks.tables.newest(HOME), members(self._world)
+        if table is None or not all(host.is_up and host.table == table and host.identity.incarnation for host in hosts):
+            return
+        choices = []
+        for number, row in enumerate(table.partitions):
+            ends = {host.name: _end_of(host, number) for host in hosts if host.name in row.assigned}
+            if row.leader is None and row.returned and ends:
+                if any(replica.state == COMPLETE and replica.name in ends for replica in row.returned):
+                    self.recovered_without_loss.add(number)
+                choices.append((number, tuple(name for name, end in ends.items() if end == max(ends.values()))))
+        if choices:
+            self._world.counts["losses_accepted"] += len(choices)
+            self._send((commands.RECOVER, table.version, tuple(choices)))
+
     def _set_replication_factor(self) -> None:
         number = self._rng.choice((2, 4))
         self._world.counts["replication_factors"] += 1
@@ -126,6 +147,12 @@ class Operator:
 
     def _is_running(self, host: Host) -> bool:
         return host.is_up and host.stopped_until <= self._world.now
+
+
+def _end_of(host: Host, partition: int) -> tuple[int, int]:
+    """Return (epoch, sequence number) of the last entry of a node's replica."""
+    state = host.replicas.get(partition)
+    return (state.last_epoch, state.last) if state is not None else (0, 0)
 
 
 def _weight_of(table: Table, name: str) -> int | None:

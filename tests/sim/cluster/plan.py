@@ -8,7 +8,8 @@ that appear only without it. The phases of a schedule:
     clients read and write   | one leader, equal tables, all in sync     | is available and has all acknowledged writes
 
 Some schedules have a half-healed phase before: one machine can only send or only receive, and the others must keep
-their leader.
+their leader. Some have a phase with broken links after it. A schedule with a disaster ends with the way out instead:
+`tests/sim/cluster/disasters.py`.
 """
 
 from dataclasses import dataclass, field, replace
@@ -27,6 +28,9 @@ CLOG, PARTITION, ONE_WAY, PAUSE = "clog", "partition", "one_way", "pause"
 CRASH, CRASH_IN_WRITE, CLOCKS = "crash", "crash_in_write", "clocks"
 DRAIN, LOSE, FACTOR = "drain", "lose", "factor"
 ISOLATE_LEADER, IMPOSTOR, FOREIGNER, LATE_JOINER = "isolate_leader", "impostor", "foreigner", "late_joiner"
+PARTIAL, NEW_ADDRESS, DAMAGE, LONE_FIRST = "partial_partition", "new_address", "damage", "lone_first"
+BROKEN_LINKS: Final = "broken_links"
+DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER = "disks_lost", "journals_damaged", "old_voter"
 
 NETWORK: Final = (LOSS, DELAY, DUPLICATION, REORDER)
 """Conditions of the network for the whole schedule."""
@@ -43,13 +47,24 @@ ONCE: Final = (IMPOSTOR, FOREIGNER, LATE_JOINER)
 OPERATIONS: Final = (DRAIN, LOSE, FACTOR)
 """Changes by an operator, once each: a drained node, a machine lost with its disk, another replication factor."""
 
+RECURRING_RARELY: Final = (PARTIAL, NEW_ADDRESS)
+"""Recurring faults of few schedules: single links fail, and machines restart at other addresses."""
+
+_SHARES: Final = {PARTIAL: 0.2, NEW_ADDRESS: 0.15, DAMAGE: 0.25, LONE_FIRST: 0.1, BROKEN_LINKS: 0.12}
+"""The share of the schedules with each of these kinds. They have their own random numbers."""
+
+DISASTERS: Final = (DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER)
+"""Faults that the meta group does not survive. A schedule has one at most, and ends with the way out."""
+
+_DISASTER_SHARE: Final = 0.15
+
 KINDS: Final = (*NETWORK, *RECURRING, *TRIGGERED, *ONCE)
 """The kinds of faults. They are drawn without the operations, which have their own random numbers."""
 
 
 @dataclass(frozen=True)
 class Machine:
-    """One machine of the planned cluster."""
+    """One machine of the planned cluster. Its node is started without `--join` unless it `has_seeds`."""
 
     name: str
     starts_at: float
@@ -57,6 +72,7 @@ class Machine:
     is_durable: bool
     zone: str
     stores_replicas: bool = False
+    has_seeds: bool = True
 
 
 @dataclass(frozen=True)
@@ -94,6 +110,11 @@ class Plan:
     settles_in_s: float = 25.0
     ends_at: float = 60.0
 
+    @property
+    def has_receipts(self) -> bool:
+        """Whether each batch also writes a key of its own. After a disaster, these keys show which writes are left."""
+        return any(kind in self.kinds for kind in (DAMAGE, *DISASTERS))
+
 
 def address_of(name: str) -> str:
     """Return the peer address of the machine of a node."""
@@ -116,7 +137,7 @@ def draw_plan(seed: int) -> Plan:
     half_heal_s = 16.0 if rng.random() < 0.25 else 0.0
     if Random(f"storage {seed}").random() < 0.4:
         machines = tuple(replace(machine, stores_replicas=machine.is_durable) for machine in machines)
-    return Plan(
+    plan = Plan(
         seed=seed,
         kinds=(*kinds, *operations),
         machines=machines,
@@ -141,6 +162,24 @@ def draw_plan(seed: int) -> Plan:
         half_heal_flaps=rng.random() < 0.5,
         ends_at=max(60.0, heal_at + half_heal_s + 8.0),
     )
+    return _with_rare_faults(plan, Random(f"recovery {seed}"))
+
+
+def _with_rare_faults(plan: Plan, rng: Random) -> Plan:
+    """Add the faults of files, addresses and single links, and the machines that they need."""
+    drawn = [kind for kind, share in _SHARES.items() if rng.random() < share]
+    has_disaster = rng.random() < _DISASTER_SHARE
+    if has_disaster:
+        drawn.append(rng.choice(DISASTERS))
+    if has_disaster or ((DAMAGE in drawn or NEW_ADDRESS in drawn) and rng.random() < 0.75):
+        machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in plan.machines)
+        plan = replace(plan, machines=machines)
+    if LONE_FIRST in drawn:
+        first = min(plan.machines, key=lambda machine: machine.starts_at)
+        machines = tuple(replace(one, expect=int(one is first), has_seeds=one is not first) for one in plan.machines)
+        plan = replace(plan, machines=machines, seeds=tuple(address_of(machine.name) for machine in machines))
+    weights = {kind: rng.choice((0.3, 1.0)) for kind in drawn if kind in RECURRING_RARELY}
+    return replace(plan, kinds=(*plan.kinds, *drawn), weights=plan.weights | weights)
 
 
 def _draw_machines(rng: Random, *, is_late: bool) -> tuple[Machine, ...]:

@@ -18,6 +18,10 @@ from tests.sim.cluster.intruders import Intruders
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.plan import Plan, draw_plan
 from tests.sim.cluster.queue_workload import QueueWorkload
+from tests.sim.cluster.recovery.broken_links import check_broken_links
+from tests.sim.cluster.recovery.damage import Damage
+from tests.sim.cluster.recovery.disasters import Disasters
+from tests.sim.cluster.recovery.second_clusters import SecondClusters
 from tests.sim.cluster.workload import Workload, partition_of
 from tests.sim.cluster.world import World
 from tests.sim.violation import Violation
@@ -57,7 +61,12 @@ class Simulation:
         self.workload = Workload(self.world, plan, self.clients)
         self.queues = QueueWorkload(self.world, plan, self.clients)
         self.channels = ChannelWorkload(self.world, plan, self.clients)
-        self.world.checks.replicas.on_lost = self._allow_loss
+        self.disasters = Disasters(
+            self.world, plan, self.budget, faults=self.faults, workload=self.workload, allow_loss=self._allow_loss
+        )
+        self.damage = Damage(self.world, plan, self.budget, self.faults, self.disasters.on_old_voter)
+        self.second_clusters = SecondClusters(self.world, self.budget, self.faults, Random(f"second {plan.seed}"))
+        self.world.checks.replicas.on_lost = self._on_lost
         self._clock_rng = Random(f"clocks {plan.seed}")
         for machine in plan.machines:
             host = self._host(machine)
@@ -68,7 +77,7 @@ class Simulation:
         settings = Settings(
             name=machine.name,
             address=kinds.address_of(machine.name),
-            seeds=self.plan.seeds,
+            seeds=self.plan.seeds if machine.has_seeds else (),
             expect=machine.expect,
             is_durable=machine.is_durable,
             stores_replicas=machine.stores_replicas,
@@ -80,9 +89,14 @@ class Simulation:
         rate = 1 + rng.uniform(-self.plan.drift, self.plan.drift)
         return Host(settings, HostClock(rng.uniform(0.0, 1e6), rng.randint(-60_000, 60_000), rate))
 
-    def _allow_loss(self, partition: int) -> None:
+    def _on_lost(self, partition: int) -> None:
+        if partition in self.operator.recovered_without_loss:
+            return  # the numbers of its entries start anew, and the results of clients are still checked
         if not self.plan.may_lose:
             raise Violation("nothing is lost", f"partition {partition} has lost all in-sync replicas")
+        self._allow_loss(partition)
+
+    def _allow_loss(self, partition: int) -> None:
         self.workload.allow_loss(partition)
         self.queues.allow_loss(partition)
         self.channels.allow_loss(partition)
@@ -100,10 +114,17 @@ class Simulation:
         """
         world, plan = self.world, self.plan
         self.run_faults()
+        if self.disasters.kind:
+            self.disasters.end()
+            return self._finish()
         if plan.half_heal_s:
             self._half_heal()
         self.faults.heal()
+        self.second_clusters.dissolve()
+        self.operator.recover()
         self._eventually("recovery", plan.settles_in_s, lambda: unmet_conditions(world))
+        if kinds.BROKEN_LINKS in plan.kinds and plan.batches:
+            check_broken_links(world, self.faults, self.workload, Random(f"links {plan.seed}"))
         self._check_join()
         world.run(max(plan.ends_at, world.now))
         if plan.batches:
@@ -123,12 +144,15 @@ class Simulation:
         self.faults.begin()
         self.intruders.begin()
         self.operator.begin()
+        self.damage.begin()
+        self.second_clusters.begin()
+        self.disasters.begin()
         self.workload.begin()
         self.queues.begin()
         self.channels.begin()
         self._audit()
         self.world.run(self.plan.heal_at)
-        self.world.checks.raft.check_all_logs(self.world.hosts)
+        self.world.checks.check_all_logs(self.world.hosts)
 
     # -- liveness ---------------------------------------------------------------------------------------------
 
@@ -173,8 +197,9 @@ class Simulation:
     def _audit(self) -> None:
         """Check every second that in-sync and eligible replicas have all committed entries."""
         checks = self.world.checks
-        checks.replicas.audit(self.world.hosts, checks.tables.newest(HOME))
-        self.world.plan_in(_AUDIT_EVERY_S, self._audit)
+        if not checks.is_suspended:
+            checks.replicas.audit(self.world.hosts, checks.tables.newest(HOME))
+            self.world.plan_in(_AUDIT_EVERY_S, self._audit)
 
     def _check_partitions(self) -> None:
         """Check that calls end, that partitions accept writes and reads, and that all keys have valid values."""
@@ -262,7 +287,7 @@ class Simulation:
 
     def _finish(self) -> Counter[str]:
         world = self.world
-        world.checks.raft.check_all_logs(world.hosts)
+        world.checks.check_all_logs(world.hosts)
         for host in world.hosts:
             if host.is_up:
                 world.checks.collect_counters(host)

@@ -126,6 +126,10 @@ class Inspector(Protocol):
         """Return the digest of a replica's state."""
         ...
 
+    def reports_loss(self) -> bool:
+        """Return whether the process reports committed entries that a leader lacks."""
+        ...
+
     def counters(self) -> dict[str, int]:
         """Return the process's own counters of internal events."""
         ...

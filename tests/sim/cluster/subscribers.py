@@ -160,8 +160,14 @@ class Subscribers:
     def _connect(self, reader: Reader, address: str, socket: Socket) -> None:
         if reader.sockets.get(address) is not socket:
             return
-        host = self._world.host_by_client_address(address.replace(":7702", ":7700"))
-        if host is None or not host.is_up or self._clients.is_cut(reader.machine, host):
+        client_address = address.replace(":7702", ":7700")
+        host = self._world.host_by_client_address(client_address)
+        if (
+            host is None
+            or host.client_address != client_address
+            or not host.is_up
+            or self._clients.is_cut(reader.machine, host)
+        ):
             self._world.plan_in(self._rng.uniform(*_RECONNECT_AFTER_S), lambda: self._connect(reader, address, socket))
             return
         pipe = socket.pipe = Pipe(reader, address, host, host.generation)

@@ -17,6 +17,7 @@ from gimmal.store.queues.commands import RELEASE
 from tests.sim.cluster.checks import history as histories
 from tests.sim.cluster.checks.history import DONE, READ, REFUSED, UNKNOWN, History, Operation
 from tests.sim.cluster.client import ClientMachine, Clients
+from tests.sim.cluster.host import HOME
 from tests.sim.cluster.node_subject import PARTITIONS
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ _TIMEOUTS_S: Final = (0.5, 2.0, 5.0)
 _CATCH_UP_EVERY_S: Final = 0.03
 _CALLS_PER_CLAIM: Final = 3  # calls per key, on average
 _VERSIONED_SHARE: Final = 0.5
+_RECEIPT: Final = "claim:receipt-"
 
 Result = Callable[[Any, Operation], Any]
 
@@ -82,6 +84,7 @@ class Workload:
             self.batches_left -= 1
             world.counts["batches"] += 1
             factories = self._rng.choices(self._call_factories, k=self._rng.choice((1, 1, 2, 3)))
+            factories += [self._receipt] if self._plan.has_receipts else []
             self._start(machine, [factory(machine.name) for factory in factories], self._rng.choice(_TIMEOUTS_S))
         if self.batches_left:
             world.plan_in(self._rng.expovariate(1 / self._next_pause_s()), self._step)
@@ -126,6 +129,12 @@ class Workload:
         key, value = f"claim:{self._claims // _CALLS_PER_CLAIM}", self._value(client)
         call = self._commands.set(key, value, nx=True)
         return self._one(call, self._begin(client, histories.CLAIM, key, value))
+
+    def _receipt(self, client: str) -> Call[Any]:
+        """Return a write of a key that no other call writes."""
+        value = self._value(client)
+        key = f"{_RECEIPT}{value}"
+        return self._one(self._commands.set(key, value, nx=True), self._begin(client, histories.CLAIM, key, value))
 
     def _set(self, client: str) -> Call[Any]:
         key, value = self._key(self._rng.choice(("register", "deleted"))), self._value(client)
@@ -227,9 +236,24 @@ class Workload:
 
     def read_everything(self) -> list[Operation]:
         """Read all keys that were ever used. Return the operations."""
-        machine = self._clients.machines[0]
+        return self._read_keys(self._clients.machines[0], list(self.history.keys))
+
+    def receipts(self) -> list[str]:
+        """Return the keys that were written once, with an acknowledgement."""
+        writes = [operation for operation in self.history.operations if operation.kind == histories.CLAIM]
+        return [write.key for write in writes if write.outcome == DONE and write.key.startswith(_RECEIPT)]
+
+    def read_receipts(self) -> list[Operation]:
+        """Read the receipts with a new client, which gets a second to fetch the table. Return the operations."""
+        world = self._world
+        seeds = tuple(host.client_address for host in world.hosts if host.group == HOME and host.is_up)
+        machine = self._clients.add(seeds, self._on_done)
+        world.run(world.now + 1.0)
+        return self._read_keys(machine, self.receipts())
+
+    def _read_keys(self, machine: ClientMachine, keys: list[str]) -> list[Operation]:
         calls, first = [], len(self.history.operations)
-        for key in list(self.history.keys):
+        for key in keys:
             operation = self._begin(machine.name, READ, key, None)
             calls.append(self._one(self._commands.get(key, None, "linearizable"), operation))
         self._start(machine, calls, max(_TIMEOUTS_S))

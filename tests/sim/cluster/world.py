@@ -13,12 +13,14 @@ Messages do not pass real sockets; `tests/integration` covers those.
 import copy
 import heapq
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import count
 from random import Random
 from typing import Any, Final
 
+from gimmal.cluster.bootstrap import SecondCluster
 from gimmal.cluster.raft import Save
 from gimmal.node.event_log import Level
 from gimmal.replication.disk_stream import DiskWrite
@@ -30,7 +32,7 @@ from tests.sim.cluster.client import FromClient
 from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.host import NEVER, Host
 from tests.sim.cluster.network import Machine, Network, NetworkConditions, Refused, Unreachable
-from tests.sim.cluster.stored_log import StoredLog
+from tests.sim.cluster.segment_log import SegmentLog
 from tests.sim.cluster.subject import Start
 from tests.sim.trace import Trace
 from tests.sim.violation import Violation
@@ -65,6 +67,7 @@ class World:
         self.power_losses = 0.0
         self.may_crash: Callable[[Host], bool] = lambda host: True
         self.on_crash: Callable[[Host], None] = lambda host: None
+        self.on_stopped: Callable[[Host], None] = lambda host: None
         self.on_replies: Callable[[Host, list[tuple[bytes, Message]], float], None] = lambda host, replies, at: None
         self.on_publications: Callable[[Host, list[tuple[bytes, Message]], float], None] | None = None
         self._start = start
@@ -80,10 +83,23 @@ class World:
         if host.settings.is_durable:
             host.disk = Disk()
         if host.settings.stores_replicas:
-            host.stored_log = StoredLog()
+            host.stored_log = SegmentLog(self._disk_rng)
         self.hosts.append(host)
         self._host_by_client_address[host.client_address] = host
         self.network.attach(host)
+
+    def readdress(self, addresses: Mapping[str, str]) -> None:
+        """Move stopped machines to other peer addresses, and correct the seeds of all machines.
+
+        An earlier client address still reaches its client port, as the name of a seed would.
+        """
+        self.network.readdress(addresses)
+        for host in self.hosts:
+            address = addresses.get(host.address, host.address)
+            assert address == host.address or not host.is_up
+            seeds = tuple(addresses.get(seed, seed) for seed in host.settings.seeds)
+            host.settings = replace(host.settings, address=address, seeds=seeds)
+            self._host_by_client_address[host.client_address] = host
 
     def start(self, host: Host) -> None:
         """Start a process with a new UUID. It recovers only the journal of its predecessor."""
@@ -112,15 +128,19 @@ class World:
                 host.disk.lose_power(self._disk_rng)
                 self.counts["power_losses"] += 1
         if host.stored_log is not None:
-            host.stored_log.end_process(self._disk_rng)
+            host.stored_log.end_process()
         self.note(f"{host.name} is killed")
         self.checks.collect_counters(host)
         self.on_crash(host)
         host.inbox = []
+        self.inspect(host)
+
+    def inspect(self, host: Host) -> None:
+        """Observe the state with which the next process of a stopped machine will start."""
         host.clear()
         if host.disk is not None:
             files, host.disk, host.stored_log = (host.disk, host.stored_log), copy.deepcopy(host.disk), None
-            self._boot(host, Random(0))  # only to inspect the journal that is left on the disk
+            self._boot(host, Random(0))
             host.disk, host.stored_log = files
         host.core = host.inspector = None
 
@@ -240,6 +260,10 @@ class World:
     def _turn(self, host: Host, time: float) -> None:
         try:
             self._take_turn(host, time)
+        except SecondCluster as reason:
+            self.note(f"{host.name} stops: {reason}")
+            self.kill(host)
+            self.on_stopped(host)
         except Violation:
             raise
         except Exception as error:
@@ -338,7 +362,8 @@ class _TurnIo:
     def write(self, write: DiskWrite, now: Instant) -> tuple[int, Instant]:
         log = self._host.stored_log
         assert log is not None
-        log.write(write)
+        assert self._host.core is not None
+        log.write(self._host.core.control.cluster, write)
         self._reach(BEFORE_SYNC)
         return log.confirm(), now
 

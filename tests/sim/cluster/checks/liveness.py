@@ -61,4 +61,8 @@ def _unmet_conditions_of(host: Host, table: Table) -> list[str]:
     if host.table is None or host.table.version != table.version:
         version = host.table.version if host.table is not None else 0
         return [f"{host.name} has table version {version}, the newest is {table.version}"]
+    if host.voter in table.voters and (host.raft is None or host.raft.commit < table.version):
+        return [f"{host.name} votes, and lacks entries of the meta group: {host.raft}"]
+    if host.inspector is not None and host.inspector.reports_loss():
+        return [f"{host.name} reports a diverged replica"]
     return []

@@ -216,7 +216,7 @@ class ReplicaChecks:
 
     def _host_of(self, hosts: "list[Host]", member: Incarnation) -> "Host | None":
         for host in hosts:
-            if host.name == member.name and host.is_up and host.identity.incarnation == member.number:
+            if host.group == HOME and host.is_up and (host.name, host.identity.incarnation) == member:
                 return host
         return None
 

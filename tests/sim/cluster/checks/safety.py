@@ -45,6 +45,7 @@ class Checks:
 
     def __init__(self, counts: Counter[str]) -> None:
         self.counts = counts
+        self.is_suspended = False
         self.raft = RaftChecks(counts)
         self.leases = LeaseChecks(counts)
         self.tables = TableChecks(counts)
@@ -58,6 +59,11 @@ class Checks:
             MetaReply: self._on_reply,
             Genesis: self._on_genesis,
         }
+
+    def suspend(self) -> None:
+        """Stop all checks, because a fault has happened against which Raft does not protect."""
+        self.is_suspended = True
+        self.observers = {}
 
     def on_start(self, host: "Host") -> None:
         """Check a process that has read its journal."""
@@ -73,6 +79,9 @@ class Checks:
         """Check a host after its turn, in which it received and sent messages."""
         inspector = host.inspector
         assert inspector is not None
+        if self.is_suspended:
+            host.identity, host.table = inspector.identity(), inspector.table()
+            return
         if inspector.voter != host.voter:
             raise Violation("voter identity is stable", f"{host.voter} is now {inspector.voter}")
         identity = inspector.identity()
@@ -90,6 +99,11 @@ class Checks:
             self.raft.on_state(host, state)
         if host.group == HOME and (is_new_table or _may_change_replicas(got, sent)):
             self.replicas.on_turn(host)
+
+    def check_all_logs(self, hosts: "list[Host]") -> None:
+        """Compare all entries of the logs of the meta group."""
+        if not self.is_suspended:
+            self.raft.check_all_logs(hosts)
 
     def _on_newest(self, earlier: Table, later: Table) -> None:
         self.leases.on_newest(later)

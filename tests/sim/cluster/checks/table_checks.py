@@ -5,7 +5,8 @@
 - On each process the table version never decreases, and the cluster never changes.
 - One incarnation per name: no two processes have the same (name, incarnation), in a table or by their own state.
 - One leader per partition and epoch.
-- One bootstrap creates one cluster.
+- One bootstrap creates one cluster. Only a node that bootstraps alone may create another one later.
+- Only an operator reduces the voters to one.
 """
 
 from bisect import bisect_left
@@ -13,6 +14,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
+from tests.sim.cluster.host import HOME, SECOND
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
@@ -69,6 +71,8 @@ class TableChecks:
             raise Violation(
                 "registered nodes keep their cluster", f"{host.name} has left cluster {before.cluster.hex()}"
             )
+        if host.group.startswith(SECOND) and host.group != SECOND + identity.cluster.hex():
+            host.group = HOME  # it was never registered there
         if not identity.cluster:
             return
         ours = self.cluster_by_group.get(host.group, b"")
@@ -76,6 +80,10 @@ class TableChecks:
             self.cluster_by_group[host.group] = ours = identity.cluster
         if identity.incarnation:
             self._with_members[identity.cluster] = None
+        if ours != identity.cluster and host.group == HOME and self._is_second(host, identity.cluster):
+            self._counts["second_clusters_entered"] += 1
+            host.group = SECOND + identity.cluster.hex()
+            self.cluster_by_group[host.group] = ours = identity.cluster
         if ours != identity.cluster:
             raise Violation(
                 "one cluster per bootstrap",
@@ -83,6 +91,10 @@ class TableChecks:
             )
         if identity.incarnation:
             self._check_unique(self.history(identity.cluster), (host.name, identity.incarnation), host.uuid, "uses it")
+
+    def _is_second(self, host: "Host", cluster: bytes) -> bool:
+        """Return whether a node that bootstraps alone has created this cluster."""
+        return host.settings.expect == 1 or SECOND + cluster.hex() in self.cluster_by_group
 
     def _check_unique(self, history: TableHistory, node_incarnation: tuple[str, int], uuid: bytes, how: str) -> None:
         earlier = history.uuid_by_incarnation.setdefault(node_incarnation, uuid)
@@ -124,6 +136,7 @@ class TableChecks:
             check_order(earlier, table)
             if place == len(history.versions):
                 self._count_changes(earlier, table)
+                _check_voters(history, earlier, table)
                 self.on_newest(earlier, table)
         if place < len(history.versions):
             check_order(table, history.table_by_version[history.versions[place]])
@@ -156,6 +169,16 @@ class TableChecks:
             counts["voter_changes"] += 1
         if any(old.in_sync != new.in_sync for old, new in zip(earlier.partitions, later.partitions, strict=True)):
             counts["in_sync_changes"] += 1
+
+
+def _check_voters(history: TableHistory, earlier: Table, later: Table) -> None:
+    """Check that only an operator reduces the voters to one."""
+    if not len(later.voters) == 1 < len(earlier.voters):
+        return
+    tables = [*history.table_by_version.values(), later]
+    is_drained = any(not row.assigned_weight for table in tables for row in table.nodes)
+    if not is_drained and any(len(table.voters) >= 3 for table in tables):
+        raise Violation("a failure leaves three voters", f"version {later.version}: {later.voters} of {earlier.voters}")
 
 
 def check_order(earlier: Table, later: Table) -> None:

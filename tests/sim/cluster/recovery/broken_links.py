@@ -1,0 +1,66 @@
+"""A phase in which some links stay broken, while all nodes reach the leader of the meta group.
+
+No node is fenced then, so the replicas have to manage: each partition that has enough replicas in reach of each other
+accepts writes, and the cluster table comes to rest.
+"""
+
+from itertools import combinations
+from random import Random
+from typing import TYPE_CHECKING, Final
+
+from gimmal.cluster.meta.rows import min_in_sync
+from gimmal.cluster.table import PartitionRow
+from tests.sim.cluster.checks.history import DONE
+from tests.sim.cluster.checks.liveness import members
+from tests.sim.cluster.faults import both_ways
+from tests.sim.cluster.host import HOME, Host
+from tests.sim.cluster.workload import partition_of
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.sim.cluster.faults import Faults
+    from tests.sim.cluster.workload import Workload
+    from tests.sim.cluster.world import World
+
+_PROBE_S: Final = 5.5
+_SETTLING_PROBES: Final = 3
+_TABLE_CHANGES_MAX: Final = 3
+
+
+def check_broken_links(world: "World", faults: "Faults", workload: "Workload", rng: Random) -> None:
+    """Break links of a healthy cluster, and check it when it has had time to react."""
+    hosts = [host for host in members(world) if host.raft is None or not host.raft.is_leader]
+    if len(hosts) < 2:
+        return
+    broken = _draw_links(hosts, rng)
+    world.counts["broken_link_phases"] += 1
+    world.note(f"links stay broken: {[(one.name, other.name) for one, other in broken]}")
+    faults.cut(both_ways(broken), (_SETTLING_PROBES + 1) * _PROBE_S)
+    for _ in range(_SETTLING_PROBES):
+        workload.probe()
+        world.run(world.now + _PROBE_S)
+    before, operations = world.checks.tables.newest(HOME), workload.probe()
+    world.run(world.now + _PROBE_S)
+    table = world.checks.tables.newest(HOME)
+    assert before is not None
+    assert table is not None
+    if table.version - before.version > _TABLE_CHANGES_MAX:
+        raise Violation("the table comes to rest", f"{table.version - before.version} changes in {_PROBE_S} s")
+    names = {frozenset((one.name, other.name)) for one, other in broken}
+    for operation in operations:
+        row = table.partitions[partition_of(operation.key)]
+        if operation.outcome != DONE and _can_commit(row, names):
+            raise Violation("partitions survive broken links", f"{operation}: {row}")
+
+
+def _draw_links(hosts: list[Host], rng: Random) -> list[tuple[Host, Host]]:
+    """Draw one link, all links of one machine, or any links."""
+    pairs, isolated = list(combinations(hosts, 2)), rng.choice(hosts)
+    shapes = [rng.sample(pairs, 1), [pair for pair in pairs if isolated in pair]]
+    return rng.choice([*shapes, rng.sample(pairs, rng.randint(1, len(pairs)))])
+
+
+def _can_commit(row: PartitionRow, broken: set[frozenset[str]]) -> bool:
+    """Return whether an in-sync replica reaches enough replicas to lead the partition."""
+    reached = [sum({member.name, name} not in broken for name in row.replicas) for member in row.in_sync]
+    return max(reached, default=0) >= min_in_sync(row)

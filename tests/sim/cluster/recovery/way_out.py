@@ -1,0 +1,86 @@
+"""The way out of docs/recovery.md: a backup from the data directories of the stopped nodes.
+
+- It has each acknowledged write that one of the disks has. If replicas have diverged, a second backup has the rest.
+- A partition that lacks an acknowledged write is named, unless the backup says that the table may be outdated.
+
+A backup has the states of the chosen replicas. `tests/integration` restores real ones into new clusters.
+"""
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from gimmal.client.commands import encode_key
+from gimmal.node.storage.salvage import Salvage, choose_replicas, final_state, survey
+from gimmal.replication.stored_replicas import StoredReplica
+from tests.sim.cluster.host import Host
+from tests.sim.cluster.workload import partition_of
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.sim.cluster.world import World
+
+
+class _Directory:
+    """What the files of a stopped machine have."""
+
+    def __init__(self, host: Host) -> None:
+        assert host.disk is not None
+        assert host.stored_log is not None
+        self.name = host.name
+        cluster, log = host.stored_log.read()
+        self.replicas: dict[int, StoredReplica] = log.replicas
+        self.survey = survey(host.name, cluster, host.disk.read(), log.replicas, is_damaged=log.is_damaged)
+
+    def has(self, key: str) -> bool:
+        replica = self.replicas.get(partition_of(key))
+        return replica is not None and encode_key(key) in final_state(replica).keys.records
+
+
+def check_way_out(
+    world: "World", hosts: list[Host], receipts: list[str], *, has_all_disks: bool, diverged: Collection[str]
+) -> None:
+    """Check the backups of stopped machines. `diverged` are the nodes that the cluster has named.
+
+    Raises:
+        Violation: a backup lacks a write that it should have, or does not say so.
+    """
+    directories = [_Directory(host) for host in hosts if host.stored_log is not None]
+    stored = receipts if has_all_disks else [key for key in receipts if any(one.has(key) for one in directories)]
+    if not any(one.replicas for one in directories):
+        return
+    salvage, returned = _backup(directories, receipts)
+    world.counts["ways_out"] += 1
+    world.counts["way_out_writes"] += len(returned)
+    world.counts["way_out_doubts"] += len(salvage.doubts)
+    for key in receipts:
+        if key not in returned and salvage.is_current and partition_of(key) not in salvage.doubts:
+            raise Violation("a backup names what it lacks", f"{key} of partition {partition_of(key)}: {salvage}")
+    if diverged:
+        groups = [[one] for one in directories if one.name in diverged]
+        for group in (*groups, [one for one in directories if one.name not in diverged]):
+            returned |= _backup(group, receipts)[1] if any(one.replicas for one in group) else set()
+    for key in stored:
+        if key not in returned:
+            holders = [one.name for one in directories if one.has(key)]
+            raise Violation(
+                "the way out returns all writes", f"{key} of partition {partition_of(key)} is on {holders}: {salvage}"
+            )
+    if not world.checks.is_suspended:
+        _check_entries(world, directories, salvage)
+
+
+def _backup(directories: list[_Directory], receipts: list[str]) -> tuple[Salvage, set[str]]:
+    """Return the choice of replicas from these directories, and the receipts that they have."""
+    salvage = choose_replicas([one.survey for one in directories])
+    sources = {partition: directories[index] for partition, index in salvage.sources.items()}
+    return salvage, {key for key in receipts if partition_of(key) in sources and sources[partition_of(key)].has(key)}
+
+
+def _check_entries(world: "World", directories: list[_Directory], salvage: Salvage) -> None:
+    """Check that partitions without a doubt have all committed entries, also those of queues."""
+    for partition, index in salvage.sources.items():
+        history, last = world.checks.replicas.history(partition), directories[index].replicas[partition].last
+        if salvage.is_current and partition not in salvage.doubts and last < history.committed_max:
+            raise Violation(
+                "a backup names what it lacks", f"partition {partition} ends at {last} of {history.committed_max}"
+            )
