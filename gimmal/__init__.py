@@ -12,7 +12,9 @@ Errors are in `gimmal.errors` and here. A name is imported when it is first used
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-__version__ = "0.1.0"
+from gimmal.version import PROGRAM_VERSION
+
+__version__ = PROGRAM_VERSION
 
 _NAMES_BY_MODULE = {
     "client.aio.client": ("AsyncClient", "connect_async", "shared_async"),

@@ -13,7 +13,6 @@ A node that stores its replicas does not register before `on_restored`.
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
-from gimmal import __version__
 from gimmal.cluster.raft import Save
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.cluster_clock import FAR_MS, TIMED, ClusterClock, describe_offset
@@ -27,6 +26,7 @@ from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.types import Instant
+from gimmal.version import PROGRAM_VERSION
 from gimmal.wire import limits
 from gimmal.wire.codec import VERSION
 from gimmal.wire.messages import (
@@ -327,7 +327,7 @@ class NodeCore:
         """Return the status of the node."""
         status = {"name": self.name, **self.control.status(), **self.data.status()}
         status |= self.control.majority_status(now.seconds)
-        status["version"], status["protocol"] = __version__, VERSION
+        status["version"], status["protocol"] = PROGRAM_VERSION, VERSION
         status["uptime_s"] = int(now.seconds - self._started_at_s)
         status["clock_offset_ms"] = self._cluster_clock.offset_ms
         status |= self.transport_status()

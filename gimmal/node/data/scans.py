@@ -257,7 +257,9 @@ class DigestResponder:
         for partition in sorted(number for number in replicas if number >= first and number not in unassigned):
             if self._budget <= 0 or (partition not in self._unfinished and len(self._unfinished) >= DIGESTS_MAX):
                 return partition if found else first, tuple(found), False
-            epoch, commit, digest, _ = self._unfinished.pop(partition, None) or self._begin(replicas[partition], now_s)
+            if partition not in self._unfinished:
+                self._unfinished[partition] = self._begin(replicas[partition], now_s)
+            epoch, commit, digest, _ = self._unfinished.pop(partition)
             while self._budget > 0 and not digest.result:
                 self._budget -= digest.advance()
             if not digest.result:

@@ -88,6 +88,9 @@ class FakeNode:
     def replica_digest(self, partition: int) -> bytes:
         return self.digests.get(partition, b"")
 
+    def reports_loss(self) -> bool:
+        return False
+
     def counters(self) -> dict[str, int]:
         return {}
 
