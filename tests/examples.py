@@ -73,7 +73,7 @@ def command_of(spec: Spec, rng: Random | None = None, known: Sequence[Any] = ())
     rng = rng or Random(spec.code)
     for _ in range(_RULE_ATTEMPTS):
         command = (spec.code, *(value_of(shape, rng, known) for shape in spec.shapes))
-        if spec.accepts(command):
+        if spec.accepts(command) and (spec.request_rule is None or spec.request_rule(command)):
             return command
     raise AssertionError(f"no example of {spec.name!r} satisfies its rule")
 

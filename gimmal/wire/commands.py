@@ -119,6 +119,7 @@ class Spec:
         self.name = name
         self.shapes = list(shapes)
         self.rule = rule
+        self.request_rule: Rule | None = None
         self.rights: tuple[str, ...] = (right,) if isinstance(right, str) else right  # empty for internal commands
         self.is_write = kind is Kind.WRITE
         self.is_internal = kind is Kind.INTERNAL
@@ -265,6 +266,7 @@ class Part:
         right: Rights,
         growth: Growth | None = _as_large_as_its_arguments,
         rule: Rule | None = None,
+        request_rule: Rule | None = None,
         check: Rule | None = None,
         size: Callable[[Command], int] | None = None,
         added: tuple[Shape, ...] = (),
@@ -280,6 +282,7 @@ class Part:
             right: what a client needs for it.
             growth: None if it adds no data. A full node then still accepts it.
             rule: a further check.
+            request_rule: a check of requests only. A new check belongs here: stored logs have commands that fail it.
             check: replaces the check of shapes and rule by a faster one.
             size: its size in a log, if the shapes do not give it or take too long.
             added: the shapes of arguments that the leader appends before it logs the command.
@@ -288,7 +291,7 @@ class Part:
         spec = Spec(self, Kind.WRITE, code, name, shapes, right=right, rule=rule)
         spec.write, spec.growth = handler, growth
         spec.accepts, spec.size = check or spec.accepts, size or spec.size
-        spec.added, spec.restricted = list(added), restricted
+        spec.added, spec.restricted, spec.request_rule = list(added), restricted, request_rule
         spec.may_free = growth is None and bool(_key_places(shapes))
         return code
 
@@ -302,7 +305,7 @@ class Part:
 def is_request(command: Command) -> bool:
     """Return whether a client may send a command. Raises LookupError or TypeError if it has no known code."""
     spec = COMMANDS[command[0]]
-    return not spec.is_internal and spec.accepts(command)
+    return not spec.is_internal and spec.accepts(command) and (spec.request_rule is None or spec.request_rule(command))
 
 
 def is_entry(command: Command) -> bool:

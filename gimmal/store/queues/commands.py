@@ -223,7 +223,7 @@ DECLARE: Final = PART.write(
     _SETTINGS,
     right=_QUEUE_USER,
     growth=_declare_growth,
-    rule=_declares_a_shard,
+    request_rule=_declares_a_shard,
     restricted=_without_update,
 )
 

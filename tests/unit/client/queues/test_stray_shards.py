@@ -8,7 +8,7 @@ from gimmal.errors import QueueNotFound
 from gimmal.store.queues import Settings
 from gimmal.store.queues.commands import DECLARE
 from gimmal.types import Command
-from gimmal.wire.commands import is_request
+from gimmal.wire.commands import is_entry, is_request
 from tests.harness.cluster.queue_world import QueueWorld
 
 
@@ -26,6 +26,7 @@ def declare(key: bytes, shards: int | None) -> Command:
 )
 def test_a_key_that_no_client_makes_cannot_be_declared(key: bytes, shards: int | None) -> None:
     assert not is_request(declare(key, shards))
+    assert is_entry(declare(key, shards)), "a log of an earlier version may have it"
 
 
 @pytest.mark.parametrize("name", ["q", "a/1", "{", "}", "{}", "a}{b", "{}{a}", "{a}", "x{a}/0}", "n" * 256])
