@@ -20,10 +20,26 @@ class GroupWork:
     def __init__(self) -> None:
         self._under_way: list[tuple[Replica, int, int]] = []  # replica, sequence number, work
         self._total = 0
+        # By shard: the sequence number of its last CREATE_GROUP under way, and the names of the groups.
+        self._creating: dict[tuple[Replica, bytes], tuple[int, set[bytes]]] = {}
 
     def has_room(self) -> bool:
         """Return whether another command may be proposed."""
         return self._total < limits.GROUP_WORK_MAX
+
+    def group_count(self, replica: Replica, key: bytes) -> int:
+        """Return how many groups of a shard receive a message that is proposed now, within a factor of two."""
+        count = replica.engine.queues.receiver_count(key)
+        creating = self._creating.get((replica, key)) if self._creating else None
+        return count if creating is None else max(count, len(creating[1]))
+
+    def add_creation(self, replica: Replica, command: Command) -> None:
+        """Count the CREATE_GROUP that is proposed to a replica next: its group receives all later messages."""
+        _, key, name = command
+        _, names = self._creating.get((replica, key), (0, set[bytes]()))
+        if len(names) < limits.GROUPS_MAX:
+            names.add(name)
+        self._creating[replica, key] = replica.log.last + 1, names
 
     def add(self, replica: Replica, work: int) -> None:
         """Count the command that is proposed to a replica next."""
@@ -45,6 +61,12 @@ class GroupWork:
                 if replica.commit < seq and may_commit(replica)
             ]
             self._total = sum(work for _, _, work in self._under_way)
+        if self._creating:
+            self._creating = {
+                (replica, key): (seq, names)
+                for (replica, key), (seq, names) in self._creating.items()
+                if replica.commit < seq and may_commit(replica)
+            }
 
 
 def portion_of(produce: Command, group_count: int) -> Command:

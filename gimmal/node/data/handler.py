@@ -573,7 +573,7 @@ class OperationHandler:
             and not replica.engine.sessions.is_over(session, number)  # a retry needs only its reply
         ):
             self._replies.refuse(caller.peer, number, Refusal.OUT_OF_DISK, f"{self.me.name}: {disk.refusal}")
-        elif command[0] == queue_commands.PRODUCE and replica.engine.queues.receiver_count(command[1]) > 1:
+        elif command[0] == queue_commands.PRODUCE and self._group_work.group_count(replica, command[1]) > 1:
             self._produce_for_groups(replica, caller, operation)
         else:
             logged: Command | None = command
@@ -581,6 +581,8 @@ class OperationHandler:
                 logged = self._scanner.found(replica, command, self.now.unix_ms)
             elif command[0] == OPEN_SESSION:
                 logged = OPEN_SESSION, self._rng.getrandbits(62) or 1
+            elif command[0] == queue_commands.CREATE_GROUP:
+                self._group_work.add_creation(replica, command)
             if logged is None:
                 self._refuse_overloaded(caller, number, _TOO_MANY_SCANS)
             else:
@@ -591,7 +593,7 @@ class OperationHandler:
         number, _, _, session, floor, command = operation
         is_next = GROUP_WORK not in self._purgatory.waiting or self._purgatory.first(GROUP_WORK).operation is operation
         if is_next and self._group_work.has_room():  # messages keep their order
-            group_count = replica.engine.queues.receiver_count(command[1])
+            group_count = self._group_work.group_count(replica, command[1])
             logged = portion_of(command, group_count)
             self._group_work.add(replica, len(logged[-1]) * group_count)
             self._propose(replica, (caller, number), (session, number, floor), logged)

@@ -78,6 +78,15 @@ def test_a_turn_adds_a_limited_number_of_entries_and_messages_keep_their_order(n
     assert results == sorted(results)
 
 
+def test_groups_count_before_their_creation_has_committed() -> None:
+    planes = DataPlanes("n1", "n2", "n3")
+    planes.call("n1", (q.DECLARE, SHARD, (None,) * len(Settings._fields)))
+    creations = [(q.CREATE_GROUP, SHARD, b"%d" % number) for number in range(GROUPS)]
+    *_, number = planes.send("n1", *creations, produce(1_000))
+    planes.run(0.05)
+    assert len(planes.replies[number]) == PORTION
+
+
 @pytest.mark.parametrize("names", [("n1",), ("n1", "n2", "n3")])
 def test_a_turn_drops_a_limited_number_of_expired_entries(names: tuple[str, ...]) -> None:
     planes = with_groups(DataPlanes(*names))
