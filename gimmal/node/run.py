@@ -13,7 +13,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Final, TypeAlias
 
-from gimmal.allocator import return_free_memory, reuse_large_buffers
+from gimmal.allocator import avoid_huge_pages, return_free_memory, reuse_large_buffers
 from gimmal.cluster.raft import read_journal
 from gimmal.errors import ConfigError
 from gimmal.node.clocks import read_boot_id, read_clocks
@@ -78,6 +78,7 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     logging.basicConfig(level=config.log_level.upper(), format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     _raise_descriptor_limit()
     reuse_large_buffers()
+    avoid_huge_pages()
     access = open_access(config, os.environ)
     faults = FaultFile(config.name, faults_file) if faults_file is not None else None
     if config.data_dir is not None:

@@ -163,6 +163,20 @@ def test_a_handshake_that_is_too_long_is_ended(port: str) -> None:
 
 
 @pytest.mark.slow
+def test_the_first_bytes_of_a_long_handshake_take_no_huge_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")  # for kernels that use them only on request
+    count, size_bytes = 100, MESSAGE_BYTES_MAX - 4_096  # with the header of glibc, a multiple of 2 MiB
+    with LocalCluster(nodes=1, partitions=1, keys=True) as cluster, ExitStack() as stack:
+        host, _, port = cluster.addresses["n1"].rpartition(":")
+        before = memory_bytes(cluster, "VmHWM")
+        for _ in range(count):
+            stranger = stack.enter_context(socket.create_connection((host, int(port)), 60))
+            stranger.sendall(ENDLESS_HANDSHAKE[: len(GREETING)] + struct.pack(">BQ", 6, size_bytes) + bytes(100))
+        ask_status(cluster.addresses["n1"], 60, cluster._key)  # it waits behind the new connections
+        assert memory_bytes(cluster, "VmHWM") - before < count * 256 * 1024
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("port", ["client", "peer"])
 def test_5000_idle_connections_of_another_address(port: str, report: Callable[[str], None]) -> None:
     def measure() -> tuple[float, float]:
