@@ -139,7 +139,7 @@ class Digest:
 
     def __init__(self, engine: Engine) -> None:
         self.result = b""
-        self._chunks = snapshot.chunks(engine.freeze(), _DIGEST_CHUNK_BYTES)
+        self._chunks = snapshot.chunks(engine.freeze()._replace(epoch_starts=()), _DIGEST_CHUNK_BYTES)
         self._hash = blake2b(digest_size=_DIGEST_BYTES)
 
     def advance(self) -> int:
