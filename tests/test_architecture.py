@@ -19,6 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 CORE = (
     "gimmal.errors",
     "gimmal.types",
+    "gimmal.version",
     "gimmal.backoff",
     "gimmal.escaping",
     "gimmal.compilation",

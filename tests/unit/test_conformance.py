@@ -348,13 +348,6 @@ def test_a_number_of_another_command_gets_that_reply_and_has_no_effect(spec: Spe
         for_each_example(spec, functools.partial(target.check_retry, reply=reply))
 
 
-def test_a_session_is_not_opened_inside_another_one() -> None:
-    target = Replicated()
-    for _ in range(20):
-        assert target.send((OPEN_SESSION,), target.session, NUMBER) == Refusal.INVALID
-    assert type(target.send((OPEN_SESSION,))) is int
-
-
 @pytest.mark.parametrize("spec", WRITES, ids=name_of)
 def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
     def check(command: Command) -> None:

@@ -148,7 +148,7 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
     ),
     "belonging": (
         ClusterInfo(*HEADER, "", ("h:7701", "h:7711")),
-        "035197c410000102030405060708090a0b0c0d0e0fcd012c0007a26e31a092a6683a37373031a6683a37373131",
+        "035198c410000102030405060708090a0b0c0d0e0fcd012c0007a26e31a092a6683a37373031a6683a37373131a0",
     ),
     "lock": (
         Lock(*BLANK[:4], "n1", UUID, CLUSTER),

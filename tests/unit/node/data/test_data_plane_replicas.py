@@ -59,7 +59,7 @@ def test_the_size_of_delayed_operations_is_limited() -> None:
 
 def test_delayed_operations_end_at_the_timeout_of_their_client() -> None:
     planes = DataPlanes()
-    planes.cuts = {"n2", "n3"}
+    planes.cuts = {"n3"}  # without both followers, n1 would transfer its leadership
     planes.send("n1", incr(b"k"))
     planes.run(7)
     planes.cuts = set()

@@ -149,7 +149,7 @@ def test_messages_of_a_closed_client_are_requeued_at_once_without_a_failure(
 def test_a_late_grant_is_requeued_without_a_failure(queue: ReplicatedQueue) -> None:
     planes = queue.planes
     queue.produce(b"one")
-    planes.cuts |= {"n2", "n3"}
+    planes.cuts |= {"n3"}
     number = queue.consume(wait_ms=1_000)
     planes.now += 7.0
     planes.cuts.clear()
@@ -190,7 +190,7 @@ def test_a_lease_that_was_extended_in_time_stays_valid_if_the_extension_commits_
     given = queue.consume()
     queue.wait(29.5, ANNA)
     planes = queue.planes
-    planes.cuts |= {"n2", "n3"}
+    planes.cuts |= {"n3"}
     (extended,) = planes.send(queue.leader, (q.EXTEND, SHARD, b"default", *queue.held(given), 60_000))
     queue.wait(1.0, ANNA)
     assert queue.got(extended) == NOTHING
@@ -408,7 +408,7 @@ def test_a_client_that_was_only_silent_gets_an_empty_reply_to_its_waiting_consum
 
 def test_messages_on_their_way_to_a_lost_client_are_redelivered(queue: ReplicatedQueue) -> None:
     queue.produce(b"one")
-    queue.planes.cuts |= {"n2", "n3"}
+    queue.planes.cuts |= {"n3"}
     waiting = queue.consume(wait_ms=60_000)
     queue.wait(6.0)
     queue.planes.cuts.clear()

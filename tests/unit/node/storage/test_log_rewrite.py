@@ -106,7 +106,7 @@ def test_a_large_replica_that_starts_anew_keeps_the_entries_after_it(monkeypatch
 
 
 def test_a_replacement_that_was_not_completed_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    entry = (1, 1_000, 0, 0, 0, (SET, b"key", b"", 0, 0, None))
+    entry = (1, 1_000, 0, 0, 0, (SET, b"key", b"0", 0, 0, None))
     log, replacement = Stored(monkeypatch), StoredReplica(Engine(Footprint()), 2**40, 5)
     for _ in range(KEYS):
         log.set()

@@ -13,7 +13,7 @@ from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.commands import is_entry
 from gimmal.wire.messages import Refusal
 
-QUEUE, DEFAULT = b"tasks", b"default"
+QUEUE, DEFAULT = b"{tasks/0}", b"default"
 ADA, BOB = (b"a" * 16, b"Ada"), (b"b" * 16, b"Bob")
 DONE, STALE = int(codes.Outcome.DONE), int(codes.Outcome.STALE)
 

@@ -11,7 +11,7 @@ from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
 from tests.unit.store.queues.queue_partition import ADA, DEFAULT, DONE, QUEUE, STALE, QueuePartition, refusal_of
 
-OTHER = b"other"
+OTHER = b"{other/0}"
 NONE = (None,) * 9
 DELIVERIES = ((2, 3),)
 

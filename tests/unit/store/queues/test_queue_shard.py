@@ -256,7 +256,7 @@ def test_an_empty_queue_takes_1_500_bytes() -> None:
     tracemalloc.start()
     try:
         for number in range(count):
-            queue.apply(codes.DECLARE, b"replies:%d/" % number, (None,) * len(Settings._fields))
+            queue.apply(codes.DECLARE, b"{replies:%d/0}" % number, (None,) * len(Settings._fields))
         size_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

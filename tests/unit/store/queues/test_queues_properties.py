@@ -27,7 +27,7 @@ from tests.snapshots import engine_of
 from tests.unit.store.queues import queue_model
 from tests.unit.store.queues.queue_model import HELD
 
-SHARDS = st.sampled_from([b"q", b"q", b"q", b"{r/1}"])
+SHARDS = st.sampled_from([b"{q/0}", b"{q/0}", b"{q/0}", b"{r/0}"])
 GROUPS = st.sampled_from([b"default", b"default", b"default", b"g", b"h"])
 CLIENTS = st.sampled_from([b"1" * 16, b"2" * 16])
 CONSUMERS = st.sampled_from([b"", b"Ada"])
@@ -156,8 +156,8 @@ class QueuesAgainstModel(RuleBasedStateMachine):
 
     @initialize(given=SETTINGS)
     def first_queue(self, given: Any) -> None:
-        self.declare(b"q", given)
-        self.produce(b"q", [(b"0", b"", b""), (b"1", b"a", b""), (b"2", b"a", b""), (b"3", b"", b"")], (0, 0, 0))
+        self.declare(b"{q/0}", given)
+        self.produce(b"{q/0}", [(b"0", b"", b""), (b"1", b"a", b""), (b"2", b"a", b""), (b"3", b"", b"")], (0, 0, 0))
 
     @rule(name=SHARDS, given=SETTINGS)
     def declare(self, name: bytes, given: Any) -> None:
