@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
 import typer
 
 from gimmal.cli.admin.meta_group import TIMEOUT_S, print_result, send_command
-from gimmal.cli.admin.redundancy import shown_numbers
+from gimmal.cli.admin.redundancy import partitions_on_failed_nodes, shown_numbers
 from gimmal.cli.admin.report import fetch_for_decision
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
@@ -46,7 +46,7 @@ def recover(
 
     Their in-sync replicas have restarted without data, have not all returned, or were given up with `gimmal forget`.
     --accept-loss continues each with the live replica that has the most writes, which may be empty. Exit status 0:
-    there is no such partition, and no replica has diverged.
+    no partition waits for a failed node or for a decision, and no replica has diverged.
     """
     report = fetch_for_decision(seeds, timeout)
     if report.outage:
@@ -68,8 +68,9 @@ def recover(
         texts += ["the others have no live node, or have changed: run gimmal recover again"] * (started < len(ends))
     elif ends:
         texts.append("To continue with the live replicas that have the most writes: gimmal recover --accept-loss")
-    texts = texts or ["no partition is lost"]
-    status = DONE if started == len(ends) and not report.divergence else FAILED
+    waiting = partitions_on_failed_nodes(report.cluster, excluded=ends)
+    texts = [*texts, *waiting] or ["no partition is lost"]
+    status = DONE if started == len(ends) and not (waiting or report.divergence) else FAILED
     if as_json:
         groups = [{"partitions": numbers, **situation._asdict()} for situation, numbers in situations.items()]
         fields = {"without_leader": groups, "started": started, "divergence": report.divergence}

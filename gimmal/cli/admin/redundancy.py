@@ -8,6 +8,8 @@ from gimmal.cli.app import counted
 from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from gimmal.cli.admin.report import ClusterReport, NodeReport, NodeStatus
     from gimmal.client.cluster_info import Cluster, NodeInfo
 
@@ -211,11 +213,11 @@ def _copy_s(size_bytes: int, receivers: int) -> int:
     return 1 + size_bytes // (_COPIED_PER_S * max(1, receivers))
 
 
-def _without_leader(cluster: "Cluster") -> dict[tuple[str, ...], list[int]]:
+def _without_leader(cluster: "Cluster", excluded: "Container[int]") -> dict[tuple[str, ...], list[int]]:
     """Return the partitions without a leader whose data failed nodes still have, by the names of these nodes."""
     found: dict[tuple[str, ...], list[int]] = {}
     for number, partition in enumerate(cluster.partitions):
-        if partition.leader is None and partition.eligible and not partition.returned:
+        if partition.leader is None and partition.eligible and not partition.returned and number not in excluded:
             found.setdefault(partition.eligible, []).append(number)
     return found
 
@@ -225,14 +227,20 @@ def shown_numbers(numbers: list[int]) -> str:
     return ", ".join(map(str, numbers[:_NUMBERS_MAX])) + (", ..." if len(numbers) > _NUMBERS_MAX else "")
 
 
-def _unavailable(cluster: "Cluster") -> list[str]:
+def partitions_on_failed_nodes(cluster: "Cluster", excluded: "Container[int]" = ()) -> list[str]:
+    """Return a line for each set of failed nodes that alone have all writes of partitions without a leader."""
     texts = []
     given_up = {node.name for node in cluster.nodes if not node.weight}
-    for names, numbers in _without_leader(cluster).items():
+    for names, numbers in _without_leader(cluster, excluded).items():
         text = f"{counted(len(numbers), 'partition')} without a leader ({shown_numbers(numbers)})"
         forget = "" if given_up.issuperset(names) else "gimmal forget and then "
         advice = f"start it again, or run {forget}gimmal recover"
         texts.append(f"{text}: only {' and '.join(names)} has all writes: {advice}")
+    return texts
+
+
+def _unavailable(cluster: "Cluster") -> list[str]:
+    texts = partitions_on_failed_nodes(cluster)
     waiting = [number for number, row in enumerate(cluster.partitions) if row.leader is None and row.returned]
     if waiting:
         text = f"{counted(len(waiting), 'partition')} without a leader ({shown_numbers(waiting)})"

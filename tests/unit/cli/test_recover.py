@@ -128,6 +128,17 @@ def test_partitions_without_a_live_node_stay_as_they_are(nodes: Nodes, gimmal: S
 
 
 @pytest.mark.parametrize("words", [(), ("--accept-loss",)])
+def test_partitions_that_wait_for_failed_nodes_are_reported_and_not_changed(
+    nodes: Nodes, gimmal: Shell, words: tuple[str, ...]
+) -> None:
+    nodes.start("c", (1, 1_000))
+    status, output, errors = gimmal("recover", *words)
+    assert (status, nodes.survivors()) == (1, {""})
+    assert (output + errors).startswith("512 partitions without a leader")
+    assert "gimmal forget" in output + errors
+
+
+@pytest.mark.parametrize("words", [(), ("--accept-loss",)])
 def test_diverged_replicas_are_reported_with_the_way_out(nodes: Nodes, gimmal: Shell, words: tuple[str, ...]) -> None:
     nodes.meta.unfence("a")
     nodes.diverged = "b"
