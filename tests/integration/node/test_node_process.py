@@ -1,5 +1,6 @@
 """Node processes that are started wrongly, or that lose what they stand on: how they end, and what they say."""
 
+import asyncio
 import json
 import signal
 import socket
@@ -219,6 +220,30 @@ def test_a_first_node_that_restarts_empty_rejoins_or_stops(tmp_path: Path) -> No
             second.process.send_signal(signal.SIGCONT)
             assert second.end() == 2
             assert f"it is a member of cluster {cluster}" in second.log()
+
+
+@pytest.mark.slow
+def test_both_clients_refuse_seeds_of_two_clusters(tmp_path: Path) -> None:
+    """On a busy machine `connect` can return before the second seed replies. Then a call fails."""
+
+    def read(seeds: str) -> None:
+        with gimmal.connect(seeds, timeout=3.0) as db:
+            for _ in range(10_000):
+                db.get("key")
+
+    async def read_async(seeds: str) -> None:
+        async with gimmal.connect_async(seeds, timeout=3.0) as db:
+            for _ in range(10_000):
+                await db.get("key")
+
+    with node(tmp_path, "--name=a", "--partitions=4") as one, node(tmp_path, "--name=b", "--partitions=4") as other:
+        one.wait_until_serving()
+        other.wait_until_serving()
+        seeds = f"{one.client},{other.client}"
+        with pytest.raises(NoRoute, match="the seeds belong to different clusters"):
+            read(seeds)
+        with pytest.raises(NoRoute, match="the seeds belong to different clusters"):
+            asyncio.run(read_async(seeds))
 
 
 @pytest.mark.slow

@@ -3,10 +3,12 @@
 from io import BytesIO
 from pathlib import Path
 from typing import Any, TypeVar
+from unittest.mock import Mock
 
 import pytest
 
 from gimmal.cli import main
+from gimmal.client.admin import restore
 from gimmal.client.admin.backup import Backup, BackupWriter, read_states
 from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.admin.restore import (
@@ -262,6 +264,25 @@ def test_a_backup_must_fit_each_limit_of_each_node(field: str, enough: int, erro
     check_room(needs, {"n1": unlimited, "n2": unlimited | {field: enough}})
     with pytest.raises(error, match="nothing was changed: node n2 needs"):
         check_room(needs, {"n1": unlimited, "n2": unlimited | {field: enough - 1}})
+
+
+def test_a_restore_loads_nothing_until_the_deleted_data_is_freed(
+    source: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "file").write_bytes(backup_of(source))
+    steps: list[str] = []
+    used_bytes = [10**6] * 3  # before the deletion, and at two looks after it
+
+    def statuses(*_: object) -> restore.Statuses:
+        steps.append("full" if used_bytes else "free")
+        memory_bytes = used_bytes.pop() if used_bytes else 0
+        return {"n1": {"max_entries": 0, "max_memory_bytes": 10**6, "memory_bytes": memory_bytes, "evicted": 0}}
+
+    client = Mock(_current_core=lambda: source.core, _run_flow=lambda flow, *_, **__: steps.append(flow.__name__))
+    monkeypatch.setattr(restore, "_statuses", statuses)
+    monkeypatch.setattr(restore, "_POLL_EVERY_S", 0)
+    restore.restore_backup(client, tmp_path / "file", 60.0, replace=True)
+    assert steps == ["full", "prepare", "delete_all", "full", "full", "free", "load_states", "free"]
 
 
 def test_evictions_during_a_restore_are_an_error() -> None:
