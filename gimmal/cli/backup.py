@@ -57,7 +57,7 @@ def backup(
     are read one after the other, while clients may write. --check reads the whole file and contacts no cluster.
 
     --from-data-dir needs no majority and no intact journal, and changes nothing in the directories. Exit status 3: FILE
-    was written, and the partitions that are named are missing or may lack writes.
+    was written, but the directories do not show that it has every acknowledged write. The output says why.
     """
     from gimmal.client.admin.backup_files import STANDARD_OUTPUT, is_standard_output  # noqa: PLC0415
 
@@ -83,7 +83,7 @@ def backup(
     else:
         for line in [*(findings.lines() if findings else ()), summary(file, contents)]:
             (print_problem if is_streamed else print_text)(line)
-    return _MAY_LACK_WRITES if findings and findings.salvage.doubts else DONE
+    return _MAY_LACK_WRITES if findings and not findings.salvage.is_complete else DONE
 
 
 def _refuse_cluster_options(context: typer.Context) -> None:

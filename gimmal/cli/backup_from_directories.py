@@ -54,7 +54,7 @@ class Findings(NamedTuple):
                 yield f"{counted(len(partitions), 'partition')} ({_ranges(partitions)}): {doubt.value}"
         if not salvage.is_count_known:
             yield "unknown: the number of partitions. More of them may be missing"
-        last_write = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(salvage.last_write_ms / 1000))
+        last_write = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(salvage.last_write_ms / 1000))
         yield f"last write: {last_write}"
         if not salvage.is_current:
             journals = f"{salvage.journals} of {counted(salvage.voters, 'voter')}" if salvage.voters else "no voter"

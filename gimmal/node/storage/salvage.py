@@ -11,7 +11,7 @@ a commit after the client. Some of them may be writes without a reply, which may
 
 **The doubts** need the cluster table, which is replayed from the newest intact journal. A partition is complete if that
 table has one of the given replicas in its ISR or ELR, and the directory has all that this replica has acknowledged.
-Without the journals of half of the voters, the others may have continued with later tables: see `Salvage.is_current`.
+Without the journals of most voters, the others may have continued with later tables: see `Salvage.is_current`.
 
 This module does no I/O. `gimmal.node.storage.stopped_node` reads the files.
 """
@@ -150,8 +150,16 @@ class Salvage(NamedTuple):
 
     @property
     def is_current(self) -> bool:
-        """Whether each majority of the voters includes one of the journals, so that there was no later table."""
-        return 2 * self.journals >= self.voters > 0
+        """Whether the journals are those of a majority of the voters, so that there was no later table.
+
+        Half of them is too little: two of four voters can commit the removal of a third, and continue.
+        """
+        return 2 * self.journals > self.voters > 0
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the replicas are known to have every acknowledged write."""
+        return self.is_current and not self.doubts
 
 
 def survey(

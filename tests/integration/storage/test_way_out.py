@@ -77,7 +77,7 @@ def follow(text: str, reader: Reader) -> None:
         if block.tag != "bash":
             continue
         status, output = reader.run(re.sub(r"(?m)^gimmal node .*$", r"\g<0> &", block.text))
-        assert status == 0, output
+        assert status == (3 if "--from-data-dir" in block.text else 0), output  # most journals are lost
         if following.tag == "text":
             command = doc_pages.Command(block.line, block.text, following.text)
             assert doc_pages.complaint_about_output(command, status, output) is None, output

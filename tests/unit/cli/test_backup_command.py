@@ -13,7 +13,9 @@ import pytest
 from gimmal.cli import main
 from gimmal.client.admin.backup import Backup, BackupWriter
 from gimmal.client.admin.restore import check_backup
+from gimmal.node.storage import stopped_node
 from gimmal.node.storage.journal import JournalFile
+from gimmal.node.storage.salvage import choose_replicas
 from gimmal.store import keys as kv
 from gimmal.wire.codec import pack_integer
 from tests.harness.cluster.stored_node import StoredNode
@@ -83,6 +85,15 @@ def test_without_a_journal_the_command_says_what_it_cannot_know(capsys: pytest.C
     found = json.loads(capsys.readouterr().out)
     assert (found["keys"], found["partitions"], found["is_current"]) == (20, 4, False)
     assert found["doubts"] == {"unknown": [0, 1, 2, 3]}
+
+
+def test_a_node_that_may_have_stopped_before_the_others_gives_no_success(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(stopped_node, "choose_replicas", lambda surveys: choose_replicas(surveys)._replace(voters=3))
+    assert back_up("file", "old") == 3
+    assert "unknown: whether other nodes accepted writes after that" in capsys.readouterr().out
+    assert check_backup(Path("file")).keys == 10
 
 
 def test_the_backup_itself_says_that_partitions_are_missing(capsys: pytest.CaptureFixture[str]) -> None:

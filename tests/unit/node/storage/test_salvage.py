@@ -147,7 +147,7 @@ def test_an_in_sync_replica_without_committed_entries_is_cut_or_an_older_copy() 
     assert outcome(cut, other) == ("n2", Doubt.DAMAGED)
 
 
-def test_half_of_the_journals_show_that_there_was_no_later_table() -> None:
+def test_the_journals_of_a_majority_show_that_there_was_no_later_table() -> None:
     first, second = (directory(name, replica(1), table()) for name in ("n1", "n2"))
     assert choose_replicas([first, second]).is_current
     assert not choose_replicas([first]).is_current
@@ -155,6 +155,12 @@ def test_half_of_the_journals_show_that_there_was_no_later_table() -> None:
     older = second._replace(membership=Membership("n2/a", {b"earlier start": COMPLETE}, (1, 1), table()))
     assert not choose_replicas([first, older]).is_current
     assert outcome(older) == ("n2", Doubt.DAMAGED)
+
+
+def test_two_of_four_voters_can_have_continued_without_the_others() -> None:
+    salvage = choose_replicas([directory(name, replica(1), table()) for name in ("n1", "n2")])
+    assert salvage.is_complete
+    assert not salvage._replace(voters=4).is_complete
 
 
 # -- the files of a node ------------------------------------------------------------------------------------------
