@@ -67,7 +67,10 @@ class Content(Protocol):
 
 
 class Tail(NamedTuple):
-    """The last segment of a log. Its valid frames end at `valid_bytes`, and `synced_bytes` are known to be synced."""
+    """The last segment of a log. Its valid frames end at `valid_bytes`, and `synced_bytes` are known to be synced.
+
+    `header.first` is the name of its file.
+    """
 
     header: Header
     synced_bytes: int
@@ -185,7 +188,7 @@ class LogReader:
             unsynced.append((frame.number, position))
             while unsynced and unsynced[0][0] <= self.synced:
                 _, synced_bytes = unsynced.popleft()
-        if header is not None and self._is_intact and header.synced == first - 1:
+        if header is not None and self._is_intact and (header.first, header.synced) == (first, first - 1):
             self.tail = Tail(header, synced_bytes, position)
         elif header is not None or self.next != expected:
             self.tail = None

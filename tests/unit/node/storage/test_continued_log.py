@@ -17,6 +17,7 @@ from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.wire.messages import Refusal
+from gimmal.wire.segments import HEADER_BYTES, encode_header, read_header
 from tests.harness.cluster.stored_node import StoredNode, read_log, restore_log
 from tests.sim.cluster.disk import NEVER, Killed
 from tests.unit.node.storage.test_stored_node import incr, set_large
@@ -117,6 +118,23 @@ def test_a_start_removes_an_incomplete_write_and_writes_unsynced_frames_again(
     log = restore_log(LogFiles(tmp_path), CLUSTER)
     log.close()
     assert (log.replicas[0].commit, log.is_damaged) == (2, False)
+
+
+@pytest.mark.parametrize("first", [0, 99])
+def test_a_segment_whose_header_has_another_number_than_its_name_is_copied(first: int, tmp_path: Path) -> None:
+    files = LogFiles(tmp_path)
+    log = restore_log(files, CLUSTER)
+    log.append(CLUSTER, DiskWrite(1, frames_of(replica_with(1))))
+    log.close()
+    (path,) = files.paths().values()
+    segment = path.read_bytes()
+    header = read_header(segment)
+    assert header is not None
+    path.write_bytes(encode_header(header._replace(first=first)) + segment[HEADER_BYTES:])
+    for _ in range(2):
+        log = restore_log(LogFiles(tmp_path), CLUSTER)
+        log.close()
+        assert list(log.replicas[0].engine.keys.records) == [b"0"]
 
 
 def test_a_start_has_only_a_part_of_a_segment_in_memory(tmp_path: Path) -> None:
