@@ -15,10 +15,15 @@ from gimmal.wire import limits
 
 MARK_EVERY_BYTES: Final = limits.SEND_WINDOW_BYTES // 4
 REPEAT_AFTER_S: Final = 0.25
+_OPERATION_BYTES: Final = 192
+"""What an operation counts besides its size: more than its refusal takes.
+
+A receipt waits behind the requests in the window. Their refusals must stay below `limits.UNREAD_REFUSAL_BYTES_MAX`.
+"""
 
 
 class SendWindow:
-    """The window of one socket. `waiting` has the frames that did not fit, each with the deadline of its operations.
+    """The window of one socket. `waiting` has the frames that did not fit, with their deadlines and operation counts.
 
     Times are monotonic seconds.
     """
@@ -26,7 +31,7 @@ class SendWindow:
     __slots__ = ("_marked_at", "_marked_bytes", "_read_bytes", "_sent_bytes", "waiting")
 
     def __init__(self) -> None:
-        self.waiting: deque[tuple[bytes, float]] = deque()
+        self.waiting: deque[tuple[bytes, float, int]] = deque()
         self._sent_bytes = 0
         self._read_bytes = 0
         self._marked_bytes = 0
@@ -37,9 +42,9 @@ class SendWindow:
         """Whether the next frame has to wait. The last one may have exceeded the window."""
         return self._sent_bytes - self._read_bytes >= limits.SEND_WINDOW_BYTES
 
-    def on_sent(self, frame: bytes) -> bool:
+    def on_sent(self, frame: bytes, operation_count: int) -> bool:
         """Count a frame; return whether a mark has to follow it."""
-        self._sent_bytes += len(frame) + limits.FRAMING_BYTES_MAX
+        self._sent_bytes += len(frame) + limits.FRAMING_BYTES_MAX + operation_count * _OPERATION_BYTES
         return self._sent_bytes - self._marked_bytes >= MARK_EVERY_BYTES
 
     def is_mark_late(self, now: float) -> bool:

@@ -170,10 +170,11 @@ class Transport:
             if type(message) is Request:
                 self._unconfirmed_bytes[address] = 0
             for part, frame in frames(message):
+                count = len(part.operations) if isinstance(part, Request) else 0
                 if (window.is_full or window.waiting) and isinstance(part, Request):
                     self._blocked[address] = window
-                    window.waiting.append((frame, time.monotonic() + part.milliseconds_left / 1000))
-                elif not _send(socket, window, frame):
+                    window.waiting.append((frame, time.monotonic() + part.milliseconds_left / 1000, count))
+                elif not _send(socket, window, frame, count):
                     self.core.on_blocked(address, part)
             sent_to.append(address)
         return sent_to
@@ -192,9 +193,9 @@ class Transport:
                 sent_to.append(address)
                 is_connected = not window.is_full or _send_mark(socket, window)
             while is_connected and window.waiting and not window.is_full:
-                frame, deadline = window.waiting.popleft()
+                frame, deadline, count = window.waiting.popleft()
                 if now < deadline:  # else its calls have ended, long ago if a client for threads was idle since
-                    is_connected = _send(socket, window, frame)
+                    is_connected = _send(socket, window, frame, count)
             if not is_connected:
                 window.waiting.clear()  # lost like the queue of the socket: the core sends the operations again
             link.is_ready = is_connected and not window.waiting
@@ -303,13 +304,13 @@ class Transport:
         return (link.is_watched or self._sockets.searches_keys) and not events & _POLLOUT
 
 
-def _send(socket: zmq.Socket[bytes], window: SendWindow, frame: bytes) -> bool:
+def _send(socket: zmq.Socket[bytes], window: SendWindow, frame: bytes, operation_count: int = 0) -> bool:
     """Send a frame, and a mark if one is due; return whether the socket has accepted the frame."""
     try:
         socket.send(frame, _NOBLOCK)
     except zmq.Again:
         return False
-    if window.on_sent(frame):
+    if window.on_sent(frame, operation_count):
         _send_mark(socket, window)
     return True
 

@@ -81,6 +81,16 @@ def test_requests_wait_until_the_node_has_read_earlier_ones(node: Node) -> None:
     assert node.transport.core.links[NODE].is_ready
 
 
+@pytest.mark.slow
+def test_the_refusals_of_a_full_window_do_not_end_the_connection(node: Node) -> None:
+    count, refusal_bytes = 130_000, 128
+    node.transport.core.start(Call([(0, (kv.GET, b"k"))] * count, list), 5.0, node.now)
+    node.read(1)
+    assert len(node.numbers) * refusal_bytes + limits.UNREAD_SHARE_BYTES < limits.UNREAD_REFUSAL_BYTES_MAX
+    node.read(2)
+    assert node.numbers == list(range(1, count + 1))
+
+
 def test_frames_and_marks_that_were_lost_do_not_block_the_window(node: Node) -> None:
     node.start(7)
     node.unread.clear()
