@@ -266,6 +266,7 @@ class DiskStream:
 
     def __init__(self, stored: dict[int, StoredReplica]) -> None:
         self._stored = stored
+        self._closed: set[int] = set()  # the partitions in `_stored` that are from `close`
         self._last_number = self._stored_number = 0  # of the last write, and of the last one that is stored
         self._changed: dict[Replica, Section | None] = {}  # with its new entries, or None to read them from its log
         self._unwritten_commits: dict[Replica, None] = {}
@@ -292,10 +293,21 @@ class DiskStream:
         replica.disk = Progress(me, -1)
         if stored is not None:
             replica.log, replica.commit = stored.log(memory), stored.commit
-            replica.disk.on_installed(stored.last)
-            replica.disk.sent_commit = stored.commit
             replica.standing = RESTORED if stored.last else TRUSTED
+            if partition not in self._closed:
+                replica.disk.on_installed(stored.last)
+                replica.disk.sent_commit = stored.commit
+        self._closed.discard(partition)
         return replica
+
+    def close(self, replica: Replica) -> None:
+        """Take the state from a replica whose incarnation ends. `open` returns it, as after a restart.
+
+        It is then written as a snapshot: the disk may lack its last entries, and a rewrite in progress omits it.
+        """
+        self._stored[replica.partition] = copy_of(replica)
+        self._closed.add(replica.partition)
+        replica.engine = Engine(Footprint())
 
     @property
     def unopened(self) -> list[int]:

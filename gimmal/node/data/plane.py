@@ -132,8 +132,15 @@ class DataPlane:
     def adopt(self, table: Table | None, incarnation: int, now: Instant) -> None:
         """Apply a newer table as `incarnation`; 0 while the node is not registered: then it serves no partition."""
         self._begin_work(now)
-        if not self._keeps_replicas(table, incarnation):
+        applied = self.serving.table
+        is_same_cluster = applied is None or table is None or _shape(applied) == _shape(table)
+        # With incarnation 0 the replicas stay valid: the registration may be confirmed again.
+        if not is_same_cluster or incarnation not in (0, self.serving.me.number):
             lease_until_s = self.serving.lease_until_s
+            if is_same_cluster and self.disk is not None:
+                # The meta group may have forgotten the registration. Then these may be the only complete replicas.
+                for replica in self.serving.replica_manager.replicas.values():
+                    self.disk.close(replica)
             self.serving.end()
             freeing = self.serving.replica_manager.freeing
             self.serving = self._new_handler(incarnation)
@@ -147,12 +154,6 @@ class DataPlane:
             self.serving.suspend()
         else:
             self.serving.apply_table(table)
-
-    def _keeps_replicas(self, table: Table | None, incarnation: int) -> bool:
-        """Return whether the present replicas stay valid. With incarnation 0 they do: it may be confirmed again."""
-        applied = self.serving.table
-        is_same_cluster = applied is None or table is None or _shape(applied) == _shape(table)
-        return is_same_cluster and incarnation in (0, self.serving.me.number)
 
     def on_lease(self, until_s: float) -> None:
         """Set the end of the node's lease, by `Instant.seconds`."""

@@ -2,17 +2,21 @@
 
 from copy import deepcopy
 from dataclasses import replace
+from random import Random
 
 import pytest
 
 from gimmal.cluster.meta import commands
 from gimmal.errors import WAY_OUT
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.plane import DataPlane
 from gimmal.node.storage.salvage import Doubt, choose_replicas, survey
-from gimmal.replication.disk_stream import copy_of
+from gimmal.replication.disk_stream import DiskStream, copy_of
 from gimmal.store.numbers import EPOCH_STARTS_MAX
 from gimmal.wire.peer_messages import RESTORED, LogsCompared
 from tests.harness.cluster.data_planes import DataPlanes, set_
 from tests.harness.replicas.stored_replica_group import StoredReplicaGroup
+from tests.sim.cluster.stored_log import StoredLog
 
 
 def gone_back(*, elections: int = 0, knows_commit: bool = True) -> StoredReplicaGroup:
@@ -196,6 +200,30 @@ def test_a_running_node_logs_once_and_reports_that_it_has_diverged() -> None:
     assert planes["n2"].status()["replicas_diverged"] == 1
     ((level, text),) = planes["n2"].log_lines()
     assert (level, WAY_OUT in text) == ("error", True)
+
+
+def test_a_running_node_that_is_registered_again_keeps_its_stored_replicas() -> None:
+    planes, log = DataPlanes(), StoredLog()
+    plane = planes.planes["n2"] = DataPlane("n2", MemoryLimits(), Random(1), planes.instant())
+    plane.disk = DiskStream(log.start())
+    planes.adopt("n2")
+
+    def write() -> None:
+        while (taken := plane.take_write(is_sent=True)) is not None:
+            log.write(taken)
+            plane.on_written(log.confirm(), planes.instant())
+
+    planes.settle()
+    write()
+    planes.run(0.1)
+    planes.send("n1", set_(b"k"))
+    planes.settle()  # the disk does not get this entry
+    before = planes.replica("n2", b"k")
+    plane.adopt(planes.table, planes.incarnations["n2"].number + 1, planes.instant())
+    write()
+    replica = planes.replica("n2", b"k")
+    assert (replica is before, replica.standing, replica.log.last) == (False, RESTORED, 2)
+    assert log.start()[replica.partition].last == 2
 
 
 def test_a_row_with_an_earlier_epoch_is_ignored() -> None:

@@ -496,7 +496,7 @@ def test_writes_wait_while_another_program_fills_the_disk(seed: int, monkeypatch
 # -- only clusters of one node
 
 
-def test_a_process_that_is_registered_again_replaces_its_stored_replicas() -> None:
+def test_a_process_that_is_registered_again_continues_its_stored_replicas() -> None:
     node = StoredNode()
     assert [node.ask(incr()) for _ in range(3)] == [1, 2, 3]
     plane, table = node.core.data, node.core.data.table
@@ -513,7 +513,8 @@ def test_a_process_that_is_registered_again_replaces_its_stored_replicas() -> No
     assert write is not None
     node.log.append(node.core.control.cluster, write)
     stored = read_log(node.segments, node.core.control.cluster).replicas
-    assert all(replica.last == 1 and not replica.engine.keys.records for replica in stored.values())
+    assert [key for replica in stored.values() for key in replica.engine.keys.records] == [b"count"]
+    assert [stored[partition].last_epoch for partition in range(PARTITIONS)] == [row.epoch for row in rows]
 
 
 def test_a_deleted_prefix_as_the_last_write_of_a_session_outlives_two_restarts() -> None:
