@@ -1,10 +1,10 @@
 """The queue shards of one partition: settings, messages, deduplication ids, and consumer groups."""
 
-from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from gimmal.store.footprint import Deleted, Footprint
+from gimmal.store.queues.dedup import DedupIds
 from gimmal.store.queues.group import Group, backoff_ms
 from gimmal.store.queues.message import CONSUMER_LOST, REJECTED, Failure, Message, Terms
 from gimmal.wire import limits
@@ -78,8 +78,6 @@ class Shard:
     lost its state continues with higher sequence numbers, so message numbers stay unique. After a partial loss,
     `Queues.number_from` raises them. `base` is the number before the first, `last` the highest number used.
 
-    `dedup` has (message number, expiry time in Unix ms) by deduplication id.
-
     Deleted groups are freed later. Until then, `messages` may have some that no group needs. `unfreed` counts them.
     """
 
@@ -90,7 +88,7 @@ class Shard:
         self.base = self.last = base
         self.messages: dict[int, Message] = {}
         self.groups: dict[bytes, Group] = {}
-        self.dedup: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
+        self.dedup = DedupIds()
         self.unfreed = 0
         self.footprint = footprint
         footprint.pin(SHARD_BYTES)
@@ -129,9 +127,9 @@ class Shard:
         new: list[Message] = []
         for payload, group_key, dedup_id in messages:
             if dedup_id:
-                known = dedup.get(dedup_id)
-                if known is not None and known[1] > now_ms:
-                    numbers.append(known[0])
+                original, until_ms = dedup.original_of(dedup_id)
+                if until_ms > now_ms:
+                    numbers.append(original)
                     continue
                 self.remember(dedup_id, last + 1, now_ms + limits.DEDUP_MS)
             last += 1
@@ -162,22 +160,24 @@ class Shard:
 
     def remember(self, dedup_id: bytes, number: int, until_ms: int) -> None:
         """Store a dedup id until a time in Unix milliseconds."""
-        if self.dedup.pop(dedup_id, None) is None:
+        if not self.dedup.remove(dedup_id):
             self.footprint.pin(dedup_bytes(dedup_id))
-        self.dedup[dedup_id] = number, until_ms
+        self.dedup.add(dedup_id, number, until_ms)
+
+    def _forget(self, dedup_id: bytes) -> None:
+        self.dedup.remove(dedup_id)
+        self.footprint.pin(-dedup_bytes(dedup_id))
 
     def _until_ms(self, dedup_id: bytes) -> int:
-        known = self.dedup.get(dedup_id)
-        return known[1] if known is not None else 0
+        return self.dedup.original_of(dedup_id)[1]
 
     def forget_old(self, now_ms: int) -> None:
         """Drop expired dedup ids: at most 2,000 per call, which is twice as many as one PRODUCE can add."""
         for _ in range(min(len(self.dedup), 2 * limits.PRODUCE_MAX)):
-            dedup_id, (_, until_ms) = next(iter(self.dedup.items()))
-            if until_ms > now_ms:
+            dedup_id = self.dedup.oldest()
+            if self._until_ms(dedup_id) > now_ms:
                 return
-            del self.dedup[dedup_id]
-            self.footprint.pin(-dedup_bytes(dedup_id))
+            self._forget(dedup_id)
 
     def settled(self, numbers: Iterable[int]) -> None:
         """Count one group less that needs these messages, and drop those that no group needs."""
@@ -205,9 +205,8 @@ class Shard:
             return False
         groups = [group for group in self.groups.values() if group.withdraw(message, now_ms)]
         self.settled([number] * len(groups))
-        if groups and self.dedup.get(message.dedup_id, (0, 0))[0] == number:
-            del self.dedup[message.dedup_id]
-            self.footprint.pin(-dedup_bytes(message.dedup_id))
+        if groups and self.dedup.original_of(message.dedup_id)[0] == number:
+            self._forget(message.dedup_id)
         return bool(groups)
 
     def expire(self, group: Group, now_ms: int) -> int:
@@ -287,7 +286,7 @@ class Shard:
             pin(-size_of(messages.popitem()[1]))
             yield
         while dedup:
-            pin(-dedup_bytes(dedup.popitem()[0]))
+            self._forget(dedup.oldest())
             yield
         while self.groups:
             for _ in self.groups.popitem()[1].free():

@@ -15,7 +15,7 @@ message. `items` sorts as it goes, and `Assembly` checks each item when it arriv
 """
 
 import heapq
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, compress, filterfalse, islice, repeat
 from operator import attrgetter
@@ -25,6 +25,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.commands import SETTING_RANGES
 from gimmal.store.queues.commands import SHARD as SHARD_KEY
+from gimmal.store.queues.dedup import Original
 from gimmal.store.queues.group import FINISHED_MAX, Group
 from gimmal.store.queues.message import CAUSES, Delivery, Failure, Message, Terms
 from gimmal.store.queues.ordering import FrozenLanes, FrozenReady, ascending
@@ -49,6 +50,7 @@ _COUNTS: Final = ("token", "grants", "attempts", "retries", "lost", "lease", "le
 _counts: Final = attrgetter(*_COUNTS)
 _WAITS, _IS_HELD, _IS_DEAD = 0, 1, 2
 _NUMBERS_PER_ITEM: Final = 512
+_NUMBERS_PER_TABLE: Final = 65_536
 _ITEM_BYTES: Final = 64
 _NUMBER_BYTES: Final = 9
 NUMBERS_PER_PAUSE = 50_000
@@ -78,16 +80,16 @@ class FrozenGroup(NamedTuple):
 
 
 class FrozenShard(NamedTuple):
-    """A copy of a shard, which later entries do not change. It shares the messages.
+    """A copy of a shard, which later entries do not change. It shares the dedup ids and the messages.
 
-    With `has_unfreed`, some of them belong only to deleted groups. Those are no part of the state.
+    With `has_unfreed`, some messages belong only to deleted groups. Those are no part of the state.
     """
 
     key: bytes
     settings: Settings
     base: int
     last: int
-    dedup: tuple[list[bytes], list[tuple[int, int]]]
+    dedup: list[dict[bytes, Original]]
     messages: list[Message]
     has_unfreed: bool
     groups: list[FrozenGroup]
@@ -101,7 +103,7 @@ def freeze(queues: Queues) -> list[FrozenShard]:
             shard.settings,
             shard.base,
             shard.last,
-            _columns(shard.dedup),
+            shard.dedup.freeze(),
             list(shard.messages.values()),
             shard.unfreed > 0,
             [_freeze_group(name, group) for name, group in shard.groups.items()],
@@ -154,7 +156,7 @@ def items(shards: Iterable[FrozenShard]) -> Iterator[tuple[Wire, int]]:
 
 def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
     yield (SHARD, shard.key, tuple(shard.settings), shard.base, shard.last), 2 * _ITEM_BYTES + len(shard.key)
-    for dedup_id, (number, until_ms) in zip(*shard.dedup, strict=True):
+    for dedup_id, (number, until_ms) in chain.from_iterable(block.items() for block in shard.dedup):
         yield (DEDUP, dedup_id, number, until_ms), _ITEM_BYTES + len(dedup_id)
     needed, numbers = set[int](), chain.from_iterable(map(_numbers, shard.groups if shard.has_unfreed else ()))
     for _ in range(sum(group.size for group in shard.groups) // NUMBERS_PER_PAUSE):
@@ -230,7 +232,8 @@ class Assembly:
         # numbers for which only one of the two is known so far.
         self._unmatched: set[int] = set()
         self._needed_count = 0  # messages of the shard that a group needs
-        self._dedup_ids: dict[int, bytes] = {}  # by the number of a message that may follow
+        # By the number of a message that may follow. One large table would grow in the same step as that of the shard.
+        self._dedup_ids: defaultdict[int, dict[int, bytes]] = defaultdict(dict)
 
     def finish(self, footprint: Footprint) -> Queues:
         """Return the complete queues, which the caller then owns, and count them in `footprint`."""
@@ -266,7 +269,7 @@ class Assembly:
         _check(dedup_id not in shard.dedup, "duplicate dedup id")
         _check(not shard.messages, "a dedup id after the messages")
         shard.remember(dedup_id, number, until_ms)
-        self._dedup_ids[number] = dedup_id
+        self._dedup_ids[number // _NUMBERS_PER_TABLE][number] = dedup_id
 
     def _take_message(self, item: Wire) -> None:
         _, number, payload, group_key, created_ms, (due_ms, expires_ms, priority) = item
@@ -277,8 +280,8 @@ class Assembly:
         _check(type(group_key) is bytes and len(group_key) <= limits.KEY_BYTES_MAX, "malformed message")
         _check(all(map(_is_natural, (created_ms, due_ms, expires_ms))), "malformed message")
         _check(type(priority) is int and 0 <= priority <= limits.PRIORITY_MAX, "malformed message")
-        terms = Terms(due_ms, expires_ms, priority)
-        shard.keep([Message(number, payload, group_key, self._dedup_ids.pop(number, b""), created_ms, terms)])
+        dedup_id = self._dedup_ids[number // _NUMBERS_PER_TABLE].pop(number, b"")
+        shard.keep([Message(number, payload, group_key, dedup_id, created_ms, Terms(due_ms, expires_ms, priority))])
 
     def _whole_shard(self) -> Shard:
         shard = self._shard
@@ -294,7 +297,7 @@ class Assembly:
         _check(type(count) is int and count == self._count, "items of a shard are missing")
         self._end_group()
         _check(self._needed_count == len(shard.messages), "a message without a group")
-        self._shard, self._needed_count, self._dedup_ids = None, 0, {}
+        self._shard, self._needed_count, self._dedup_ids = None, 0, defaultdict(dict)
 
     # -- groups
 
