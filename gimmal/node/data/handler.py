@@ -591,7 +591,7 @@ class OperationHandler:
     def _produce_for_groups(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Propose the first messages of a PRODUCE for several groups, or delay it until there is room for its work."""
         number, _, _, session, floor, command = operation
-        is_next = GROUP_WORK not in self._purgatory.waiting or self._purgatory.first(GROUP_WORK).operation is operation
+        is_next = self._purgatory.is_next(GROUP_WORK, caller.peer, number)
         if is_next and self._group_work.has_room():  # messages keep their order
             group_count = self._group_work.group_count(replica, command[1])
             logged = portion_of(command, group_count)

@@ -63,6 +63,13 @@ class Purgatory:
         """Return the oldest operation that waits for a condition. There must be one."""
         return self.waiting[condition][0]
 
+    def is_next(self, condition: Condition, peer: bytes, number: int) -> bool:
+        """Return whether no other operation waits for a condition before a client's operation with this number."""
+        if condition not in self.waiting:
+            return True
+        first = self.first(condition)
+        return first.caller.peer == peer and first.operation[0] == number
+
     def pop(self, condition: Condition) -> DelayedOperation:
         """Remove and return the `first` operation."""
         queue = self.waiting[condition]
