@@ -70,6 +70,9 @@ SHARD_BYTES: Final = 620
 GROUP_BYTES: Final = 800
 """Memory of an empty shard, and of each of its groups. Measured with 5,000 queues, new ones and used ones."""
 
+_NO_IDS: Final = DedupIds()
+"""Shared by all shards that never had a dedup id, and never changed."""
+
 
 class Shard:
     """One shard of a queue.
@@ -88,7 +91,7 @@ class Shard:
         self.base = self.last = base
         self.messages: dict[int, Message] = {}
         self.groups: dict[bytes, Group] = {}
-        self.dedup = DedupIds()
+        self.dedup = _NO_IDS
         self.unfreed = 0
         self.footprint = footprint
         footprint.pin(SHARD_BYTES)
@@ -122,12 +125,12 @@ class Shard:
 
         A duplicate is not added; its number is that of the original.
         """
-        dedup, last = self.dedup, self.last
+        last = self.last
         numbers: list[int] = []
         new: list[Message] = []
         for payload, group_key, dedup_id in messages:
             if dedup_id:
-                original, until_ms = dedup.original_of(dedup_id)
+                original, until_ms = self.dedup.original_of(dedup_id)
                 if until_ms > now_ms:
                     numbers.append(original)
                     continue
@@ -160,6 +163,8 @@ class Shard:
 
     def remember(self, dedup_id: bytes, number: int, until_ms: int) -> None:
         """Store a dedup id until a time in Unix milliseconds."""
+        if self.dedup is _NO_IDS:
+            self.dedup = DedupIds()
         if not self.dedup.remove(dedup_id):
             self.footprint.pin(dedup_bytes(dedup_id))
         self.dedup.add(dedup_id, number, until_ms)
