@@ -25,6 +25,7 @@ _SKIPPED = {
     r"\.client\b|\.do_\w+|RedisBroker|redis_message_id": "uses Redis itself",
     r"stub_broker\.(queues|dead_letters)": "reads the internals of the stub broker",
     r"raises\(.*\n\s+stub_broker\.join": "expects that join raises the error of an actor, as only the stub does",
+    r"def test_workers_process_messages_in_order": "expects that a message arrives within 1 ms",
 }
 """The reason to skip a test, by a pattern in its source."""
 

@@ -12,7 +12,7 @@ from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica_manager import ReplicaManager
 from tests.harness.replicas.replica_group_with_meta import ReplicaGroupWithMeta
-from tests.sim.cluster.stored_log import StoredLog
+from tests.harness.replicas.stored_log import StoredLog
 
 
 class StoredReplicaGroup(ReplicaGroupWithMeta):

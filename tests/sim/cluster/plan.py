@@ -123,6 +123,15 @@ def address_of(name: str) -> str:
 
 def draw_plan(seed: int) -> Plan:
     """Draw the plan of a seed."""
+    rng = Random(f"recovery {seed}")
+    drawn = [kind for kind, share in _SHARES.items() if rng.random() < share]
+    if rng.random() < _DISASTER_SHARE:
+        drawn.append(rng.choice(DISASTERS))
+    return with_rare_faults(draw_common_plan(seed), drawn, rng)
+
+
+def draw_common_plan(seed: int) -> Plan:
+    """Draw the plan of a seed without its rare faults."""
     rng, data_rng = Random(f"plan {seed}"), Random(f"data {seed}")
     kinds = [kind for kind in KINDS if rng.random() < 0.45]
     while len(kinds) < FAULTS_MIN:
@@ -137,7 +146,7 @@ def draw_plan(seed: int) -> Plan:
     half_heal_s = 16.0 if rng.random() < 0.25 else 0.0
     if Random(f"storage {seed}").random() < 0.4:
         machines = tuple(replace(machine, stores_replicas=machine.is_durable) for machine in machines)
-    plan = Plan(
+    return Plan(
         seed=seed,
         kinds=(*kinds, *operations),
         machines=machines,
@@ -162,15 +171,11 @@ def draw_plan(seed: int) -> Plan:
         half_heal_flaps=rng.random() < 0.5,
         ends_at=max(60.0, heal_at + half_heal_s + 8.0),
     )
-    return _with_rare_faults(plan, Random(f"recovery {seed}"))
 
 
-def _with_rare_faults(plan: Plan, rng: Random) -> Plan:
-    """Add the faults of files, addresses and single links, and the machines that they need."""
-    drawn = [kind for kind, share in _SHARES.items() if rng.random() < share]
-    has_disaster = rng.random() < _DISASTER_SHARE
-    if has_disaster:
-        drawn.append(rng.choice(DISASTERS))
+def with_rare_faults(plan: Plan, drawn: list[str], rng: Random) -> Plan:
+    """Add faults of files, addresses and single links to a plan, and the machines that they need."""
+    has_disaster = any(kind in DISASTERS for kind in drawn)
     if has_disaster or ((DAMAGE in drawn or NEW_ADDRESS in drawn) and rng.random() < 0.75):
         machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in plan.machines)
         plan = replace(plan, machines=machines)

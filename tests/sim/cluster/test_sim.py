@@ -9,6 +9,7 @@ from gimmal.node.core import NodeCore
 from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANT, LEASE_EXPIRED
 from gimmal.wire.commands import COMMANDS
 from tests.sim.cluster import world
+from tests.sim.cluster.plan import DISASTERS
 from tests.sim.cluster.runner import FOUND_SEEDS, SCHEDULES
 from tests.sim.schedules import read_seeds
 from tests.slow import slow_after
@@ -57,6 +58,11 @@ MUST_HAPPEN = (
     *("subscriber_connections", "subscriber_connections_broken", "publications_dropped"),
     *(COMMANDS[code].name for code in (GRANT, CANCEL_GRANT, LEASE_EXPIRED, CONSUMER_LOST)),
     *("drains", "machines_lost", "replication_factors", "replicas_deleted"),
+    *("partial_partitions", "broken_link_phases", "some_addresses_changed", "all_addresses_changed"),
+    *("journals_flipped", "journals_cut", "journals_older", "directories_older", "directories_emptied"),
+    *("logs_flipped", "logs_cut", "logs_older", "logs_deleted", "damaged_journals_refused", "losses_accepted"),
+    *("first_nodes_emptied", "second_clusters_stopped", "losses_reported", "ways_out"),
+    *(f"disasters_{kind}" for kind in DISASTERS),
     *("suspicions", "deaths", "refutations", "impostors", "foreigners", "foreign_messages_rejected"),
 )
 
@@ -74,7 +80,7 @@ def test_a_schedule_holds(seed: int) -> None:
 def test_many_schedules_hold_and_cover_all_events(report: Callable[[str], None]) -> None:
     totals = SCHEDULES.check(range(FEW + 1, MANY + 1))
     report(f"\n{totals.text()}")
-    assert totals.counts["batches"] == 300 * totals.seeds
+    assert totals.counts["batches"] >= 300 * (totals.seeds - totals.counts["schedules_with_disasters"])
     for name in MUST_HAPPEN:
         assert totals.counts[name], f"{name} never occurred in {totals.seeds} schedules"
 

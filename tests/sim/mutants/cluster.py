@@ -6,7 +6,6 @@ meta group waits for the leases of the previous one (`tests/sim/mutants/leases.p
 again at their start (`tests/sim/cluster/test_journal_history.py`).
 """
 
-from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 from typing import Any, Final
@@ -23,11 +22,7 @@ from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.replica import Replica
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.plan import Plan
-from tests.sim.mutants.mutant import Mutant
-
-
-def _always(reply: object) -> Callable[[Any], Any]:
-    return lambda original: lambda *_: reply
+from tests.sim.mutants.mutant import Mutant, always
 
 
 def _without_vote(original: Any) -> Any:
@@ -214,7 +209,7 @@ CLUSTER: Final = (
     ),
     Mutant(
         "no log up-to-date check in votes",
-        ((Raft, "_is_up_to_date", _always(True)),),
+        ((Raft, "_is_up_to_date", always(True)),),
         seeds=[1],
         detected_by=_LOST_COMMITS,
         workload=_diverging_logs,
@@ -222,7 +217,7 @@ CLUSTER: Final = (
     ),
     Mutant(
         "entry of an older term committed by counting replicas",
-        ((Leadership, "_may_commit", _always(True)),),
+        ((Leadership, "_may_commit", always(True)),),
         seeds=[143],
         detected_by=_LOST_COMMITS,
         workload=_meta_leader_changes,
@@ -231,7 +226,7 @@ CLUSTER: Final = (
     ),
     Mutant(
         "PreVote off under a one-way partition",
-        ((Raft, "_needs_pre_vote", _always(False)),),
+        ((Raft, "_needs_pre_vote", always(False)),),
         seeds=[1],
         detected_by=("leader stability",),
         workload=_one_way_partition,
@@ -294,7 +289,7 @@ CLUSTER: Final = (
     ),
     Mutant(
         "node fenced before its lease expires",
-        ((Fencing, "_may_be_fenced", _always(True)),),
+        ((Fencing, "_may_be_fenced", always(True)),),
         seeds=[1],
         detected_by=_LEASES,
         workload=_expiring_leases,

@@ -33,11 +33,7 @@ from gimmal.types import Incarnation
 from gimmal.wire.peer_messages import RAFT_BLANK, AppendEntries, AppendReply, Heartbeat, HeartbeatReply
 from tests.changes import Change
 from tests.sim.cluster.leases.read_checks import CHECK
-from tests.sim.mutants.mutant import Mutant
-
-
-def _always(answer: object) -> Callable[[Any], Any]:
-    return lambda original: lambda *_: answer
+from tests.sim.mutants.mutant import Mutant, always
 
 
 def _is(value: object) -> Callable[[Any], Any]:
@@ -203,7 +199,7 @@ _UNVERSIONED: Final[Change] = (Lease, "on_granted", _without_version)
 LEASES: Final = (
     Mutant(
         "fencing without waiting for the lease",
-        ((Fencing, "_may_be_fenced", _always(True)),),
+        ((Fencing, "_may_be_fenced", always(True)),),
         "leases_no_wait",
         seeds=[1],
         detected_by=(CHECK,),

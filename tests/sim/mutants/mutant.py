@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
+from typing import Any
 
 from tests.changes import Change
 from tests.sim.cluster.plan import Plan
@@ -34,6 +35,11 @@ class Mutant:
 
     def is_detected_by(self, check: str) -> bool:
         return check in self.detected_by if self.detected_by else check not in ("", RECOVERY)
+
+
+def always(result: object) -> Callable[[Any], Any]:
+    """Return a change that lets a function return `result` for all arguments."""
+    return lambda original: lambda *_: result
 
 
 def up_to(last_seed: int) -> range:

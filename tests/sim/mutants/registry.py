@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from tests.changes import changed
 from tests.sim.cluster.leases import runner as leases
 from tests.sim.cluster.node_subject import start_node
-from tests.sim.cluster.plan import draw_plan
+from tests.sim.cluster.plan import draw_common_plan
 from tests.sim.cluster.simulation import Simulation
 from tests.sim.mutants.channels import CHANNELS
 from tests.sim.mutants.cluster import CLUSTER
@@ -15,6 +15,7 @@ from tests.sim.mutants.leases import LEASES
 from tests.sim.mutants.mutant import Mutant
 from tests.sim.mutants.queues import QUEUES
 from tests.sim.mutants.reassignments import REASSIGNMENTS
+from tests.sim.mutants.recovery import RECOVERY_RULES
 from tests.sim.mutants.replication import MISSING_ONCE, REPLICATION, SNAPSHOTS
 from tests.sim.mutants.sessions import SESSIONS
 from tests.sim.mutants.storage import STORAGE
@@ -41,7 +42,7 @@ def run_leases(mutant: Mutant, seed: int) -> Outcome:
 
 def run_cluster(mutant: Mutant, seed: int) -> Outcome:
     assert mutant.workload is not None
-    simulation = Simulation(mutant.workload(draw_plan(seed)), start_node)
+    simulation = Simulation(mutant.workload(draw_common_plan(seed)), start_node)
     with changed((*mutant.setup, *mutant.changes)):
         try:
             if mutant.has_recovery:
@@ -62,6 +63,7 @@ GROUPS: Final = (
     Group("Stored replicas", STORAGE, run_replication),
     Group("Past defects", MISSING_ONCE, run_replication),
     Group("Cluster", CLUSTER, run_cluster),
+    Group("Recovery", RECOVERY_RULES, run_cluster),
     Group("Queues", QUEUES, run_cluster),
     Group("Channels", CHANNELS, run_cluster),
 )

@@ -10,7 +10,6 @@ rules are hardly ever needed in schedules:
 - All required replicas confirm a read. A wrong confirmation needs two missing replicas.
 """
 
-from collections.abc import Callable
 from itertools import count
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -32,13 +31,8 @@ from gimmal.replication.snapshot_transfer import IncomingSnapshot, SnapshotSende
 from gimmal.replication.verify_leader import LeaderVerifier
 from gimmal.types import Incarnation
 from tests.changes import Change
-from tests.sim.mutants.mutant import Mutant, up_to
+from tests.sim.mutants.mutant import Mutant, always, up_to
 from tests.sim.violation import RECOVERY
-
-
-def _always(answer: object) -> Callable[[Any], Any]:
-    return lambda original: lambda *_: answer
-
 
 # -- commit ---------------------------------------------------------------------------------------------------------
 
@@ -369,13 +363,13 @@ SNAPSHOTS: Final = (
     ),
     Mutant(
         "mixed snapshot chunks",
-        ((IncomingSnapshot, "is_of", _always(True)), (IncomingSnapshot, "is_before", _always(False))),
+        ((IncomingSnapshot, "is_of", always(True)), (IncomingSnapshot, "is_before", always(False))),
         "replication_mixed_chunks",
         seeds=up_to(600),
     ),
     Mutant(
         "snapshot before the no-op has committed",
-        ((snapshot_transfer, "_may_send_state", _always(True)),),
+        ((snapshot_transfer, "_may_send_state", always(True)),),
         "replication_snapshot_before_noop",
     ),
 )
@@ -398,6 +392,6 @@ MISSING_ONCE: Final = (
     Mutant("lagging follower sends no reply", ((Replica, "align", _aligned_is_enough),)),
     Mutant(
         "abandoned snapshot retried one turn later",
-        ((SnapshotSender, "messages", _ended_when_sent), (SnapshotSender, "_cancel_useless", _always(None))),
+        ((SnapshotSender, "messages", _ended_when_sent), (SnapshotSender, "_cancel_useless", always(None))),
     ),
 )

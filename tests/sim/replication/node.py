@@ -8,7 +8,7 @@ from gimmal.replication.alter_partition import AlterPartitionRequest as IsrReque
 from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.replica_manager import AbandonedProposals, ReplicaManager
 from gimmal.types import Incarnation, Instant
-from tests.sim.cluster.stored_log import StoredLog
+from tests.harness.replicas.stored_log import StoredLog
 from tests.sim.replication.request_hooks import Memory
 
 

@@ -24,7 +24,7 @@ from gimmal.store.keys import GET
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Incarnation
 from tests.harness.cluster.meta_states import Meta
-from tests.sim.cluster.stored_log import StoredLog
+from tests.harness.replicas.stored_log import StoredLog
 from tests.sim.replication import plan, request_hooks
 from tests.sim.replication.clients import SHARED, Client, Ops, Request
 from tests.sim.replication.ledger import CompactedEntries, Ledger

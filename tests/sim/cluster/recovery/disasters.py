@@ -165,6 +165,7 @@ class Disasters:
         Raises:
             Violation: a check failed.
         """
+        self._world.counts["schedules_with_disasters"] += 1
         if self.kind == kinds.OLD_VOTER:
             self._check_report()
         else:

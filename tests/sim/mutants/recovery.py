@@ -1,0 +1,90 @@
+"""Mutants of the rules by which a cluster returns to service, or says that it cannot."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from random import Random
+from typing import Any, Final
+
+from gimmal.node.control.lifecycle import NodeLifecycle
+from gimmal.node.control.voter_search import VoterSearch
+from gimmal.node.storage import salvage
+from gimmal.replication import replica_manager
+from gimmal.replication.cut_off import CutOffLeaders
+from gimmal.replication.replica_manager import ReplicaManager
+from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.network import NetworkConditions
+from tests.sim.cluster.plan import Machine, Plan, with_rare_faults
+from tests.sim.mutants.mutant import Mutant, always
+from tests.sim.violation import RECOVERY
+
+
+def _only(kind: str, *, nodes: int = 3) -> Callable[[Plan], Plan]:
+    """Return a workload with one rare kind of fault, on machines that store their replicas."""
+    names = [f"n{number}" for number in range(1, nodes + 1)]
+    machines = tuple(Machine(name, 0.1, nodes, is_durable=True, zone="", stores_replicas=True) for name in names)
+
+    def workload(plan: Plan) -> Plan:
+        calm = Plan(plan.seed, (), machines, tuple(map(kinds.address_of, names)), NetworkConditions())
+        calm = replace(calm, faults_after_s=5.0, restart_after_s=0.5, batches=100, heal_at=22.0, ends_at=25.0)
+        return with_rare_faults(calm, [kind], Random(plan.seed))
+
+    return workload
+
+
+def _shortest(original: Any) -> Any:
+    return lambda ends: min(ends, key=lambda key: ends[key].end)
+
+
+def _without_overdue(original: Any) -> Any:
+    def expand_isr(manager: ReplicaManager, *arguments: Any) -> None:
+        overdue, manager._overdue = manager._overdue, {}
+        original(manager, *arguments)
+        manager._overdue = overdue
+
+    return expand_isr
+
+
+RECOVERY_RULES: Final = (
+    Mutant(
+        "backup from the shortest replica",
+        ((salvage, "_best", _shortest),),
+        seeds=[1],
+        detected_by=("the way out returns all writes", "a backup names what it lacks"),
+        workload=_only(kinds.OLD_VOTER),
+    ),
+    Mutant(
+        "diverged logs not detected",
+        ((replica_manager, "has_diverged", always(False)),),
+        seeds=[1],
+        detected_by=("a loss is reported", "the way out returns all writes", "no error in a node"),
+        workload=_only(kinds.OLD_VOTER),
+    ),
+    Mutant(
+        "voters not sought through the seeds",
+        ((VoterSearch, "drain", lambda original: lambda search: original(search)[:0]),),
+        seeds=[1],
+        detected_by=(RECOVERY,),
+        workload=_only(kinds.NEW_ADDRESS),
+    ),
+    Mutant(
+        "second cluster continues after an invitation",
+        ((NodeLifecycle, "_is_alone", always(False)),),
+        seeds=[1],
+        detected_by=("one cluster, never two",),
+        workload=_only(kinds.LONE_FIRST),
+    ),
+    Mutant(
+        "cut-off leader keeps its partitions",
+        ((CutOffLeaders, "take", always([])),),
+        seeds=[1],
+        detected_by=("partitions survive broken links",),
+        workload=_only(kinds.BROKEN_LINKS, nodes=5),
+    ),
+    Mutant(
+        "overdue follower joins in-sync sets",
+        ((ReplicaManager, "_expand_isr", _without_overdue),),
+        seeds=[1],
+        detected_by=("the table comes to rest",),
+        workload=_only(kinds.BROKEN_LINKS),
+    ),
+)
