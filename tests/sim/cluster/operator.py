@@ -101,8 +101,8 @@ class Operator:
                 self._send((commands.UNSAFE_ELECT, number, max(returned, key=returned.__getitem__, default=names[0])))
 
     def recover(self) -> None:
-        """Run `gimmal recover --accept-loss` whenever all nodes are back, if the files of one were damaged."""
-        if self._budget.damaged is None:
+        """Run `gimmal recover --accept-loss` whenever all nodes are back, if a disk was damaged or lost."""
+        if self._budget.damaged is None and not any(host.retired for host in self._world.hosts):
             return
         self._world.plan_in(_RETRY_AFTER_S, self.recover)
         table, hosts = self._world.checks.tables.newest(HOME), members(self._world)
