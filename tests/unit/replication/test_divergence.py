@@ -15,8 +15,8 @@ from gimmal.replication.disk_stream import DiskStream, copy_of
 from gimmal.store.numbers import EPOCH_STARTS_MAX
 from gimmal.wire.peer_messages import RESTORED, LogsCompared
 from tests.harness.cluster.data_planes import DataPlanes, set_
+from tests.harness.replicas.stored_log import StoredLog
 from tests.harness.replicas.stored_replica_group import StoredReplicaGroup
-from tests.sim.cluster.stored_log import StoredLog
 
 
 def gone_back(*, elections: int = 0, knows_commit: bool = True) -> StoredReplicaGroup:
