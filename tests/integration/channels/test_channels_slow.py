@@ -56,6 +56,7 @@ class Talk:
         return 1_000 * quantiles(took_s, n=100)[98]
 
 
+@pytest.mark.slow
 def test_a_subscriber_that_stops_reading_costs_its_node_and_the_others_little(
     cluster: LocalCluster, report: Callable[[str], None], full: bool
 ) -> None:

@@ -94,6 +94,7 @@ def test_an_iteration_ends_with_its_client(gimmal_cluster: LocalCluster, name: s
         client.subscribe(name)
 
 
+@pytest.mark.slow
 def test_many_subscribe_at_once(gimmal_cluster: LocalCluster, name: str) -> None:
     async def use() -> int:
         async with gimmal_cluster.connect_async(timeout=LONG_S) as client:

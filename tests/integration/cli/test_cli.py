@@ -138,6 +138,7 @@ def test_negative_numbers_are_arguments_among_options(gimmal: Shell, gimmal_clus
         assert gimmal("del", "--", "-5") == (0, "1\n", "")
 
 
+@pytest.mark.slow
 def test_arguments_that_are_no_text_are_bytes(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
     """Only a process of its own gets its arguments and gives its output as bytes."""
     command = [sys.executable, "-m", "gimmal"]

@@ -120,6 +120,7 @@ def test_a_restarted_node_is_another_incarnation(cluster: LocalCluster) -> None:
         assert all(row.leader is not None for row in client.cluster().partitions)
 
 
+@pytest.mark.slow
 def test_a_later_node_is_a_member_without_partitions(cluster: LocalCluster) -> None:
     name = cluster.add_node()
     facts = facts_of(cluster, name)

@@ -105,6 +105,7 @@ def is_even(numbers: Sequence[int]) -> bool:
     return max(numbers) - min(numbers) <= 1
 
 
+@pytest.mark.slow
 def test_nodes_join_and_are_drained_under_load(size: Size, report: Report) -> None:
     with filled_cluster(size, 3) as (cluster, client), Writes(cluster.connect).running() as writes:
         before = places(client)

@@ -123,6 +123,7 @@ def test_what_all_copies_have_lost_starts_again_empty_if_the_founding_said_so() 
             assert client.set("key", "another")
 
 
+@pytest.mark.slow
 def test_what_all_copies_have_lost_is_said_and_never_guessed(capfd: pytest.CaptureFixture[str]) -> None:
     with LocalCluster(3, partitions=PARTITIONS, data_dir=True, storage="memory") as cluster:
         with cluster.connect() as client:

@@ -136,6 +136,7 @@ def test_a_node_with_a_key_needs_the_password() -> None:
         assert statuses == [401, 200]
 
 
+@pytest.mark.slow
 def test_lag_and_probes_show_a_slow_and_a_failed_follower() -> None:
     with LocalCluster(3, partitions=16, http=True) as cluster, cluster.connect(timeout=30) as db:
         url = cluster.urls["n1"]

@@ -61,6 +61,7 @@ def test_a_consumer_of_a_new_group_gets_messages_produced_after_its_start(
     assert asyncio.run(run()) == "first"
 
 
+@pytest.mark.slow
 def test_a_consumer_continues_in_the_cluster_that_replaces_its_own() -> None:
     """All nodes restart, and have no data directory."""
     with LocalCluster(nodes=1) as cluster, cluster.connect(timeout=LONG_S) as client:

@@ -15,6 +15,7 @@ from tests.integration.node.test_node_process import node
 from tests.integration.waiting import wait_until
 
 
+@pytest.mark.slow
 def test_keys_and_queues_outlive_the_process_and_each_increment_counts_once(tmp_path: Path) -> None:
     flags = f"--data-dir={tmp_path / 'data'}", "--storage=disk"
     is_over = Event()
@@ -54,6 +55,7 @@ def test_keys_and_queues_outlive_the_process_and_each_increment_counts_once(tmp_
             assert message.payload == "first"
 
 
+@pytest.mark.slow
 def test_a_node_that_stores_nothing_refuses_the_replicas_of_an_earlier_process(tmp_path: Path) -> None:
     flag = f"--data-dir={tmp_path / 'data'}"
     with node(tmp_path, flag, "--storage=disk") as one:
@@ -88,6 +90,7 @@ def test_no_acknowledged_write_is_lost_when_all_nodes_are_killed() -> None:
             assert not any(partition.has_lost_writes for partition in client.cluster().partitions)
 
 
+@pytest.mark.slow
 def test_a_deleted_log_is_not_an_empty_store(tmp_path: Path) -> None:
     flag = f"--data-dir={tmp_path / 'data'}"
     with node(tmp_path, flag) as one:

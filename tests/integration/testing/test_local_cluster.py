@@ -258,6 +258,7 @@ def test_arguments_that_make_no_cluster_start_nothing(arguments: dict[str, int],
     assert list(directories.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_failed_start_shows_the_log_and_leaves_nothing(directories: Path) -> None:
     with pytest.raises(NoRoute, match=r"n[12] ended with status 2; .*(?s:.*)ConfigError: setting 'max_memory'"):
         LocalCluster(nodes=2, max_memory="plenty")
@@ -305,6 +306,7 @@ def test_a_node_of_another_cluster_is_not_taken_for_ours(
             assert len(db.cluster().nodes) == 1
 
 
+@pytest.mark.slow
 def test_without_network_faults_nodes_serve_and_faults_are_refused() -> None:
     with LocalCluster(nodes=2, network_faults=False) as cluster, cluster.connect() as db:
         assert db.set("key", "value")

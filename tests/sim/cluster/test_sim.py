@@ -15,8 +15,8 @@ from tests.sim.schedules import read_seeds
 from tests.slow import slow_after
 
 FEW, MANY = 9, 500
-SAMPLE = (40, 82, 265, 1571, 41302)
-"""Short schedules, which together cover most events of `MUST_HAPPEN`."""
+SAMPLE = (82, 265, 1571)
+"""Short schedules. `.ci/run` runs new ones for each commit."""
 
 MUST_HAPPEN = (
     *("elections", "leader_changes", "candidates", "pre_votes", "snapshots_installed", "voter_changes", "bootstraps"),

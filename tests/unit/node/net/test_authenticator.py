@@ -101,6 +101,7 @@ def test_unknown_keys_and_other_mechanisms_get_in_nowhere(listeners: Listeners, 
     assert not admitted(listeners, config, key_of(WEB, ClusterKey((KeyPair.create(),))))
 
 
+@pytest.mark.slow
 def test_nobody_gets_in_without_the_gate(listeners: Listeners, config: NodeConfig) -> None:
     """libzmq would admit every key if a socket did not enforce its domain."""
     assert listeners.authenticator is not None

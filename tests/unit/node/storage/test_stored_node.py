@@ -31,6 +31,7 @@ from gimmal.wire.peer_messages import BLANK, Append
 from gimmal.wire.segments import encode_frame
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log, restore_log
 from tests.sim.cluster.disk import NEVER, Killed, SegmentDisk
+from tests.slow import slow_after
 
 QUEUE, GROUP, CLIENT = b"{tasks/0}", b"default", bytes(range(16))
 SETTINGS = (2, 1_000, 0, None, None, None, None, None, None)
@@ -101,7 +102,7 @@ def test_an_increment_that_is_sent_again_to_the_next_process_counts_once() -> No
 
 
 @pytest.mark.parametrize("rewrite_bytes", [disk_stream.REWRITE_BYTES, 300])
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", slow_after(3, range(12)))
 def test_no_confirmed_increment_is_lost_whenever_the_process_ends(
     seed: int, rewrite_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
