@@ -4,7 +4,7 @@ A batch holds the calls that one client starts in one turn. Each schedule draws 
 the same for all. Batches that had to wait for a cluster follow after healing.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
@@ -219,11 +219,11 @@ class Workload:
 
     # -- after healing ----------------------------------------------------------------------------------------
 
-    def probe(self) -> list[Operation]:
+    def probe(self, partitions: Iterable[int] = range(PARTITIONS)) -> list[Operation]:
         """Write and read one key in each partition. Return the operations, which must all succeed."""
         machine = self._clients.machines[0]
         calls, first = [], len(self.history.operations)
-        for partition in range(PARTITIONS):
+        for partition in partitions:
             key = next(key for key in map("register:probe-{}".format, range(10_000)) if partition_of(key) == partition)
             value = self._value(machine.name)
             call = self._commands.set(key, value)

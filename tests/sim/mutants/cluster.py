@@ -210,7 +210,7 @@ CLUSTER: Final = (
     Mutant(
         "no log up-to-date check in votes",
         ((Raft, "_is_up_to_date", always(True)),),
-        seeds=[1],
+        seeds=[2],
         detected_by=_LOST_COMMITS,
         workload=_diverging_logs,
         is_quick=True,

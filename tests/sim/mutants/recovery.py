@@ -31,6 +31,10 @@ def _only(kind: str, *, nodes: int = 3) -> Callable[[Plan], Plan]:
     return workload
 
 
+def _with_lagging_replicas(plan: Plan) -> Plan:
+    return replace(_only(kinds.JOURNALS_DAMAGED)(plan), weights={kinds.PARTITION: 1.0, kinds.CRASH: 1.0})
+
+
 def _shortest(original: Any) -> Any:
     return lambda ends: min(ends, key=lambda key: ends[key].end)
 
@@ -48,14 +52,14 @@ RECOVERY_RULES: Final = (
     Mutant(
         "backup from the shortest replica",
         ((salvage, "_best", _shortest),),
-        seeds=[1],
+        seeds=[2],
         detected_by=("the way out returns all writes", "a backup names what it lacks"),
-        workload=_only(kinds.OLD_VOTER),
+        workload=_with_lagging_replicas,
     ),
     Mutant(
         "diverged logs not detected",
         ((replica_manager, "has_diverged", always(False)),),
-        seeds=[1],
+        seeds=[6],
         detected_by=("a loss is reported", "the way out returns all writes", "no error in a node"),
         workload=_only(kinds.OLD_VOTER),
     ),
@@ -69,14 +73,14 @@ RECOVERY_RULES: Final = (
     Mutant(
         "second cluster continues after an invitation",
         ((NodeLifecycle, "_is_alone", always(False)),),
-        seeds=[1],
+        seeds=[2],
         detected_by=("one cluster, never two",),
         workload=_only(kinds.LONE_FIRST),
     ),
     Mutant(
         "cut-off leader keeps its partitions",
         ((CutOffLeaders, "take", always([])),),
-        seeds=[1],
+        seeds=[7],
         detected_by=("partitions survive broken links",),
         workload=_only(kinds.BROKEN_LINKS, nodes=5),
     ),

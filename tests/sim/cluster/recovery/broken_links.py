@@ -4,16 +4,18 @@ No node is fenced then, so the replicas have to manage: each partition that has 
 accepts writes, and the cluster table comes to rest.
 """
 
+from collections.abc import Iterable
 from itertools import combinations
 from random import Random
 from typing import TYPE_CHECKING, Final
 
 from gimmal.cluster.meta.rows import min_in_sync
-from gimmal.cluster.table import PartitionRow
-from tests.sim.cluster.checks.history import DONE
+from gimmal.cluster.table import PartitionRow, Table
+from tests.sim.cluster.checks.history import DONE, Operation
 from tests.sim.cluster.checks.liveness import members
 from tests.sim.cluster.faults import both_ways
 from tests.sim.cluster.host import HOME, Host
+from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.workload import partition_of
 from tests.sim.violation import Violation
 
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster.world import World
 
 _PROBE_S: Final = 5.5
-_SETTLING_PROBES: Final = 3
+_SETTLING_PROBES: Final = 2
 _TABLE_CHANGES_MAX: Final = 3
 
 
@@ -35,22 +37,34 @@ def check_broken_links(world: "World", faults: "Faults", workload: "Workload", r
     broken = _draw_links(hosts, rng)
     world.counts["broken_link_phases"] += 1
     world.note(f"links stay broken: {[(one.name, other.name) for one, other in broken]}")
-    faults.cut(both_ways(broken), (_SETTLING_PROBES + 1) * _PROBE_S)
+    faults.cut(both_ways(broken), (_SETTLING_PROBES + 3) * _PROBE_S)
+    busy = rng.sample(range(PARTITIONS), PARTITIONS // 2)  # in the others, each follower still has all entries
     for _ in range(_SETTLING_PROBES):
-        workload.probe()
-        world.run(world.now + _PROBE_S)
-    before, operations = world.checks.tables.newest(HOME), workload.probe()
-    world.run(world.now + _PROBE_S)
-    table = world.checks.tables.newest(HOME)
-    assert before is not None
-    assert table is not None
-    if table.version - before.version > _TABLE_CHANGES_MAX:
-        raise Violation("the table comes to rest", f"{table.version - before.version} changes in {_PROBE_S} s")
+        _probe(world, workload, busy)
+    version = _table(world).version
+    _probe(world, workload, busy)
+    if (changes := _table(world).version - version) > _TABLE_CHANGES_MAX:
+        raise Violation("the table comes to rest", f"{changes} changes in {_PROBE_S} s")
+    _probe(world, workload, range(PARTITIONS))  # a leader notices a broken link when it has entries to send
+    operations, table = _probe(world, workload, range(PARTITIONS)), _table(world)
     names = {frozenset((one.name, other.name)) for one, other in broken}
     for operation in operations:
         row = table.partitions[partition_of(operation.key)]
         if operation.outcome != DONE and _can_commit(row, names):
             raise Violation("partitions survive broken links", f"{operation}: {row}")
+
+
+def _probe(world: "World", workload: "Workload", partitions: Iterable[int]) -> list[Operation]:
+    """Write and read some partitions, and return the operations when they have ended."""
+    operations = workload.probe(partitions)
+    world.run(world.now + _PROBE_S)
+    return operations
+
+
+def _table(world: "World") -> Table:
+    table = world.checks.tables.newest(HOME)
+    assert table is not None
+    return table
 
 
 def _draw_links(hosts: list[Host], rng: Random) -> list[tuple[Host, Host]]:

@@ -67,7 +67,7 @@ class Disasters:
             return
         table = self._world.checks.tables.newest(HOME)
         names = table.voters if table is not None else ()
-        voters = [host for host in members(self._world) if host.voter in names and host.identity.incarnation]
+        voters = [host for host in members(self._world) if host.voter in names]
         if len(voters) < max(3, len(names)) or not self._budget.may_have_disaster():
             self._world.plan_in(_RETRY_AFTER_S, lambda: self._try(kind))
         elif kind == kinds.OLD_VOTER:
