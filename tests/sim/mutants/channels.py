@@ -91,7 +91,7 @@ CHANNELS: Final = (
     Mutant(
         "leader change not reported as a gap",
         ((Feed, "receive", _without_gap),),
-        seeds=[2],
+        seeds=[1],
         detected_by=(*_UNREPORTED_LOSS, "gaps are exact"),
         workload=_subscriber_faults,
         has_recovery=False,

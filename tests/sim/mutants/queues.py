@@ -80,14 +80,14 @@ QUEUES: Final = (
     Mutant(
         "ack with a stale token accepted",
         ((Group, "ack", _without_fencing),),
-        seeds=[10],
+        seeds=[2],
         detected_by=_LEDGER,
         workload=_consumer_faults,
     ),
     Mutant(
         "deliveries forgotten when the leader changes",
         ((Engine, "apply", _without_memory),),
-        seeds=[1],
+        seeds=[2],
         detected_by=("deliveries are exclusive",),
         workload=_consumer_faults,
     ),
