@@ -203,7 +203,7 @@ CLUSTER: Final = (
     Mutant(
         "vote not durable",
         ((journal, "encode_hard_state", _without_vote),),
-        seeds=[53],
+        seeds=[32],
         detected_by=("one vote per term", "election safety"),
         workload=_crashing_voters,
     ),
@@ -218,7 +218,7 @@ CLUSTER: Final = (
     Mutant(
         "entry of an older term committed by counting replicas",
         ((Leadership, "_may_commit", always(True)),),
-        seeds=[143],
+        seeds=[120],
         detected_by=_LOST_COMMITS,
         workload=_meta_leader_changes,
         setup=((meta_member, "RaftParameters", _one_entry_per_append),),
