@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 _PROBE_S: Final = 5.5
 _SETTLING_PROBES: Final = 2
 _TABLE_CHANGES_MAX: Final = 3
+_CHANGES_PER_STALLED: Final = 4
+"""A partition that no replica can lead goes from one to the next, with growing pauses: docs/replication.md."""
 
 
 def check_broken_links(world: "World", faults: "Faults", workload: "Workload", rng: Random) -> None:
@@ -43,11 +45,12 @@ def check_broken_links(world: "World", faults: "Faults", workload: "Workload", r
         _probe(world, workload, busy)
     version = _table(world).version
     _probe(world, workload, busy)
-    if (changes := _table(world).version - version) > _TABLE_CHANGES_MAX:
+    names = {frozenset((one.name, other.name)) for one, other in broken}
+    stalled = sum(not _can_commit(row, names) for row in _table(world).partitions)
+    if (changes := _table(world).version - version) > _TABLE_CHANGES_MAX + stalled * _CHANGES_PER_STALLED:
         raise Violation("the table comes to rest", f"{changes} changes in {_PROBE_S} s")
     _probe(world, workload, range(PARTITIONS))  # a leader notices a broken link when it has entries to send
     operations, table = _probe(world, workload, range(PARTITIONS)), _table(world)
-    names = {frozenset((one.name, other.name)) for one, other in broken}
     for operation in operations:
         row = table.partitions[partition_of(operation.key)]
         if operation.outcome != DONE and _can_commit(row, names):
