@@ -73,5 +73,7 @@ class CutOffLeaders:
         silent = [member for member in live if member in self._silent]
         if 1 + len(live) - len(silent) >= view.min_in_sync or len(live) < view.min_in_sync:
             return ""
-        names = [member.name for member in silent if member in view.in_sync]
-        return names[replica.partition % len(names)] if names else ""
+        # In turn, so that each one gets a try. With four replicas or more, one that replies may reach all others.
+        names = sorted([member.name for member in live if member in view.in_sync])
+        later = [name for name in names if name > replica.me.name]
+        return (later or names or [""])[0]
