@@ -36,7 +36,7 @@ from gimmal.cluster.meta.commands import Outcome, Registration, Restored, read_r
 from gimmal.cluster.meta.group import genesis, read_genesis
 from gimmal.cluster.raft import Snapshot
 from gimmal.cluster.table import FENCED, Addresses, Table
-from gimmal.errors import ConfigError, RemoteProtocolError, with_way_out
+from gimmal.errors import WAY_OUT, ConfigError, RemoteProtocolError, with_way_out
 from gimmal.node.config import NodeConfig
 from gimmal.node.control.meta_member import MetaMember, node_name
 from gimmal.node.control.voter_search import VoterSearch
@@ -163,6 +163,8 @@ class NodeLifecycle:
             return f"{name} belongs to no cluster yet: {self._bootstrapper.status_reason()}"
         if not self.incarnation:
             return f"{name} is not registered in its cluster: {self._refusal or self._no_reply_reason()}"
+        if self.has_forgotten_table:
+            return self._forgotten_table_text()
         if state == "joining":
             return f"{name} is registered and waits for the table"
         return f"{name} is fenced, and serves again after 1 s of regular heartbeats" if state == "fenced" else ""
@@ -187,6 +189,19 @@ class NodeLifecycle:
         """Return `status_reason`, with the way out if this node waits for a leader of the meta group."""
         is_waiting = self.state() == "joining" and self.cluster and not self.incarnation and not self._refusal
         return with_way_out(self.status_reason()) if is_waiting else self.status_reason()
+
+    @property
+    def has_forgotten_table(self) -> bool:
+        """Whether the meta group has lost the entries of the table: it lacks a registration of an earlier version."""
+        table = self._table
+        row = table.node(self.me.name) if table is not None else None
+        return table is not None and row is not None and row.incarnation < self.incarnation <= table.version
+
+    def _forgotten_table_text(self) -> str:
+        return (
+            f"{self.me.name} has a cluster table that the meta group has forgotten: the journal of a voter has gone "
+            f"back. This node may have acknowledged writes that the others lack: keep its data directory. {WAY_OUT}"
+        )
 
     def _no_reply_reason(self) -> str:
         names = ", ".join(map(node_name, self.voters()))
@@ -345,6 +360,8 @@ class NodeLifecycle:
     def tick(self, leader: str, is_well: Callable[[str], bool], now: float) -> list[Event]:
         """Run everything that is due. `is_well` returns whether gossip holds a node for alive."""
         found: list[Event] = []
+        if self.has_forgotten_table:
+            self._event_log.log_limited("error", "forgotten table", self._forgotten_table_text(), now)
         if self._registers_at <= now:
             self._registers_at = math.inf
             self._register(now)

@@ -61,8 +61,12 @@ class Budget:
 
     def has_forgotten(self, before: Host, after: Host) -> bool:
         """Return whether a voter returns with an older journal, and another voter lacks what it has forgotten."""
-        if before.raft is None or before.voter not in (*before.voters, *before.learners) or after.voter != before.voter:
+        if before.raft is None or after.voter != before.voter:
             return False
+        if before.voter not in (*before.voters, *before.learners, *after.voters):
+            return False
+        if after.voters and after.voters != before.voters:
+            return True  # former voters may have a majority with it
         if after.raft is not None and (after.raft.term, _log_end(after)) == (before.raft.term, _log_end(before)):
             return False
         others = [host for host in self._world.hosts if host.voter in before.voters and host is not after]

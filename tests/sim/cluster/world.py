@@ -58,6 +58,7 @@ class World:
         self.rng = Random(f"world {seed}")
         self.counts: Counter[str] = Counter()
         self.hosts: list[Host] = []
+        self.errors: list[str] = []  # that nodes have logged
         self._host_by_client_address: dict[str, Host] = {}
         self.network = Network(conditions, Random(f"network {seed}"), self.post, self.counts)
         self.checks = Checks(self.counts)
@@ -326,6 +327,8 @@ class World:
 
     def _complained(self, host: Host, level: str, text: str) -> None:
         self.counts["complaints"] += 1
+        if level == "error":
+            self.errors.append(text)
         if self.trace is not None:
             self.note(f"{host.name} logs [{level}] {text}")
 

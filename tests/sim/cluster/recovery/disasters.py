@@ -7,6 +7,7 @@
 Then the operator stops all nodes, and takes the way out: `tests/sim/cluster/recovery/way_out.py`.
 """
 
+import re
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -32,6 +33,8 @@ _RETRY_AFTER_S: Final = 0.5
 _LEASES_END_IN_S: Final = 6.0
 _SETTLES_IN_S: Final = 45.0
 _READS_END_IN_S: Final = 6.0
+_COPY_AGE_MAX_S: Final = 5.0
+_DIVERGED_VOTER: Final = re.compile(r"node (\S+) has committed entry \d+ of the meta group")
 
 
 class Disasters:
@@ -63,7 +66,7 @@ class Disasters:
                 self._world.plan(self._rng.uniform(6.0, 0.7 * self._plan.heal_at), lambda kind=kind: self._try(kind))  # type: ignore[misc]
 
     def _try(self, kind: str) -> None:
-        if self._faults.is_over:
+        if self._faults.is_over or self._world.now + _COPY_AGE_MAX_S >= self._plan.heal_at:
             return
         table = self._world.checks.tables.newest(HOME)
         names = table.voters if table is not None else ()
@@ -117,7 +120,7 @@ class Disasters:
         old, away = voters[0], voters[1 : len(voters) // 2 + 1]
         older = DirectoryCopy.of(old)
         self._stop(away)
-        self._world.plan_in(self._rng.uniform(2.0, 5.0), lambda: self._put_back(old, older, away))
+        self._world.plan_in(self._rng.uniform(2.0, _COPY_AGE_MAX_S), lambda: self._put_back(old, older, away))
 
     def _put_back(self, old: Host, older: DirectoryCopy, away: list[Host]) -> None:
         """Restart all nodes, one with the older copy. Those that know better may return late."""
@@ -153,9 +156,10 @@ class Disasters:
             raise Violation("a loss is reported", f"{len(missing)} acknowledged writes are missing: {missing[0]}")
 
     def _diverged(self) -> list[str]:
-        """Return the nodes that report committed entries which a leader lacks."""
+        """Return the nodes that are reported to have committed entries which a leader lacks."""
         hosts = members(self._world)
-        return [host.name for host in hosts if host.inspector is not None and host.inspector.reports_loss()]
+        named = [found[1] for text in self._world.errors if (found := _DIVERGED_VOTER.match(text))]
+        return named + [host.name for host in hosts if host.inspector is not None and host.inspector.reports_loss()]
 
     # -- the end ----------------------------------------------------------------------------------------------
 
