@@ -34,6 +34,7 @@ from gimmal.cluster.raft import (
     FollowerLostEntries,
     Installed,
     RaftParameters,
+    SecondLeader,
     SteppedDown,
     read_configuration,
 )
@@ -247,6 +248,8 @@ def meaning_of(event: Event) -> str:
             return f"leads term {term} no more"
         case FollowerLostEntries(voter, acknowledged):
             return f"finds that {voter} has lost entry {acknowledged}"
+        case SecondLeader(voter, term):
+            return f"{voter} is a second leader of term {term}"
         case FollowerDiverged(voter, committed):
             return f"lacks entry {committed}, which {voter} has committed"
 

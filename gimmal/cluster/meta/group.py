@@ -20,9 +20,8 @@ from gimmal.cluster.raft import (
     Committed,
     Configuration,
     Entry,
-    FollowerDiverged,
-    FollowerLostEntries,
     Installed,
+    JournalFault,
     Raft,
     RaftParameters,
     Snapshot,
@@ -71,7 +70,7 @@ class Deposed(NamedTuple):
     term: int
 
 
-Event: TypeAlias = Decided | TableChanged | Elected | Deposed | FollowerLostEntries | FollowerDiverged
+Event: TypeAlias = Decided | TableChanged | Elected | Deposed | JournalFault
 
 
 def genesis(configuration: Configuration, bootstrap: tuple[Any, ...]) -> Snapshot:

@@ -47,7 +47,20 @@ class FollowerDiverged(NamedTuple):
     committed: int
 
 
-Event: TypeAlias = Committed | Installed | BecameLeader | SteppedDown | FollowerLostEntries | FollowerDiverged
+class SecondLeader(NamedTuple):
+    """`voter` leads a term that has another leader. This member ignores it.
+
+    Raft excludes this, unless a voter has lost a part of its journal.
+    """
+
+    voter: str
+    term: int
+
+
+JournalFault: TypeAlias = FollowerLostEntries | FollowerDiverged | SecondLeader
+"""What shows that the journal of a voter has gone back."""
+
+Event: TypeAlias = Committed | Installed | BecameLeader | SteppedDown | JournalFault
 
 
 class HardState(NamedTuple):

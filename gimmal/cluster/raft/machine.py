@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.backoff import backoff_s
 from gimmal.cluster.raft.configuration import Configuration, is_single_change, read_configuration
-from gimmal.cluster.raft.events import BecameLeader, Event, HardState, SteppedDown, Unsaved
+from gimmal.cluster.raft.events import BecameLeader, Event, HardState, SecondLeader, SteppedDown, Unsaved
 from gimmal.cluster.raft.leadership import Leadership
 from gimmal.cluster.raft.log import COMMAND, CONFIGURATION, NOOP, Entry, Log, Snapshot, Stored, read_entries
 from gimmal.cluster.raft.parameters import RaftParameters
@@ -475,6 +475,7 @@ class Raft:
         if term > self.term:
             self._enter_term(term, now)
         if self.leader not in (None, leader):
+            self._events.append(SecondLeader(leader, term))
             return False
         self._campaign, self._campaigns = None, 0
         self.leader = leader

@@ -24,7 +24,7 @@ from gimmal.cluster.meta.commands import Outcome, Result, is_well_formed
 from gimmal.cluster.meta.group import Deposed, Elected, TableChanged
 from gimmal.cluster.meta.group import Event as MetaEvent
 from gimmal.cluster.meta.voters import voters_wanted
-from gimmal.cluster.raft import FollowerDiverged, FollowerLostEntries, Save
+from gimmal.cluster.raft import FollowerLostEntries, JournalFault, Save, SecondLeader
 from gimmal.cluster.table import FENCED, Table
 from gimmal.cluster.table_sync import TableSync
 from gimmal.errors import WAY_OUT, RemoteProtocolError
@@ -515,7 +515,7 @@ class ControlPlane:
                 self.event_log.log("info", f"elected as leader of the meta group in term {event.term}")
             elif isinstance(event, Deposed):
                 self.event_log.log("info", f"lost the leadership of the meta group in term {event.term}")
-            elif isinstance(event, FollowerLostEntries | FollowerDiverged):
+            elif isinstance(event, JournalFault):
                 subject = f"{type(event).__name__} {event.voter}"
                 self.event_log.log_limited("error", subject, _journal_fault(event), now)
         for level, text in self.meta.autopilot.rebalancer.take_lines():
@@ -642,14 +642,19 @@ class ControlPlane:
         return [(address, message) for address, message in outbox if address and address != here]
 
 
-def _journal_fault(event: FollowerLostEntries | FollowerDiverged) -> str:
-    """Return the log line about a follower whose journal contradicts what the leader of the meta group knows."""
+def _journal_fault(event: JournalFault) -> str:
+    """Return the log line about a voter whose journal contradicts what this node knows."""
     name = node_name(event.voter)
     if isinstance(event, FollowerLostEntries):
         return (
             f"the journal of node {name} has gone back: it lacks entry {event.acknowledged} of the meta group, which "
             "it had acknowledged. The node gets the entries again. Check its disk, and never put back a copy of a "
             "data directory"
+        )
+    if isinstance(event, SecondLeader):
+        return (
+            f"node {name} is a second leader of the meta group in term {event.term}: the journal of a voter has gone "
+            f"back. Stop all nodes, and keep their data directories. {WAY_OUT}"
         )
     return (
         f"node {name} has committed entry {event.committed} of the meta group, which this leader lacks: the journal "

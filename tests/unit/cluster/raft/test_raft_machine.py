@@ -20,6 +20,7 @@ from gimmal.cluster.raft import (
     Raft,
     RaftParameters,
     Role,
+    SecondLeader,
     Snapshot,
     SteppedDown,
     Stored,
@@ -237,7 +238,7 @@ def test_the_time_between_elections_grows_while_there_is_no_leader(follower: Raf
 
 def test_a_follower_accepts_one_leader_per_term(follower: Raft) -> None:
     other = replace(append(3, (1, 1), (3, COMMAND, ("x",))), voter="c")
-    assert follower.receive(other, 1.1) == []
+    assert follower.receive(other, 1.1) == [SecondLeader("c", 3)]
     assert (follower.leader, follower.last_index, follower.drain()) == ("b", 1, [])
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.cluster.raft import Event, FollowerDiverged, FollowerLostEntries
+from gimmal.cluster.raft import Event, FollowerDiverged, FollowerLostEntries, JournalFault
 from tests.harness.raft.raft_group import Group
 from tests.slow import slow_after
 from tests.unit.cluster.raft.test_raft_properties import Walk
@@ -22,7 +22,7 @@ def faults_within(group: Group, seconds: float) -> set[Event]:
         group.tick(*group.leaders)
         while group.in_flight:
             events += [event for _, caused in group.deliver() for event in caused]
-    return {event for event in events if isinstance(event, FollowerLostEntries | FollowerDiverged)}
+    return {event for event in events if isinstance(event, JournalFault)}
 
 
 @pytest.mark.parametrize("entries", [1, 200])
