@@ -36,9 +36,9 @@ def test_a_silent_follower_stays_out_of_the_isr_of_an_idle_partition_until_it_re
 class Cluster:
     """Five whole nodes in simulated time. `others` do not lead the meta group."""
 
-    def __init__(self) -> None:
+    def __init__(self, replicas: int = 3) -> None:
         self.stage = Stage()
-        self.do("copies 3", *(f"start n{number} expect 5 join n1 n2 n3" for number in range(1, 6)), "run 4")
+        self.do(f"copies {replicas}", *(f"start n{number} expect 5 join n1 n2 n3" for number in range(1, 6)), "run 4")
         self.cores = {name: process.core for name, process in self.stage.processes.items()}
         self.others = [name for name, core in self.cores.items() if not core.control.meta.is_leader]
         (self.meta_leader,) = self.cores.keys() - self.others
@@ -85,6 +85,15 @@ def test_a_leader_that_reaches_only_the_meta_group_transfers_its_partitions_for_
     settled = cluster.rows
     assert cluster.unwritten(6) == []
     assert cluster.rows == settled
+
+
+def test_with_four_replicas_the_follower_that_reaches_all_others_gets_its_turn() -> None:
+    cluster = Cluster(replicas=4)
+    number, row = cluster.without_meta_leader()
+    connected = max(name for name in row.replicas if name != row.leader)
+    cluster.cut(combinations([name for name in row.replicas if name != connected], 2))
+    assert number not in cluster.unwritten(10)
+    assert cluster.rows[number].leader == connected
 
 
 def test_a_leader_keeps_a_partition_if_the_other_replicas_are_too_few() -> None:

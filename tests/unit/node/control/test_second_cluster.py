@@ -1,5 +1,6 @@
 """A node that restarts empty forms no second cluster, and a node with seeds joins only their cluster."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -127,3 +128,15 @@ def test_a_first_node_does_not_bootstrap_beside_nodes_of_another_protocol() -> N
     assert (status["cluster"], status["protocol"]) == ("", VERSION)
     assert f"protocol version {VERSION + 1} (this one has {VERSION})" in status["why"]
     assert f"protocol version {VERSION + 1}: this process supports version {VERSION}" in node.log[0]
+
+
+def test_a_node_reports_a_table_that_lacks_its_registration_of_an_earlier_version() -> None:
+    node = lone()
+    lifecycle, table = node.core.control.lifecycle, node.core.control.table
+    assert table is not None
+    assert not lifecycle.has_forgotten_table
+    lifecycle.incarnation = table.version + 1  # as a reply of the meta group sets it
+    assert "waits for the table" in lifecycle.status_reason()
+    rows = tuple(row._replace(uuid=bytes(16)) for row in table.nodes)
+    lifecycle.on_table(replace(table, version=table.version + 1, nodes=rows), 0.0)
+    assert "the meta group has forgotten" in lifecycle.status_reason()
