@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from gimmal.errors import RemoteProtocolError
-from gimmal.hashing import check_partitions
+from gimmal.hashing import WEIGHT_MAX, check_partitions
 from gimmal.types import Incarnation
 from gimmal.wire import limits
 
@@ -322,6 +322,8 @@ def _node_row(tree: tuple[Any, ...], span: range) -> NodeRow:
         and len(row.uuid) == 16
     ):
         raise ValueError(f"the row of node {row.name!r} has a field of the wrong type")
+    if max(row.weight, row.assigned_weight) > WEIGHT_MAX:
+        raise ValueError(f"the weight of node {row.name!r} is above {WEIGHT_MAX}")
     if not (type(row.changed_at) is int and row.changed_at in span):
         raise ValueError(f"the row of node {row.name!r} was not written in versions {span.start} to {span.stop - 1}")
     trees: Any = row.networks
@@ -351,7 +353,7 @@ def _partition_row(tree: tuple[Any, ...], span: range) -> PartitionRow:
             raise ValueError("replicas of a partition are not names")
     if not row.replicas or len(set(row.assigned)) != len(row.assigned):
         raise ValueError("a partition has no replica, or several on one node")
-    if not set(row.removing) <= set(row.replicas) or set(row.adding) & set(row.replicas):
+    if not set(row.removing) <= set(row.replicas) or set(row.adding) & set(row.replicas) or not row.target:
         raise ValueError("the reassignment of a partition is inconsistent")
     return row._replace(
         in_sync=_incarnations(row.in_sync), eligible=_incarnations(row.eligible), returned=_returned(row.returned)

@@ -33,6 +33,7 @@ _MAGIC: Final = b"GIMMALOG"
 _FORMAT: Final = 1
 _HEADER: Final = struct.Struct(">8sH16sQQQ4s")
 _CRC: Final = struct.Struct(">I")
+_NUMBER_MAX: Final = 2**62  # no log has so many frames, and the numbers after it still fit into their fields
 _FRAME: Final = struct.Struct(">4sII")
 _NUMBERS: Final = struct.Struct(">QQ")
 
@@ -99,7 +100,8 @@ def read_header(segment: bytes) -> Header | None:
             f"cannot read the stored replicas: they have format {number}, and this version of gimmal reads format "
             f"{_FORMAT}. Start the version that has written them"
         )
-    return Header(*fields)
+    header = Header(*fields)
+    return header if max(header.first, header.synced, header.oldest) <= _NUMBER_MAX else None
 
 
 def encode_frame(mark: bytes, number: int, synced: int, payload: bytes) -> bytes:
@@ -122,7 +124,7 @@ def frame_at(segment: Content, start: int, mark: bytes) -> Frame | None:
     if crc32(payload, crc32(numbers, crc32(mark))) != crc:
         return None
     number, synced = _NUMBERS.unpack(numbers)
-    return Frame(number, synced, payload, end)
+    return Frame(number, synced, payload, end) if max(number, synced) <= _NUMBER_MAX else None
 
 
 def frames_behind(segment: bytes, start: int, mark: bytes) -> Iterator[Frame]:

@@ -1,14 +1,19 @@
 """Logs and journals whose checksums are right, and whose content is not."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from gimmal.cluster.raft import JournalCorrupt, read_journal, rewritten
+from gimmal.cluster.table import Table
+from gimmal.errors import RemoteProtocolError
+from gimmal.hashing import WEIGHT_MAX
 from gimmal.replication.disk_stream import DiskWrite, append_frame
 from gimmal.store.keys import SET
 from gimmal.wire.codec import VERSION, encode
 from gimmal.wire.peer_messages import BLANK, SnapshotChunk
+from gimmal.wire.segments import Header, encode_frame, encode_header, frame_at, read_header
 from tests.harness.cluster.data_planes import get, set_
 from tests.harness.cluster.stored_node import StoredNode
 
@@ -65,3 +70,21 @@ def test_a_journal_with_a_malformed_state_stops_the_node_and_is_kept(fault: str)
     with pytest.raises(JournalCorrupt, match="data directory data: the journal is damaged"):
         node.boot()
     assert node.journal.read() == content
+
+
+def test_frames_and_headers_whose_numbers_leave_no_room_are_invalid() -> None:
+    for number, is_valid in ((2**62, True), (2**64 - 1, False)):
+        assert (frame_at(encode_frame(b"mark", number, 0, b""), 0, b"mark") is not None) == is_valid
+        assert (read_header(encode_header(Header(bytes(16), number, 0, 1, b"mark"))) is not None) == is_valid
+
+
+@pytest.mark.parametrize("fault", ["weight", "no target"])
+def test_a_table_that_cannot_be_rebalanced_is_refused(fault: str) -> None:
+    table = StoredNode().core.control.table
+    assert table is not None
+    if fault == "weight":
+        table = replace(table, nodes=tuple(row._replace(weight=WEIGHT_MAX + 1) for row in table.nodes))
+    else:
+        table = replace(table, partitions=tuple(row._replace(removing=row.replicas) for row in table.partitions))
+    with pytest.raises(RemoteProtocolError, match=r"weight|reassignment"):
+        Table.from_wire(table.to_wire())
