@@ -268,7 +268,7 @@ _NO_KEYS = Keys(Footprint())  # an empty node's; never written to
 def _backlog(queues: Queues, command: Command) -> str:
     """Return the consumer group that keeps most messages of the queue that a command produces to, for an error text."""
     shard = queues.shards.get(command[1]) if command[0] == queue_commands.PRODUCE else None
-    if shard is None or not shard.messages:
+    if shard is None or not shard.messages or not shard.groups:
         return ""
     count, name = max((group.unsettled_count, name) for name, group in shard.groups.items())
     return f"; consumer group {name.decode(errors='backslashreplace')!r} of this queue keeps {count} messages"

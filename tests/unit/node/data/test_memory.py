@@ -193,6 +193,13 @@ MESSAGE = message_bytes(b"p", b"")
 QUEUE = SHARD_BYTES + GROUP_BYTES
 
 
+def test_a_queue_with_messages_and_without_a_group_is_refused_too() -> None:
+    leader = refuse(entries=1, size_bytes=QUEUE + MESSAGE)
+    leader.produce(b"q", b"p")
+    leader.engines[leader.home(b"q")].queues.shards[b"q"].groups.clear()
+    assert leader.produce(b"q", b"p" * 1_000).endswith("more are needed")
+
+
 def test_refuse_counts_messages_as_bytes_and_not_as_entries() -> None:
     leader = refuse(entries=1, size_bytes=QUEUE + 2 * MESSAGE + EACH)
     assert len(leader.produce(b"q", b"p", b"p")) == 2
