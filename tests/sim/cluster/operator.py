@@ -3,12 +3,12 @@
 A command goes to a random node each second, until the newest table shows its effect or the cluster refuses it for good.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cluster.meta import commands
-from gimmal.cluster.table import COMPLETE, Table
+from gimmal.cluster.table import COMPLETE, PartitionRow, Table
 from gimmal.wire.messages import AdminRequest
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.checks.liveness import members
@@ -98,6 +98,7 @@ class Operator:
             returned = {replica.name: replica.end for replica in row.returned if replica.name in names}
             is_waiting = any(member.name in remaining for member in row.eligible) or (returned and not row.eligible)
             if row.leader is None and names and not is_waiting:
+                self._expect_no_loss(number, row, names)
                 self._send((commands.UNSAFE_ELECT, number, max(returned, key=returned.__getitem__, default=names[0])))
 
     def recover(self) -> None:
@@ -112,12 +113,16 @@ class Operator:
         for number, row in enumerate(table.partitions):
             ends = {host.name: _end_of(host, number) for host in hosts if host.name in row.assigned}
             if row.leader is None and row.returned and ends:
-                if any(replica.state == COMPLETE and replica.name in ends for replica in row.returned):
-                    self.recovered_without_loss.add(number)
+                self._expect_no_loss(number, row, ends)
                 choices.append((number, tuple(name for name, end in ends.items() if end == max(ends.values()))))
         if choices:
             self._world.counts["losses_accepted"] += len(choices)
             self._send((commands.RECOVER, table.version, tuple(choices)))
+
+    def _expect_no_loss(self, number: int, row: PartitionRow, alive: Collection[str]) -> None:
+        """Note a partition that continues with a replica which was in sync, and has returned intact."""
+        if any(replica.state == COMPLETE and replica.name in alive for replica in row.returned):
+            self.recovered_without_loss.add(number)
 
     def _set_replication_factor(self) -> None:
         number = self._rng.choice((2, 4))

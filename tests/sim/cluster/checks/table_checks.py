@@ -76,7 +76,10 @@ class TableChecks:
         if not identity.cluster:
             return
         ours = self.cluster_by_group.get(host.group, b"")
-        if ours not in self._with_members:  # a bootstrap without a leader may be followed by another one
+        # A bootstrap without a leader may be followed by another one. With three voters, it outlives a lone first node.
+        first = self.newest_of(ours)
+        outlives = first is not None and len(first.voters) >= 3 and self._is_second(host, identity.cluster)
+        if ours not in self._with_members and not outlives:
             self.cluster_by_group[host.group] = ours = identity.cluster
         if identity.incarnation:
             self._with_members[identity.cluster] = None
