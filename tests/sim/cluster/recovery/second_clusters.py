@@ -84,4 +84,4 @@ class SecondClusters:
         host.clear()
         host.settings = replace(host.settings, expect=0, seeds=tuple(one.address for one in members(self._world)))
         host.group = HOME
-        self._faults.restart_later(host)
+        self._world.plan_in(_RETRY_AFTER_S, lambda: self._faults.restart(host))
