@@ -52,7 +52,7 @@ RICH = Table(
             *("n1", 3, 8, ("n1",), (Incarnation("n1", 4),), (Incarnation("nøde", 5),), ("nøde",), (), 9),
             reset_epoch=2,
         ),
-        PartitionRow(None, 1, 2, ("n1",), (), (Incarnation("n1", 3),), (), ("n1",), 4),
+        PartitionRow(None, 1, 2, ("n1",), (), (Incarnation("n1", 3),), ("nøde",), ("n1",), 4),
     ),
 )
 
