@@ -45,12 +45,6 @@ def python_call(module: str, function: str, *arguments: object) -> list[str]:
     return [sys.executable, "-c", f"from {module} import {function}; {function}(*{arguments!r})"]
 
 
-def free_ports(count: int) -> list[int]:
-    """Return different loopback ports that are free now."""
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1] for _ in range(count)]
-
-
 def wait_until(condition: Callable[[], object], what: str, timeout_s: float = 60.0) -> None:
     """Poll until the condition holds, or raise `TimeoutError`."""
     deadline = time.monotonic() + timeout_s

@@ -13,8 +13,9 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 import redis
 
-from benchmarks.processes import LOOPBACK, free_ports, spawn, wait_for_ports, wait_until
+from benchmarks.processes import LOOPBACK, spawn, wait_for_ports, wait_until
 from gimmal.hashing import PARTITIONS_DEFAULT
+from gimmal.ports import free_ports
 from gimmal.testing import LocalCluster
 
 NODES = 3

@@ -12,7 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from gimmal.testing.processes import free_ports
+from gimmal.ports import free_ports
 from tests import doc_pages
 from tests.doc_pages import Block, Command
 from tests.integration.waiting import wait_until

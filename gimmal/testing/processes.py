@@ -5,20 +5,17 @@ closes the pipe or ends, the keeper removes the directory and kills the group, i
 
 Ctrl-C in a terminal does not reach the group. If it interrupts `close`, the keeper completes the work. Processes forked
 from the starting one (`os.fork`, `multiprocessing`) close their copy of the pipe, so they do not keep the group alive.
-
-`free_places` finds addresses on which such processes can listen.
 """
 
 import contextlib
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import weakref
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import gimmal
 
@@ -111,42 +108,3 @@ def _let_go_of_all() -> None:
 
 
 os.register_at_fork(after_in_child=_let_go_of_all)
-
-
-_HOST: Final = "127.0.0.1"
-
-
-class NodeAddresses(NamedTuple):
-    """The addresses on which a node listens, each as `host:port`. `http` is empty for a node without HTTP."""
-
-    client: str
-    peer: str
-    pubsub: str
-    http: str = ""
-
-    def by_setting(self) -> dict[str, str]:
-        """Return the addresses that are set."""
-        return {setting: address for setting, address in self._asdict().items() if address}
-
-
-def free_places(count: int, *, http: bool = False) -> list[NodeAddresses]:
-    """Return free addresses for `count` nodes."""
-    each = 4 if http else 3
-    addresses = [f"{_HOST}:{port}" for port in free_ports(each * count)]
-    return [NodeAddresses(*addresses[start : start + each]) for start in range(0, len(addresses), each)]
-
-
-def free_ports(count: int) -> list[int]:
-    """Return different ports that are free now.
-
-    Another process may bind one before the node does. `LocalCluster` then retries with other ports.
-    """
-    # All sockets stay bound until the end, so that the kernel cannot return a port twice.
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for one in sockets:
-            one.bind((_HOST, 0))
-        return [int(one.getsockname()[1]) for one in sockets]
-    finally:
-        for one in sockets:
-            one.close()

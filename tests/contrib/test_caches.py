@@ -18,8 +18,8 @@ from limits.strategies import STRATEGIES
 import gimmal
 from gimmal.contrib import aiocache, cachelib, django, dogpile, limits
 from gimmal.contrib.entries import Namespace
+from gimmal.ports import free_ports
 from gimmal.testing import LocalCluster
-from gimmal.testing.processes import free_ports
 
 
 @pytest.fixture(scope="module")

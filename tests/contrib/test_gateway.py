@@ -22,10 +22,10 @@ from gimmal.gateway.dispatch import Dispatcher, error_text
 from gimmal.gateway.resp import encode
 from gimmal.gateway.scans import SCANS_MAX
 from gimmal.gateway.settings import Settings
+from gimmal.ports import free_ports
 from gimmal.security.key_files import cluster_key_text
 from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.testing import LocalCluster
-from gimmal.testing.processes import free_ports
 from tests.contrib.gateway_process import gateway
 from tests.doc_pages import ROOT
 from tests.integration.waiting import wait_until

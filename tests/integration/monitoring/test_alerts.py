@@ -15,8 +15,8 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from gimmal.ports import free_ports
 from gimmal.testing import LocalCluster
-from gimmal.testing.processes import free_ports
 from tests.doc_pages import ROOT
 from tests.integration.monitoring.http_client import fetch
 from tests.integration.waiting import wait_until

@@ -17,8 +17,8 @@ from gimmal.node.core import NodeCore
 from gimmal.node.net.faults import FaultFile, FaultyLinks
 from gimmal.node.net.peers import PeerLinks
 from gimmal.node.server import Server
+from gimmal.ports import free_places
 from gimmal.testing.local_cluster import FaultLog
-from gimmal.testing.processes import free_places
 from gimmal.types import Instant
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import FetchStatus, Message, Status

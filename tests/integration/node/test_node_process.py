@@ -16,18 +16,14 @@ import zmq
 import gimmal
 from gimmal.client.admin.requests import ask_status
 from gimmal.errors import GimmalError, NoRoute
+from gimmal.ports import free_ports
 from gimmal.wire.codec import VERSION, encode
 from gimmal.wire.messages import FetchStatus
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 
 def free_addresses(count: int) -> list[str]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    try:
-        return [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
-    finally:
-        for one in sockets:
-            one.close()
+    return [f"127.0.0.1:{port}" for port in free_ports(count)]
 
 
 class Node:

@@ -15,10 +15,10 @@ from zmq.utils import z85
 
 import gimmal
 from gimmal.client.options import NO_KEY, find_key
+from gimmal.ports import NodeAddresses, free_places
 from gimmal.security.key_pairs import KeyPair, encode
 from gimmal.testing import LocalCluster
 from gimmal.testing.local_cluster import ClusterKeys
-from gimmal.testing.processes import NodeAddresses, free_places
 from tests.integration.node.test_node_process import node
 from tests.integration.security.test_hostile import LONG_S
 from tests.integration.shell import Shell

@@ -14,11 +14,11 @@ import zmq
 import gimmal
 from gimmal.client.admin.requests import ask_digests, ask_status
 from gimmal.client.options import NO_KEY
+from gimmal.ports import free_ports
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey, KeyPair, encode, shown
 from gimmal.testing import LocalCluster
 from gimmal.testing.local_cluster import ClusterKeys
-from gimmal.testing.processes import free_ports
 from gimmal.wire import codec
 from gimmal.wire.messages import Request
 from tests.harness.cluster.data_planes import PARTITIONS, home, set_

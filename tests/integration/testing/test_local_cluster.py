@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from gimmal import ports
 from gimmal.client.admin.requests import ask_status
 from gimmal.errors import InvalidArgument, NoRoute
 from gimmal.testing import LocalCluster
-from gimmal.testing import processes as ports
 from tests.integration.waiting import state_of, wait_until
 
 # --- a cluster that is well

@@ -1,0 +1,71 @@
+"""Finds free ports on loopback, for nodes that a program starts.
+
+The kernel gives each outgoing connection a port of the ephemeral range. A node with such a port would lose it to any
+connection that is opened before the node listens, or while it restarts. So the ports here are below that range.
+"""
+
+import errno
+import socket
+from random import SystemRandom
+from typing import Final, NamedTuple
+
+from gimmal.errors import NoRoute
+
+PORTS: Final = range(10_000, 30_000)
+"""The node ports of Kubernetes begin at 30,000. The ephemeral range begins at 32,768 on Linux, and 49,152 on macOS."""
+
+_HOST: Final = "127.0.0.1"
+_ATTEMPTS_MAX: Final = 1_000
+
+
+class NodeAddresses(NamedTuple):
+    """The addresses on which a node listens, each as `host:port`. `http` is empty for a node without HTTP."""
+
+    client: str
+    peer: str
+    pubsub: str
+    http: str = ""
+
+    def by_setting(self) -> dict[str, str]:
+        """Return the addresses that are set."""
+        return {setting: address for setting, address in self._asdict().items() if address}
+
+
+def free_places(count: int, *, http: bool = False) -> list[NodeAddresses]:
+    """Return free addresses for `count` nodes."""
+    each = 4 if http else 3
+    addresses = [f"{_HOST}:{port}" for port in free_ports(each * count)]
+    return [NodeAddresses(*addresses[start : start + each]) for start in range(0, len(addresses), each)]
+
+
+def free_ports(count: int) -> list[int]:
+    """Return different ports that are free now. For about a minute, no call in any process returns them again.
+
+    A server needs SO_REUSEADDR to listen on one. Another program may still take it first, so callers retry.
+
+    Raises:
+        NoRoute: nearly all ports are in use.
+    """
+    ports: list[int] = []
+    for port in SystemRandom().sample(PORTS, min(len(PORTS), count + _ATTEMPTS_MAX)):
+        if len(ports) < count and _reserve(port):
+            ports.append(port)
+    if len(ports) < count:
+        raise NoRoute(f"cannot find {count} free ports from {PORTS[0]} to {PORTS[-1]}: stop programs that use them")
+    return ports
+
+
+def _reserve(port: int) -> bool:
+    """Return whether a port was free. It is left in the state TIME_WAIT, in which a bind without SO_REUSEADDR fails."""
+    with socket.socket() as server:
+        try:
+            server.bind((_HOST, port))
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            server.listen()
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            return False
+        with socket.create_connection((_HOST, port)):
+            server.accept()[0].close()  # the side that closes first keeps its port
+    return True
