@@ -5,7 +5,7 @@ A client takes its first table from any seed, and then asks the other seeds for 
 - A seed that has never belonged to the client's cluster, and names another one, is a *conflict*. The client cannot know
   which of both its user means, so it sends no operations until the seeds agree.
 - A node that has belonged to the client's cluster, and now names another one or none, has lost its data or its address.
-  The client stays while it is connected to a node of its cluster.
+  The client stays while it is connected to a node of its cluster, and for `_ENDED_AFTER_S` afterwards.
 - A cluster ends when all its nodes have lost their data. The client then follows its seeds to the new one.
 
 Reasons: `docs/client.md`. Times are monotonic seconds.
@@ -15,9 +15,11 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from gimmal.cluster.table import ALIVE, Table
+from gimmal.cluster.table import Table
 
 _ASK_EVERY_S: Final = 1.0
+_ENDED_AFTER_S: Final = 15.0
+"""One lost connection does not show that a node has ended: the client may be connected again a moment later."""
 _SUCCESSOR_NODES: Final = 3
 """A new cluster with fewer nodes replaces only one that was not larger: its nodes may have split off from that one."""
 
@@ -38,6 +40,7 @@ class ClusterCheck:
         self.ask_at = math.inf
         self._seeds = seeds
         self._other_cluster_by_seed: dict[str, bytes] = {}
+        self._disconnected_at: dict[str, float] = {}  # by address; the last `_ENDED_AFTER_S` at least
 
     def on_message(self, address: str, cluster: bytes, ours: bytes) -> bool:
         """Record the cluster that a node has named; return whether it has just been found not to be `ours`."""
@@ -76,11 +79,21 @@ class ClusterCheck:
         """Return the seeds whose reply is worth a wait: those without one, if the table is too small to have all."""
         return sorted(self.unchecked - self.foreign) if len(table.nodes) < len(self._seeds) else []
 
-    def has_ended(self, address: str, connected: Iterable[str]) -> bool:
-        """Return whether a seed at `address` may lead to another cluster, because no node of this one is connected."""
-        return address in self._seeds and self.foreign.issuperset(connected)
+    def on_disconnected(self, address: str, now: float) -> None:
+        """Record that the connection to a node has ended."""
+        self._disconnected_at = {**self._recently_connected(now), address: now}
+
+    def _recently_connected(self, now: float) -> dict[str, float]:
+        return {address: at for address, at in self._disconnected_at.items() if now < at + _ENDED_AFTER_S}
+
+    def has_ended(self, address: str, connected: Iterable[str], now: float) -> bool:
+        """Return whether a seed at `address` may lead to another cluster, because no node of this one is left."""
+        return address in self._seeds and self.foreign.issuperset([*connected, *self._recently_connected(now)])
 
 
 def may_succeed(table: Table, previous: Table) -> bool:
-    """Return whether a cluster is large enough to replace another one, whose nodes may only be unreachable."""
-    return len(table.nodes) >= min(_SUCCESSOR_NODES, sum(row.status == ALIVE for row in previous.nodes))
+    """Return whether a cluster is large enough to replace another one, whose nodes may only be unreachable.
+
+    Fenced nodes count: a node that has restarted empty and split off is fenced in the cluster that it has left.
+    """
+    return len(table.nodes) >= min(_SUCCESSOR_NODES, len(previous.nodes))

@@ -240,10 +240,15 @@ class ClientCore:
         """Mark the link as not writable."""
         link = self._routes.links.get(address)
         if link is not None:
-            link.is_ready = False
+            self._mark_unready(link)
             self._table_refresh.on_unready(address, self._now)
             if link.is_watched:
                 self._pending_operations.on_disconnected(link, self._now)
+
+    def _mark_unready(self, link: Link) -> None:
+        if link.is_ready:
+            link.is_ready = False
+            self.cluster_check.on_disconnected(link.address, self._now)
 
     def on_connection_replaced(self, address: str, now: float) -> None:
         """Send the operations in flight again without waiting for their timeout: no reply can arrive."""
@@ -256,7 +261,7 @@ class ClientCore:
         """Take back a message that the socket did not accept."""
         link = self._routes.links.get(address)
         if link is not None:
-            link.is_ready = False
+            self._mark_unready(link)
         if isinstance(message, Request):
             for operation in message.operations:
                 self._pending_operations.requeue(operation[0], self._now)
@@ -349,7 +354,7 @@ class ClientCore:
     def _on_other_cluster(self, address: str, message: TableRows) -> list[Call[Any]]:
         """Continue in the cluster of this table if this one has ended; return the calls that end with it."""
         assert self.table is not None, "without a table, the client takes any"
-        if not self.cluster_check.has_ended(address, self._connected()):
+        if not self.cluster_check.has_ended(address, self._connected(), self._now):
             return []
         table = Table.from_wire(message.table)
         if not may_succeed(table, self.table):

@@ -6,6 +6,8 @@ import pytest
 
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import GatherCall
+from gimmal.client.core.cluster_check import may_succeed
+from gimmal.cluster.table import FENCED
 from gimmal.errors import NoRoute, OperationTimeout, RemoteProtocolError, Unavailable
 from gimmal.store.queues import commands as wire
 from gimmal.wire.messages import Request
@@ -87,6 +89,20 @@ def test_a_client_stays_in_its_cluster_while_one_of_its_nodes_is_connected() -> 
     assert isinstance(elsewhere.error(), RemoteProtocolError)
     assert client.core.table is not None
     assert client.core.table.cluster == CLUSTER
+
+
+def test_a_client_leaves_its_cluster_only_15_s_after_it_has_lost_the_connection_to_its_last_node() -> None:
+    world = begun_anew()
+    client = world.writer(["h1:1"])
+    world.disconnected.add("h3:1")
+    client.core.on_unready("h3:1")
+    world.become(three_nodes(cluster=OTHER), ("n1", "n2"))
+    for seconds, cluster in ((10.0, CLUSTER), (4.0, CLUSTER), (2.0, CLUSTER), (2.0, OTHER)):
+        client.get(world.keys_of("h1:1", 1)[0])
+        world.run(0.5)
+        assert client.core.table is not None
+        assert client.core.table.cluster == cluster
+        world.run(seconds - 0.5)
 
 
 def test_only_the_seeds_of_a_client_lead_to_a_new_cluster() -> None:
@@ -171,6 +187,13 @@ def test_a_client_that_reaches_only_the_split_off_node_does_not_follow_it() -> N
     world.run(6.0)
     read.error()
     assert client.core.table == world.table
+
+
+def test_a_client_does_not_follow_the_fenced_node_of_a_cluster_of_two() -> None:
+    table = static_table(CLUSTER, [StaticNode(f"n{i}", f"h{i}:1", f"h{i}:2", f"h{i}:3") for i in (1, 2)], PARTITIONS)
+    fenced = replace(table, nodes=(table.nodes[0]._replace(status=FENCED), table.nodes[1]))
+    assert not may_succeed(replace(table, nodes=table.nodes[:1]), fenced)
+    assert may_succeed(table, fenced)
 
 
 def test_a_client_follows_a_single_node_that_has_restarted_empty() -> None:
