@@ -8,6 +8,7 @@ only the partitions that it refuses. Numbers increase and are never reused, also
 - **Loss.** Links keep their order, so an Append is lost if a later one is acknowledged first, or after a timeout.
 - **Refusal.** Refused partitions are sent again after `RETRY_AFTER_S`, or at once after `retry_now`.
 - **Lag.** A follower is slow if an Append stays unacknowledged for longer than `slow_after_s`. It then leaves the ISR.
+- **Silence.** Only an acknowledgement ends that. If no partition has anything for the follower, it gets empty Appends.
 
 Reasons and timeouts: `docs/consensus.md`.
 """
@@ -134,8 +135,8 @@ class AppendPipeline:
                 break
             yield append
 
-        if self.is_idle:
-            self.unacked_since_s = inf  # all partitions of the unacknowledged messages have moved to other leaders
+        if self.is_idle and self.unacked_since_s < inf:  # the partitions of the lost messages have other leaders now
+            yield self._send(_InFlight(now, 0, 0, []), [], [])
 
     def _next(self, now: float, batches: dict[Replica, Batch]) -> Append | None:
         alignments: list[tuple[int, int, int, int]] = []
@@ -178,13 +179,15 @@ class AppendPipeline:
                 self._queued[progress] = replica
         if not items:
             return None
+        return self._send(_InFlight(now, BATCH_BYTES - room_bytes, lagging_bytes, items), alignments, sections)
+
+    def _send(self, sent: _InFlight, alignments: list[tuple[int, int, int, int]], sections: list[Section]) -> Append:
         number = next(self._numbers)
         if self.unacked_since_s == inf:
-            self.unacked_since_s = now
-        size_bytes = BATCH_BYTES - room_bytes
-        self._in_flight[number] = _InFlight(now, size_bytes, lagging_bytes, items)
-        self._in_flight_bytes += size_bytes
-        self._lagging_bytes += lagging_bytes
+            self.unacked_since_s = sent.sent_at_s
+        self._in_flight[number] = sent
+        self._in_flight_bytes += sent.size_bytes
+        self._lagging_bytes += sent.lagging_bytes
         append = Append(*BLANK, number, tuple(alignments), tuple(sections))
         append.destination = self.member.number
         return append

@@ -28,16 +28,24 @@ class CutOffLeaders:
 
     def __init__(self) -> None:
         self._silent: list[Incarnation] = []
+        self._silent_at_transfer: list[Incarnation] = []  # empty once any of them has replied or failed
         self._is_due = False
         self._last_transfers: dict[int, _Transfer] = {}  # by partition
+
+    @property
+    def has_given_up(self) -> bool:
+        """Whether the reason for the last transfer still holds. The meta group then moves no leadership here."""
+        return bool(self._silent_at_transfer)
 
     def on_checked(self, silent: list[Incarnation]) -> None:
         """Record which followers are silent now."""
         self._silent, self._is_due = silent, bool(silent)
 
     def on_heard(self, member: Incarnation) -> None:
-        """Record that a follower has replied."""
+        """Record that a follower has replied, or is no follower any more."""
         self._silent = [other for other in self._silent if other != member]
+        if member in self._silent_at_transfer:
+            self._silent_at_transfer = []
 
     def is_stalled(self, replica: Replica) -> bool:
         """Return whether a replica leads, and its commits need a silent follower."""
@@ -60,6 +68,7 @@ class CutOffLeaders:
                     continue
                 wait_s = 2 * last.wait_s
             self._last_transfers[replica.partition] = _Transfer(replica.commit, now_s, wait_s)
+            self._silent_at_transfer = self._silent.copy()
             found.append((replica, target))
         return found
 

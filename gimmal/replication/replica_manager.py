@@ -307,9 +307,15 @@ class ReplicaManager:
         self._on_alter_decided(now.seconds)
         if self.disk is not None:
             self.disk.drop_unassigned()
-        for member in [member for member, pipeline in self._pipelines.items() if pipeline.is_idle]:
-            if not any(replica.is_followed_by(member) for replica in self.replicas.values()):
-                del self._pipelines[member]
+        self._pipelines = {member: one for member, one in self._pipelines.items() if self._is_needed(one)}
+
+    def _is_needed(self, pipeline: AppendPipeline) -> bool:
+        """Return whether a node follows this one, or owes an acknowledgement and may follow it again."""
+        member, may_owe = pipeline.member, not pipeline.is_idle
+        return any(
+            replica.is_followed_by(member) or (may_owe and replica.view is not None and member in replica.view.assigned)
+            for replica in self.replicas.values()
+        )
 
     def on_answer(self, number: int, version: int, now: Instant) -> None:
         """Record that the meta group has decided request `number` at a version of the table."""
@@ -362,6 +368,11 @@ class ReplicaManager:
     def take_cut_off(self, now_s: float) -> list[tuple[Replica, str]]:
         """Return (replica, next leader) for the leaderships to transfer now, because their followers are silent."""
         return self._cut_off.take(self.replicas.values(), now_s)
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this node has given up a leadership because of silent followers, and all of them still are."""
+        return self._cut_off.has_given_up
 
     def stalled(self) -> list[int]:
         """Return the partitions that this node leads, and that cannot commit because a follower is silent."""

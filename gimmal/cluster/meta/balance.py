@@ -1,8 +1,8 @@
 """Balances leaderships by weight, with the fewest transfers. Replicas do not move.
 
 A leadership moves only to a live member of the ISR. Nodes without room for replicas, such as those with a full or slow
-disk, lead nothing that another node can lead. The rules are those of the placement (`gimmal.hashing.leaders`), so that
-both agree. The search runs in steps, one in each call.
+disk or with broken links, lead nothing that another node can lead. The rules are those of the placement
+(`gimmal.hashing.leaders`), so that both agree. The search runs in steps, one in each call.
 """
 
 from collections import Counter

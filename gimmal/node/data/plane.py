@@ -167,8 +167,13 @@ class DataPlane:
 
     @property
     def replicas_max(self) -> int:
-        """How many replicas this node has room for; 0 with a full or slow disk. Only complete ones show their size."""
+        """How many replicas this node has room for. Only complete ones show their size.
+
+        It is 0 with a full or slow disk, and while the node is cut off from its followers.
+        """
         if self.disk is not None and (self.disk.is_short or self.disk.is_slow(self._now.seconds)):
+            return 0
+        if self.serving.replica_manager.is_cut_off:
             return 0
         count = len(self.serving.replica_manager.replicas) - self._filling_count
         return self.serving.memory.replicas_max(count)

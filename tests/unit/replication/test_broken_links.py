@@ -33,6 +33,18 @@ def test_a_silent_follower_stays_out_of_the_isr_of_an_idle_partition_until_it_re
     assert [len(row.in_sync) for row in group.rows.values()] == [3, 3]
 
 
+def test_a_silent_follower_stays_overdue_when_the_partition_of_the_lost_entries_has_another_leader() -> None:
+    group = ReplicaGroup("n1", "n2", "n3", partitions=2)
+    group.run(1.0)
+    group.cuts.add("n3")
+    group.write("n1", "a", partition=0)
+    decide_for(group, 1.0)
+    group.elect("n2")
+    group.apply_table()
+    decide_for(group, 5.0)
+    assert [(row.leader, len(row.in_sync)) for row in group.rows.values()] == [("n2", 2), ("n1", 2)]
+
+
 class Cluster:
     """Five whole nodes in simulated time. `others` do not lead the meta group."""
 
@@ -85,6 +97,19 @@ def test_a_leader_that_reaches_only_the_meta_group_transfers_its_partitions_for_
     settled = cluster.rows
     assert cluster.unwritten(6) == []
     assert cluster.rows == settled
+
+
+def test_with_four_replicas_a_node_that_reaches_one_other_gets_no_leadership_until_its_links_heal() -> None:
+    cluster = Cluster(replicas=4)
+    name = cluster.others[0]
+    cluster.cut((name, other) for other in cluster.others if other != name)
+    assert cluster.unwritten(6) == []
+    settled = cluster.rows
+    assert any(member.name == name for row in settled for member in row.in_sync), "the balancer could choose it"
+    assert cluster.unwritten(5) == []
+    assert cluster.rows == settled
+    cluster.do("mend", "run 5")
+    assert name in [row.leader for row in cluster.rows]
 
 
 def test_with_four_replicas_the_follower_that_reaches_all_others_gets_its_turn() -> None:
