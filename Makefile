@@ -99,7 +99,7 @@ test test-all: $(VENV)/.dev $(PACKAGE) base-image
 	@trap 'exit 130' INT; failed=0; times=; \
 	$(call group,unit tests and schedules,$(PURE_TESTS) $(SELECTED) -n 2 --dist worksteal); \
 	$(call group,real processes,$(PROCESS_TESTS) $(SELECTED) -n 3 --dist worksteal); \
-	$(call group,containers,$(CONTAINER_TESTS) $(SELECTED)); \
+	$(if $(CONTAINER_TESTS),$(call group,containers,$(CONTAINER_TESTS) $(SELECTED));) \
 	printf "\n$$times"; exit $$failed
 
 # With a container engine, the tests need an image with Python.
