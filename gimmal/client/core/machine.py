@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 _STUCK_AFTER_S: Final = 0.3
 _CONNECTS_WITHIN_S: Final = 1.0
+_FAILS_FAST_AFTER_S: Final = 0.002  # not at once: the owner of the sockets first looks whether one has connected
 
 
 @mypyc_attr(weakrefs=True)
@@ -55,6 +56,7 @@ class ClientCore:
         self._errors = ErrorBuilder(self._routes)
         self._refresh_waiters = RefreshWaiters()
         self._stuck_at = math.inf  # when to request a table because operations cannot be sent
+        self._silent_since = math.inf  # the start of the first call after the last message or new connection
         self._needs_whole_table = False
         self._outbox: list[tuple[str, Message]] = []
 
@@ -96,12 +98,7 @@ class ClientCore:
         self._now = now
         first = call.first = self._next_number
         self._next_number = first + len(call.parts)  # first: after an interrupt, no number is used twice
-        call.timeout = timeout
-        call.deadline = now + timeout
-        call.resend_at = now + SLOW_AFTER_S + call.waits_s
-        check_at = min(call.deadline, call.resend_at)
-        if check_at < self._check_at:
-            self._check_at = check_at
+        self._set_deadline(call, timeout, now)
         number = first
         routes, call_by_number, deadline = self._routes.by_partition, self._call_by_number, call.deadline
         if call.is_write:
@@ -138,6 +135,20 @@ class ClientCore:
             self._table_refresh.request_now(now)
             if self._table_refresh.at <= now:
                 self._fetch_table(now)
+
+    def _set_deadline(self, call: Call[Any], timeout: float, now: float) -> None:
+        """Set the times of a new call. If nodes have been silent for its timeout, it may fail fast."""
+        call.timeout = timeout
+        call.deadline = now + timeout
+        call.resend_at = now + SLOW_AFTER_S + call.waits_s
+        check_at = min(call.deadline, call.resend_at)
+        if not call.waits_s:
+            if now < self._silent_since:
+                self._silent_since = now
+            if self._silent_since + timeout < check_at:
+                check_at = min(check_at, max(self._silent_since + timeout, now + _FAILS_FAST_AFTER_S))
+        if check_at < self._check_at:
+            self._check_at = check_at
 
     def forget(self, call: Call[Any]) -> None:
         """Drop the open operations of a call whose caller has stopped waiting; without effect if it was never started.
@@ -234,6 +245,7 @@ class ClientCore:
             if not link.is_ready and self.table is not None:
                 self.cluster_check.ask_soon(self._now)
             link.is_ready = True
+            self._silent_since = math.inf
             self._table_refresh.on_ready(self._now)
 
     def on_unready(self, address: str) -> None:
@@ -273,6 +285,7 @@ class ClientCore:
     def receive(self, address: str, message: Message, now: float) -> list[Call[Any]]:
         """Handle a message from a node; return the calls that are done."""
         self._now = now
+        self._silent_since = math.inf
         finished: list[Call[Any]] = []
         table, check = self.table, self.cluster_check
         if table is not None and (message.cluster != table.cluster or check.foreign or address in check.unchecked):
@@ -445,6 +458,9 @@ class ClientCore:
     def _check_deadlines(self, now: float) -> list[Call[Any]]:
         """Check every call, a few times per second. So no call needs a timer of its own."""
         finished, check_at = self._pending_operations.check_deadlines(now, self.why_not_ready)
+        if self._silent_since <= now and not self._connected():
+            failed, fails_at = self._pending_operations.fail_fast(self._silent_since, now, self.why_not_ready)
+            finished, check_at = finished + failed, min(check_at, fails_at)
         finished += self._refresh_waiters.fail(lambda call: self._errors.no_cluster_info(call, self.why_not_ready), now)
         self._check_at = min(check_at, self._refresh_waiters.next_deadline())
         return finished

@@ -406,6 +406,26 @@ class PendingOperations:
             self._table_refresh.request(now)
         return finished, min(check_at, max(waits_since, self._refreshed_at) + REFRESH_WHILE_WAITING_S)
 
+    def fail_fast(self, silent_since: float, now: float, why_not_ready: str) -> tuple[list[Call[Any]], float]:
+        """End the calls for whose timeout no node has replied; return them, and when the next one is due.
+
+        It is for a client without a connection. A call that asks to wait, or that a node may have received, continues.
+        """
+        in_flight = {number for number, _ in self.in_flight()}
+        finished: list[Call[Any]] = []
+        fails_at = math.inf
+        for call in dict.fromkeys(self.call_by_number.values()):
+            numbers = call.open_numbers()
+            if call.waits_s or any(number in in_flight or self._retries.is_uncertain(number) for number in numbers):
+                continue
+            if now < silent_since + call.timeout:
+                fails_at = min(fails_at, silent_since + call.timeout)
+                continue
+            self.has_abandoned = True
+            for number in numbers:
+                finished += self.fail(number, self._errors.unreachable(call, number, now - silent_since, why_not_ready))
+        return finished, fails_at
+
     def _resend_after_s(self, call: Call[Any]) -> float:
         """Return the time until a call is resent. Each attempt of a write is logged, so the time grows."""
         if call.late_count == 1:

@@ -235,6 +235,13 @@ class ErrorBuilder:
             f"{text}: {node} is not reachable, nothing was sent; {_advice(link, 'check that it runs')}{after}"
         )
 
+    def unreachable(self, call: Call[Any], number: int, silent_s: float, before: str) -> GimmalError:
+        """Return the error for an operation that does not wait, because no node has replied for `silent_s`."""
+        advice = _advice(self._routes.leader_link(call.partition_of(number)), "check that the nodes run")
+        after = f" (last error: {before})" if before else ""
+        text = f"{self.describe(call, number)}: no node is reachable, and none has replied for {silent_s:.1f} s"
+        return NoRoute(f"{text}; nothing was sent; {advice}{after}")
+
     def held(self, call: Call[Any], number: int, session: WriteSession) -> GimmalError:
         """Return the error for a write that waited for its session, and was not sent."""
         if session.refusal is not None:

@@ -1,0 +1,90 @@
+"""Calls fail fast while no node is reachable, and wait in all other cases."""
+
+import pytest
+
+from gimmal.client.core.calls import GatherCall
+from gimmal.errors import NoRoute, OperationTimeout
+from gimmal.store import keys as kv
+from tests.harness.cluster.fake_network import DROP, FakeClient, Outcome, World
+
+NODES = {"h1:1", "h2:1", "h3:1"}
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+@pytest.fixture
+def client(world: World) -> FakeClient:
+    """A client whose first call after the end of all nodes has timed out."""
+    client = world.writer()
+    world.disconnected = set(NODES)
+    assert seconds_until_error(world, client.get("key")) == pytest.approx(5.0)
+    return client
+
+
+def seconds_until_error(world: World, outcome: Outcome) -> float:
+    world.run(outcome.call.timeout + 0.001)
+    assert isinstance(outcome.error(), NoRoute)
+    return outcome.ended_at[0] - outcome.started_at
+
+
+def test_calls_after_the_first_timeout_fail_at_once_and_are_never_sent(world: World, client: FakeClient) -> None:
+    for start in (client.get, client.get_any, client.incr):
+        outcome = start("key")
+        assert seconds_until_error(world, outcome) < 0.01
+        assert "no node is reachable" in str(outcome.error())
+    world.disconnected.clear()
+    count = client.incr("key")
+    world.run(1.0)
+    assert count.result() == 1
+
+
+def test_a_longer_timeout_counts_from_the_start_of_the_outage(world: World, client: FakeClient) -> None:
+    assert seconds_until_error(world, client.incr("key", timeout=30.0)) == pytest.approx(25.0, abs=0.01)
+
+
+def test_a_call_that_asks_to_wait_does(world: World, client: FakeClient) -> None:
+    outcome = client.call(lambda _: GatherCall([(0, (kv.GET, b"key"))], waits_s=1.0))
+    world.run(4.9)
+    assert not outcome.is_done
+
+
+def test_calls_wait_for_a_leader_while_another_node_is_reachable(world: World, client: FakeClient) -> None:
+    world.disconnected = {world.leader_address("key")}
+    for _ in range(2):
+        assert seconds_until_error(world, client.get("key")) == pytest.approx(5.0)
+
+
+def test_the_next_outage_is_waited_for_again(world: World, client: FakeClient) -> None:
+    world.disconnected.clear()
+    world.run(60.0)
+    world.disconnected = set(NODES)
+    assert seconds_until_error(world, client.get("key")) == pytest.approx(5.0)
+
+
+def test_calls_that_are_given_up_count(world: World) -> None:
+    client = world.connect()
+    world.disconnected = set(NODES)
+    for _ in range(5):
+        outcome = client.get("key")
+        world.run(0.99)
+        client.core.forget(outcome.call)
+    assert seconds_until_error(world, client.get("key")) < 0.1
+
+
+def test_a_write_that_was_sent_stays_uncertain(world: World) -> None:
+    client = world.writer()
+    world.fate = lambda address, message: DROP
+    client.get("key")
+    world.run(3.0)
+    write = client.incr("key")
+    world.run(0.1)
+    world.disconnected = set(NODES)
+    for address in NODES:
+        client.core.on_unready(address)
+    world.run(5.0)
+    error = write.error()
+    assert isinstance(error, OperationTimeout)
+    assert error.maybe_applied
