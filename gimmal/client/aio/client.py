@@ -19,8 +19,10 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Deadline, Flow
 from gimmal.client.hooks import HOOKS, observe
+from gimmal.client.net.diagnosis import FailedConnects
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.options import KeySource, options_of
+from gimmal.client.per_process import PerProcess
 from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.pubsub.receiver import Receiver
 from gimmal.client.queues.shards import QueueCache
@@ -56,6 +58,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
         self._network_client: AsyncNetworkClient | None = None
         self._receiver: Receiver | None = None
         self._connecting: asyncio.Future[None] | None = None
+        self._failed_connects = FailedConnects()
         self._is_closed = False
         self._why_closed = "this client is not connected: use `await gimmal.connect_async(...)` or `async with`"
 
@@ -66,14 +69,26 @@ class AsyncClient(AsyncOperations, ProcessBound):
             raise ClientClosed(self._why_closed)
         if self._network_client is None:
             if self._connecting is None or self._connecting.done():
+                self._failed_connects.on_attempt(time.monotonic())
                 self._connecting = asyncio.ensure_future(self._open())
+                self._connecting.add_done_callback(self._on_attempt_ended)
+            attempt, wait_s = self._connecting, self._failed_connects.wait_s(0.0, time.monotonic())
             try:
-                await asyncio.shield(self._connecting)  # several tasks may wait for the same connection
+                await asyncio.wait(
+                    [attempt], timeout=None if wait_s == math.inf else wait_s
+                )  # other tasks may wait too
+                if not attempt.done():
+                    raise self._failed_connects.error()
+                attempt.result()
             except asyncio.CancelledError:
                 if self._is_closed:
                     raise ClientClosed(self._why_closed) from None
                 raise
         return self
+
+    def _on_attempt_ended(self, attempt: asyncio.Future[None]) -> None:
+        if not attempt.cancelled():
+            self._failed_connects.on_end(attempt.exception())
 
     async def _open(self) -> None:
         network_client = AsyncNetworkClient(self._seeds, self._network, self._key)
@@ -200,23 +215,25 @@ def connect_async(
 
 
 _Clients: TypeAlias = dict[str, AsyncClient]
+_ClientsByLoop: TypeAlias = dict[asyncio.AbstractEventLoop, tuple[_Clients, AsyncIterator[None]]]
 
-_clients_by_loop: Final[dict[asyncio.AbstractEventLoop, tuple[_Clients, AsyncIterator[None]]]] = {}
+_clients_by_loop: Final = PerProcess[_ClientsByLoop](dict)
 
 
 async def shared_async(url: str) -> AsyncClient:
     """Return the client of the running event loop for a URL; connect at the first call, and after it was closed.
 
-    It is closed at the end of `asyncio.run`. It raises the errors of `gimmal.connect_async`.
+    It is closed at the end of `asyncio.run`. It raises the errors of `gimmal.connect_async`, and fails fast as
+    `gimmal.shared` does.
     """
-    loop = asyncio.get_running_loop()
-    if loop not in _clients_by_loop:
-        for closed in [other for other in list(_clients_by_loop) if other.is_closed()]:
-            _clients_by_loop.pop(closed, None)
+    loop, clients_by_loop = asyncio.get_running_loop(), _clients_by_loop.get()
+    if loop not in clients_by_loop:
+        for closed in [other for other in list(clients_by_loop) if other.is_closed()]:
+            clients_by_loop.pop(closed, None)
         closer = _close_with(loop)
-        _clients_by_loop[loop] = {}, closer
+        clients_by_loop[loop] = {}, closer
         await anext(closer)
-    clients, _ = _clients_by_loop[loop]
+    clients, _ = clients_by_loop[loop]
     if url not in clients or clients[url].is_closed:
         clients[url] = AsyncClient(url)
     return await clients[url]
@@ -227,6 +244,6 @@ async def _close_with(loop: asyncio.AbstractEventLoop) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        clients, _ = _clients_by_loop.pop(loop)
+        clients, _ = _clients_by_loop.get().pop(loop, ({}, None))  # a child process may have none
         for client in clients.values():
             await client.close()

@@ -96,7 +96,7 @@ class AsyncNetworkClient:
         """Run a call and return its result. If the task is cancelled, the call's operations are not sent any more."""
         if self._why_closed is not None:
             raise ClientClosed(self._why_closed)
-        if _running_loop() is not self._loop:  # as `check_loop`, without a call
+        if _running_loop() is not self._loop or os.getpid() != self._pid:  # as `check_loop`, without a call
             raise ClientClosed(_ELSEWHERE)
         if not call.open_count:
             return call.outcome()
@@ -150,7 +150,7 @@ class AsyncNetworkClient:
 
     def check_loop(self) -> None:
         """Raise ClientClosed in any other event loop or process than the one in which this client was made."""
-        if _running_loop() is not self._loop:
+        if _running_loop() is not self._loop or os.getpid() != self._pid:
             raise ClientClosed(_ELSEWHERE)
 
     def call_on_close(self, callback: Callable[[], None]) -> None:

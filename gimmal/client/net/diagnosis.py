@@ -256,6 +256,41 @@ def _reasons(core: ClientCore, seeds: tuple[str, ...], diagnosis: Diagnosis) -> 
     return summary({seed: core.problem_by_address.get(seed) or diagnosis.reason(seed) for seed in seeds})
 
 
+_CONNECTS_WITHIN_S: Final = 0.25
+
+
+class FailedConnects:
+    """Decides how long a caller waits for an attempt to connect. Times are monotonic seconds.
+
+    After an attempt has found no cluster, callers wait only for the first 0.25 s of each further one, which continues
+    without them. So they fail fast during an outage, and the first call after a long pause can still succeed.
+    """
+
+    def __init__(self) -> None:
+        self._began_at = -math.inf
+        self._failing_since = math.inf
+        self._why = ""
+
+    def on_attempt(self, now: float) -> None:
+        """Note the start of an attempt."""
+        self._began_at = now
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Note the end of an attempt. Other errors than `NoRoute`, such as a refused key, take no timeout."""
+        self._failing_since = min(self._failing_since, self._began_at) if type(error) is NoRoute else math.inf
+        self._why = str(error)
+
+    def wait_s(self, timeout: float, now: float) -> float:
+        """Return how long to wait for the attempt under way: infinity, unless attempts have failed for `timeout`."""
+        if now < self._failing_since + timeout:
+            return math.inf
+        return max(0.0, self._began_at + _CONNECTS_WITHIN_S - now)
+
+    def error(self) -> NoRoute:
+        """Return the error for a caller that does not wait for the end of the attempt."""
+        return NoRoute(f"not connected, nothing was sent; the client keeps trying (last error: {self._why})")
+
+
 _REPLACE_AFTER_S: Final = 2.0
 _PAUSE_MAX_S: Final = 5.0
 """Longer than the ZeroMQ handshake may take: otherwise a client would never connect to a very busy node."""

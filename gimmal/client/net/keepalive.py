@@ -22,6 +22,7 @@ import zmq
 
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.net.sockets import NodeSockets
+from gimmal.client.per_process import PerProcess
 from gimmal.errors import NoRoute
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits
@@ -65,7 +66,7 @@ class Keepalive:
         if self._thread is None and self._watched is not None:
             with self._lock:
                 if self._thread is None:
-                    _started.add(self)
+                    _started.get().add(self)
                     _watch_end_of_process()
                     arguments = self._stopped, self._key, *self._watched
                     self._thread = threading.Thread(target=_run, args=arguments, name="gimmal-keepalive", daemon=True)
@@ -144,7 +145,7 @@ def _send(sockets: NodeSockets, address: str, frame: bytes) -> bool:
 
 
 _watched_processes: Final[set[int]] = set()
-_started: Final["weakref.WeakSet[Keepalive]"] = weakref.WeakSet()
+_started: Final = PerProcess(weakref.WeakSet[Keepalive])
 
 
 def _watch_end_of_process() -> None:
@@ -158,7 +159,7 @@ def _watch_end_of_process() -> None:
 @atexit.register
 def _end_all() -> None:
     """Send a `Disconnect` for all clients of this process."""
-    keepalives = list(_started)
+    keepalives = list(_started.get())
     for keepalive in keepalives:
         keepalive.stop()
     give_up_at = time.monotonic() + _ENDS_WITHIN_S

@@ -12,7 +12,6 @@ A key file may name two keys of the cluster. Then every address is searched, to 
 import atexit
 import math
 import os
-import random
 import resource
 import sys
 import threading
@@ -21,12 +20,14 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
+from random import SystemRandom
 from typing import Final, NamedTuple, TypeAlias
 from weakref import ReferenceType, WeakSet, ref
 
 import zmq
 
 from gimmal.client.net.resolver import find_endpoint, start_thread
+from gimmal.client.per_process import PerProcess
 from gimmal.endpoints import Endpoint, numeric
 from gimmal.errors import NoRoute
 from gimmal.security.curve import connecting_options
@@ -72,17 +73,10 @@ def check_descriptors(count: int, purpose: str) -> None:
 
 
 class _SharedContext:
-    """The ZeroMQ context of this process. It ends when its last user has released it."""
+    """The ZeroMQ context of one process. It ends when its last user has released it."""
 
     def __init__(self) -> None:
-        self._inherited: list[object] = []  # contexts of parent processes, which are not closed here
-        self._reset()
-        os.register_at_fork(after_in_child=self._reset)
-        atexit.register(self._finish)
-
-    def _reset(self) -> None:
         self._lock = threading.RLock()  # reentrant: a signal handler may close a client
-        self._inherited.append(getattr(self, "_context", None))
         self._context: zmq.Context[Socket] | None = None
         self._users: WeakSet[object] = WeakSet()
         self.sends_until_s = -math.inf  # when the last messages of closed sockets have been sent or dropped
@@ -108,13 +102,15 @@ class _SharedContext:
             context.term()
             self.sends_until_s = -math.inf
 
-    def _finish(self) -> None:
-        """Wait at the end of the program until the last messages are sent."""
-        while time.monotonic() < self.sends_until_s:
-            time.sleep(_CHECK_EVERY_S)
+
+_shared_context: Final = PerProcess(_SharedContext)
 
 
-_shared_context: Final = _SharedContext()
+@atexit.register
+def _finish() -> None:
+    """Wait at the end of the program until the last messages are sent."""
+    while time.monotonic() < _shared_context.get().sends_until_s:
+        time.sleep(_CHECK_EVERY_S)
 
 
 class Found(NamedTuple):
@@ -169,7 +165,7 @@ class NodeSockets:
 
     def _create(self, address: str) -> Socket:
         try:
-            socket = _shared_context.socket(self._kind, self)
+            socket = _shared_context.get().socket(self._kind, self)
         except zmq.ZMQError as error:
             raise NoRoute(f"cannot connect to {address}: {error.strerror}") from None
         for option, value in self._options.items():
@@ -218,13 +214,13 @@ class NodeSockets:
         """Let the sockets send their last messages for some time after they are closed."""
         for socket in self.by_address.values():
             socket.setsockopt(zmq.LINGER, milliseconds)
-        _shared_context.sends_until_s = time.monotonic() + milliseconds / 1000
+        _shared_context.get().sends_until_s = time.monotonic() + milliseconds / 1000
 
     def close_all(self) -> None:
         """Close all sockets."""
         for address in list(self.by_address):
             self.close(address)
-        _shared_context.release(self)
+        _shared_context.get().release(self)
         self.is_closed = True
 
     # -- searches -------------------------------------------------------------------------------------------------
@@ -283,7 +279,7 @@ def _search(
         if sockets is None or sockets.end_search(address, found, reasons.get(None, "")):
             return
         del sockets
-        time.sleep(random.uniform(*_SEARCH_PAUSE_S))  # noqa: S311 - many clients shall not come at once
+        time.sleep(SystemRandom().uniform(*_SEARCH_PAUSE_S))  # many clients shall not come at once
 
 
 def _find_key(endpoint: Endpoint, kind: int, key: ClientKey | None) -> Found | None:

@@ -5,8 +5,8 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, MutableMapping
-from concurrent.futures import Future
 from contextlib import nullcontext
+from functools import partial
 from random import SystemRandom
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
@@ -18,16 +18,18 @@ from gimmal.client.flows import CancelToken, Deadline, Flow
 from gimmal.client.hooks import HOOKS, observed
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.options import KeySource, options_of
+from gimmal.client.per_process import PerProcess
 from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.queues.shards import QueueCache
 from gimmal.client.serializer import Serializer
+from gimmal.client.sync.connector import Connector
 from gimmal.client.sync.consumer import Consumer, stop_all
 from gimmal.client.sync.mapping import KeyMap
 from gimmal.client.sync.network import NetworkClient
 from gimmal.client.sync.operations import Operations
 from gimmal.client.sync.subscription import Subscription, Subscriptions
 from gimmal.client.values import Values
-from gimmal.errors import ClientClosed, NoRoute
+from gimmal.errors import ClientClosed
 
 T = TypeVar("T")
 
@@ -54,7 +56,7 @@ class Client(Operations, ProcessBound):
         self._network_client = NetworkClient(self._seeds, self._network, self._timeout, self._key)
         self._subscriptions = Subscriptions(self._network_client)
         self._pid = os.getpid()
-        self._fork_locks: dict[int, threading.Lock] = {}  # by process: a child may inherit a locked lock
+        self._connector = PerProcess(Connector[None])
         self._values = Values(serializer)
         self._commands = Commands(self._network_client.partitions, self._values)
         self._queue_cache = QueueCache(SystemRandom())
@@ -95,18 +97,18 @@ class Client(Operations, ProcessBound):
     def _current_network_client(self, timeout: float | None = None) -> NetworkClient:
         if self._is_closed:
             raise ClientClosed("this client was closed: connect a new one")
-        pid = os.getpid()
-        if self._pid != pid:
-            with self._fork_locks.setdefault(pid, threading.Lock()):
-                if self._pid != pid:
-                    self._network_client = self._network_client.replacement_after_fork(
-                        self._seeds, self._network, self._timeout if timeout is None else timeout
-                    )
-                    self._subscriptions = self._subscriptions.replacement_after_fork(self._network_client)
-                    self._queue_cache.attach(self._network_client.deliveries)
-                    self._consumers.clear()  # their threads are the parent's
-                    self._pid = pid  # last: other threads read it without the lock
+        if self._pid != os.getpid():
+            timeout = self._timeout if timeout is None else timeout
+            self._connector.get().connect(partial(self._connect_after_fork, timeout), timeout)
         return self._network_client
+
+    def _connect_after_fork(self, timeout: float) -> None:
+        if self._pid != os.getpid():
+            self._network_client = self._network_client.replacement_after_fork(self._seeds, self._network, timeout)
+            self._subscriptions = self._subscriptions.replacement_after_fork(self._network_client)
+            self._queue_cache.attach(self._network_client.deliveries)
+            self._consumers.clear()  # their threads are the parent's
+            self._pid = os.getpid()  # last: other threads read it without a lock
 
     @property
     def is_closed(self) -> bool:
@@ -177,17 +179,17 @@ def connect(
 
 
 _client_by_url: Final[dict[str, Client]] = {}
-_attempt_by_url: Final[dict[str, Future[Client]]] = {}
-os.register_at_fork(after_in_child=_attempt_by_url.clear)  # their threads are the parent's
+_connector_by_url: Final = PerProcess(dict[str, Connector[Client]])
 
 
 def shared(url: str) -> Client:
     """Return the client of this process for a URL; connect at the first call, and after the client was closed.
 
     It is for frameworks that create their objects in each thread or request. All threads may use it. After a fork, it
-    connects again. It raises the errors of `gimmal.connect`.
+    connects again. It raises the errors of `gimmal.connect`. After `NoRoute`, it connects in the background, and raises
+    this error within 0.25 s until it has a connection.
     """
-    return _open_client(url) or _connect(url)
+    return _open_client(url) or _connector_by_url.get().setdefault(url, Connector()).connect(partial(_connect, url))
 
 
 def _open_client(url: str) -> Client | None:
@@ -196,17 +198,5 @@ def _open_client(url: str) -> Client | None:
 
 
 def _connect(url: str) -> Client:
-    """Connect, or wait for the thread that does. With a lock, each thread would wait for the timeouts of all others."""
-    own = Future[Client]()
-    attempt = _attempt_by_url.setdefault(url, own)
-    if attempt is not own:
-        return attempt.result()
-    try:
-        client = _client_by_url[url] = _open_client(url) or Client(url)
-        own.set_result(client)
-    except BaseException as error:
-        own.set_exception(error if isinstance(error, Exception) else NoRoute("cannot connect: interrupted; retry"))
-        raise
-    finally:
-        del _attempt_by_url[url]
+    client = _client_by_url[url] = _open_client(url) or Client(url)
     return client

@@ -4,6 +4,7 @@ There is one thread for each worker, and one more that renews leases.
 """
 
 import math
+import os
 import threading
 import time
 from collections.abc import Sequence
@@ -24,6 +25,7 @@ class Consumer(ProcessBound):
         self, client: QueueClient[FlowRunner], shards: QueueShards, options: ConsumerOptions, handler: Handler
     ) -> None:
         self._client = client
+        self._pid = os.getpid()
         self._queue = shards.name
         self._core = ConsumerCore(shards, client.values, options)
         self._handler = handler
@@ -62,9 +64,10 @@ class Consumer(ProcessBound):
         With a `timeout` this waits as `join` does, without one it does not. Returns whether the consumer has ended.
         """
         wait_s = 0.0 if timeout is None else wait_limit_s(timeout)
-        self._is_stopped.set()
-        for token in self._cancel_tokens:
-            token.stop()
+        if self._pid == os.getpid():
+            self._is_stopped.set()
+            for token in self._cancel_tokens:
+                token.stop()
         return self.join(wait_s)
 
     def join(self, timeout: float | None = None) -> bool:
@@ -73,6 +76,8 @@ class Consumer(ProcessBound):
         If a handler calls this, it does not wait for itself.
         """
         wait_s = wait_limit_s(timeout)
+        if self._pid != os.getpid():  # its threads are the parent's
+            return True
         give_up_at = None if wait_s is None else time.monotonic() + wait_s
         current = threading.current_thread()
         skipped = (current, self._renewer) if current in self._threads else ()  # the renewer ends after all handlers

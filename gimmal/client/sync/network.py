@@ -32,7 +32,7 @@ from gimmal.client.net.keepalive import Keepalive
 from gimmal.client.net.sockets import check_descriptors
 from gimmal.client.net.transport import Transport
 from gimmal.cluster.table import Table
-from gimmal.errors import ClientClosed, GimmalError, LocalProtocolError, OperationTimeout
+from gimmal.errors import ClientClosed, ConfigError, GimmalError, LocalProtocolError, OperationTimeout
 from gimmal.security.key_pairs import ClientKey
 from gimmal.store.queues.commands import CLIENT_BYTES
 
@@ -125,6 +125,10 @@ class NetworkClient:
     def __init__(
         self, seeds: tuple[str, ...], network: str | None, timeout: float, key: ClientKey | None = None
     ) -> None:
+        if not hasattr(select, "poll"):
+            raise ConfigError(
+                "cannot connect: the client needs select.poll, which eventlet removes; use gevent or threads instead"
+            )
         self._transport = Transport(seeds, network, partial(_wake, weakref.ref(self)), key)
         self.key = key
         self.core = self._transport.core

@@ -4,12 +4,15 @@ import asyncio
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
 
 import pytest
 
 import gimmal
 from gimmal.client.options import options_of
 from gimmal.testing import LocalCluster
+from tests.integration.waiting import wait_until
 
 
 @pytest.fixture
@@ -49,10 +52,51 @@ def test_a_failed_attempt_is_repeated() -> None:
     assert len(errors) == 2
 
 
-def test_a_child_process_uses_the_shared_client(url: str, key: str) -> None:
+@pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"], ids=["with hooks", "without hooks"])
+def test_a_child_process_uses_the_shared_client(url: str, key: str, fork: str) -> None:
     incr = f"gimmal.shared({url!r}).incr({key!r})"
-    program = f"import gimmal, os\n{incr}\nif os.fork(): os.wait()\nprint({incr})"
+    program = f"import ctypes, gimmal, os\n{incr}\nif {fork}(): os.wait()\nprint({incr})"
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["2", "3"]
+
+
+def test_a_child_process_without_hooks_leaves_the_consumers_of_its_parent(url: str, key: str) -> None:
+    program = f"""
+import ctypes, gimmal, os, queue, sys
+sys.setswitchinterval(60)  # else the child may wait for a thread that has asked for the interpreter lock
+jobs, handled = gimmal.shared({url!r}).queue({key!r}), queue.SimpleQueue()
+consumer = jobs.start_consumer(None, handled.put)
+if ctypes.PyDLL(None).fork():
+    _, status = os.wait()
+    jobs.produce("handled")
+    print(status, handled.get(timeout=30))
+else:
+    os._exit(0 if consumer.stop(timeout=5) else 1)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["0", "handled"]
+
+
+@pytest.mark.slow
+def test_calls_fail_fast_while_the_cluster_is_down_and_recover(directories: Path) -> None:
+    with LocalCluster(nodes=1) as cluster:
+        connected, new = (f"gimmal://{cluster.seeds}/?timeout={timeout}" for timeout in (2, 2.1))
+        gimmal.shared(connected).get("key")
+        cluster.kill("n1")
+        for url, text in (connected, "no node is reachable"), (new, "keeps trying"):
+            with pytest.raises((gimmal.NoRoute, gimmal.OperationTimeout)):
+                gimmal.shared(url).get("key")
+            with pytest.raises(gimmal.NoRoute, match=text):
+                gimmal.shared(url).get("key")
+        cluster.start("n1")
+        for url in connected, new:
+            wait_until(partial(can_write, url), "the client has reconnected")
+            gimmal.shared(url).close()
+
+
+def can_write(url: str) -> bool:
+    try:
+        return gimmal.shared(url).set("key", 1)
+    except (gimmal.Unavailable, gimmal.OperationTimeout):
+        return False
 
 
 def test_each_event_loop_has_a_client_that_ends_with_it(url: str) -> None:
