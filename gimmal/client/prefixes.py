@@ -1,7 +1,8 @@
 """Finds, counts and deletes all keys with a prefix, for both clients.
 
 A `Sweep` visits every partition once. It sends one operation to each leader, which answers for its partitions until it
-has a full page. So a prefix without keys takes one message for each node.
+has a full page. So a prefix without keys takes one message for each node. A prefix with a complete `{tag}` has its keys
+in one partition, and the sweep visits only that one.
 """
 
 from collections import Counter
@@ -11,6 +12,7 @@ from typing import Any, Final
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow
+from gimmal.hashing import partition_of, prefix_slot
 from gimmal.store import keys as kv
 from gimmal.wire import limits
 
@@ -31,7 +33,9 @@ class Sweep:
         self._code = code
         self._prefix = prefix
         self._first_of_each_leader = core.first_of_each_leader
-        self._cursor_by_partition = dict.fromkeys(range(len(core.table.partitions)), _START)
+        partitions, slot = len(core.table.partitions), prefix_slot(prefix)
+        visited = range(partitions) if slot is None else [partition_of(slot, partitions)]
+        self._cursor_by_partition = dict.fromkeys(visited, _START)
         self._asked: dict[int, tuple[int, int]] = {}  # the cursors of `next_call`
 
     @property

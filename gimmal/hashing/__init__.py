@@ -7,7 +7,7 @@ computes a balanced assignment from it, and the next assignment with the fewest 
 
 from gimmal.hashing.placement import Assignment, Change, plan, planning
 from gimmal.hashing.ring import VIRTUAL_NODES_PER_WEIGHT, WEIGHT_MAX, Member, Ring
-from gimmal.hashing.slots import PARTITIONS_DEFAULT, SLOTS, check_partitions, key_slot, partition_of
+from gimmal.hashing.slots import PARTITIONS_DEFAULT, SLOTS, check_partitions, key_slot, partition_of, prefix_slot
 from gimmal.hashing.steps import Steps
 
 __all__ = [
@@ -25,4 +25,5 @@ __all__ = [
     "partition_of",
     "plan",
     "planning",
+    "prefix_slot",
 ]

@@ -27,6 +27,12 @@ def key_slot(key: bytes) -> int:
     return crc_hqx(key, 0) & (SLOTS - 1)
 
 
+def prefix_slot(prefix: bytes) -> int | None:
+    """Return the slot of all keys that start with a prefix; None unless it has a complete hash tag."""
+    start = prefix.find(b"{") + 1
+    return key_slot(prefix) if start and prefix.find(b"}", start) > start else None
+
+
 def partition_of(slot: int, partitions: int) -> int:
     """Return the partition of a slot, 0 to `partitions` - 1. The arguments are not checked: see `check_partitions`."""
     return slot // (SLOTS // partitions)

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from gimmal.cluster.table import Table
+from gimmal.hashing import prefix_slot
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.store import keys as kv
@@ -59,13 +60,15 @@ class Scanner:
         apply to the first partition; the others start at 0.
 
         With a lease, it includes the partitions with higher numbers that this node leads, until the limit is reached.
+        The keys of a prefix with a hash tag are in one partition, so it includes no others.
         """
         code, prefix, position, removals = command
         finished: list[int] = []
         pages: list[tuple[int, int, int, Any]] = []
         item_count = 0
         enough = self._steps_left - _READ_STEPS_MAX
-        for replica in [first, *self._after(first.partition)] if is_leased else [first]:
+        others = self._after(first.partition) if is_leased and prefix_slot(prefix) is None else []
+        for replica in [first, *others]:
             if item_count >= _ITEMS_MAX or self._steps_left <= max(0, enough):
                 break
             self._steps_left -= _PARTITION_STEPS

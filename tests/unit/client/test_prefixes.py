@@ -9,6 +9,7 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow
+from gimmal.hashing import key_slot, prefix_slot
 from gimmal.store import keys as kv
 from gimmal.wire import limits
 from tests.harness.cluster.fake_network import FakeClient, World
@@ -104,3 +105,24 @@ def test_a_partition_that_two_nodes_return_counts_once(client: FakeClient) -> No
     pages = [((0,), ((1, -1, 0, 7), (2, 5, 0, 3))), ((), ((1, -1, 0, 7), (2, 5, 0, 3)))]
     assert sweep.take(pages) == [(1, 7), (2, 3)]
     assert sweep.next_call().parts[0] == (2, (kv.COUNT, b"", 5, 0))
+
+
+def test_a_prefix_with_a_tag_is_read_in_one_partition(client: FakeClient) -> None:
+    partition = client.world.partition("tag")
+    sweep = prefixes.Sweep(kv.SCAN, b"b:{tag}", client.core)
+    results = outcome(client, sweep.next_call())
+    ((finished, pages),) = results
+    assert [*finished, *(page[0] for page in pages)] == [partition]
+    assert len(prefixes.keys_in(sweep.take(results), as_bytes=False)) == 50
+    assert not sweep.is_open
+    assert run_flow(client, prefixes.delete(b"b:{tag}", client.core)) == 50
+
+
+@pytest.mark.parametrize("prefix", [b"", b"a", b"{", b"{a", b"}{a", b"{}", b"{}{a}"])
+def test_a_prefix_without_a_complete_tag_has_no_slot(prefix: bytes) -> None:
+    assert prefix_slot(prefix) is None
+
+
+@pytest.mark.parametrize("prefix", [b"{a}", b"}x{a}y", b"{{a}", b"{a}{"])
+def test_all_keys_with_a_tagged_prefix_have_its_slot(prefix: bytes) -> None:
+    assert {key_slot(prefix + rest) for rest in (b"", b"b", b"}", b"{b}")} == {prefix_slot(prefix)}
