@@ -175,7 +175,7 @@ def stats(
 ) -> None:
     """Print the number of messages in each state.
 
-    `oldest_age` is the age of the oldest message in seconds.
+    `oldest_age` is the age of the oldest pending message in seconds.
     """
     with _opened(name, seeds, timeout) as opened:
         found = opened.stats(given(group))
@@ -297,7 +297,7 @@ _COLUMNS: Final = ("queue", "group", "pending", "delayed", "in_progress", "dead_
 def queues(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
     """Print all queues with the number of messages of each consumer group.
 
-    `oldest_age` is the age of the oldest message in seconds. With --json, the settings are included.
+    `oldest_age` is the age of the oldest pending message in seconds. With --json, the settings are included.
     """
     from gimmal.client.sync.client import connect  # noqa: PLC0415
 

@@ -70,6 +70,14 @@ def _delete_command(keys: Collection[bytes]) -> Command:
     return (kv.DELETE, *keys, None) if len(keys) == 1 else (kv.DELETE_MANY, tuple(keys))
 
 
+def _aliases(names: Any, groups: Iterable[dict[bytes, object]]) -> dict[bytes, object]:
+    """Return the name that the groups lack, for each key that a list of names has both as str and as bytes."""
+    if sum(map(len, groups)) == len(names):
+        return {}
+    kept = {name for group in groups for name in group.values()}
+    return {encode_key(name): name for name in names if name not in kept}
+
+
 def _check_set_many_size(pairs: list[bytes]) -> None:
     size_bytes = sum(map(len, pairs))
     if size_bytes > limits.SET_MANY_BYTES_MAX:
@@ -175,7 +183,9 @@ class Commands:
 
     def get_many(self, keys: Iterable[object], consistency: object) -> Call[dict[Any, Any]]:
         """Return the call for the values of many keys."""
-        groups = self._by_partition(keys)
+        names: Iterable[object] = keys if isinstance(keys, str | bytes) else list(keys)
+        groups = self._by_partition(names)
+        aliases = _aliases(names, groups.values())
         parts = [(partition, _get_command(group)) for partition, group in groups.items()]
         values = self._values
 
@@ -191,13 +201,18 @@ class Commands:
                                 found[key] = values.decode(record, _VERSION_BYTES)
                             except Exception as reason:  # noqa: BLE001 - a user's serializer may raise anything
                                 failed[key] = unreadable(f"key {key!r}", reason)
+            for data, alias in aliases.items():
+                key = data if isinstance(alias, str) else data.decode()
+                for by_key in (found, failed):
+                    if key in by_key:
+                        by_key[alias] = by_key[key]
             if failed:
                 error = next(iter(failed.values()))
                 error.done, error.failed = found, failed
                 raise error
             return found
 
-        return _with_consistency(Call(parts, decode, groups.values()), consistency)
+        return _with_consistency(Call(parts, decode, [*groups.values(), aliases]), consistency)
 
     def set_many(self, mapping: Mapping[Any, Any], ttl: object) -> Call[int]:
         """Return the call that sets many keys."""

@@ -127,10 +127,16 @@ class Call(Generic[T]):
         error = self.errors[min(self.errors)]
         if self.user_keys is not None:
             user_keys = {data: key for group in self.user_keys for data, key in group.items()}
-            error.failed = {
-                user_keys[key]: part_error
+            error_by_data = {
+                data: part_error
                 for index, part_error in self.errors.items()
-                for key in commands.keys_of(self.parts[index][1])
+                for data in commands.keys_of(self.parts[index][1])
+            }
+            error.failed = {
+                key: error_by_data[data]
+                for group in self.user_keys
+                for data, key in group.items()
+                if data in error_by_data
             }
             try:
                 error.done = self._done(self.errors, user_keys)

@@ -228,7 +228,7 @@ class Queue(ProcessBound):
     def stats(self, group: Key = DEFAULT_GROUP, *, timeout: float | None = None) -> dict[str, Any]:
         """Return the counts of a group: pending, in_progress, completed, dead_letter, delayed, redelivered.
 
-        `oldest_age` is the age in seconds of the oldest message that is pending or delayed.
+        `oldest_age` is the age in seconds of the oldest pending message. Delayed messages do not count.
 
         Raises:
             QueueNotFound: the queue does not exist.

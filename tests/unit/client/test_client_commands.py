@@ -233,6 +233,16 @@ def test_the_same_key_twice_is_one_key() -> None:
     assert command[1:3] == (b"a", b"\x02")
 
 
+@pytest.mark.parametrize("names", [["a", b"a"], [b"a", "a", b"a", "a"]])
+def test_get_many_reports_a_key_under_both_of_its_names(names: list[str | bytes]) -> None:
+    call = COMMANDS.get_many(iter(names), "any")
+    assert call.decode([bytes(8) + b"\x07"]) == {"a": 7, b"a": 7}
+    call.fail(0, InvalidArgument("refused"))
+    with pytest.raises(InvalidArgument) as caught:
+        call.outcome()
+    assert caught.value.failed.keys() == {"a", b"a"}
+
+
 def test_calls_without_keys_have_empty_results() -> None:
     assert COMMANDS.get_many([], "any").outcome() == {}
     assert COMMANDS.set_many({}, None).outcome() == 0
