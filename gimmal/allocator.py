@@ -1,10 +1,9 @@
-"""Lets the memory allocator reuse the buffers of large messages, use small pages, and return free memory."""
+"""Lets the memory allocator reuse the buffers of large messages, and return free memory."""
 
 from functools import cache
 from typing import Final
 
 _REUSED_BYTES: Final = 8 * 1024 * 1024
-_PR_SET_THP_DISABLE: Final = 41
 
 
 @cache
@@ -17,16 +16,6 @@ def reuse_large_buffers() -> None:
     allocators. The pages of the block are never touched.
     """
     bytes(_REUSED_BYTES)
-
-
-def avoid_huge_pages() -> None:
-    """Turn off transparent huge pages for this process. Many distributions of Linux use them for all memory.
-
-    libzmq allocates a whole frame when it has read its length. With huge pages, the first byte of each takes 2 MiB.
-    """
-    import ctypes  # noqa: PLC0415 - clients do not need it
-
-    ctypes.CDLL(None).prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
 def return_free_memory() -> None:

@@ -9,6 +9,7 @@ import typer
 
 from gimmal.cli.app import DONE, FAILED, Json, app, print_json, print_lines, print_text
 from gimmal.errors import ConfigError, InvalidArgument
+from gimmal.system import sync_file
 
 if TYPE_CHECKING:
     from gimmal.security.access import Access
@@ -137,7 +138,7 @@ def _replace(file: Path, text: str) -> None:
         with new_file.open("w", encoding="utf-8") as opened:
             opened.write(text)
             opened.flush()
-            os.fsync(opened.fileno())
+            sync_file(opened.fileno())
         os.replace(new_file, file)
     except OSError as reason:
         raise ConfigError(f"cannot write {file}: {reason.strerror}") from None

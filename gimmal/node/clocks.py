@@ -10,14 +10,12 @@ lease.
 
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final, TypeVar
 
+from gimmal.system import CLOCK_WITH_SLEEP
 from gimmal.types import Instant
 
-CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
-_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+CLOCK: Final = CLOCK_WITH_SLEEP
 
 _Frames = TypeVar("_Frames")
 
@@ -25,14 +23,6 @@ _Frames = TypeVar("_Frames")
 def read_clocks() -> Instant:
     """Return both clocks of this machine."""
     return Instant(time.clock_gettime(CLOCK), time.time_ns() // 1_000_000)
-
-
-def read_boot_id() -> str:
-    """Return the id that the kernel has chosen when the machine was started, or an empty text."""
-    try:
-        return _BOOT_ID.read_text("ascii").strip()
-    except OSError:
-        return ""
 
 
 def drained(

@@ -4,7 +4,6 @@ import asyncio
 import gc
 import logging
 import os
-import resource
 import secrets
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
@@ -13,10 +12,10 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Final, TypeAlias
 
-from gimmal.allocator import avoid_huge_pages, return_free_memory, reuse_large_buffers
+from gimmal.allocator import return_free_memory, reuse_large_buffers
 from gimmal.cluster.raft import read_journal
 from gimmal.errors import ConfigError
-from gimmal.node.clocks import read_boot_id, read_clocks
+from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.control.lifecycle import check_registration
 from gimmal.node.core import NodeCore
@@ -27,6 +26,7 @@ from gimmal.node.server import Server
 from gimmal.node.storage.files import LogFiles
 from gimmal.node.storage.journal import JournalFile, check_formats, confirm_sync, recover_journal
 from gimmal.node.storage.wal import WriteAheadLog, scrub
+from gimmal.system import avoid_huge_pages, raise_descriptor_limit, read_boot_id
 
 _WORD_BITS: Final = 64
 _BUFFER_BYTES: Final = 4_096
@@ -76,7 +76,7 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
         SecondCluster: the node has no seeds, and would serve a second cluster beside its own.
     """
     logging.basicConfig(level=config.log_level.upper(), format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    _raise_descriptor_limit()
+    raise_descriptor_limit(_DESCRIPTORS)
     reuse_large_buffers()
     avoid_huge_pages()
     access = open_access(config, os.environ)
@@ -165,10 +165,3 @@ def collect_new_objects(loop: asyncio.AbstractEventLoop) -> None:
     """
     gc.collect(0)
     loop.call_later(_COLLECT_EVERY_S, collect_new_objects, loop)
-
-
-def _raise_descriptor_limit() -> None:
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

@@ -36,6 +36,7 @@ from gimmal.security.access import Access
 from gimmal.security.access_text import with_key
 from gimmal.security.key_files import client_key_text, cluster_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_name
+from gimmal.system import wait_until_stopped
 from gimmal.testing.node_checks import NodeChecks, check_balanced, check_left
 from gimmal.testing.processes import ProcessGroup
 from gimmal.wire.limits import SHARDS_MAX
@@ -551,8 +552,7 @@ class LocalCluster:
         """Pause a node with SIGSTOP until `resume`. Its sockets still accept connections, but it does not reply."""
         process = self._running(name)
         process.send_signal(signal.SIGSTOP)
-        # The signal is asynchronous: wait until the process has stopped.
-        os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        wait_until_stopped(process.pid)  # the signal is asynchronous
 
     def resume(self, name: str) -> None:
         """Resume a paused node."""

@@ -83,13 +83,12 @@ class ProcessGroup:
         If this is interrupted, the keeper completes it. It can be called again.
         """
         self.let_go()
-        if self._keeper.returncode is None:
-            # The keeper has ended but was not reaped, so its pid, which is also the group's, is still reserved. The
-            # signal is needed if the keeper itself was killed.
-            with contextlib.suppress(ChildProcessError):
-                os.waitid(os.P_PID, self._keeper.pid, os.WEXITED | os.WNOWAIT)
+        self._keeper.wait()
+        # The signal is needed if the keeper itself was killed. A process of the group keeps its id reserved.
+        if any(process.poll() is None for process in self._processes):
+            with contextlib.suppress(ProcessLookupError, PermissionError):  # all have ended meanwhile
                 os.killpg(self._keeper.pid, signal.SIGKILL)
-        for process in (*self._processes, self._keeper):
+        for process in self._processes:
             process.wait()
         shutil.rmtree(self.directory, ignore_errors=True)
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from gimmal.errors import GimmalError
+from gimmal.system import sync_file, sync_path
 
 STANDARD_INPUT: Final = Path("/dev/stdin")
 STANDARD_OUTPUT: Final = Path("/dev/stdout")
@@ -61,7 +62,7 @@ def _sync(file: BinaryIO) -> None:
     file.flush()
     mode = os.fstat(file.fileno()).st_mode
     if stat.S_ISREG(mode) or stat.S_ISBLK(mode):
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
 
 
 @contextmanager
@@ -75,11 +76,7 @@ def _replacement_of(path: Path) -> Iterator[BinaryIO]:
     finally:
         if temporary.exists():
             temporary.unlink()
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    sync_path(path.parent)
 
 
 @contextmanager

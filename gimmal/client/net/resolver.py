@@ -61,7 +61,8 @@ def _try_endpoints(endpoints: Iterable[Endpoint], timeout: float) -> SearchResul
     with ExitStack() as stack:
         for endpoint in endpoints:
             try:
-                one = stack.enter_context(socket.socket(endpoint.family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
+                one = stack.enter_context(socket.socket(endpoint.family, socket.SOCK_STREAM))
+                one.settimeout(0.0)
                 error = one.connect_ex(endpoint.address)
             except OSError as failure:  # no descriptor is left, or the machine has no such addresses
                 error = failure.errno or 0

@@ -60,7 +60,7 @@ def check_descriptors(count: int, purpose: str) -> None:
     found: list[int] = []
     try:
         for _ in range(count):
-            found.append(os.eventfd(0))
+            found.append(os.open(os.devnull, os.O_RDONLY))
     except OSError as error:
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         raise NoRoute(

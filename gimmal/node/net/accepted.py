@@ -2,7 +2,7 @@
 
 libzmq reports only the descriptor of a connection. `shutdown` on it ends the connection. Then libzmq closes it, as if
 the peer had disconnected. libzmq may close a descriptor at any time, and use its number again. So each use compares the
-cookie of the socket, a number that Linux gives out once.
+cookie of the socket, which no later connection has.
 """
 
 import os
@@ -11,12 +11,10 @@ import struct
 import threading
 from collections.abc import Callable, Hashable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
-_TCP_INFO: Final = struct.Struct("=44xI4xI64xQQ")
-"""Of `struct tcp_info` in linux/tcp.h: milliseconds since data was sent and received; bytes acknowledged, received."""
+from gimmal.system import Traffic, cookie_of, read_traffic
 
-_COOKIE: Final = socket.SOL_SOCKET, 57, 8  # SO_COOKIE, and its size
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
 _IPV4_IN_IPV6: Final = "::ffff:"
 _IPV6_NETWORK_BYTES: Final = 8
@@ -36,7 +34,7 @@ class DescriptorView:
         with self._lock, suppress(OSError):
             os.dup2(descriptor, self._view.fileno(), inheritable=False)
             try:
-                if self._view.getsockopt(*_COOKIE) == cookie:
+                if cookie_of(self._view) == cookie:
                     action(self._view)
             finally:
                 os.dup2(self._nothing.fileno(), self._view.fileno(), inheritable=False)
@@ -45,15 +43,6 @@ class DescriptorView:
         """Close the descriptors of the view itself."""
         self._view.close()
         self._nothing.close()
-
-
-class Traffic(NamedTuple):
-    """The counters of a connection. `sent_bytes` are those that the peer has acknowledged."""
-
-    cookie: bytes
-    idle_s: float
-    sent_bytes: int
-    received_bytes: int
 
 
 def _borrow(descriptor: int) -> socket.SocketType:
@@ -66,14 +55,11 @@ def traffic_of(descriptor: int) -> Traffic | None:
     try:
         one = _borrow(descriptor)
         try:
-            info = one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            cookie = one.getsockopt(*_COOKIE)
+            return read_traffic(one)
         finally:
             one.detach()
     except OSError:
         return None
-    sent_ms, received_ms, sent_bytes, received_bytes = _TCP_INFO.unpack(info)
-    return Traffic(cookie, min(sent_ms, received_ms) / 1000, sent_bytes, received_bytes)
 
 
 class AcceptedConnection:
@@ -82,9 +68,10 @@ class AcceptedConnection:
     def __init__(self, view: DescriptorView, descriptor: int, port: int) -> None:
         self.descriptor = descriptor
         self._view = view
+        self._counted, self._counted_at_s = (0, 0), 0.0
         one = _borrow(descriptor)
         try:
-            self.cookie, own, peer = one.getsockopt(*_COOKIE), one.getsockname(), one.getpeername()
+            self.cookie, own, peer = cookie_of(one), one.getsockname(), one.getpeername()
         finally:
             one.detach()
         if not isinstance(own, tuple) or own[1] != port:  # another socket of the process has its descriptor now
@@ -97,17 +84,29 @@ class AcceptedConnection:
         traffic = traffic_of(self.descriptor)
         return traffic if traffic is not None and traffic.cookie == self.cookie else None
 
-    def set_option(self, option: int, value: bytes) -> None:
-        """Set an option of the socket, unless the connection has ended."""
-        self._view.change(self.descriptor, self.cookie, lambda one: one.setsockopt(socket.SOL_SOCKET, option, value))
+    def idle_s(self, now_s: float) -> float | None:
+        """Return the seconds without data; None if the connection has ended. Only one thread may call this.
+
+        If the system does not report them, they count from the last call that found new data.
+        """
+        traffic = self.traffic()
+        if traffic is None:
+            return None
+        if (counted := (traffic.sent_bytes, traffic.received_bytes)) != self._counted:
+            self._counted, self._counted_at_s = counted, now_s
+        return now_s - self._counted_at_s if traffic.idle_s is None else traffic.idle_s
+
+    def change(self, action: Callable[[socket.socket], object]) -> None:
+        """Apply an action to the socket, unless the connection has ended."""
+        self._view.change(self.descriptor, self.cookie, action)
 
     def shut_down(self) -> None:
         """End the connection, unless it has ended."""
-        self._view.change(self.descriptor, self.cookie, lambda one: one.shutdown(socket.SHUT_RDWR))
+        self.change(lambda one: one.shutdown(socket.SHUT_RDWR))
 
     def reset(self) -> None:
         """End the connection, and let the kernel keep nothing of it. A peer that only sends gets an error too."""
-        self._view.change(self.descriptor, self.cookie, _reset)
+        self.change(_reset)
 
 
 def _reset(one: socket.socket) -> None:
@@ -126,8 +125,3 @@ def network_of(host: str) -> Hashable:
     if host.startswith(_IPV4_IN_IPV6) and "." in host:
         return host.removeprefix(_IPV4_IN_IPV6)
     return socket.inet_pton(socket.AF_INET6, host)[:_IPV6_NETWORK_BYTES]
-
-
-def possible_descriptors(status: int) -> range:
-    """Return a range with all open descriptors of the process. `status` is the descriptor of `/proc/self/status`."""
-    return range(int(os.pread(status, 4_096, 0).partition(b"FDSize:")[2].split()[0]))

@@ -4,13 +4,9 @@ libzmq accepts every connection, and reads it as fast as it can. So the node end
 is *admitted* when its handshake is complete. With keys, that of a stranger never is.
 """
 
-import fcntl
 import logging
-import os
 import resource
 import struct
-import sys
-import termios
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable
@@ -20,12 +16,13 @@ from typing import Final
 import zmq
 
 from gimmal.node.event_log import RateLimit
-from gimmal.node.net.accepted import AcceptedConnection, DescriptorView, Traffic, possible_descriptors, traffic_of
+from gimmal.node.net.accepted import AcceptedConnection, DescriptorView, traffic_of
 from gimmal.node.net.handshake_log import FAILURES, HandshakeLog
 from gimmal.node.net.memory_watch import MemoryWatch
 from gimmal.node.net.peers import LINKS_MAX
 from gimmal.node.net.sockets import NO_CONNECTION, BoundSocket, ReceivingSocket, SubscriberSocket
 from gimmal.node.net.subscriber_pacing import SubscriberPacing
+from gimmal.system import OwnProcess, Traffic, unsent_bytes
 from gimmal.wire import limits
 
 logger = logging.getLogger("gimmal.node")
@@ -244,25 +241,18 @@ class ConnectionMonitor(ReceivingSocket):
             del self._check_at_s[peer]
             descriptor = self._open_connections.descriptor_by_peer.get(peer, NO_CONNECTION)
             connection = self._connection_by_descriptor.get(descriptor)
-            if connection is None or (traffic := connection.accepted.traffic()) is None:
+            if connection is None or (idle_s := connection.accepted.idle_s(now_s)) is None:
                 continue
-            if traffic.idle_s >= _SILENT_S:
+            if idle_s >= _SILENT_S:
                 connection.accepted.shut_down()
             else:
-                self._check_at_s[peer] = now_s + _SILENT_S - traffic.idle_s
+                self._check_at_s[peer] = now_s + _SILENT_S - idle_s
 
     def shut_down(self, descriptor: int) -> None:
         """End a connection of this socket."""
         connection = self._connection_by_descriptor.get(descriptor)
         if connection is not None:
             connection.accepted.shut_down()
-
-
-def _unsent_bytes(descriptor: int) -> int:
-    try:
-        return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
-    except OSError:
-        return 0  # it has ended
 
 
 class Connections:
@@ -298,15 +288,15 @@ class Connections:
         self._subscribers.on_accepted = self._pacing.add
         self._from_nodes = ConnectionMonitor(for_nodes, self._nodes, self._view)
         self.monitors = self.requests, self._subscribers, self._from_nodes
-        self._status = os.open("/proc/self/status", os.O_RDONLY)
-        self._watch = MemoryWatch(self._end_overrun)
+        self._process = OwnProcess()
+        self._watch = MemoryWatch(self._process.resident_bytes, self._end_overrun)
 
     def _end_overrun(self) -> None:
         """End the connections that have sent too much. This runs in the thread of the watch.
 
         A busy loop has not read the events of new connections, so handshakes are searched among all descriptors.
         """
-        for descriptor in possible_descriptors(self._status):
+        for descriptor in self._process.descriptors():
             traffic = traffic_of(descriptor)
             if traffic is not None and traffic.received_bytes > limits.HANDSHAKE_BYTES_MAX:
                 for monitor in self.monitors:
@@ -316,7 +306,7 @@ class Connections:
     def slow_subscribers(self, relayed: Iterable[int]) -> list[int]:
         """Return the descriptors of the subscribers for which messages wait in the operating system."""
         descriptors = *self._subscribers.descriptors, *relayed
-        return [descriptor for descriptor in descriptors if _unsent_bytes(descriptor) > _SLOW_BYTES]
+        return [descriptor for descriptor in descriptors if unsent_bytes(descriptor) > _SLOW_BYTES]
 
     def end_client(self, descriptor: int) -> None:
         """End the connection of a client for requests."""
@@ -345,5 +335,5 @@ class Connections:
         """Stop watching, and close the descriptors that belong to no monitor."""
         self._watch.close()
         self._pacing.close()
-        os.close(self._status)
+        self._process.close()
         self._view.close()

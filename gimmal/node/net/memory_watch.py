@@ -4,8 +4,6 @@ To check all connections at short intervals would take too much CPU time. A conn
 grow does no harm. Reasons: `docs/decisions/0023-end-connections-that-send-too-much.md`.
 """
 
-import mmap
-import os
 import threading
 import time
 from collections.abc import Callable
@@ -20,9 +18,9 @@ _PAUSE_FACTOR: Final = 3
 class MemoryWatch:
     """Calls `on_grown` when the resident memory is `GROWTH_BYTES` above its lowest value since the last call."""
 
-    def __init__(self, on_grown: Callable[[], None]) -> None:
+    def __init__(self, resident_bytes: Callable[[], int], on_grown: Callable[[], None]) -> None:
         self._on_grown = on_grown
-        self._statm = os.open("/proc/self/statm", os.O_RDONLY)
+        self._resident_bytes = resident_bytes
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gimmal-memory-watch", daemon=True)
         self._thread.start()
@@ -30,7 +28,7 @@ class MemoryWatch:
     def _run(self) -> None:
         lowest_bytes, pause_s = 0, 0.0
         while not self._closed.wait(max(_EVERY_S, pause_s)):
-            resident_bytes = int(os.pread(self._statm, 64, 0).split()[1]) * mmap.PAGESIZE
+            resident_bytes = self._resident_bytes()
             lowest_bytes, pause_s = min(lowest_bytes, resident_bytes), 0.0
             if resident_bytes >= lowest_bytes + GROWTH_BYTES:
                 lowest_bytes, began_s = resident_bytes, time.thread_time()
@@ -41,4 +39,3 @@ class MemoryWatch:
         """Stop the thread."""
         self._closed.set()
         self._thread.join()
-        os.close(self._statm)

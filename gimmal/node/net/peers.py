@@ -91,7 +91,8 @@ async def probe_address(address: str, broken: Endpoint | None = None) -> ProbeRe
 
 async def _connect(endpoint: Endpoint) -> ProbeResult:
     try:
-        one = socket.socket(endpoint.family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        one = socket.socket(endpoint.family, socket.SOCK_STREAM)
+        one.settimeout(0.0)
     except OSError:  # the limit of descriptors is reached
         return ProbeResult.NONE
     with one:

@@ -3,36 +3,24 @@
 libzmq processes all subscriptions that have arrived in one call, which takes seconds for some megabytes. To end the
 connection would not help: `docs/decisions/0017-pause-connections-by-socket-filters.md`. So a thread attaches a socket
 filter that drops its data, and TCP sends the data again later. Data to the subscriber is not affected.
+
+A system without such filters ends the connection, at a higher limit. The subscriber then connects again.
 """
 
-import ctypes
-import select
-import struct
 import threading
-from contextlib import suppress
 from typing import Final
 
 from gimmal.node.net.accepted import AcceptedConnection
 from gimmal.node.net.sockets import SubscriberSocket
+from gimmal.system import CAN_PAUSE_INPUT, Arrivals, pause_input, resume_input
 
 WAITING_BYTES_MAX: Final = 128 * 1024
 """Subscriptions of one connection that wait in the node: up to 50 ms of work."""
 
+UNPAUSED_BYTES_MAX: Final = 8 * 1024 * 1024
+"""The limit on a system that cannot pause. A client repeats all its subscriptions at once when it connects."""
+
 _CHECK_S: Final = 0.05
-_SO_ATTACH_FILTER: Final = 26
-_SO_DETACH_FILTER: Final = 27
-_DROP_DATA: Final = (  # a program for the classic Berkeley packet filter: code, jump if true, jump if false, operand
-    (0x30, 0, 0, 12),  # A = the byte with the length of the TCP header
-    (0x74, 0, 0, 2),
-    (0x54, 0, 0, 0x3C),
-    (0x07, 0, 0, 0),  # X = that length in bytes
-    (0x80, 0, 0, 0),  # A = the length of the segment
-    (0x2D, 0, 1, 0),  # if A > X
-    (0x06, 0, 0, 0),  # drop it
-    (0x06, 0, 0, 0xFFFFFFFF),  # else accept it: it has no data
-)
-_PROGRAM: Final = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in _DROP_DATA))
-_FILTER: Final = struct.pack("HL", len(_DROP_DATA), ctypes.addressof(_PROGRAM))
 
 
 class _Subscriber:
@@ -51,7 +39,7 @@ class SubscriberPacing:
         self._socket = socket
         self._subscribers: dict[int, _Subscriber] = {}  # by descriptor; a later connection replaces an ended one
         self._paused: set[_Subscriber] = set()
-        self._arrivals = select.epoll()
+        self._arrivals = Arrivals()
         self._is_closed = False
         self._thread = threading.Thread(target=self._run, name="gimmal-subscriber-pacing", daemon=True)
         self._thread.start()
@@ -59,8 +47,7 @@ class SubscriberPacing:
     def add(self, accepted: AcceptedConnection) -> None:
         """Watch a connection."""
         self._subscribers[accepted.descriptor] = _Subscriber(accepted)
-        with suppress(OSError):
-            self._arrivals.register(accepted.descriptor, select.EPOLLIN | select.EPOLLET)  # until libzmq closes it
+        self._arrivals.add(accepted.descriptor)
 
     def close(self) -> None:
         """Stop the thread."""
@@ -70,13 +57,13 @@ class SubscriberPacing:
 
     def _run(self) -> None:
         while not self._is_closed:
-            arrivals = [descriptor for descriptor, _ in self._arrivals.poll(_CHECK_S)]
-            # epoll is silent about data that libzmq has read before this thread runs.
+            arrivals = self._arrivals.wait(_CHECK_S)
+            # Data that libzmq has read before this thread runs is not reported.
             for descriptor in arrivals or (list(self._subscribers) if self._socket.is_behind else ()):
                 self._check(self._subscribers[descriptor])
             for subscriber in [one for one in self._paused if one.times_empty != self._socket.times_empty]:
                 self._paused.remove(subscriber)
-                subscriber.accepted.set_option(_SO_DETACH_FILTER, bytes(4))
+                subscriber.accepted.change(resume_input)
 
     def _check(self, subscriber: _Subscriber) -> None:
         times_empty, traffic = self._socket.times_empty, subscriber.accepted.traffic()
@@ -86,7 +73,10 @@ class SubscriberPacing:
             subscriber.times_empty, subscriber.waiting_bytes = times_empty, 0
         subscriber.waiting_bytes += traffic.received_bytes - subscriber.received_bytes
         subscriber.received_bytes = traffic.received_bytes
-        if subscriber.waiting_bytes > WAITING_BYTES_MAX:
-            subscriber.accepted.set_option(_SO_ATTACH_FILTER, _FILTER)
+        if not CAN_PAUSE_INPUT:
+            if subscriber.waiting_bytes > UNPAUSED_BYTES_MAX:
+                subscriber.accepted.reset()
+        elif subscriber.waiting_bytes > WAITING_BYTES_MAX:
+            subscriber.accepted.change(pause_input)
             self._paused.add(subscriber)
             self.pauses += 1

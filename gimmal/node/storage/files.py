@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import ClassVar, Final, TypeVar
 
 from gimmal.errors import GimmalError
+from gimmal.system import allocate, sync_data, sync_file, sync_path
 from gimmal.wire.segments import Content, Tail
 
 logger = logging.getLogger("gimmal.node")
@@ -42,15 +43,6 @@ def write_all(write: Callable[[memoryview], int], data: bytes) -> None:
     rest = memoryview(data)
     while rest:
         rest = rest[write(rest) :]
-
-
-def sync_path(path: Path) -> None:
-    """Return when a file, or the names in a directory, are on the disk."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 class DurableFiles:
@@ -109,7 +101,7 @@ class DiskReserve:
         if disk.f_bavail * disk.f_frsize < _FREE_MIN_BYTES:
             return
         try:
-            os.posix_fallocate(self._file, 0, RESERVE_BYTES)
+            allocate(self._file, RESERVE_BYTES)
         except OSError:  # another program was faster, or files may not be that large
             os.ftruncate(self._file, self._size_bytes)
         else:
@@ -132,7 +124,7 @@ class DiskReserve:
     def _free_part(self) -> None:
         self._size_bytes = max(0, self._size_bytes - PART_BYTES)
         os.ftruncate(self._file, self._size_bytes)
-        os.fsync(self._file)  # some file systems reuse the space only after that
+        sync_file(self._file)  # some file systems reuse the space only after that
         logger.error(
             "disk full: the journal in %s uses its reserve, %d KiB left. Free disk space: without the reserve, the "
             "node stops",
@@ -237,7 +229,7 @@ class LogFiles(DurableFiles):
                 file.seek(tail.synced_bytes)
                 for start in range(tail.synced_bytes, tail.valid_bytes, _WINDOW_BYTES):
                     write_all(file.write, self.read(first, _WINDOW_BYTES, start))
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             sync_path(self.directory)
             self._last = os.open(self._path(first), os.O_CLOEXEC | os.O_APPEND | os.O_WRONLY)
 
@@ -267,7 +259,7 @@ class LogFiles(DurableFiles):
             with self._undo_if_full(lambda: self._discard(first)):
                 self._last = os.open(self._path(first), _FLAGS, 0o600)
                 write_all(partial(os.write, self._last), data)
-            os.fdatasync(self._last)
+            sync_data(self._last)
             sync_path(self.directory)
 
     def append(self, data: bytes) -> None:
@@ -290,7 +282,7 @@ class LogFiles(DurableFiles):
         """
         if self._last >= 0:
             with self._fatal("write"):
-                os.fdatasync(self._last)
+                sync_data(self._last)
 
     def delete(self, segments: Iterable[int]) -> None:
         """Delete segments.

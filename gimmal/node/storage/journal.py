@@ -24,7 +24,8 @@ from gimmal.cluster.meta.group import replayed
 from gimmal.cluster.raft import JournalCorrupt, Save, Stored, read_journal, rewritten
 from gimmal.errors import WAY_OUT, ConfigError, GimmalError, RemoteProtocolError
 from gimmal.node.control.meta_member import ProcessStarts, node_name
-from gimmal.node.storage.files import DiskReserve, DurableFiles, LogError, LogFiles, sync_path, write_all
+from gimmal.node.storage.files import DiskReserve, DurableFiles, LogError, LogFiles, write_all
+from gimmal.system import sync_data, sync_file, sync_path
 from gimmal.wire import limits
 from gimmal.wire.segments import HEADER_BYTES, read_header
 
@@ -118,7 +119,7 @@ class JournalFile(DurableFiles):
         """
         with self._fatal("append to"):
             self._write(self._journal, data)
-            os.fdatasync(self._journal)
+            sync_data(self._journal)
             self._write(self._journal, confirmation)
             self._reserve.fill()
 
@@ -133,7 +134,7 @@ class JournalFile(DurableFiles):
             journal = self._reserve.spend(lambda: os.open(path, _FLAGS | os.O_TRUNC, 0o600))
             try:
                 self._write(journal, data)
-                os.fsync(journal)
+                sync_file(journal)
                 path.rename(self.directory / JOURNAL)
                 sync_path(self.directory)
             except OSError:

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Self
 
 from gimmal.errors import ConfigError, GimmalError
-from gimmal.node.clocks import read_boot_id
 from gimmal.node.storage.files import LogError, LogFiles
 from gimmal.node.storage.journal import JOURNAL, LOCK
 from gimmal.node.storage.salvage import Salvage, Survey, choose_replicas, final_state, survey
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.store.engine import Engine
+from gimmal.system import read_boot_id
 from gimmal.wire.segments import HEADER_BYTES, LogReader, read_header
 
 

@@ -14,7 +14,6 @@ deleted: it sets them aside.
 import asyncio
 import contextlib
 import logging
-import os
 import secrets
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -27,6 +26,7 @@ from gimmal.errors import ConfigError, GimmalError
 from gimmal.node.storage.files import DiskFull, FileContent, LogError, LogFiles
 from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
 from gimmal.replication.stored_replicas import NEXT_PROCESS, StoredReplica, StoredReplicas
+from gimmal.system import bypass_cache
 from gimmal.wire.segments import HEADER_BYTES, MARK_BYTES, Content, LogReader, LogWriter, Tail, read_header
 
 logger = logging.getLogger("gimmal.node")
@@ -362,6 +362,6 @@ async def find_damage(segments: dict[int, Path]) -> tuple[int, str]:
 
 def _read(path: Path, start: int, size_bytes: int) -> bytes:
     with path.open("rb") as file:
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # the page cache would hide the damage
+        bypass_cache(file.fileno())  # the page cache would hide the damage
         file.seek(start)
         return file.read(size_bytes)

@@ -15,6 +15,7 @@ from gimmal.node.net.connections import Connection, Connections
 from gimmal.node.net.sockets import BoundSocket, ClientSocket, SubscriberSocket
 from gimmal.security.curve import CLIENTS, connecting_options, listening_options
 from gimmal.security.key_pairs import ClusterKey, KeyPair
+from gimmal.system import read_traffic
 from gimmal.wire import limits
 
 LONG_MS = 30_000
@@ -41,6 +42,15 @@ def test_an_ipv4_client_of_an_ipv6_socket_has_its_own_address() -> None:
         assert connection.network == "127.0.0.9"
         connection.shut_down()
         assert client.recv(1) == b""
+
+
+def test_without_an_idle_time_of_the_system_it_counts_from_the_last_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gimmal.node.net.accepted.read_traffic", lambda one: read_traffic(one)._replace(idle_s=None))
+    with accepted_from("127.0.0.1", "127.0.0.1") as (connection, client):
+        for now_s in (10.0, 20.0):
+            client.sendall(b"!")
+            os.read(connection.descriptor, 1)
+            assert [connection.idle_s(now_s), connection.idle_s(now_s + 3)] == [0, 3]
 
 
 def test_another_socket_with_the_same_descriptor_is_left_alone() -> None:

@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.node.net.accepted import Traffic, network_of
+from gimmal.node.net.accepted import network_of
 from gimmal.node.net.connections import Connection, ConnectionLimits, shares
+from gimmal.system import Traffic
 from gimmal.wire.limits import INPUT_BYTES_MAX
 
 

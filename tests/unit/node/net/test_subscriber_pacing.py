@@ -1,8 +1,10 @@
 """A node pauses a subscriber that sends too much, without losing subscriptions."""
 
+import socket
 import struct
 from contextlib import closing, suppress
 
+import pytest
 import zmq
 
 from gimmal.node.net.accepted import AcceptedConnection, DescriptorView
@@ -37,3 +39,20 @@ def test_a_subscriber_that_sends_too_much_is_paused_and_loses_nothing() -> None:
         while missing:
             bound._socket.poll(10)
             missing -= {event for event, _ in bound.receive()[0]}
+
+
+def test_a_system_that_cannot_pause_ends_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gimmal.node.net.subscriber_pacing.CAN_PAUSE_INPUT", False)
+    monkeypatch.setattr("gimmal.node.net.subscriber_pacing.UNPAUSED_BYTES_MAX", 1_000)
+    with (
+        zmq.Context() as context,
+        closing(SubscriberSocket(context, "127.0.0.1:0", waiting_max=9)) as bound,
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as peer,
+        server.accept()[0] as accepted,
+        closing(DescriptorView()) as view,
+        closing(SubscriberPacing(bound)) as pacing,
+    ):
+        pacing.add(AcceptedConnection(view, accepted.fileno(), server.getsockname()[1]))
+        peer.sendall(bytes(1_001))
+        assert peer.recv(1) == b""
