@@ -1,34 +1,38 @@
 """Runs a page as a reader does: all blocks from top to bottom in one shell, with only the nodes that the page starts.
 
 `bash` blocks run if they contain a `gimmal` command, each Python block is a program of its own, and `console` blocks
-run as in `doc_pages`. Ports of 127.0.0.1 are replaced by free ones; output is compared with the page's ports.
+run as in `doc_pages`. 127.0.0.1 is replaced by another loopback address, on which the page's ports are free.
 """
 
 import contextlib
 import os
 import re
+import secrets
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
-from gimmal.ports import free_ports
 from tests import doc_pages
 from tests.doc_pages import Block, Command
 from tests.integration.waiting import wait_until
 
-_ADDRESS = re.compile(r"127\.0\.0\.1:(\d+)")
+_PAGE_HOST = "127.0.0.1"
 _PRINTED = re.compile(r"^ *print\(.*\)  # (.+)$", re.MULTILINE)
-_DEFAULTS = {"GIMMAL_CLIENT": "7700", "GIMMAL_PEER": "7701", "GIMMAL_PUBSUB": "7702"}
 _DEFAULT_SEEDS = ("7700", "7710", "7720")
 _REPEATED = ("gimmal status", "gimmal health", "gimmal doctor")  # a reader repeats them until the cluster is ready
 _PARTITIONS = "64"  # fewer than a reader has, so that replicas move within seconds
 
 
+def unused_host() -> str:
+    """Return one of 16 million loopback addresses, so that no other test has its ports."""
+    return f"127.{1 + secrets.randbelow(254)}.{secrets.randbelow(256)}.{1 + secrets.randbelow(254)}"
+
+
 def starts_nodes(page: str) -> bool:
     """Return whether a `bash` block of the page starts a node in the background."""
     return any(
-        re.search(r"^gimmal node\b.*&$", command.text)
+        re.search(r"^gimmal (node|dev)\b.*&$", command.text)
         for block in doc_pages.blocks_of(page)
         if block.tag == "bash"
         for command in doc_pages.commands_of(block)
@@ -42,15 +46,14 @@ class Reader:
         self._blocks = doc_pages.blocks_of(page)
         self._directory = directory
         self._runs_count = 0
-        used = {*_ADDRESS.findall(page), *_DEFAULTS.values(), *_DEFAULT_SEEDS}
-        self._free_by_used = dict(zip(sorted(used), map(str, free_ports(len(used))), strict=True))
-        self._used_by_free = {free: used for used, free in self._free_by_used.items()}
-        defaults = {name: f"127.0.0.1:{self._free_by_used[port]}" for name, port in _DEFAULTS.items()}
-        self.seeds = ",".join(f"127.0.0.1:{self._free_by_used[port]}" for port in _DEFAULT_SEEDS)
+        self._host = unused_host()
+        self.seeds = ",".join(f"{self._host}:{port}" for port in _DEFAULT_SEEDS)
         self._shell = subprocess.Popen(
             ["bash", "--noprofile", "--norc"],
             cwd=directory,
-            env=doc_pages.environment_with(GIMMAL_SEEDS=self.seeds, GIMMAL_PARTITIONS=_PARTITIONS, **defaults),
+            env=doc_pages.environment_with(
+                GIMMAL_SEEDS=self.seeds, GIMMAL_PARTITIONS=_PARTITIONS, GIMMAL_LISTEN=self._host
+            ),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -80,7 +83,7 @@ class Reader:
     def _run_python(self, block: Block) -> None:
         is_pytest = doc_pages.is_pytest(block)
         program = self._directory / f"{'test_' if is_pytest else ''}line_{block.line}.py"
-        program.write_text(self._with_free_ports(block.text), encoding="utf-8")
+        program.write_text(block.text.replace(_PAGE_HOST, self._host), encoding="utf-8")
         tool = f"{sys.executable} {'-m pytest -p no:cacheprovider ' if is_pytest else ''}"
         status, output = self.run(f"{tool}{program.name}")
         assert status == 0, f"line {block.line}: the Python ends with {status}\n{output}"
@@ -100,19 +103,13 @@ class Reader:
         return doc_pages.complaint_about_output(command, *self.run(command.text))
 
     def run(self, text: str) -> tuple[int, str]:
-        """Run commands in the shell; return the exit status of the last one and the output, with the page's ports."""
+        """Run commands in the shell; return the exit status of the last one and the output, with the page's host."""
         assert self._shell.stdin is not None
         assert self._shell.stdout is not None
         self._runs_count += 1  # a node in the background keeps writing to the file of the command that started it
         output = self._directory / f"output_{self._runs_count}.txt"
-        commands = self._with_free_ports(text).strip()
+        commands = text.replace(_PAGE_HOST, self._host).strip()
         self._shell.stdin.write(f"{{\n{commands}\n}} >{output.name} 2>&1 </dev/null\necho $?\n")
         self._shell.stdin.flush()
         status = int(self._shell.stdout.readline())
-        return status, self._with_page_ports(output.read_text(encoding="utf-8"))
-
-    def _with_free_ports(self, text: str) -> str:
-        return _ADDRESS.sub(lambda match: f"127.0.0.1:{self._free_by_used[match[1]]}", text)
-
-    def _with_page_ports(self, text: str) -> str:
-        return _ADDRESS.sub(lambda match: f"127.0.0.1:{self._used_by_free.get(match[1], match[1])}", text)
+        return status, output.read_text(encoding="utf-8").replace(self._host, _PAGE_HOST)

@@ -46,8 +46,8 @@ def node(
 ) -> None:
     """Run a node until SIGTERM, SIGHUP or Ctrl-C.
 
-    Without options, the node is a cluster of one. To form a cluster of three, start each node with --bootstrap
-    --expect 3 and --join with the peer addresses of all three. To add a node later, start it with --join only.
+    Without options, the node is a cluster of one. To form a cluster of three, start each node with its address as
+    --listen, --expect 3, --join with the hosts of all three, a --data-dir, and keys. Later nodes need no --expect.
 
     Order of precedence: flag, environment variable (GIMMAL_MAX_ENTRIES for --max-entries), file (--config or
     GIMMAL_CONFIG), default.
@@ -57,10 +57,10 @@ def node(
     # The context has the flags as they were typed. In `flags`, typer has turned an empty path into ".".
     settings = load_config({name: context.params[name] for name in flags}, file=config)
     if settings.http is None:
-        run_node(settings, testing_faults)
+        name = run_node(settings, testing_faults)
     else:
         from gimmal.monitoring.routes import open_http  # noqa: PLC0415
 
-        run_node(settings, testing_faults, open_http)
+        name = run_node(settings, testing_faults, open_http)
     if as_json:
-        print_json({"node": settings.name, "stopped": True})
+        print_json({"node": name, "stopped": True})

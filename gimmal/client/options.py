@@ -23,10 +23,10 @@ _PORT: Final = 7700
 
 
 def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
-    """Return the addresses in `"host:port,host:port"`, in a URL, or in an iterable of these.
+    """Return the addresses in `"host:port,host:port"`, in a URL, or in an iterable of these. The default port is 7700.
 
     Raises:
-        InvalidArgument: there is none, or one is not `host:port`. The error has the right form.
+        InvalidArgument: there is none, or one is not `host[:port]`. The error has the right form.
     """
     given = [seeds] if isinstance(seeds, str) or not isinstance(seeds, Iterable) else list(seeds)
     if not all(isinstance(text, str) for text in given):
@@ -58,7 +58,13 @@ def options_in(seeds: str | Iterable[str]) -> dict[str, str]:
 def _split(text: str) -> list[str]:
     if text.startswith(SCHEME):
         text = text.removeprefix(SCHEME).partition("?")[0].removesuffix("/")
-    return [address.strip() for address in text.split(",")]
+    return [_with_port(address.strip()) for address in text.split(",")]
+
+
+def _with_port(address: str) -> str:
+    """Add the default port to a host. A number is a port without a host, and a secret must reach no name server."""
+    is_host = re.fullmatch(r"[\w.-]+|\[.*\]", address) and not address.isdigit() and SECRET_PREFIX not in address
+    return f"{address}:{_PORT}" if is_host else address
 
 
 def _is_address(address: str) -> bool:

@@ -52,6 +52,8 @@ def host_and_port(address: str) -> tuple[str, int]:
     """Return the parts of `host:port`. Raises ConfigError."""
     try:
         (checked,) = parse_seeds(address)
+        if checked == f"{address.strip()}:7700":
+            raise ValueError("the default port is that of nodes")
     except ValueError:
         raise ConfigError(f"cannot use the address {address!r}: use host:port, such as 127.0.0.1:6379") from None
     host, _, port = checked.rpartition(":")

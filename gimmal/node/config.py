@@ -2,7 +2,8 @@
 
 A setting is one field of `NodeConfig`, declared with `setting`. Its flag of `gimmal node`, its `GIMMAL_*` environment
 variable, its name in the TOML file and its row in `docs/reference.md` are derived from the field. The sources have this
-order of precedence: flag, environment, file, default.
+order of precedence: flag, environment, file, default. `listen` and `advertise` are no fields, but short forms that
+`load_config` replaces by three addresses each.
 
 Every error names the setting, its source and the accepted values. The combination of settings is checked too: a node
 that no other node can reach, or that can neither bootstrap nor join a cluster, does not start.
@@ -17,7 +18,7 @@ import os
 import re
 import tomllib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
@@ -38,6 +39,11 @@ DISK: Final = "disk"
 ALWAYS: Final = "always"
 INTERVAL: Final = "interval"
 DEFAULT_NETWORK: Final = "default"
+_NAME_MAX: Final = 63
+CLIENT_PORT: Final = 7700
+_PORT_OFFSETS: Final = {"client": 0, "peer": 1, "pubsub": 2}
+"""The ports of a node, counted from the one in `listen` or `advertise`."""
+_HOST_AND_PORT: Final = re.compile(r"(?P<host>[\w.-]+|\*|\[[\w:.%-]+\])(:(?P<port>[0-9]{1,5}))?", re.ASCII)
 _WILDCARDS: Final = ("0.0.0.0", "*", "[::]")  # noqa: S104 - the node refuses them
 CLUSTER_KEY: Final = "GIMMAL_CLUSTER_KEY"
 """The environment variable with the content of the cluster's key file. A secret is never a flag or a setting."""
@@ -67,6 +73,28 @@ def parse_address(value: Any) -> str:
     if not host or re.search(r"[\s/,]", host) or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65_536:
         raise ValueError("an address is host:port, such as 127.0.0.1:7700")
     return f"{host}:{int(port)}"
+
+
+def parse_host(value: Any) -> tuple[str, int | None]:
+    """Return the host of `HOST[:PORT]`, and its port if there is one; raise ValueError if it is neither."""
+    found = _HOST_AND_PORT.fullmatch(value) if isinstance(value, str) else None
+    if found is None or found["host"].isdigit() or not 0 < int(found["port"] or 1) < 65_536:
+        raise ValueError("expected HOST or HOST:PORT, such as 10.0.0.5, db1.example:7700 or [fd00::5]")
+    return found["host"], int(found["port"]) if found["port"] else None
+
+
+def _parse_listen(value: Any) -> tuple[str, int | None]:
+    host, port = parse_host(value)
+    if port is not None and port + len(_PORT_OFFSETS) > 65_536:
+        raise ValueError("a node needs the next two ports too, and the last one is 65535")
+    return host, port
+
+
+def _parse_advertise(value: Any) -> tuple[str, int | None]:
+    host, port = _parse_listen(value)
+    if host in _WILDCARDS:
+        raise ValueError("other machines cannot connect to a wildcard address; use the name or address of this one")
+    return host, port
 
 
 def _parse_http(value: Any) -> str | None:
@@ -113,12 +141,13 @@ def _parse_weight(value: Any) -> int:
     return weight
 
 
-def _parse_addresses(value: Any) -> tuple[str, ...]:
+def _parse_peers(value: Any) -> tuple[str, ...]:
     """Refuse an empty list, which is often a mistake: the node would bootstrap a cluster of its own."""
-    texts = value if isinstance(value, list) else str(value).split(",")
-    if not texts:
+    texts = value.split(",") if isinstance(value, str) else value
+    if not (isinstance(texts, list) and texts):
         raise ValueError("expected one address or more")
-    return tuple(dict.fromkeys(parse_address(text.strip() if isinstance(text, str) else text) for text in texts))
+    peers = [parse_host(text.strip() if isinstance(text, str) else text) for text in texts]
+    return tuple(dict.fromkeys(f"{host}:{port or CLIENT_PORT + _PORT_OFFSETS['peer']}" for host, port in peers))
 
 
 def _parse_flag(value: Any) -> bool:
@@ -207,53 +236,62 @@ _SWITCH: Final = Parser("", _parse_flag, lambda is_on: "yes" if is_on else "no",
 
 
 class Setting(NamedTuple):
-    """The declaration of a field of `NodeConfig`. `default` is a text for people, and empty if there is none."""
+    """The declaration of a field of `NodeConfig`. `default` is a text for people, and empty if there is none.
+
+    A `heading` begins a part of the help, which has this setting and the following ones.
+    """
 
     parser: Parser
     help: str
     default: str
+    heading: str = ""
 
 
-def setting(default: _T, parser: Parser, help_text: str, *, unset: str = "") -> _T:
-    """Declare a field of `NodeConfig`. If the default is None or empty, `unset` says what that stands for."""
-    shown = unset if default in (None, "", ()) else parser.format(default)
-    return field(default=default, metadata={"setting": Setting(parser, help_text, shown)})
+def setting(default: _T, parser: Parser, help_text: str, *, unset: str = "", heading: str = "") -> _T:
+    """Declare a field of `NodeConfig`. `unset` describes the default, if its value does not."""
+    shown = unset or ("" if default in (None, "", ()) else parser.format(default))
+    return field(default=default, metadata={"setting": Setting(parser, help_text, shown, heading)})
+
+
+_SHORT_FORMS: Final = {
+    "listen": Setting(
+        Parser("HOST[:PORT]", _parse_listen),
+        "Listen address for clients. Nodes and subscribers use the next two ports.",
+        f"127.0.0.1:{CLIENT_PORT}",
+        "Address and name",
+    ),
+    "advertise": Setting(
+        Parser("HOST[:PORT]", _parse_advertise),
+        "Address of the node for others, if it listens on 0.0.0.0 or behind NAT.",
+        "--listen",
+    ),
+}
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
     """The settings of one node. The constructor checks their combination; only `load_config` checks each value."""
 
-    name: str = setting("node1", Parser("NAME", _parse_name), "Name of the node in the cluster.")
-    client: str = setting("127.0.0.1:7700", _ADDRESS, "Listen address for clients.")
-    peer: str = setting("127.0.0.1:7701", _ADDRESS, "Listen address for other nodes.")
-    pubsub: str = setting("127.0.0.1:7702", _ADDRESS, "Listen address for subscribers.")
-    advertise_client: str | None = setting(None, _ADDRESS, "Address for clients elsewhere.", unset="--client")
-    advertise_peer: str | None = setting(None, _ADDRESS, "Address for nodes elsewhere.", unset="--peer")
-    advertise_pubsub: str | None = setting(None, _ADDRESS, "Address for subscribers elsewhere.", unset="--pubsub")
-    networks: Networks = setting(
+    name: str = setting(
+        "node1",
+        Parser("NAME", _parse_name),
+        "Name of the node in the cluster.",
+        unset="as in --data-dir, else its host; node1 on loopback",
+    )
+    join: tuple[str, ...] = setting(
         (),
-        Parser("NAME=CLIENT/PUBSUB,...", _parse_networks),
-        "Addresses of the node in further networks, for clients there.",
+        Parser("HOST[:PORT],...", _parse_peers),
+        "Peer addresses of nodes to join or to form a cluster with; default port 7701.",
+        heading="Forming a cluster",
     )
-    http: str | None = setting(
-        None,
-        Parser("[HOST:]PORT", _parse_http),
-        "Serve metrics, probes and a live page; on 127.0.0.1 without a host.",
-        unset="no HTTP",
-    )
-    http_password_file: Path | None = setting(
-        None, _FILE, "Password for the metrics and the page. A node with a key needs it to serve them."
+    expect: int | None = setting(
+        None, _COUNT, "Number of nodes that form a new cluster. Implies --bootstrap.", unset="1"
     )
     bootstrap: bool | None = setting(
-        None, _SWITCH, "Form a new cluster if no node in --join has one.", unset="only without --join"
-    )
-    expect: int | None = setting(None, _COUNT, "Number of nodes that form the new cluster.", unset="1")
-    join: tuple[str, ...] = setting(
-        (), Parser("HOST:PORT,...", _parse_addresses), "Peer addresses of nodes to join or to form a cluster with."
+        None, _SWITCH, "Form a new cluster if no node in --join has one.", unset="with --expect, or without --join"
     )
     cluster_key_file: Path | None = setting(
-        None, _FILE, "Key that all nodes share (gimmal keys new cluster). Clients then need keys too."
+        None, _FILE, "Key that all nodes share (gimmal keys new cluster). Clients then need keys too.", heading="Keys"
     )
     access_file: Path | None = setting(None, _FILE, "Clients and their rights.", unset="only the cluster's key")
     insecure: bool = setting(False, _SWITCH, "Allow addresses that other machines can reach without a key.")
@@ -262,6 +300,7 @@ class NodeConfig:
         _FILE._replace(metavar="DIRECTORY"),
         "Where to store keys, queues, the node's vote and the cluster's metadata.",
         unset="in memory",
+        heading="Storage",
     )
     storage: str | None = setting(
         None,
@@ -275,7 +314,10 @@ class NodeConfig:
         "With --storage disk: sync before each acknowledgement, or five times a second.",
     )
     zone: str = setting(
-        "", Parser("NAME", _parse_zone), "Failure domain, such as a rack. Replicas go to different zones."
+        "",
+        Parser("NAME", _parse_zone),
+        "Failure domain, such as a rack. Replicas go to different zones.",
+        heading="Replicas",
     )
     weight: int = setting(1, Parser("NUMBER", _parse_weight), "Relative share of the partitions.")
     partitions: int = setting(
@@ -292,7 +334,8 @@ class NodeConfig:
         "For partitions without a complete replica: refuse operations, or reset to empty.",
         unset="empty with --replicas 1, else refuse",
     )
-    max_entries: int | None = setting(None, _COUNT, "Maximum number of keys.", unset="no limit")
+    lost_after_s: float = setting(60.0, _SECONDS, "When to replace the replicas of a failed node; equal on all nodes.")
+    max_entries: int | None = setting(None, _COUNT, "Maximum number of keys.", unset="no limit", heading="Limits")
     max_memory: int | None = setting(None, _BYTES, "Maximum memory for data, such as 512mb.", unset="no limit")
     policy: Literal["refuse", "lru"] = setting(
         "refuse", _one_of("refuse", "lru"), "At a limit: refuse writes, or evict keys."
@@ -301,18 +344,46 @@ class NodeConfig:
     copy_rate: int = setting(32 * 1024**2, _BYTES, "Maximum bytes per second for moving replicas, such as 32mb.")
     connections_max: int = setting(10_000, _COUNT, "Maximum number of client connections.")
     connections_per_address: int = setting(1_000, _COUNT, "Maximum number of client connections from one address.")
-    lost_after_s: float = setting(60.0, _SECONDS, "When to replace the replicas of a failed node; equal on all nodes.")
+    http: str | None = setting(
+        None,
+        Parser("[HOST:]PORT", _parse_http),
+        "Serve metrics, probes and a live page; on 127.0.0.1 without a host.",
+        unset="no HTTP",
+        heading="Monitoring",
+    )
+    http_password_file: Path | None = setting(
+        None, _FILE, "Password for the metrics and the page. A node with a key needs it to serve them."
+    )
     log_level: str = setting(
         "info", _one_of("debug", "info", "warning", "error")._replace(metavar="LEVEL"), "debug, info, warning or error."
     )
+    client: str = setting(
+        "127.0.0.1:7700", _ADDRESS, "Listen address for clients.", unset="--listen", heading="Single addresses"
+    )
+    peer: str = setting("127.0.0.1:7701", _ADDRESS, "Listen address for other nodes.", unset="--listen, port + 1")
+    pubsub: str = setting("127.0.0.1:7702", _ADDRESS, "Listen address for subscribers.", unset="--listen, port + 2")
+    advertise_client: str | None = setting(
+        None, _ADDRESS, "Address for clients elsewhere.", unset="--advertise or --client"
+    )
+    advertise_peer: str | None = setting(None, _ADDRESS, "Address for nodes elsewhere.", unset="--advertise or --peer")
+    advertise_pubsub: str | None = setting(
+        None, _ADDRESS, "Address for subscribers elsewhere.", unset="--advertise or --pubsub"
+    )
+    networks: Networks = setting(
+        (),
+        Parser("NAME=CLIENT/PUBSUB,...", _parse_networks),
+        "Addresses of the node in further networks, for clients there.",
+    )
+    has_default_name: bool = field(default=False, compare=False)
+    """No source has set `name`, so the name in the data directory takes precedence. This is no setting."""
 
     def __post_init__(self) -> None:
-        for name in ("client", "peer", "pubsub"):
+        for name in _PORT_OFFSETS:
             host = getattr(self, name).rpartition(":")[0]
             if host in _WILDCARDS and getattr(self, f"advertise_{name}") is None:
                 raise ConfigError(
-                    f"setting {name!r} is a wildcard address ({getattr(self, name)}): set 'advertise_{name}' "
-                    "to an address that other machines can reach"
+                    f"setting 'listen' or {name!r} is a wildcard address ({getattr(self, name)}): set 'advertise' or "
+                    f"'advertise_{name}' to an address that other machines can reach"
                 )
         listening = (self.client, self.peer, self.pubsub)
         if len(set(listening)) != len(listening):
@@ -321,10 +392,8 @@ class NodeConfig:
             )
         if self.bootstrap is False and not self.join:
             raise ConfigError("setting 'bootstrap' is false and 'join' is empty: set one of them")
-        if self.expect is not None and not self.bootstrap:
-            raise ConfigError(
-                f"setting 'expect' is {self.expect}, but the node does not bootstrap a cluster: set 'bootstrap' too"
-            )
+        if self.expect is not None and self.bootstrap is False:
+            raise ConfigError(f"setting 'expect' is {self.expect}, but 'bootstrap' is false: remove one of them")
 
         if self.storage == DISK and self.data_dir is None:
             raise ConfigError("setting 'storage' is 'disk', which needs a data directory: set 'data_dir'")
@@ -347,7 +416,7 @@ class NodeConfig:
     @property
     def bootstrap_expect(self) -> int:
         """The number of nodes that bootstrap a cluster together; 0 if this node only joins."""
-        may_bootstrap = not self.join if self.bootstrap is None else self.bootstrap
+        may_bootstrap = (self.expect or not self.join) if self.bootstrap is None else self.bootstrap
         return (self.expect or 1) if may_bootstrap else 0
 
     @property
@@ -366,12 +435,20 @@ class NodeConfig:
         return next((one for one in (self.client, self.peer, self.pubsub) if not is_loopback(one)), None)
 
 
-SETTINGS: Final[Mapping[str, Setting]] = {one.name: one.metadata["setting"] for one in fields(NodeConfig)}
+SETTINGS: Final[Mapping[str, Setting]] = _SHORT_FORMS | {
+    one.name: one.metadata["setting"] for one in fields(NodeConfig) if one.metadata
+}
 
 
 def flag_of(name: str) -> str:
     """Return the flag of a setting: `--max-entries` for `max_entries`."""
     return f"--{name.replace('_', '-')}"
+
+
+class _Given(NamedTuple):
+    value: Any
+    where: str
+    precedence: int  # of its source
 
 
 def load_config(
@@ -382,27 +459,61 @@ def load_config(
     Raises:
         ConfigError: a source cannot be read, or has an unknown setting or an invalid value.
     """
-    given: dict[str, tuple[Any, str]] = {}
+    given: dict[str, _Given] = {}
     file = file or (Path(environment["GIMMAL_CONFIG"]) if environment.get("GIMMAL_CONFIG") else None)
     if file is not None:
         for name, value in _read_toml(file).items():
-            given[name] = (value, f"in {file}")
+            given[name] = _Given(value, f"in {file}", 1)
     for variable, value in environment.items():
         name = variable.removeprefix("GIMMAL_").lower()
         if variable.startswith("GIMMAL_") and name not in _NOT_SETTINGS and not _is_of_service(variable, environment):
-            given[name] = (value, f"in the environment as {variable}")
+            given[name] = _Given(value, f"in the environment as {variable}", 2)
     for name, value in flags.items():
         if value is not None:
-            given[name] = (value, f"as {flag_of(name)}")
+            given[name] = _Given(value, f"as {flag_of(name)}", 3)
     settings = {}
-    for name, (value, where) in given.items():
+    for name, (value, where, _) in given.items():
         if name not in SETTINGS:
             raise ConfigError(f"unknown setting {name!r} {where}; known settings: {', '.join(SETTINGS)}")
         try:
             settings[name] = SETTINGS[name].parser.parse(value)
         except (ValueError, TypeError) as reason:
             raise ConfigError(f"setting {name!r} {where} cannot be {value!r}: {reason}") from None
-    return NodeConfig(**settings)
+    _expand_short_forms(settings, given)
+    config = NodeConfig(**settings)
+    return config if "name" in settings else replace(config, name=_default_name(config), has_default_name=True)
+
+
+def _expand_short_forms(settings: dict[str, Any], given: Mapping[str, _Given]) -> None:
+    """Replace `listen` and `advertise` by their addresses. A long form stays, unless its source ranks lower."""
+    for short, prefix in (("listen", ""), ("advertise", "advertise_")):
+        if short not in settings:
+            continue
+        host, first_port = settings.pop(short)
+        for kind, offset in _PORT_OFFSETS.items():
+            name = prefix + kind
+            if name in given and given[name].precedence >= given[short].precedence:
+                continue
+            if first_port is None and short == "advertise" and kind in settings:
+                settings[name] = f"{host}:{settings[kind].rpartition(':')[2]}"
+            else:
+                settings[name] = f"{host}:{(first_port or CLIENT_PORT) + offset}"
+
+
+def _default_name(config: NodeConfig) -> str:
+    """Return the host at which other nodes reach a node, without its domain, and with the port unless that is 7700.
+
+    The name that a machine has for itself would not do: cloned machines share it, and a new container changes it.
+    """
+    if is_loopback(config.advertised_peer):
+        return config.name
+    host = config.advertised_peer.rpartition(":")[0]
+    if not re.fullmatch(r"[0-9.]+|\[.*", host):
+        host = host.partition(".")[0]
+    port = int((config.advertise_client or config.client).rpartition(":")[2])
+    name = re.sub(r"[^A-Za-z0-9._-]+", "-", host).strip("._-") or config.name
+    ending = "" if port == CLIENT_PORT else f"-{port}"
+    return name[: _NAME_MAX - len(ending)] + ending
 
 
 def _read_toml(file: Path) -> dict[str, Any]:

@@ -7,6 +7,7 @@ import os
 import secrets
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
@@ -24,7 +25,7 @@ from gimmal.node.net.authenticator import AccessControl, open_access
 from gimmal.node.net.faults import FaultFile
 from gimmal.node.server import Server
 from gimmal.node.storage.files import LogFiles
-from gimmal.node.storage.journal import JournalFile, check_formats, confirm_sync, recover_journal
+from gimmal.node.storage.journal import JournalFile, check_formats, confirm_sync, recover_journal, stored_name
 from gimmal.node.storage.wal import WriteAheadLog, scrub
 from gimmal.system import avoid_huge_pages, raise_descriptor_limit, read_boot_id
 
@@ -64,8 +65,10 @@ _Service: TypeAlias = Callable[[], Coroutine[None, None, None]]
 _OpenHttp: TypeAlias = Callable[[NodeConfig, NodeCore, AccessControl | None], _Service]
 
 
-def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _OpenHttp | None = None) -> None:
-    """Run a node until a signal stops it. A `faults_file` enables fault injection (`gimmal.node.net.faults`).
+def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _OpenHttp | None = None) -> str:
+    """Run a node until a signal stops it, and return its name.
+
+    A `faults_file` enables fault injection (`gimmal.node.net.faults`).
 
     `open_http` returns the service for the setting `http`. It uses a client, which this package cannot import.
 
@@ -79,6 +82,8 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     raise_descriptor_limit(_DESCRIPTORS)
     reuse_large_buffers()
     avoid_huge_pages()
+    if config.has_default_name and config.data_dir is not None:
+        config = replace(config, name=stored_name(config.data_dir) or config.name)
     access = open_access(config, os.environ)
     faults = FaultFile(config.name, faults_file) if faults_file is not None else None
     if config.data_dir is not None:
@@ -104,6 +109,7 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     if log is not None and config.data_dir is not None and not config.syncs_writes:
         with suppress(ConfigError), closing(JournalFile(config.data_dir)) as journal:  # the next process may have it
             confirm_sync(journal, uuid)
+    return config.name
 
 
 async def _serve(server: Server, services: list[_Service]) -> None:

@@ -203,6 +203,7 @@ def test_a_write_that_may_be_applied_is_not_retried() -> None:
         ("--listen=0.0.0.0:6379", "without a password"),
         ("--listen=[::]:6379", "without a password"),
         ("--listen=6379", "use host:port"),
+        ("--listen=127.0.0.1", "use host:port"),
         ("--password-file=/dev/null", "16 to 512 bytes"),
         ("--password-file=/", "cannot read"),
         ("--gateway=n1", "NODE=HOST:PORT"),

@@ -5,6 +5,7 @@
 - `gimmal verify` compares the replicas of all partitions.
 """
 
+import re
 import time
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -125,7 +126,10 @@ def _reports(seeds: tuple[str, ...], timeout: float, interval: float) -> "Iterat
 def health(
     *,
     node: Annotated[
-        str, typer.Option(envvar="GIMMAL_CLIENT", metavar="HOST:PORT", help="The node's client address.")
+        str,
+        typer.Option(
+            envvar=["GIMMAL_CLIENT", "GIMMAL_LISTEN"], metavar="HOST[:PORT]", help="The node's client address."
+        ),
     ] = DEFAULT_ADDRESS,
     in_sync: Annotated[
         bool,
@@ -153,10 +157,7 @@ def health(
 
     if live and in_sync:
         raise InvalidArgument("choose either --live or --in-sync")
-    (address, *_) = parse_seeds(node)
-    host, _, port = address.rpartition(":")
-    if host in ("*", "0.0.0.0"):  # noqa: S104 - GIMMAL_CLIENT of a node may be a wildcard address
-        address = f"127.0.0.1:{port}"
+    (address, *_) = parse_seeds(re.sub(r"^(\*|0\.0\.0\.0|\[::\])(?=:|$)", "127.0.0.1", node))  # a node's wildcard
     try:
         node_status = ask_status(address, check_timeout(timeout))
     except NoRoute as error:

@@ -1,13 +1,15 @@
 """Opens the sockets on which a node listens."""
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, TypeAlias, TypeVar
 
 import zmq
 
+from gimmal.endpoints import NO_ADDRESS, look_up, numeric
 from gimmal.errors import ConfigError
-from gimmal.node.config import NodeConfig
+from gimmal.node.config import NodeConfig, is_loopback
 from gimmal.node.net.authenticator import AccessControl, Authenticator
 from gimmal.node.net.sockets import (
     BoundSocket,
@@ -18,6 +20,8 @@ from gimmal.node.net.sockets import (
 )
 from gimmal.security.curve import CLIENTS, NODES, SUBSCRIBERS, listening_options
 from gimmal.wire import limits
+
+logger = logging.getLogger("gimmal.node")
 
 _Socket = TypeVar("_Socket", bound=BoundSocket)
 _Context: TypeAlias = zmq.Context[zmq.Socket[bytes]]
@@ -32,6 +36,22 @@ class Listeners(NamedTuple):
     authenticator: Authenticator | None = None
 
 
+def _resolved(address: str) -> str:
+    """Return an address with a numeric host: libzmq binds no host name. It does bind `*` and names of interfaces."""
+    if address.startswith("*:") or numeric(address) is not None:
+        return address
+    try:
+        endpoints = look_up(address)
+    except NO_ADDRESS:
+        return address
+    if is_loopback(address):  # a node without a key relies on it, whatever the name server says
+        endpoints = [one for one in endpoints if is_loopback(str(one))]
+    best = str(min(endpoints, key=lambda one: (is_loopback(str(one)), one.family), default=address))
+    if is_loopback(best) and not is_loopback(address):  # Debian has such a line for the host in /etc/hosts
+        logger.warning("listen address: %s is %s here, which other machines cannot reach", address, best)
+    return best
+
+
 def open_listeners(context: _Context, config: NodeConfig, access: AccessControl | None) -> Listeners:
     """Listen on the addresses of a node.
 
@@ -43,13 +63,13 @@ def open_listeners(context: _Context, config: NodeConfig, access: AccessControl 
     def listen(setting: str, bind: Callable[[_Context, str], _Socket]) -> _Socket:
         address = getattr(config, setting)
         try:
-            return bind(context, address)
+            return bind(context, _resolved(address))
         except zmq.ZMQError as error:
             context.destroy(linger=0)
             raise ConfigError(
                 f"node {config.name} cannot listen on {address}: {error.strerror}. "
                 f"{'Stop the process that uses the address, or set' if error.errno == zmq.EADDRINUSE else 'Set'} "
-                f"another address with --{setting}"
+                f"another address with --{setting} or --listen"
             ) from None
 
     if access is None:

@@ -180,6 +180,15 @@ def check_formats(directory: Path) -> None:
             read_header(files.read(first, HEADER_BYTES))
 
 
+def stored_name(directory: Path) -> str | None:
+    """Return the name of the node that a data directory belongs to; None if it is new or cannot be read."""
+    try:
+        identity = read_journal((directory / JOURNAL).read_bytes()).identity
+    except (OSError, JournalCorrupt):
+        return None  # `recover_journal` reports it
+    return None if identity is None else node_name(identity.voter)
+
+
 def recover_journal(journal: JournalStorage, name: str) -> bytes:
     """Return the content of the journal of node `name`. All of it is on the disk.
 

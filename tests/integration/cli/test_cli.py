@@ -233,8 +233,8 @@ def test_a_cluster_that_is_not_there_is_one_line_and_status_1(gimmal: Shell, wor
         (["publish", "", "hello"], "InvalidArgument: the name of a channel"),
         (["subscribe", "k" * 257], "InvalidArgument: the name of a channel"),
         (["get", "k", "--timeout", "100"], "InvalidArgument: timeout"),
-        (["get", "k", "--seeds", "here"], "InvalidArgument: a seed is host:port"),
-        (["health", "--node", "here"], "InvalidArgument: a seed is host:port"),
+        (["get", "k", "--seeds", "7700"], "InvalidArgument: a seed is host:port"),
+        (["health", "--node", "7700"], "InvalidArgument: a seed is host:port"),
         (["health", "--timeout", "-1"], "InvalidArgument: timeout"),
         (["incr", "k", "much"], "UsageError: Invalid value for 'AMOUNT'"),
         (["set", "k", "-x"], "UsageError: No such option: -x"),
@@ -305,8 +305,10 @@ def test_health(gimmal: Shell, gimmal_cluster: LocalCluster, monkeypatch: pytest
     assert gimmal("health", "--node", address) == (0, f"node n2 at {address}: serving\n", "")
     status, shown = gimmal.json("health", "--node", address)
     assert (status, shown["healthy"], shown["name"]) == (0, True, "n2")
-    monkeypatch.setenv("GIMMAL_CLIENT", f"0.0.0.0:{address.rpartition(':')[2]}")
-    assert gimmal("health") == (0, f"node n2 at {address}: serving\n", "")
+    for variable in ("GIMMAL_LISTEN", "GIMMAL_CLIENT"):
+        monkeypatch.setenv("GIMMAL_LISTEN", NO_NODE)
+        monkeypatch.setenv(variable, f"0.0.0.0:{address.rpartition(':')[2]}")
+        assert gimmal("health") == (0, f"node n2 at {address}: serving\n", "")
     assert gimmal.json("health", "--node", NO_NODE, "--timeout", "0.1")[1]["error"] == "NoRoute"
 
 

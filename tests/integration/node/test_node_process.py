@@ -97,6 +97,17 @@ def test_a_data_directory_belongs_to_the_name_of_its_node(tmp_path: Path) -> Non
     with node(tmp_path, flag, "--name=n2") as other:
         assert other.end() == 2
         assert "it belongs to node n1" in other.log()
+    with node(tmp_path, flag) as unnamed:
+        unnamed.wait_until_serving()
+        assert unnamed.status()["name"] == "n1"
+
+
+@pytest.mark.slow
+def test_a_node_listens_on_a_host_name(tmp_path: Path) -> None:
+    (address,) = free_addresses(1)
+    with node(tmp_path, f"--client={address.replace('127.0.0.1', 'localhost')}") as one:
+        one.client = address
+        one.wait_until_serving()
 
 
 @pytest.mark.slow

@@ -318,6 +318,8 @@ def test_a_timeout_is_a_number(timeout: Any) -> None:
         (" a:1 , b:2,a:1", ("a:1", "b:2")),
         (["a:1", "b:65535"], ("a:1", "b:65535")),
         (iter(["node-1.example:7700"]), ("node-1.example:7700",)),
+        ("a,b:2,a:7700,10.0.0.5,[::1]", ("a:7700", "b:2", "10.0.0.5:7700", "[::1]:7700")),
+        ("gimmal://a.example,b/?timeout=2", ("a.example:7700", "b:7700")),
         ("gimmal://a:1", ("a:1",)),
         (" gimmal://a:1,b:2/", ("a:1", "b:2")),
         (["gimmal://a:1", "b:2"], ("a:1", "b:2")),
@@ -331,8 +333,24 @@ def test_seeds_are_addresses(seeds: Any, addresses: tuple[str, ...]) -> None:
 @pytest.mark.parametrize(
     "seeds",
     [
-        *("", ",", "a", "a:", ":1", "a:b", "a:0", "a:65536", "a:-1", "a:1,", "a:1,,b:2", "a:1.5", "a:²", "a b:1"),
-        *("a:1 b:2", "a\n:1", [], ["a"], "tcp:// a:1"),
+        *(
+            "",
+            ",",
+            "7700",
+            "[a]",
+            "a:",
+            ":1",
+            "a:b",
+            "a:0",
+            "a:65536",
+            "a:-1",
+            "a:1,",
+            "a:1,,b:2",
+            "a:1.5",
+            "a:²",
+            "a b:1",
+        ),
+        *("a:1 b:2", "a\n:1", [], ["gimmal-secret-abc"], "tcp:// a:1"),
     ],
 )
 def test_other_seeds_are_refused(seeds: Any) -> None:
@@ -349,17 +367,14 @@ def test_seeds_of_another_type_are_refused(seeds: Any) -> None:
 @pytest.mark.parametrize(
     ("seeds", "right"),
     [
-        ("localhost", "localhost:7700"),
         ("localhost:", "localhost:7700"),
         ("7701", "127.0.0.1:7701"),
         ("::1", "[::1]:7700"),
         ("::1:7700", "[::1]:7700"),
-        ("[::1]", "[::1]:7700"),
         ("2001:db8::1", "[2001:db8::1]:7700"),
         ("http://a:1", "a:1"),
         ("tcp://a:1/", "a:1"),
         ("redis://user:secret@a:1/0?x=1", "a:1"),
-        ("gimmal://a", "a:7700"),
         ("gimmal://a:1/path", "a:1"),
         ("a:1 b:2", "a:1,b:2"),
         ("a:1;b:2", "a:1,b:2"),

@@ -96,14 +96,13 @@ GIVEN: dict[str, tuple[Any, str, Any]] = {  # setting -> value in a file, in the
 
 
 def test_each_setting_can_come_from_each_source(tmp_path: Path) -> None:
-    assert set(GIVEN) == set(SETTINGS)
+    assert {*GIVEN, "listen", "advertise"} == set(SETTINGS)
     for name, (in_file, in_environment, expected) in GIVEN.items():
         file = toml(tmp_path, f"{name} = {str(in_file).lower() if in_file is True else repr(in_file)}\n")
-        needed = {"bootstrap": "true"} if name == "expect" else {}
         for config in (
-            load_config(needed, {}, file),
-            load_config(needed, {f"GIMMAL_{name.upper()}": in_environment}),
-            load_config({**needed, name: in_file}, {}),
+            load_config({}, {}, file),
+            load_config({}, {f"GIMMAL_{name.upper()}": in_environment}),
+            load_config({name: in_file}, {}),
         ):
             assert getattr(config, name) == expected
             assert type(getattr(config, name)) is type(expected)
@@ -156,6 +155,8 @@ def test_other_variables_with_the_prefix_are_errors(name: str) -> None:
 
 
 BAD: dict[str, list[Any]] = {
+    "listen": ["", "7700", 7700, ":7700", "h:", "h:0", "h:65534", "::1", "h:1,h:2", "a b", "tcp://h", "h\n", True],
+    "advertise": ["", "0.0.0.0", "*:7700", "[::]", "h:65534", ["h"]],
     "name": ["", "a b", "-a", "a" * 64, "ä", "a\n", "a/b", 5, True],
     "client": ["", "localhost", ":7700", "h:", "h:0", "h:65536", "h:-1", "h:+1", "h:1.5", "h:x", "h:\uff17", "h: 1"],
     "peer": ["tcp://127.0.0.1:7701", "a b:1", " :1", "h\n:1", 7701, None.__class__, ["h:1"], "h:" + "9" * 5_000],
@@ -188,7 +189,7 @@ BAD: dict[str, list[Any]] = {
     ],
     "bootstrap": ["", "maybe", 2, 1.0, [True], None.__class__],
     "expect": [0, -1, "", "x", True, 2.0],
-    "join": ["", " ", ",", "h:1,", "h", [], ["h:1", ""], [5], 5, True, {"h:1": 1}],
+    "join": ["", " ", ",", "h:1,", "7701", "::1", [], ["h:1", ""], [5], 5, True, {"h:1": 1}],
     "cluster_key_file": ["", 5, ["cluster.key"]],
     "access_file": ["", 5, ["access.toml"]],
     "insecure": ["", 5, "maybe"],
@@ -274,6 +275,8 @@ def test_the_settings_agree_with_the_layers_that_they_cannot_import() -> None:
         ({"join": "h:1", "bootstrap": False}, 0),
         ({"join": "h:1", "bootstrap": True}, 1),
         ({"join": "h:1", "bootstrap": True, "expect": 3}, 3),
+        ({"join": "h:1", "expect": 3}, 3),
+        ({"expect": 3}, 3),
         ({"bootstrap": True}, 1),
         ({"bootstrap": True, "expect": 3}, 3),
     ],
@@ -296,9 +299,57 @@ def test_a_node_that_stores_no_replicas_has_nothing_to_sync() -> None:
     assert load_config({"fsync": "interval", "storage": "disk", "data_dir": "data"}, {}).fsync == "interval"
 
 
-@pytest.mark.parametrize("flags", [{}, {"join": "h:1"}, {"join": "h:1", "bootstrap": False}])
-def test_expect_requires_bootstrap(flags: dict[str, Any]) -> None:
-    assert "set 'bootstrap' too" in complaint({**flags, "expect": 3})
+def test_expect_contradicts_a_node_that_must_not_bootstrap() -> None:
+    assert "but 'bootstrap' is false" in complaint({"join": "h:1", "bootstrap": False, "expect": 3})
+
+
+def test_a_host_to_join_has_the_default_peer_port() -> None:
+    assert load_config({"join": "a, b:7711,[::1],a:7701"}, {}).join == ("a:7701", "b:7711", "[::1]:7701")
+
+
+def addresses_of(config: NodeConfig) -> str:
+    (_, (client, pubsub)), *_ = config.advertised_networks
+    return f"{config.client} {config.peer} {config.pubsub} as {client} {config.advertised_peer} {pubsub}"
+
+
+@pytest.mark.parametrize(
+    ("flags", "addresses"),
+    [
+        ({"listen": "h"}, "h:7700 h:7701 h:7702 as h:7700 h:7701 h:7702"),
+        ({"listen": "[::1]:10"}, "[::1]:10 [::1]:11 [::1]:12 as [::1]:10 [::1]:11 [::1]:12"),
+        ({"listen": "*:10", "advertise": "a"}, "*:10 *:11 *:12 as a:10 a:11 a:12"),
+        ({"listen": "*:10", "advertise": "a:20"}, "*:10 *:11 *:12 as a:20 a:21 a:22"),
+        ({"listen": "*:10", "advertise": "a", "peer": "p:5"}, "*:10 p:5 *:12 as a:10 a:5 a:12"),
+        ({"listen": "*:10", "advertise": "a", "advertise_peer": "p:5"}, "*:10 *:11 *:12 as a:10 p:5 a:12"),
+        ({"advertise": "a"}, "127.0.0.1:7700 127.0.0.1:7701 127.0.0.1:7702 as a:7700 a:7701 a:7702"),
+    ],
+)
+def test_the_short_forms_stand_for_six_addresses(flags: dict[str, Any], addresses: str) -> None:
+    assert addresses_of(load_config(flags, {})) == addresses
+
+
+def test_short_and_long_forms_have_the_precedence_of_their_sources(tmp_path: Path) -> None:
+    file = toml(tmp_path, 'client = "file:1"\nadvertise_peer = "file:2"\n')
+    config = load_config({"pubsub": "flag:3"}, {"GIMMAL_LISTEN": "env:10", "GIMMAL_ADVERTISE": "a"}, file)
+    assert addresses_of(config) == "env:10 env:11 flag:3 as a:10 a:11 a:3"
+
+
+@pytest.mark.parametrize(
+    ("flags", "name"),
+    [
+        ({"listen": "127.0.0.2:7710"}, "node1"),
+        ({"listen": "0.0.0.0", "advertise": "localhost"}, "node1"),
+        ({"listen": "10.0.0.5"}, "10.0.0.5"),
+        ({"listen": "10.0.0.5:7710"}, "10.0.0.5-7710"),
+        ({"listen": "[fd00::5]"}, "fd00-5"),
+        ({"listen": "0.0.0.0", "advertise": "db1.example.org"}, "db1"),
+        ({"listen": f"{'h' * 63}.example:7710"}, f"{'h' * 58}-7710"),
+    ],
+)
+def test_a_node_on_a_network_is_named_after_its_host(flags: dict[str, Any], name: str) -> None:
+    unnamed, named = load_config(flags, {}), load_config({**flags, "name": "n1"}, {})
+    assert (unnamed.name, unnamed.has_default_name) == (name, True)
+    assert (named.name, named.has_default_name) == ("n1", False)
 
 
 def test_duplicate_seeds_are_removed() -> None:
@@ -309,8 +360,8 @@ def test_duplicate_seeds_are_removed() -> None:
 @pytest.mark.parametrize("setting", ["client", "peer", "pubsub"])
 def test_a_wildcard_address_requires_an_advertised_address(setting: str, host: str) -> None:
     said = complaint({setting: f"{host}:7"})
-    assert f"setting {setting!r} is a wildcard address ({host}:7)" in said
-    assert f"set 'advertise_{setting}' to an address that other machines can reach" in said
+    assert f"{setting!r} is a wildcard address ({host}:7)" in said
+    assert f"set 'advertise' or 'advertise_{setting}' to an address that other machines can reach" in said
     config = load_config({setting: f"{host}:7", f"advertise_{setting}": "n1.example:8"}, {})
     node = registration_of(config, UUID, "voter")
     (_, default), *_ = node.networks
@@ -353,6 +404,7 @@ def test_a_node_with_a_data_directory_stores_and_syncs_its_replicas(tmp_path: Pa
 def check_usable(config: NodeConfig) -> None:
     for address in (config.client, config.peer, config.pubsub):
         assert parse_address(address) == address
+    assert SETTINGS["name"].parser.parse(config.name)
     assert config.weight in range(1, 1_001)
     assert config.partitions in [1 << exponent for exponent in range(15)]
     assert config.policy in ("refuse", "lru")
