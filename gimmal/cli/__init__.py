@@ -15,7 +15,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if not all(map(find_spec, ("typer", "rich"))):
         sys.stderr.write("cannot run the gimmal command: its packages are not installed. pip install 'gimmal[cli]'\n")
         return 2
-    from gimmal.cli import app, backup, channels, json_lines, key_files, keys, node, queues, redis  # noqa: F401, PLC0415
+    from gimmal.cli import app, backup, channels, dev, json_lines, key_files, keys, node, queues, redis  # noqa: F401, PLC0415
     from gimmal.cli.admin import nodes, recover, status  # noqa: F401, PLC0415
     from gimmal.cli.demo import command  # noqa: F401, PLC0415
 

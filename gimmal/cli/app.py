@@ -26,7 +26,7 @@ _HELP: Final = "Run nodes of a gimmal cluster, inspect the cluster, and use its 
 _HELP_ORDER: Final = (
     *("backup", "restore", "get", "set", "del", "incr", "ttl", "count", "publish", "subscribe", "status", "health"),
     *("doctor", "export", "import", "node", "drain", "forget", "weight", "queues", "replicas", "rebalance", "recover"),
-    *("unsafe-elect", "redis", "verify", "demo", "keys", "queue"),
+    *("unsafe-elect", "redis", "verify", "dev", "demo", "keys", "queue"),
 )
 
 
@@ -54,7 +54,7 @@ _INTERRUPTED: Final = 130  # the status that shells report after SIGINT
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:7700"
 DEFAULT_SEEDS: Final = f"{DEFAULT_ADDRESS},127.0.0.1:7710,127.0.0.1:7720"
-"""The nodes of `compose/compose.yaml`. A single local node is the first of them."""
+"""The nodes of `gimmal dev` and of `compose/compose.yaml`. A single local node is the first of them."""
 _PROBE_TIMEOUT_S: Final = 0.2
 
 # The base class of all usage errors: click's, or in newer versions of typer its own.
@@ -84,9 +84,9 @@ Seeds = Annotated[
     str,
     typer.Option(
         envvar="GIMMAL_SEEDS",
-        metavar="HOST:PORT,...",
+        metavar="HOST[:PORT],...",
         help="Client addresses of one or more nodes. One reachable node is enough. The default is a node on this "
-        "machine, or the cluster of `make up`.",
+        "machine, or the cluster of `gimmal dev` or `make up`.",
         callback=reachable_seeds,
     ),
 ]

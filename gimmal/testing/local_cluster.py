@@ -1,7 +1,7 @@
 """A cluster of real node processes on free loopback ports, for tests and demonstrations.
 
-`close` ends the nodes and removes their logs and data directories. This also happens when the process that created the
-cluster ends, even if it is killed. Forked processes can use the cluster, but not close it.
+`close` ends the nodes and removes their logs and temporary data directories. This also happens when the process that
+created the cluster ends, even if it is killed. Forked processes can use the cluster, but not close it.
 
 The cluster keeps three kinds of files: the logs of its nodes (`NodeLogs`), their keys and access file (`ClusterKeys`),
 and the injected network faults (`FaultLog`).
@@ -38,6 +38,7 @@ from gimmal.security.key_files import client_key_text, cluster_key_text, write_n
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_name
 from gimmal.system import wait_until_stopped
 from gimmal.testing.node_checks import NodeChecks, check_balanced, check_left
+from gimmal.testing.places import places_from
 from gimmal.testing.processes import ProcessGroup
 from gimmal.wire.limits import SHARDS_MAX
 
@@ -196,8 +197,10 @@ class LocalCluster:
     `max_entries`, `max_memory` (bytes, or text such as `"512mb"`), `policy`, `subscriber_backlog`, `on_total_loss`,
     `lost_after_s`, `storage`, `fsync` and `log_level` are settings of every node. Each partition has `replicas`
     replicas, at most one per node. With `zones`, the nodes belong to that many zones in turn: n1 to z1, n2 to z2. With
-    `data_dir`, each node has a data directory, which it finds again after a restart. With `keys`, connections are
-    encrypted, and `connect` uses the key of the cluster, which has all rights. With `http`, nodes serve `urls`.
+    `data_dir`, each node has a data directory, which it finds again after a restart. If `data_dir` is a path, they are
+    in it, and stay for the next cluster of at least as many nodes. With `keys`, connections are encrypted, and
+    `connect` uses the key of the cluster, which has all rights. With `http`, nodes serve `urls`. With `listen`, a
+    loopback `HOST[:PORT]`, n1 has this address instead of free ports, and each further node is 10 ports higher.
     Without `network_faults`, nodes run as in production, and `isolate`, `partition`, `slow` and `heal` are refused.
 
     Raises:
@@ -218,7 +221,8 @@ class LocalCluster:
         zones: int = 0,
         on_total_loss: Literal["refuse", "empty"] | None = None,
         lost_after_s: float | None = None,
-        data_dir: bool = False,
+        listen: str | None = None,
+        data_dir: bool | str | os.PathLike[str] = False,
         storage: Literal["memory", "disk"] | None = None,
         fsync: Literal["always", "interval"] | None = None,
         keys: bool = False,
@@ -235,8 +239,10 @@ class LocalCluster:
         self.names: tuple[str, ...] = tuple(f"n{number}" for number in range(1, nodes + 1))
         self._partitions = partitions
         self._zones = zones
-        self._free_places = partial(free_places, http=http)
-        self._has_data_dirs = data_dir
+        self._listen = listen
+        self._has_http = http
+        self._has_data_dirs = bool(data_dir)
+        self._kept_data = None if isinstance(data_dir, bool) else Path(data_dir).absolute()
         settings = {
             "partitions": partitions,
             "replicas": replicas,
@@ -278,8 +284,8 @@ class LocalCluster:
 
     def _start_all(self) -> None:
         for attempt in range(1, _PORT_ATTEMPTS + 1):
-            self._places.update(zip(self.names, self._free_places(len(self.names)), strict=True))
-            cluster_flags = ["--bootstrap", f"--expect={len(self.names)}", *self._join(self.names)]
+            self._places.update(zip(self.names, self._new_places(len(self.names)), strict=True))
+            cluster_flags = [f"--expect={len(self.names)}", *self._join(self.names)]
             for name in self.names:
                 self._launch(name, cluster_flags)
             try:
@@ -290,9 +296,16 @@ class LocalCluster:
                 if attempt == _PORT_ATTEMPTS or not any(map(self._has_met_a_taken_port, self.names)):
                     raise
             self._group.kill_nodes()
-            for name in self.names:
-                shutil.rmtree(self._data_dir(name), ignore_errors=True)
+            if self._kept_data is None:
+                for name in self.names:
+                    shutil.rmtree(self._data_dir(name), ignore_errors=True)
         raise _no_free_ports()
+
+    def _new_places(self, count: int) -> list[NodeAddresses]:
+        """Return the addresses of the `count` nodes with the highest numbers."""
+        if self._listen is None:
+            return free_places(count, http=self._has_http)
+        return places_from(self._listen, self._last_number, http=self._has_http)[-count:]
 
     def add_node(self) -> str:
         """Start another node, wait until it has joined the cluster, and return its name.
@@ -306,7 +319,7 @@ class LocalCluster:
         joining = self._join(self.names)
         self.names = (*self.names, name)
         for _ in range(_PORT_ATTEMPTS):
-            (self._places[name],) = self._free_places(1)
+            (self._places[name],) = self._new_places(1)
             self._launch(name, joining)
             try:
                 self._checks.wait(lambda: self._checks.check_serving(name), START_TIMEOUT_S)
@@ -356,7 +369,9 @@ class LocalCluster:
         self._leaders_until = 0.0
 
     def _has_met_a_taken_port(self, name: str) -> bool:
-        return self._processes[name].poll() is not None and "Address already in use" in self._logs.tail(name, 1)
+        """Return whether a node has ended for a reason that other ports remove."""
+        has_ended = self._processes[name].poll() is not None
+        return self._listen is None and has_ended and "Address already in use" in self._logs.tail(name, 1)
 
     # -- health ---------------------------------------------------------------------------------------------
 
@@ -599,7 +614,7 @@ class LocalCluster:
     # -- closing --------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """End all nodes, and remove their logs and data. In a forked process this does nothing."""
+        """End all nodes, and remove their logs and temporary data. In a forked process this does nothing."""
         if self._pid != os.getpid():
             return
         self._is_closed = True
@@ -640,7 +655,7 @@ class LocalCluster:
         self._leaders_until = 0.0
 
     def _data_dir(self, name: str) -> Path:
-        return self._group.directory / f"{name}.data"
+        return self._group.directory / f"{name}.data" if self._kept_data is None else self._kept_data / name
 
 
 def _no_free_ports() -> NoRoute:

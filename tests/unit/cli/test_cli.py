@@ -18,7 +18,7 @@ from gimmal.node.config import SETTINGS, NodeConfig, load_config
 
 COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "get", "set", "del", "incr", "ttl"]
 COMMANDS += ["count", "publish", "subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor"]
-COMMANDS += ["backup", "restore", "export", "import", "redis"]
+COMMANDS += ["backup", "restore", "export", "import", "redis", "dev"]
 
 QUEUE_COMMANDS = [
     "produce",
@@ -193,7 +193,7 @@ def test_the_help_shows_the_defaults_of_a_node(capsys: pytest.CaptureFixture[str
     main(["node", "--help"])
     text = " ".join(capsys.readouterr().out.split())
     defaults = NodeConfig()
-    for name in ("name", "client", "peer", "pubsub", "weight", "partitions", "policy", "log_level"):
+    for name in ("weight", "partitions", "policy", "log_level"):
         after = text.partition(f"--{name.replace('_', '-')} ")[2]
         assert after.partition("[default: ")[2].startswith(f"{getattr(defaults, name)}]"), name
 

@@ -1,0 +1,130 @@
+"""`gimmal dev` runs a `LocalCluster` for development, and starts its nodes again when the user kills them."""
+
+import math
+import signal
+import time
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final, NoReturn
+
+import typer
+
+from gimmal.cli.app import DEFAULT_ADDRESS, Json, app, counted, print_json, print_problem, print_table, print_text
+from gimmal.errors import ConfigError
+from gimmal.signals import stop_signals
+
+if TYPE_CHECKING:
+    from gimmal.testing import LocalCluster
+
+_NODES: Final = 3
+_NODES_MAX: Final = 20
+_LOOKS_EVERY_S: Final = 0.1
+_FILES_OF_ONE_NODE: Final = ("journal", "gimmal.toml")
+
+
+@app.command()
+def dev(
+    *,
+    nodes: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=_NODES_MAX, metavar="NUMBER", help="Number of nodes. Default: as many as --data-dir has, or 3."
+        ),
+    ] = None,
+    data_dir: Annotated[
+        Path | None,
+        typer.Option(metavar="DIRECTORY", help="Keep the data here for the next run. Default: delete it at the end."),
+    ] = None,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            envvar="GIMMAL_LISTEN",
+            metavar="HOST[:PORT]",
+            help="Loopback address of the first node; each further one is 10 ports higher. "
+            f"Default: {DEFAULT_ADDRESS}, or free ports if one is in use.",
+        ),
+    ] = None,
+    restart_after: Annotated[
+        float, typer.Option(min=0.0, metavar="SECONDS", help="When to start a killed node again; inf: never.")
+    ] = 10.0,
+    as_json: Json = False,
+) -> None:
+    """Run a cluster on this machine until Ctrl-C.
+
+    Prints the seeds, and the live page and the process id of each node. Kill a node to watch a failover. The nodes have
+    no keys, and only this machine reaches them.
+    """
+    from gimmal.testing import LocalCluster  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.testing.places import places_from, taken_address  # noqa: PLC0415
+
+    nodes = _node_count(nodes, data_dir)
+    first = listen or DEFAULT_ADDRESS
+    if taken := taken_address(places_from(first, nodes, http=True)):
+        if listen:
+            raise ConfigError(f"cannot listen on {taken}: it is in use or not available. Choose another --listen")
+        print_problem(f"{taken} is in use, so the nodes take other ports: give commands and clients the seeds below")
+    for number in stop_signals():
+        signal.signal(number, signal.default_int_handler)
+    try:
+        with LocalCluster(
+            nodes, listen=None if taken else first, data_dir=data_dir or True, http=True, network_faults=False
+        ) as cluster:
+            _print_cluster(cluster, data_dir, as_json=as_json)
+            _restart_ended_nodes(cluster, restart_after, as_json=as_json)
+    except KeyboardInterrupt:
+        pass
+
+
+def _node_count(wanted: int | None, data_dir: Path | None) -> int:
+    """Return the number of nodes to start. A stored cluster needs all of its nodes."""
+    if data_dir is None:
+        return wanted or _NODES
+    if any((data_dir / name).exists() for name in _FILES_OF_ONE_NODE):
+        raise ConfigError(
+            f"cannot keep a cluster in {data_dir}: it is the directory of a single node. Run that with gimmal node, or "
+            "choose another --data-dir"
+        )
+    stored = next(number for number in count() if not (data_dir / f"n{number + 1}").is_dir())
+    if wanted is not None and wanted < stored:
+        raise ConfigError(
+            f"cannot start {counted(wanted, 'node')}: {data_dir} has a cluster of {stored}. Omit --nodes, or choose "
+            "another --data-dir"
+        )
+    return wanted or stored or _NODES
+
+
+def _print_cluster(cluster: "LocalCluster", data_dir: Path | None, *, as_json: bool) -> None:
+    rows = [(name, cluster.addresses[name], cluster.urls[name], pid) for name, pid in cluster.pids.items()]
+    if as_json:
+        nodes = [dict(zip(("name", "address", "url", "pid"), row, strict=True)) for row in rows]
+        print_json({"seeds": cluster.seeds, "nodes": nodes})
+        return
+    print_table([("node", "client address", "live page", "process id"), *(tuple(map(str, row)) for row in rows)])
+    print_text(f"seeds: {cluster.seeds}")
+    if len(rows) >= _NODES:
+        print_text(f"to watch a failover: kill -9 {rows[-1][-1]}")
+    print_text(f"Ctrl-C stops the cluster; {f'its data stays in {data_dir}' if data_dir else 'its data is deleted'}")
+
+
+def _restart_ended_nodes(cluster: "LocalCluster", after_s: float, *, as_json: bool) -> NoReturn:
+    """Report each node that ends, and start it again."""
+
+    def report(name: str, pid: int | None, text: str) -> None:
+        if as_json:
+            print_json({"name": name, "pid": pid})
+        else:
+            print_text(f"{name} {text}")
+
+    starts_at: dict[str, float] = {}
+    while True:
+        time.sleep(_LOOKS_EVERY_S)
+        for name in sorted({*cluster.names} - {*cluster.pids, *starts_at}):
+            starts_at[name] = time.monotonic() + after_s
+            report(name, None, "has ended" + (f"; it starts again in {after_s:g} s" if after_s < math.inf else ""))
+            if (last := cluster.log_tail(name).rpartition("\n")[2]) and not last[0].isdigit():
+                print_problem(f"{name}: {last}")  # log lines begin with their date, the error of a command does not
+        for name in [name for name, at in starts_at.items() if at <= time.monotonic()]:
+            del starts_at[name]
+            cluster.restart(name)
+            if pid := cluster.pids.get(name):
+                report(name, pid, f"was started again: process id {pid}")

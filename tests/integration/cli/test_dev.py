@@ -1,0 +1,110 @@
+"""`gimmal dev`, as a process."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+import pytest
+
+import gimmal
+from gimmal.cli import main
+from tests.doc_reader import unused_host
+from tests.integration.waiting import PATIENCE_S, state_of
+
+
+@contextmanager
+def dev(*flags: str) -> Iterator["subprocess.Popen[str]"]:
+    command = [sys.executable, "-m", "gimmal", "dev", *flags]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def next_line(process: "subprocess.Popen[str]") -> str:
+    assert process.stdout is not None
+    return str(process.stdout.readline())
+
+
+def next_event(process: "subprocess.Popen[str]") -> Any:
+    return json.loads(next_line(process))
+
+
+def test_a_cluster_runs_until_ctrl_c_and_a_killed_node_returns() -> None:
+    host = unused_host()
+    with dev("--listen", host, "--restart-after=0") as process:
+        _, *rows = (next_line(process).split() for _ in range(4))
+        assert [row[:3] for row in rows] == [
+            [f"n{number + 1}", f"{host}:77{number}0", f"http://{host}:77{number}3"] for number in range(3)
+        ]
+        pids = [int(row[3]) for row in rows]
+        assert next_line(process) == f"seeds: {host}:7700,{host}:7710,{host}:7720\n"
+        assert next_line(process) == f"to watch a failover: kill -9 {pids[2]}\n"
+        assert next_line(process) == "Ctrl-C stops the cluster; its data is deleted\n"
+        with urlopen(rows[0][2], timeout=PATIENCE_S) as page:
+            assert page.status == 200
+        os.kill(pids[2], signal.SIGKILL)
+        assert next_line(process) == "n3 has ended; it starts again in 0 s\n"
+        pids.append(int(next_line(process).removeprefix("n3 was started again: process id ")))
+        process.send_signal(signal.SIGINT)
+        assert process.wait(PATIENCE_S) == 0
+    assert not any(map(state_of, pids))
+
+
+@pytest.mark.slow
+def test_the_data_directory_serves_the_next_run_on_other_ports_and_with_more_nodes(tmp_path: Path) -> None:
+    with dev("--json", f"--data-dir={tmp_path}", "--nodes=2", "--listen", unused_host()) as process:
+        with gimmal.connect(next_event(process)["seeds"], timeout=PATIENCE_S) as db:
+            db.set("greeting", "hello")
+        process.terminate()
+        assert process.wait(PATIENCE_S) == 0
+    for flags, names in (((), ["n1", "n2"]), (("--nodes=3",), ["n1", "n2", "n3"])):
+        with default_port_in_use(), dev("--json", f"--data-dir={tmp_path}", *flags) as process:
+            started = next_event(process)
+            assert [node["name"] for node in started["nodes"]] == names
+            assert "127.0.0.1:7700" not in started["seeds"]
+            with gimmal.connect(started["seeds"], timeout=PATIENCE_S) as db:
+                assert db.get("greeting") == "hello"
+            process.terminate()
+            assert process.wait(PATIENCE_S) == 0
+
+
+@contextmanager
+def default_port_in_use() -> Iterator[None]:
+    with socket.socket() as one:
+        with suppress(OSError):  # another program has it
+            one.bind(("127.0.0.1", 7703))
+        yield
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--listen 0.0.0.0", "it is not a loopback address"),
+        ("--listen 7700", "expected HOST or HOST:PORT"),
+        ("--listen 127.0.0.1:65520", "3 nodes need ports up to 65543"),
+        ("--listen {taken}", "cannot listen on {taken}: it is in use"),
+        ("--data-dir cluster --nodes 1", "cannot start 1 node: cluster has a cluster of 2"),
+        ("--data-dir cluster/n1", "it is the directory of a single node"),
+    ],
+)
+def test_what_cannot_work_is_refused_before_a_node_starts(
+    words: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("n1", "n2"):
+        Path("cluster", name).mkdir(parents=True)
+        Path("cluster", name, "journal").touch()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        taken = f"127.0.0.1:{server.getsockname()[1]}"
+        assert main(["dev", *words.format(taken=taken).split()]) == 2
+    assert message.format(taken=taken) in capsys.readouterr().err
