@@ -31,7 +31,7 @@ class _Batch:
 
     def add(self, name: bytes, arguments: list[bytes]) -> None:
         """Add a command. Raises ReplyError."""
-        if name in _SUBSCRIBING or name in (b"MULTI", b"HELLO"):
+        if name in _SUBSCRIBING or name == b"HELLO":
             raise ReplyError(f"ERR cannot queue {name.decode()}: send it before MULTI or after EXEC")
         self.size += sum(len(word) + WORD_OVERHEAD_BYTES for word in (name, *arguments))
         if self.size > REQUEST_BYTES_MAX:
@@ -53,7 +53,7 @@ class Dispatcher:
             self._check_state(name)
             if name in (b"EXEC", b"DISCARD"):
                 return await self._end_batch(name)
-            if self._batch is not None and name != b"QUIT":
+            if self._batch is not None and name not in (b"MULTI", b"QUIT"):
                 self._batch.add(name, arguments)
                 return self._encode("QUEUED")
         except ReplyError as error:
@@ -61,6 +61,8 @@ class Dispatcher:
                 self._batch.has_failed = True
             return self._encode(error)
         if name == b"MULTI":
+            if self._batch is not None:  # as in Redis, this error does not discard the batch
+                return self._encode(ReplyError("ERR MULTI calls can not be nested"))
             self._batch = _Batch()
             return self._encode(OK)
         reply = await self._execute(name, arguments)

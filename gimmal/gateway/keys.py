@@ -1,11 +1,13 @@
 """Commands that find, count, delete and expire keys."""
 
+import math
 import time
 
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, WORD_OVERHEAD_BYTES, Reply, ReplyError, too_large
 from gimmal.gateway.scans import PAGE_KEYS_MAX, Scan
-from gimmal.gateway.words import integer, options_of, seconds_until
+from gimmal.gateway.versions import attempts, contended, rewrite
+from gimmal.gateway.words import integer, one_of, options_of, seconds_until
 
 
 async def delete(connection: Connection, key: bytes, *more: bytes) -> Reply:
@@ -24,9 +26,25 @@ async def type_(connection: Connection, key: bytes) -> Reply:
 
 
 async def expire(unit: bytes, connection: Connection, key: bytes, when: bytes, *rest: bytes) -> Reply:
-    """Set the expiry of a key; return whether it exists."""
-    options_of(rest, (), ())  # NX, XX, GT and LT would not be atomic: an expiry has no version
-    return await expire_in(connection, key, seconds_until(unit, when), None)
+    """Set the expiry of a key; return False if it is missing, or if a condition is not met."""
+    conditions = options_of(rest, (b"NX", b"XX", b"GT", b"LT"), ())
+    one_of(conditions, b"NX", b"XX")
+    one_of(conditions, b"NX", b"GT", b"LT")
+    new_s = seconds_until(unit, when)
+    if not conditions:
+        return await expire_in(connection, key, new_s, None)
+    async for value, version in attempts(connection, key):
+        old_s = await connection.db.ttl(key)  # after the version, which then covers it
+        if not version or old_s == -2:
+            return False
+        old_s = math.inf if old_s == -1 else old_s
+        new_s = seconds_until(unit, when)
+        is_met = {b"NX": old_s == math.inf, b"XX": old_s < math.inf, b"GT": new_s > old_s, b"LT": new_s < old_s}
+        if not all(is_met[name] for name in conditions):
+            return False
+        if await rewrite(connection, key, value, version, new_s):
+            return True
+    raise contended()
 
 
 async def expire_in(connection: Connection, key: bytes, seconds: float, version: int | None) -> bool:

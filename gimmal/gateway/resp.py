@@ -1,10 +1,12 @@
 """Reads requests and encodes replies of the Redis protocol, RESP2 and RESP3.
 
-A length is checked before the bytes that it announces are read. Requests are arrays: `PING`, for health checks, is the
-only inline command. So an HTTP request, which any web page can send to a loopback address, executes nothing.
+A length is checked before the bytes that it announces are read. A request is an array, or an inline command: a line of
+text. Any web page can send HTTP or TLS to a loopback address. Their first line ends the connection, so they execute
+nothing.
 """
 
 import asyncio
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, TypeAlias
 
@@ -22,6 +24,13 @@ WORD_OVERHEAD_BYTES: Final = 64
 
 _DIGITS_MAX: Final = 10
 _SHOWN_BYTES_MAX: Final = 64
+
+_TEXT: Final = re.compile(rb"[^\x00-\x08\x0a-\x1f]*")
+# The start also counts: a line break that an attacker has put into a URL moves the version to a later line.
+_HTTP: Final = re.compile(rb"^(GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS) /| HTTP/[\d.]+$")
+_INLINE_WORD: Final = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|$)""")
+_ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))")
+_ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
 class ReplyError(Exception):
@@ -50,19 +59,47 @@ async def read_request(reader: asyncio.StreamReader, bytes_max: int) -> list[byt
         EOFError, OSError: the connection has ended.
     """
     line = await _read_line(reader)
-    if line.upper() in (b"", b"PING"):
-        return line.split()
+    if not line.startswith(b"*"):
+        words = _inline_words(line)
+        _check_size(len(line) + len(words) * WORD_OVERHEAD_BYTES, bytes_max)
+        return words
     words = []
     size = 0
     for _ in range(_length(line, b"*")):
         length = _length(await _read_line(reader), b"$")
         size += length + WORD_OVERHEAD_BYTES
-        if size > bytes_max:
-            raise RemoteProtocolError(f"the request exceeds {bytes_max:,} bytes")
+        _check_size(size, bytes_max)
         words.append(await reader.readexactly(length))
         if await reader.readexactly(2) != b"\r\n":
             raise RemoteProtocolError("a string is longer than announced")
     return words
+
+
+def _check_size(size: int, bytes_max: int) -> None:
+    if size > bytes_max:
+        raise RemoteProtocolError(f"the request exceeds {bytes_max:,} bytes")
+
+
+def _inline_words(line: bytes) -> list[bytes]:
+    """Split an inline command into words, with the quotes and escapes of Redis."""
+    if not _TEXT.fullmatch(line):
+        raise RemoteProtocolError("the request is neither an array nor text; use a Redis client without TLS")
+    if _HTTP.search(line):
+        raise RemoteProtocolError("the request looks like HTTP; use a Redis client, or put the arguments in quotes")
+    line, words, position = line.strip(), [], 0
+    while position < len(line):
+        word = _INLINE_WORD.match(line, position)
+        if word is None:
+            raise RemoteProtocolError("unbalanced quotes in request")
+        plain, in_double, in_single = word.groups(b"")
+        words.append(plain + _ESCAPE.sub(_unescaped, in_double) + in_single.replace(b"\\'", b"'"))
+        position = word.end()
+    return words
+
+
+def _unescaped(escape: re.Match[bytes]) -> bytes:
+    digits, character = escape.groups(b"")
+    return bytes([int(digits, 16)]) if digits else _ESCAPED.get(character, character)
 
 
 async def _read_line(reader: asyncio.StreamReader) -> bytes:
@@ -75,7 +112,7 @@ async def _read_line(reader: asyncio.StreamReader) -> bytes:
 def _length(line: bytes, marker: bytes) -> int:
     digits = line[1:]
     if line[:1] != marker or not digits.isdigit() or len(digits) > _DIGITS_MAX:
-        raise RemoteProtocolError(f"expected '{marker.decode()}' and a length; use a Redis client without TLS")
+        raise RemoteProtocolError(f"expected '{marker.decode()}' and a length")
     return int(digits)
 
 

@@ -1,28 +1,18 @@
-"""Commands on strings and counters.
+"""Commands on strings and counters. Each command on one key is atomic."""
 
-Each command on one key is atomic. If the nodes have no such operation, it reads the key, writes it on the condition
-that its version is unchanged, and retries after a conflict.
-"""
-
-import asyncio
 import decimal
 import re
-from collections.abc import AsyncIterator, Mapping
-from random import SystemRandom
+from collections.abc import Mapping
 from typing import Final
 
-from gimmal.backoff import backoff_s
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.keys import expire_in
 from gimmal.gateway.resp import OK, Reply, ReplyError
+from gimmal.gateway.versions import attempts, contended, rewrite
 from gimmal.gateway.words import TIME_UNITS, has_word, integer, one_of, options_of, seconds_until, value_of, word_of
 
-_ATTEMPTS_MAX: Final = 64
-_PAUSE_FIRST_S: Final = 0.001
-_PAUSE_MAX_S: Final = 0.1
 _FLOAT: Final = re.compile(rb"[-+]?(\d{1,400}(\.\d{0,400})?|\.\d{1,400})([eE][-+]?\d{1,3})?")
 _FLOATS: Final = decimal.Context(prec=19, Emin=-308, Emax=308, traps=[])
-_rng: Final = SystemRandom()
 
 
 async def get(connection: Connection, key: bytes) -> bytes | None:
@@ -56,16 +46,17 @@ async def set_(connection: Connection, key: bytes, word: bytes, *rest: bytes) ->
     if b"GET" not in options and not has_expired:
         is_set = await db.set(key, value, ttl=ttl, keep_ttl=keep_ttl, nx=condition == b"NX", xx=condition == b"XX")
         return OK if is_set else None
-    async for old, version in _attempts(connection, key):
+    async for stored, version in attempts(connection, key):
+        old = word_of(stored) if b"GET" in options else None
         if condition == (b"NX" if version else b"XX"):
-            return old if b"GET" in options else None
+            return old
         if has_expired:
             is_set = not version or await db.delete(key, if_version=version)
         else:
             is_set = await db.set(key, value, ttl=ttl, keep_ttl=keep_ttl, if_version=version)
         if is_set:
             return old if b"GET" in options else OK
-    raise _contended()
+    raise contended()
 
 
 async def setex(unit: bytes, connection: Connection, key: bytes, ttl: bytes, word: bytes) -> Reply:
@@ -94,10 +85,11 @@ async def getset(connection: Connection, key: bytes, word: bytes) -> Reply:
 
 async def getdel(connection: Connection, key: bytes) -> Reply:
     """Delete a key and return its value."""
-    async for old, version in _attempts(connection, key):
+    async for stored, version in attempts(connection, key):
+        old = word_of(stored)
         if not version or await connection.db.delete(key, if_version=version):
             return old
-    raise _contended()
+    raise contended()
 
 
 async def delex(connection: Connection, key: bytes, *rest: bytes) -> Reply:
@@ -105,35 +97,43 @@ async def delex(connection: Connection, key: bytes, *rest: bytes) -> Reply:
     expected = options_of(rest, (), (b"IFEQ",)).get(b"IFEQ")
     if expected is None:
         return await connection.db.delete(key)
-    async for old, version in _attempts(connection, key):
-        if old != expected or await connection.db.delete(key, if_version=version):
-            return old == expected
-    raise _contended()
+    return await delete_if_equal(connection, key, expected)
+
+
+async def delete_if_equal(connection: Connection, key: bytes, expected: bytes) -> bool:
+    """Delete a key if it has this value; return whether it was deleted."""
+    async for stored, version in attempts(connection, key):
+        if word_of(stored) != expected:
+            return False
+        if await connection.db.delete(key, if_version=version):
+            return True
+    raise contended()
 
 
 async def getex(connection: Connection, key: bytes, *rest: bytes) -> Reply:
     """Return a value, and change its expiry."""
     options = options_of(rest, (b"PERSIST",), TIME_UNITS)
     ttl = _ttl_in(options)
-    async for old, version in _attempts(connection, key):
+    async for stored, version in attempts(connection, key):
+        old = word_of(stored)
         if old is None or not options:
             return old
-        if ttl is None:  # `persist` has no condition, and `old` lacks the type that a Python client has stored
-            is_changed = await connection.db.set(key, await connection.db.get(key), if_version=version)
+        if ttl is None:  # `persist` has no condition
+            is_changed = await rewrite(connection, key, stored, version, None)
         else:
             is_changed = await expire_in(connection, key, ttl, version)
         if is_changed:
             return old
-    raise _contended()
+    raise contended()
 
 
 async def append(connection: Connection, key: bytes, word: bytes) -> Reply:
     """Append to a value and return its length."""
-    async for old, version in _attempts(connection, key):
-        new = (old or b"") + word
+    async for stored, version in attempts(connection, key):
+        new = (word_of(stored) or b"") + word
         if await connection.db.set(key, value_of(new), keep_ttl=True, if_version=version):
             return len(new)
-    raise _contended()
+    raise contended()
 
 
 async def incr(sign: int, connection: Connection, key: bytes) -> Reply:
@@ -148,14 +148,15 @@ async def incrby(sign: int, connection: Connection, key: bytes, amount: bytes) -
 
 async def incrbyfloat(connection: Connection, key: bytes, amount: bytes) -> Reply:
     """Add to a decimal number of up to 19 significant digits and return it."""
-    async for old, version in _attempts(connection, key):
+    async for stored, version in attempts(connection, key):
+        old = word_of(stored)
         total = _FLOATS.add(_decimal(b"0" if old is None else old), _decimal(amount))
         if not total.is_finite():
             raise ReplyError("ERR increment would produce NaN or Infinity")
         new = f"{_FLOATS.normalize(total):f}".encode()
         if await connection.db.set(key, value_of(new), keep_ttl=True, if_version=version):
             return new
-    raise _contended()
+    raise contended()
 
 
 def _decimal(word: bytes) -> decimal.Decimal:
@@ -172,15 +173,3 @@ def _ttl_in(options: Mapping[bytes, bytes]) -> float | None:
     if integer(options[unit]) <= 0:
         raise ReplyError("ERR invalid expire time: use a number above 0")
     return seconds_until(unit, options[unit])
-
-
-async def _attempts(connection: Connection, key: bytes) -> AsyncIterator[tuple[bytes | None, int]]:
-    """Yield the present value and version of a key for each attempt to change it; None and 0 if it is missing."""
-    for attempt in range(_ATTEMPTS_MAX):
-        value, version = await connection.db.get_versioned(key) or (None, 0)
-        yield word_of(value), version
-        await asyncio.sleep(backoff_s(attempt, _PAUSE_FIRST_S, _PAUSE_MAX_S, _rng))
-
-
-def _contended() -> ReplyError:
-    return ReplyError(f"TRYAGAIN cannot change the key: other clients were first in {_ATTEMPTS_MAX} attempts; retry")

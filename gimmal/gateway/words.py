@@ -14,6 +14,8 @@ from gimmal.wire import limits
 
 TIME_UNITS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
 NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
+TTL_MAX_S: Final = limits.TTL_MS_MAX / 1000
+"""Longer times to live are cut to this. Programs use them to say "never"."""
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 
@@ -47,8 +49,12 @@ def integer(word: bytes) -> int:
 
 def seconds_until(unit: bytes, word: bytes) -> float:
     """Return the time to live for a time in one of `TIME_UNITS`; at most 0 if it has passed."""
-    seconds = integer(word) / (1000 if unit.startswith(b"P") else 1)
-    return seconds - time.time() if unit.endswith(b"AT") else seconds
+    now_ms = time.time_ns() // 1_000_000
+    given_ms = integer(word) * (1 if unit.startswith(b"P") else 1000)
+    at_ms = given_ms if unit.endswith(b"AT") else now_ms + given_ms
+    if given_ms < limits.INTEGER_MIN or at_ms > limits.INTEGER_MAX:
+        raise ReplyError("ERR invalid expire time: in milliseconds since 1970, it exceeds 64 bits")
+    return min((at_ms - now_ms) / 1000, TTL_MAX_S)
 
 
 def options_of(words: Iterable[bytes], flags: Collection[bytes], named: Collection[bytes]) -> dict[bytes, bytes]:

@@ -88,7 +88,18 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
         ("CLIENT KILL a", "-ERR unknown command 'CLIENT KILL'..."),
         ("X\r\n+OK", "-ERR unknown command..."),
         ("GET; GET a b; MSET a 1 b", "-ERR wrong number...|-ERR wrong number...|-ERR wrong number..."),
-        ("EXPIRE a 1 NX; SELECT 1", "-ERR ... no option 'NX'...|-ERR DB index..."),
+        ("EXPIRE a 1 YY; SELECT 1", "-ERR ... no option 'YY'...|-ERR DB index..."),
+        ("EXPIRE a 1 NX XX; EXPIRE a 1 NX GT; EXPIRE a 1 GT LT", "-ERR syntax...|-ERR syntax...|-ERR syntax..."),
+        ("EXPIRE a 500 NX; SET a 1; EXPIRE a 500 XX; EXPIRE a 500 GT; EXPIRE a 500 XX LT", ":0|+OK|:0|:0|:0"),
+        ("SET a 1; EXPIRE a 500 NX; EXPIRE a 900 NX; EXPIRE a 900 XX; TTL a", "+OK|:1|:0|:1|:..."),
+        ("SET a 1; EXPIRE a 500 LT; EXPIRE a 900 LT; EXPIRE a 200 GT; EXPIRE a 900 GT", "+OK|:1|:0|:0|:1"),
+        ("SET a 1 EX 500; EXPIRE a -1 GT; EXISTS a; EXPIREAT a 1 LT; EXISTS a", "+OK|:0|:1|:1|:0"),
+        ("SET a 1 EX 9999999999; PEXPIREAT a 9223372036854775807; TTL a", "+OK|:1|:3153..."),
+        (
+            "SET a 1; EXPIRE a 9223372036854775; EXPIRE a -9223372036854776",
+            "+OK|-ERR invalid exp...|-ERR invalid exp...",
+        ),
+        ("MULTI; SET a 1; MULTI; EXEC", "+OK|+QUEUED|-ERR MULTI calls can not be nested|*1|+OK"),
         ("SET a 1 NX XX; SET a 1 EX; SET a 1 EX 0; GET a", "-ERR syntax...|-ERR syntax...|-ERR invalid expire...|$-1"),
         ("SET a 1; SET a 2 NX GET; SET a 3 EXAT 1 GET; TYPE a", "+OK|$1|1|$1|1|+none"),
         ("SET a 1; EXPIRE a -1; EXISTS a", "+OK|:1|:0"),
@@ -106,11 +117,31 @@ def test_replies(port: int, script: str, replies: str) -> None:
     assert re.fullmatch(re.escape(replies).replace(r"\.\.\.", "[^|]*"), exchange(port, requests(script)))
 
 
+def test_inline_commands_have_the_quotes_of_redis(port: int, client: Any) -> None:
+    line = rb"""  mset a 1  b "x \"\x41\n\\" c 'it\'s \n' d "" "/e" f"g h" """
+    assert exchange(port, line + b'\r\n\r\nINCR a\nGET "/e"\n') == "+OK|:2|$4|fg h"
+    assert client.mget("b", "c", "d") == [b'x "A\n\\', rb"it's \n", b""]
+
+
 @pytest.mark.parametrize(
-    "data", [b"POST / HTTP/1.1\r\n\r\n", b"*-1\r\n", b"*1\r\n*1\r\n", b"*1\r\n$999999999\r\n", b"*1\r\n$1\r\nabc\r\n"]
+    ("data", "reason"),
+    [
+        (b"POST / HTTP/1.1\r\n\r\n", "HTTP"),
+        (b"DEL /a HTTP/1.1\r\n", "HTTP"),
+        (b"GET /\r\nSET a 1\r\n HTTP/1.1\r\n", "HTTP"),
+        (b"\x16\x03\x01\x02\x00\nSET a 1\n", "TLS"),
+        (b'SET a "1\r\n', "quotes"),
+        (b'SET a "1\\"\r\n', "quotes"),
+        (b"SET a '1'2\r\n", "quotes"),
+        (b"*-1\r\n", "length"),
+        (b"*1\r\n*1\r\n", "length"),
+        (b"*1\r\n$999999999\r\n", "exceeds"),
+        (b"*1\r\n$1\r\nabc\r\n", "longer"),
+    ],
 )
-def test_a_malformed_request_ends_the_connection(port: int, data: bytes) -> None:
-    assert re.fullmatch(r"\+PONG\|-ERR Protocol error[^|]*", exchange(port, b"PING\r\n" + data + requests("PING")))
+def test_a_malformed_request_ends_the_connection(port: int, data: bytes, reason: str) -> None:
+    replies = exchange(port, b"PING\r\n" + data + requests("PING"))
+    assert re.fullmatch(rf"\+PONG\|-ERR Protocol error[^|]*{reason}[^|]*", replies)
 
 
 def test_python_clients_share_values_and_channels(cluster: LocalCluster, client: Any) -> None:
@@ -132,18 +163,25 @@ def test_python_clients_share_values_and_channels(cluster: LocalCluster, client:
         wait_until(lambda: db.publish("news.sport", "") == 0, "the subscription has ended")
 
 
-def test_removing_an_expiry_keeps_the_type_of_a_value(cluster: LocalCluster, client: Any) -> None:
+def test_changing_an_expiry_keeps_the_type_of_a_value(cluster: LocalCluster, client: Any) -> None:
     with cluster.connect(timeout=30) as db:
         for value in "text", "7", 1.5, b"7":
             db.set("a", value, ttl=600)
             assert client.getex("a", persist=True) == client.get("a")
             assert (db.get("a"), db.ttl("a")) == (value, -1)
+        db.set("a", {"b": [1]})
+        assert client.expire("a", 600, nx=True)
+        assert db.get("a") == {"b": [1]}
 
 
 def test_concurrent_changes_are_atomic(client: Any) -> None:
     with ThreadPoolExecutor(5) as pool:
         assert sorted(pool.map(lambda _: client.append("a", "x"), range(30))) == list(range(1, 31))
         assert list(pool.map(client.getdel, "aaaaa")).count(None) == 4
+        client.set("a", 1)
+        assert sum(pool.map(lambda _: client.expire("a", 600, nx=True), range(10))) == 1
+        list(pool.map(lambda hours: client.expire("a", hours * 3600, gt=True), range(10, 0, -1)))
+        assert client.ttl("a") > 9 * 3600
 
 
 def test_a_scan_continues_on_another_connection_until_it_is_dropped(port: int, client: Any) -> None:
@@ -249,6 +287,7 @@ def test_clients_without_the_password_can_do_nothing(cluster: LocalCluster, monk
         assert re.findall(r"-([A-Z]+)", exchange(port, requests(script))) == ["WRONGPASS"] * 3 + ["NOAUTH"] * 4
         assert exchange(port, requests("AUTH x") * 20).count("WRONGPASS") == 16
         assert "exceeds 4,096 bytes" in exchange(port, b"*1\r\n$5000\r\n")
+        assert "exceeds 4,096 bytes" in exchange(port, b"a " * 100 + b"\r\n")
         idle = [stack.enter_context(raw(port)) for _ in range(2)]
         for protocol in (2, 3):
             assert stack.enter_context(connect(port, password=PASSWORD, protocol=protocol)).set("a", 1)

@@ -25,7 +25,6 @@ SKIPPED = {
     "needs other databases": r"test_select$",
     "needs 100 commands, or subcommands of COMMAND": r"test_command(_count|_docs|_list|_getkeys\w*)?$",
     "needs WATCH": r"watch|transaction_callable",
-    "needs NX, XX, GT or LT of EXPIRE": r"_option_(nx|xx|gt|lt)$",
     "needs PUBSUB": r"TestPubSubSubcommands|numsub",
     "uses no server": r"MetricsRecording|RetryChecker|RedisDown|TestClusterPubSub|test_cluster_(info|keyslot)",
 }
