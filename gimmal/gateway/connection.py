@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from gimmal.client.aio.client import AsyncClient
 from gimmal.client.aio.subscription import AsyncSubscription
+from gimmal.gateway.databases import Database, Scans
 from gimmal.gateway.resp import REPLY_BYTES_MAX, Push, Reply, encode
-from gimmal.gateway.scans import Scans
 from gimmal.gateway.settings import Settings
 
 logger = logging.getLogger("gimmal.gateway")
@@ -22,6 +22,7 @@ class Connection:
     scans: Scans
     number: int
     writer: asyncio.StreamWriter
+    database: Database
     has_sent_password: bool = False
     has_quit: bool = False
     protocol: int = 2

@@ -91,7 +91,7 @@ class Dispatcher:
 
     async def _execute(self, name: bytes, arguments: list[bytes]) -> Reply:
         try:
-            return await scope.COMMANDS[name].handler(self._connection, *arguments)
+            return await scope.COMMANDS[name].run(self._connection, arguments)
         except ReplyError as error:
             return error
         except errors.GimmalError as error:

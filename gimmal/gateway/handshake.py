@@ -6,6 +6,7 @@ from typing import Final
 
 import gimmal
 from gimmal.gateway.connection import Connection
+from gimmal.gateway.databases import DATABASES, Database
 from gimmal.gateway.resp import OK, Reply, ReplyError
 from gimmal.gateway.words import integer, options_of
 
@@ -58,9 +59,10 @@ async def info(connection: Connection, *sections: bytes) -> Reply:
 
 
 async def select(connection: Connection, database: bytes) -> Reply:
-    """Accept database 0."""
-    if integer(database):
-        raise ReplyError("ERR DB index is out of range: gimmal has only database 0; use a key prefix")
+    """Choose the database for the keys of further commands."""
+    if not 0 <= (number := integer(database)) < DATABASES:
+        raise ReplyError(f"ERR DB index is out of range: use 0 to {DATABASES - 1}")
+    connection.database = Database(connection.db, number)
     return OK
 
 

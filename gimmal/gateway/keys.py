@@ -4,8 +4,8 @@ import math
 import time
 
 from gimmal.gateway.connection import Connection
+from gimmal.gateway.databases import PAGE_KEYS_MAX, Scan
 from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, WORD_OVERHEAD_BYTES, Reply, ReplyError, too_large
-from gimmal.gateway.scans import PAGE_KEYS_MAX, Scan
 from gimmal.gateway.versions import attempts, contended, rewrite
 from gimmal.gateway.words import integer, one_of, options_of, seconds_until
 
@@ -77,15 +77,15 @@ async def scan(connection: Connection, cursor: bytes, *rest: bytes) -> Reply:
         raise ReplyError("ERR syntax error: COUNT is at least 1")
     if options.get(b"TYPE", b"string").lower() != b"string":
         return [b"0", []]
-    number = integer(cursor)
-    current = connection.scans.take(number) if number else Scan(connection.db, options.get(b"MATCH", b"*"))
+    number, database = integer(cursor), connection.database
+    current = connection.scans.take(number, database) if number else Scan(database, options.get(b"MATCH", b"*"))
     page = await current.next_page(count)
     return [b"%d" % connection.scans.keep(current), page]
 
 
 async def keys(connection: Connection, pattern: bytes) -> Reply:
     """Return all keys that match a pattern."""
-    current, found, size = Scan(connection.db, pattern), set[bytes](), 0
+    current, found, size = Scan(connection.database, pattern), set[bytes](), 0
     while not current.is_finished:
         page = await current.next_page(PAGE_KEYS_MAX)
         size += sum(len(key) + WORD_OVERHEAD_BYTES for key in page)
@@ -96,11 +96,18 @@ async def keys(connection: Connection, pattern: bytes) -> Reply:
 
 
 async def dbsize(connection: Connection) -> Reply:
-    """Return the number of keys in the cluster."""
-    return await connection.db.count()
+    """Return the number of keys in the database."""
+    return await connection.database.count()
 
 
-async def flush(connection: Connection, *rest: bytes) -> Reply:
+async def flushdb(connection: Connection, *rest: bytes) -> Reply:
+    """Delete all keys of the database."""
+    options_of(rest, (b"SYNC", b"ASYNC"), ())
+    await connection.database.clear()
+    return OK
+
+
+async def flushall(connection: Connection, *rest: bytes) -> Reply:
     """Delete all keys of the cluster."""
     options_of(rest, (b"SYNC", b"ASYNC"), ())
     await connection.db.delete_prefix(b"")

@@ -21,12 +21,21 @@ class Command:
     """A handler, which receives the connection and the arguments. Its signature defines their number."""
 
     def __init__(self, handler: Callable[..., Awaitable[Reply]], key_positions: tuple[int, int, int] = _NONE) -> None:
-        self.handler = handler
+        self._handler = handler
         self.key_positions = key_positions
         _, *parameters = inspect.signature(handler).parameters.values()
         named = [parameter for parameter in parameters if parameter.kind is not parameter.VAR_POSITIONAL]
         required = sum(parameter.default is parameter.empty for parameter in named)
         self.argument_counts = range(required, len(named) + 1 if named == parameters else sys.maxsize)
+
+    async def run(self, connection: Connection, arguments: list[bytes]) -> Reply:
+        """Call the handler. It receives keys as the cluster has them, with the prefix of the database."""
+        first, last, step = self.key_positions
+        if first:
+            positions = slice(first - 1, None if last < 0 else last, step)
+            arguments = arguments.copy()
+            arguments[positions] = map(connection.database.key_of, arguments[positions])
+        return await self._handler(connection, *arguments)
 
 
 async def _describe(connection: Connection) -> Reply:
@@ -76,8 +85,8 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"SCAN": Command(keys.scan),
     b"KEYS": Command(keys.keys),
     b"DBSIZE": Command(keys.dbsize),
-    b"FLUSHDB": Command(keys.flush),
-    b"FLUSHALL": Command(keys.flush),
+    b"FLUSHDB": Command(keys.flushdb),
+    b"FLUSHALL": Command(keys.flushall),
     b"PUBLISH": Command(channels.publish),
     b"SUBSCRIBE": Command(partial(channels.subscribe, channels.CHANNEL)),
     b"PSUBSCRIBE": Command(partial(channels.subscribe, channels.PATTERN)),

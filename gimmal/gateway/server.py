@@ -18,9 +18,9 @@ from gimmal.endpoints import Endpoint
 from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.gateway.channels import end_subscriptions
 from gimmal.gateway.connection import Connection
+from gimmal.gateway.databases import Database, Scans
 from gimmal.gateway.dispatch import Dispatcher
 from gimmal.gateway.resp import REPLY_BYTES_MAX, REQUEST_BYTES_MAX, ReplyError, encode, read_request
-from gimmal.gateway.scans import Scans
 from gimmal.gateway.settings import Settings
 from gimmal.signals import stop_signals
 
@@ -81,7 +81,7 @@ class _Gateway:
                 return
             replaced.writer.transport.abort()
             tasks.pop(replaced).cancel()
-        connection = Connection(self._db, self._settings, self._scans, next(self._numbers), writer)
+        connection = Connection(self._db, self._settings, self._scans, next(self._numbers), writer, Database(self._db))
         tasks[connection] = asyncio.create_task(self._serve(connection, reader))
 
     async def close(self) -> None:

@@ -18,10 +18,11 @@ from redis.retry import Retry
 import gimmal
 from gimmal.cli import main
 from gimmal.gateway import channels
+from gimmal.gateway.databases import PAGE_KEYS_MAX, SCANS_MAX, Database
 from gimmal.gateway.dispatch import Dispatcher, error_text
 from gimmal.gateway.resp import encode
-from gimmal.gateway.scans import SCANS_MAX
 from gimmal.gateway.settings import Settings
+from gimmal.hashing import key_slot
 from gimmal.ports import free_ports
 from gimmal.security.key_files import cluster_key_text
 from gimmal.security.key_pairs import ClusterKey, KeyPair
@@ -49,7 +50,7 @@ def port(cluster: LocalCluster) -> Iterator[int]:
 @pytest.fixture
 def client(port: int) -> Iterator[Any]:
     with connect(port) as client:
-        client.flushdb()
+        client.flushall()
         yield client
 
 
@@ -88,7 +89,10 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
         ("CLIENT KILL a", "-ERR unknown command 'CLIENT KILL'..."),
         ("X\r\n+OK", "-ERR unknown command..."),
         ("GET; GET a b; MSET a 1 b", "-ERR wrong number...|-ERR wrong number...|-ERR wrong number..."),
-        ("EXPIRE a 1 YY; SELECT 1", "-ERR ... no option 'YY'...|-ERR DB index..."),
+        ("EXPIRE a 1 YY", "-ERR ... no option 'YY'..."),
+        ("SELECT 255; SET a 1; SELECT 256; SELECT -1; GET a", "+OK|+OK|-ERR DB index...|-ERR DB index...|$1|1"),
+        ("MULTI; SET a 0; SELECT 1; GET a; EXEC; GET a", "+OK|+QUEUED|+QUEUED|+QUEUED|*3|+OK|+OK|$-1|$-1"),
+        ("MSET a 1 redis-db:1:a 2; GET a", "-ERR cannot use the key 'redis-db:1:a' in database 0...|$-1"),
         ("EXPIRE a 1 NX XX; EXPIRE a 1 NX GT; EXPIRE a 1 GT LT", "-ERR syntax...|-ERR syntax...|-ERR syntax..."),
         ("EXPIRE a 500 NX; SET a 1; EXPIRE a 500 XX; EXPIRE a 500 GT; EXPIRE a 500 XX LT", ":0|+OK|:0|:0|:0"),
         ("SET a 1; EXPIRE a 500 NX; EXPIRE a 900 NX; EXPIRE a 900 XX; TTL a", "+OK|:1|:0|:1|:..."),
@@ -196,6 +200,31 @@ def test_a_scan_continues_on_another_connection_until_it_is_dropped(port: int, c
     assert client.scan(cursors[1])[1]
 
 
+def test_each_database_has_its_own_keys(cluster: LocalCluster, port: int, client: Any) -> None:
+    with connect(port, db=1) as one, connect(port, db=11) as eleven, cluster.connect(timeout=30) as db:
+        for number, each in (0, client), (1, one), (11, eleven):
+            each.mset({"a": number, f"b{number}": "a"})
+        assert db.get_many(["a", "redis-db:1:a", "redis-db:1:b1"]) == {"a": 0, "redis-db:1:a": 1, "redis-db:1:b1": b"a"}
+        for number, each in (0, client), (1, one), (11, eleven):
+            assert each.mget("a", f"b{number}") == [b"%d" % number, b"a"]
+            assert sorted(each.keys()) == [b"a", b"b%d" % number]
+            assert set(each.scan_iter("b*")) == set(each.scan_iter("?[0-9]*")) == {b"b%d" % number}
+            assert (each.dbsize(), each.exists("b0", "b1", "b11"), each.keys("redis-db:*")) == (2, 1, [])
+        with pytest.raises(redis.ResponseError, match="another database"):
+            eleven.scan(one.scan(0, count=1)[0])
+        one.flushdb()
+        assert [each.dbsize() for each in (client, one, eleven)] == [2, 0, 2]
+        db.set_many({f"{{tag}}{number}": 1 for number in range(2 * PAGE_KEYS_MAX + 1)})
+        client.flushdb()
+        assert [each.dbsize() for each in (client, one, eleven)] == [0, 0, 2]
+        one.flushall()
+        assert db.count() == 0
+
+
+def test_a_hash_tag_has_the_same_slot_in_each_database() -> None:
+    assert key_slot(Database(mock.Mock(), 7).key_of(b"cart{42}")) == key_slot(b"user{42}")
+
+
 def test_replies_and_batches_are_limited(client: Any) -> None:
     client.set("a", MIB)
     with pytest.raises(redis.ResponseError, match="exceeds 32 MiB"):
@@ -299,9 +328,12 @@ def test_clients_without_the_password_can_do_nothing(cluster: LocalCluster, monk
 def test_clients_have_the_rights_of_the_gateway(tmp_path: Path) -> None:
     (file := tmp_path / "password").write_text(f"{PASSWORD}\n", encoding="utf-8")
     with LocalCluster(nodes=1, partitions=16, keys=True) as cluster:
-        key = cluster.new_key("gateway", read=["page:*"], write=["page:*"])
+        key = cluster.new_key("gateway", read=["page:*", "redis-db:1:*"], write=["page:*", "redis-db:1:*"])
         with gateway(f"gimmal://{cluster.seeds}/?key={key}", f"--password-file={file}") as port:
             replies = exchange(port, requests(f"AUTH {PASSWORD}; SET page:1 a; GET secret; FLUSHDB"))
+            script = f"AUTH {PASSWORD}; SELECT 1; SET a 1; DBSIZE; FLUSHDB; KEYS *; FLUSHALL; SELECT 2; GET a"
+            in_databases = re.sub(r" [^|]*", "", exchange(port, requests(script)))
+    assert in_databases == "+OK|+OK|+OK|:1|+OK|*0|-NOPERM|+OK|-NOPERM"
     assert [reply.split()[0] for reply in replies.split("|")] == ["+OK", "+OK", "-NOPERM", "-NOPERM"]
 
 

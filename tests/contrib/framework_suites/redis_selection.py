@@ -22,7 +22,6 @@ SKIPPED = {
     ),
     "needs CONFIG, ACL or CLIENT KILL": r"test_auth$|errorstat|ConnectionKilled",
     "needs statistics in INFO": r"info_multi_sections",
-    "needs other databases": r"test_select$",
     "needs 100 commands, or subcommands of COMMAND": r"test_command(_count|_docs|_list|_getkeys\w*)?$",
     "needs WATCH": r"watch|transaction_callable",
     "needs PUBSUB": r"TestPubSubSubcommands|numsub",
