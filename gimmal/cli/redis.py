@@ -34,7 +34,7 @@ def redis(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Serve Redis clients: strings, counters, expiry, SCAN and channels.
+    """Serve Redis clients: strings, counters, expiry, SCAN, channels and known scripts.
 
     Clients get the rights of the gateway's key (GIMMAL_KEY_FILE). With a key, or on an address other than loopback, it
     needs a password. Connections of Redis clients are not encrypted.

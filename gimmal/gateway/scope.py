@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from gimmal.gateway import channels, handshake, keys, strings, topology
+from gimmal.gateway import channels, handshake, keys, scripts, strings, topology
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.resp import Reply, ReplyError, shown
 
@@ -87,6 +87,10 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"DBSIZE": Command(keys.dbsize),
     b"FLUSHDB": Command(keys.flushdb),
     b"FLUSHALL": Command(keys.flushall),
+    b"EVAL": Command(scripts.eval_),
+    b"EVALSHA": Command(scripts.evalsha),
+    b"SCRIPT LOAD": Command(scripts.load),
+    b"SCRIPT EXISTS": Command(scripts.exists),
     b"PUBLISH": Command(channels.publish),
     b"SUBSCRIBE": Command(partial(channels.subscribe, channels.CHANNEL)),
     b"PSUBSCRIBE": Command(partial(channels.subscribe, channels.PATTERN)),
@@ -111,7 +115,7 @@ COMMANDS: Final[dict[bytes, Command]] = {
 BATCH_COMMANDS: Final = (b"MULTI", b"EXEC", b"DISCARD")
 """These have no handler: `dispatch` executes them."""
 
-_WITH_SUBCOMMANDS: Final = (b"CLIENT", b"CLUSTER", b"COMMAND")
+_WITH_SUBCOMMANDS: Final = (b"CLIENT", b"CLUSTER", b"COMMAND", b"SCRIPT")
 
 
 def parse(words: list[bytes]) -> tuple[bytes, list[bytes]]:
@@ -121,7 +125,7 @@ def parse(words: list[bytes]) -> tuple[bytes, list[bytes]]:
     if name not in COMMANDS and name not in BATCH_COMMANDS:
         raise ReplyError(
             f"ERR unknown command '{shown(name)}': the gimmal gateway has strings, counters, expiry, SCAN and "
-            "channels, but no other types, scripts or WATCH; `gimmal redis --commands` lists its commands"
+            "channels, but no other types or WATCH; `gimmal redis --commands` lists its commands"
         )
     if len(arguments) not in (COMMANDS[name].argument_counts if name in COMMANDS else [0]):
         raise ReplyError(f"ERR wrong number of arguments for '{shown(name).lower()}' command")

@@ -18,14 +18,14 @@ _PLUGINS = "pytest_asyncio.plugin,pytest_mock,pytest_timeout"
 _PACKAGES = ("marshmallow", "psutil", "pytest-asyncio", "pytest-lazy-fixtures", "pytest-mock", "pytest-xprocess")
 
 
-def _packages() -> Path:
-    """Return a directory with the packages that the suites import. In the environment, they would affect all tests."""
-    directory = Path(sys.prefix) / f"suite-packages-{zlib.crc32(repr(_PACKAGES).encode()):08x}"
+def packages_directory(names: tuple[str, ...]) -> Path:
+    """Return a directory with packages, without dependencies. In the environment, they would affect all tests."""
+    directory = Path(sys.prefix) / f"suite-packages-{zlib.crc32(repr(names).encode()):08x}"
     with directory.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not directory.exists():
             options = "--quiet", "--disable-pip-version-check", "--no-deps", f"--target={directory}.new"
-            subprocess.run([sys.executable, "-m", "pip", "install", *options, *_PACKAGES], check=True)
+            subprocess.run([sys.executable, "-m", "pip", "install", *options, *names], check=True)
             directory.with_suffix(".new").rename(directory)
     return directory
 
@@ -41,7 +41,7 @@ def run_suite(arguments: list[str | Path], source: Path, url: str, directory: Pa
     environment = {
         **os.environ,
         "GIMMAL_URL": url,
-        "PYTHONPATH": f"{SUITES}:{_packages()}",
+        "PYTHONPATH": f"{SUITES}:{packages_directory(_PACKAGES)}",
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTEST_PLUGINS": _PLUGINS,
     }

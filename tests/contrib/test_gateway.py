@@ -12,12 +12,16 @@ from unittest import mock
 
 import pytest
 import redis
+from django_redis.cache import RedisCache
+from django_redis.client import DefaultClient
 from redis.backoff import NoBackoff
+from redis.exceptions import LockNotOwnedError, NoScriptError
+from redis.lock import Lock
 from redis.retry import Retry
 
 import gimmal
 from gimmal.cli import main
-from gimmal.gateway import channels
+from gimmal.gateway import channels, scripts
 from gimmal.gateway.databases import PAGE_KEYS_MAX, SCANS_MAX, Database
 from gimmal.gateway.dispatch import Dispatcher, error_text
 from gimmal.gateway.resp import encode
@@ -186,6 +190,117 @@ def test_concurrent_changes_are_atomic(client: Any) -> None:
         assert sum(pool.map(lambda _: client.expire("a", 600, nx=True), range(10))) == 1
         list(pool.map(lambda hours: client.expire("a", hours * 3600, gt=True), range(10, 0, -1)))
         assert client.ttl("a") > 9 * 3600
+
+
+def test_only_known_scripts_run(client: Any) -> None:
+    digest = client.script_load(Lock.LUA_RELEASE_SCRIPT)
+    assert client.script_exists(digest.upper(), "0" * 40) == [True, False]
+    client.set("a", "token")
+    changed = Lock.LUA_RELEASE_SCRIPT + " "
+    for run in client.script_load, lambda text: client.eval(text, 1, "a", "token"):
+        with pytest.raises(redis.ResponseError, match=r"unknown script [0-9a-f]{40}: the gimmal gateway has no Lua"):
+            run(changed)
+    with pytest.raises(NoScriptError):
+        client.evalsha("0" * 40, 1, "a", "token")
+    for arguments in (0, "a", "token"), (2, "a", "token"), (1, "a"), (1,), (1, "a", "token", "more"):
+        with pytest.raises(redis.ResponseError, match="wrong number of arguments"):
+            client.evalsha(digest, *arguments)
+    assert [client.eval(Lock.LUA_RELEASE_SCRIPT, 1, "a", token) for token in ("other", "token", "token")] == [0, 1, 0]
+
+
+@pytest.mark.usefixtures("client")
+def test_the_lock_of_redis_py_has_one_holder(port: int) -> None:
+    with connect(port, db=1) as client, ThreadPoolExecutor(5) as pool:
+
+        def count(_: int) -> None:
+            with client.lock("lock", timeout=600, sleep=0.01, blocking_timeout=60):
+                client.set("count", int(client.get("count") or 0) + 1)
+
+        list(pool.map(count, range(15)))
+        assert (client.get("count"), client.keys()) == (b"15", [b"count"])
+
+
+def test_concurrent_extensions_of_a_lock_all_count(client: Any) -> None:
+    with client.lock("lock", timeout=1000, thread_local=False) as lock, ThreadPoolExecutor(5) as pool:
+        assert all(pool.map(lock.extend, [1000] * 10))
+        assert 10_500 < client.ttl("lock") < 11_500
+        assert lock.reacquire()
+        assert 500 < client.ttl("lock") <= 1000
+
+
+@pytest.mark.parametrize(
+    ("text", "arguments"),
+    [(Lock.LUA_RELEASE_SCRIPT, []), (Lock.LUA_EXTEND_SCRIPT, [b"5", b"1"]), (Lock.LUA_REACQUIRE_SCRIPT, [b"5"])],
+    ids=["release", "extend", "reacquire"],
+)
+def test_a_script_leaves_a_lock_that_changes_its_holder_meanwhile(
+    cluster: LocalCluster, text: str, arguments: list[bytes]
+) -> None:
+    async def check() -> None:
+        async with gimmal.connect_async(cluster.seeds, timeout=30) as db:
+            await db.set("lock", b"first", ttl=600)
+            outdated = await db.get_versioned("lock")
+            await db.set("lock", b"second", ttl=600)
+            connection = mock.Mock(db=db, database=Database(db))
+            reads = [outdated, await db.get_versioned("lock")]
+            with mock.patch.object(type(db), "get_versioned", side_effect=reads):
+                assert not await scripts.eval_(connection, text.encode(), b"1", b"lock", b"first", *arguments)
+            assert (await db.get("lock"), await db.ttl("lock") > 300) == (b"second", True)
+
+    asyncio.run(check())
+
+
+def test_a_lock_without_a_lease_cannot_be_extended(client: Any) -> None:
+    with client.lock("lock", timeout=600) as lock:
+        client.persist("lock")
+        with pytest.raises(LockNotOwnedError):
+            lock.extend(600)
+        assert lock.reacquire()
+        assert client.ttl("lock") > 0
+
+
+def test_a_lease_of_0_ends_a_lock_only_with_the_scripts_of_earlier_versions(client: Any) -> None:
+    for text, earlier, arguments in (
+        (Lock.LUA_EXTEND_SCRIPT, "a4e8783852e6b949f9ef3a97212805108459a890", (0, 1)),
+        (Lock.LUA_REACQUIRE_SCRIPT, "1cac51482acf5858da00f6d685d68f886cd6b6b2", (0,)),
+    ):
+        client.set("lock", "token", ex=600)
+        assert (client.eval(text, 1, "lock", "token", *arguments), client.exists("lock")) == (1, 1)
+        assert (client.evalsha(earlier, 1, "lock", "token", *arguments), client.exists("lock")) == (1, 0)
+
+
+def django_redis_client(port: int) -> Any:
+    """Return what the cache of django-redis delegates to. The cache itself needs the global settings of Django."""
+    with mock.patch("django_redis.cache.settings", None), mock.patch("django_redis.pool.settings", None):
+        return DefaultClient(f"redis://127.0.0.1:{port}/1", {}, RedisCache("", {}))
+
+
+@pytest.mark.usefixtures("client")
+def test_each_increment_of_django_redis_counts(port: int) -> None:
+    cache = django_redis_client(port)
+    with cache.get_client().connection_pool, ThreadPoolExecutor(8) as pool:
+        with pytest.raises(ValueError, match="not found"):
+            cache.incr("hits")
+        assert sorted(pool.map(lambda _: cache.incr("hits", ignore_key_check=True), range(30))) == list(range(1, 31))
+        assert sorted(pool.map(cache.decr, ["hits"] * 30)) == list(range(30))
+        cache.set("large", 2**63 - 1)
+        assert cache.incr("large") == 2**63
+
+
+@pytest.mark.parametrize(
+    ("error", "is_disconnected"),
+    [
+        (gimmal.OperationTimeout("late", maybe_applied=True), True),
+        (gimmal.OperationTimeout("late", maybe_applied=False), True),
+        (gimmal.NotAnInteger("text"), False),
+    ],
+)
+def test_django_redis_gets_no_error_reply_for_a_failure_of_the_cluster(error: Exception, is_disconnected: bool) -> None:
+    connection = mock.Mock()
+    connection.db.incr.side_effect = error
+    with pytest.raises(type(error)):
+        asyncio.run(scripts._count(connection, b"hits", b"1", creates=False))
+    assert connection.disconnect.called == is_disconnected
 
 
 def test_a_scan_continues_on_another_connection_until_it_is_dropped(port: int, client: Any) -> None:
