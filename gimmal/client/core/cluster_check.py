@@ -19,7 +19,7 @@ from gimmal.cluster.table import Table
 
 _ASK_EVERY_S: Final = 1.0
 _ENDED_AFTER_S: Final = 15.0
-"""One lost connection does not show that a node has ended: the client may be connected again a moment later."""
+"""One lost connection does not show that a node has ended: the next attempt to connect may succeed."""
 _SUCCESSOR_NODES: Final = 3
 """A new cluster with fewer nodes replaces only one that was not larger: its nodes may have split off from that one."""
 
