@@ -30,17 +30,15 @@ x-node: &node
 x-keys: &keys ${CLUSTER_SECRETS_DIR:-./secrets}/nodes:/etc/gimmal:ro
 
 x-settings: &settings
-  GIMMAL_CLIENT: 0.0.0.0:7700
-  GIMMAL_PEER: 0.0.0.0:7701
-  GIMMAL_PUBSUB: 0.0.0.0:7702
-  GIMMAL_JOIN: node1:7701,node2:7701,node3:7701
+  GIMMAL_LISTEN: 0.0.0.0
+  GIMMAL_JOIN: node1,node2,node3
   GIMMAL_DATA_DIR: /data
   GIMMAL_CLUSTER_KEY_FILE: /etc/gimmal/cluster.key
   GIMMAL_ACCESS_FILE: /etc/gimmal/access.toml
   # Half of mem_limit: a full node refuses writes before the kernel kills it.
   GIMMAL_MAX_MEMORY: ${GIMMAL_MAX_MEMORY:-1gb}
   # Default seeds of the `gimmal` command inside a container.
-  GIMMAL_SEEDS: node1:7700,node2:7700,node3:7700
+  GIMMAL_SEEDS: node1,node2,node3
   # Passed on from the shell or .env, if set there.
   GIMMAL_MAX_ENTRIES:
   GIMMAL_POLICY:
@@ -50,7 +48,6 @@ x-settings: &settings
 
 x-initial: &initial
   <<: *settings
-  GIMMAL_BOOTSTRAP: "true"
   GIMMAL_EXPECT: "3"
 
 services:
@@ -65,15 +62,13 @@ services:
       disable: true
     volumes: ["./keys.sh:/keys.sh:ro", "${CLUSTER_SECRETS_DIR:-./secrets}:/secrets"]
 
+  # A node is named after its advertised host.
   # Each node has addresses in two networks. A client uses the network in which its seed address appears.
   node1:
     <<: *node
     environment:
       <<: *initial
-      GIMMAL_NAME: node1
-      GIMMAL_ADVERTISE_CLIENT: node1:7700
-      GIMMAL_ADVERTISE_PEER: node1:7701
-      GIMMAL_ADVERTISE_PUBSUB: node1:7702
+      GIMMAL_ADVERTISE: node1
       GIMMAL_NETWORKS: "internal=node1:7700/node1:7702,\
         host=127.0.0.1:${NODE1_CLIENT_PORT:-7700}/127.0.0.1:${NODE1_PUBSUB_PORT:-7702}"
     ports: ["127.0.0.1:${NODE1_CLIENT_PORT:-7700}:7700", "127.0.0.1:${NODE1_PUBSUB_PORT:-7702}:7702"]
@@ -83,10 +78,7 @@ services:
     <<: *node
     environment:
       <<: *initial
-      GIMMAL_NAME: node2
-      GIMMAL_ADVERTISE_CLIENT: node2:7700
-      GIMMAL_ADVERTISE_PEER: node2:7701
-      GIMMAL_ADVERTISE_PUBSUB: node2:7702
+      GIMMAL_ADVERTISE: node2
       GIMMAL_NETWORKS: "internal=node2:7700/node2:7702,\
         host=127.0.0.1:${NODE2_CLIENT_PORT:-7710}/127.0.0.1:${NODE2_PUBSUB_PORT:-7712}"
     ports: ["127.0.0.1:${NODE2_CLIENT_PORT:-7710}:7700", "127.0.0.1:${NODE2_PUBSUB_PORT:-7712}:7702"]
@@ -96,10 +88,7 @@ services:
     <<: *node
     environment:
       <<: *initial
-      GIMMAL_NAME: node3
-      GIMMAL_ADVERTISE_CLIENT: node3:7700
-      GIMMAL_ADVERTISE_PEER: node3:7701
-      GIMMAL_ADVERTISE_PUBSUB: node3:7702
+      GIMMAL_ADVERTISE: node3
       GIMMAL_NETWORKS: "internal=node3:7700/node3:7702,\
         host=127.0.0.1:${NODE3_CLIENT_PORT:-7720}/127.0.0.1:${NODE3_PUBSUB_PORT:-7722}"
     ports: ["127.0.0.1:${NODE3_CLIENT_PORT:-7720}:7700", "127.0.0.1:${NODE3_PUBSUB_PORT:-7722}:7702"]
@@ -118,8 +107,7 @@ services:
         set -- $$(getent hosts "$$HOSTNAME");
         container=$$(getent --service=dns hosts "$$1"); container=$${container%.*}; number=$${container##*[-_]};
         name=$${container##* };
-        exec gimmal node --name "extra-$${number:?}" --data-dir "/data/$$number"
-        --advertise-client "$$name:7700" --advertise-peer "$$name:7701" --advertise-pubsub "$$name:7702"
+        exec gimmal node --name "extra-$${number:?}" --data-dir "/data/$$number" --advertise "$$name"
         --networks "internal=$$name:7700/$$name:7702,host=$$1:7700/$$1:7702"
     environment:
       <<: *settings

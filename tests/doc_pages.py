@@ -264,6 +264,7 @@ COMMANDS: dict[str, Callable[[list[str]], str | None]] = {
     "docker": _docker,
     "git": _git,
     "gimmal": _gimmal,
+    **dict.fromkeys(("install", "journalctl", "systemctl", "useradd"), _no_complaint),
     **dict.fromkeys(
         ("apt-get", "cd", "export", "kill", "kubectl", "lint-imports", "mypy", "ruff", "source", "wait", "."),
         _no_complaint,
@@ -274,9 +275,9 @@ COMMANDS: dict[str, Callable[[list[str]], str | None]] = {
 def complaint_about(command: Command) -> str | None:
     """Return the complaint about a command that does not run, or None."""
     for words in words_of(command.text):
-        words[0] = words[0].removeprefix(".venv/bin/")
         if words[0] == "sudo":
             del words[0]
+        words[:1] = [re.sub(r"^(\.venv|/opt/gimmal)/bin/", "", word) for word in words[:1]]
         if not words or words[0] not in COMMANDS:
             raise NotUnderstoodError(f"line {command.line}: {command.text!r}: not a command this test knows")
         complaint = COMMANDS[words[0]](words)

@@ -40,16 +40,19 @@ def starts_nodes(page: str) -> bool:
 
 
 class Reader:
-    """A shell in a process group of its own. Leaving the `with` block kills the whole group."""
+    """A shell in a process group of its own. Leaving the `with` block kills the whole group.
 
-    def __init__(self, page: str, directory: Path) -> None:
+    `prefix` is a command that runs the shell, such as `unshare`.
+    """
+
+    def __init__(self, page: str, directory: Path, *, prefix: tuple[str, ...] = ()) -> None:
         self._blocks = doc_pages.blocks_of(page)
         self._directory = directory
         self._runs_count = 0
         self._host = unused_host()
         self.seeds = ",".join(f"{self._host}:{port}" for port in _DEFAULT_SEEDS)
         self._shell = subprocess.Popen(
-            ["bash", "--noprofile", "--norc"],
+            [*prefix, "bash", "--noprofile", "--norc"],
             cwd=directory,
             env=doc_pages.environment_with(
                 GIMMAL_SEEDS=self.seeds, GIMMAL_PARTITIONS=_PARTITIONS, GIMMAL_LISTEN=self._host

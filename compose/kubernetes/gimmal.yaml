@@ -107,29 +107,25 @@ spec:
             - {name: pubsub, containerPort: 7702}
             - {name: http, containerPort: 7703}
           env:
-            - name: GIMMAL_NAME
+            - name: POD
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
             # The advertised names contain it, so that they resolve in other namespaces too.
             - name: NAMESPACE
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
-            - {name: GIMMAL_CLIENT, value: "0.0.0.0:7700"}
-            - {name: GIMMAL_PEER, value: "0.0.0.0:7701"}
-            - {name: GIMMAL_PUBSUB, value: "0.0.0.0:7702"}
+            - {name: GIMMAL_LISTEN, value: "0.0.0.0"}
+            # The node is named after the first part: its pod.
+            - {name: GIMMAL_ADVERTISE, value: "$(POD).gimmal-nodes.$(NAMESPACE).svc"}
             - {name: GIMMAL_HTTP, value: "0.0.0.0:7703"}
             - {name: GIMMAL_HTTP_PASSWORD_FILE, value: /run/secrets/gimmal-http/password}
-            - {name: GIMMAL_ADVERTISE_CLIENT, value: "$(GIMMAL_NAME).gimmal-nodes.$(NAMESPACE).svc:7700"}
-            - {name: GIMMAL_ADVERTISE_PEER, value: "$(GIMMAL_NAME).gimmal-nodes.$(NAMESPACE).svc:7701"}
-            - {name: GIMMAL_ADVERTISE_PUBSUB, value: "$(GIMMAL_NAME).gimmal-nodes.$(NAMESPACE).svc:7702"}
             - {name: GIMMAL_CLUSTER_KEY_FILE, value: /run/secrets/gimmal/cluster.key}
             - {name: GIMMAL_ACCESS_FILE, value: /run/config/gimmal/access.toml}
-            - {name: GIMMAL_BOOTSTRAP, value: "true"}
             - {name: GIMMAL_EXPECT, value: "3"}
             - name: GIMMAL_JOIN
-              value: "gimmal-0.gimmal-nodes.$(NAMESPACE).svc:7701,\
-                gimmal-1.gimmal-nodes.$(NAMESPACE).svc:7701,\
-                gimmal-2.gimmal-nodes.$(NAMESPACE).svc:7701"
+              value: "gimmal-0.gimmal-nodes.$(NAMESPACE).svc,\
+                gimmal-1.gimmal-nodes.$(NAMESPACE).svc,\
+                gimmal-2.gimmal-nodes.$(NAMESPACE).svc"
             - {name: GIMMAL_DATA_DIR, value: /data/node}
             - {name: GIMMAL_MAX_MEMORY, value: 512mb}
           # A node has five minutes to start.

@@ -30,7 +30,7 @@ HEALTHY_WITHIN_S: Final = 60.0
 STOPS_WITHIN_S: Final = 10
 PAUSES_WITHIN_S: Final = 10.0
 _POLL_EVERY_S: Final = 0.1
-_PORTS: Final = {"client": 7700, "peer": 7701, "pubsub": 7702}
+_PORTS: Final = {"client": 7700, "pubsub": 7702}
 
 
 class ContainerCluster:
@@ -102,14 +102,12 @@ class ContainerCluster:
     def _settings(self, name: str) -> dict[str, str]:
         node_addresses = self._addresses[name]
         settings = {
-            "GIMMAL_NAME": name,
-            **{f"GIMMAL_{what.upper()}": f"0.0.0.0:{port}" for what, port in _PORTS.items()},
-            **{f"GIMMAL_ADVERTISE_{what.upper()}": f"{name}:{port}" for what, port in _PORTS.items()},
+            "GIMMAL_LISTEN": "0.0.0.0",
+            "GIMMAL_ADVERTISE": name,
             "GIMMAL_NETWORKS": f"host={node_addresses.client}/{node_addresses.pubsub}",
             "GIMMAL_INSECURE": "true",
-            "GIMMAL_BOOTSTRAP": "true",
             "GIMMAL_EXPECT": str(len(self.names)),
-            "GIMMAL_JOIN": ",".join(f"{other}:{_PORTS['peer']}" for other in self.names),
+            "GIMMAL_JOIN": ",".join(self.names),
             "GIMMAL_PARTITIONS": str(self.partitions),
         }
         has_disk = self._has_data_dirs or name == self._small_disk[0]

@@ -32,7 +32,7 @@ def settings_of(environment: dict[str, str | None]) -> NodeConfig:
 def test_a_node_of_compose_is_reached_from_inside_and_from_the_host(name: str, port: int) -> None:
     service = services()[name]
     config = settings_of(service["environment"])
-    assert (config.name, config.bootstrap, config.expect) == (name, True, 3)
+    assert (config.name, config.bootstrap_expect) == (name, 3)
     assert config.advertise_client == f"{name}:7700"
     assert dict(config.networks) == {
         "internal": (f"{name}:7700", f"{name}:7702"),
@@ -44,16 +44,16 @@ def test_a_node_of_compose_is_reached_from_inside_and_from_the_host(name: str, p
 def test_additional_nodes_of_compose_join_the_first_three() -> None:
     extra = services()["extra"]
     seeds = [f"node{number}:7701" for number in (1, 2, 3)]
-    addresses = {"GIMMAL_ADVERTISE_CLIENT": "a:1", "GIMMAL_ADVERTISE_PEER": "a:2", "GIMMAL_ADVERTISE_PUBSUB": "a:3"}
+    addresses = {"GIMMAL_ADVERTISE": "a"}
     config = settings_of(extra["environment"] | addresses)  # the command sets these
-    assert config.bootstrap is None
+    assert config.bootstrap_expect == 0
     assert list(config.join) == seeds
 
 
 @pytest.mark.parametrize("name", ["node1", "node2", "node3", "extra"])
 def test_a_node_of_compose_has_keys_and_a_memory_limit(name: str) -> None:
     service = services()[name]
-    addresses = {"GIMMAL_ADVERTISE_CLIENT": "a:1", "GIMMAL_ADVERTISE_PEER": "a:2", "GIMMAL_ADVERTISE_PUBSUB": "a:3"}
+    addresses = {"GIMMAL_ADVERTISE": "a"}
     config = settings_of(addresses | service["environment"])
     assert not config.insecure
     for file in (config.cluster_key_file, config.access_file):

@@ -10,8 +10,7 @@ PEERS = "127.0.0.1:7701,127.0.0.1:7711,127.0.0.1:7721"
 
 
 def start(number: int, *, has_disk: bool) -> str:
-    host = f"127.0.0.1:77{number}"
-    flags = f"--name n{number} --client {host}0 --peer {host}1 --pubsub {host}2 --bootstrap --expect 3 --join {PEERS}"
+    flags = f"--name n{number} --listen 127.0.0.1:77{number}0 --expect 3 --join {PEERS}"
     return f"gimmal node {flags}{f' --data-dir n{number}' if has_disk else ''} &\nn{number}=$!\n"
 
 

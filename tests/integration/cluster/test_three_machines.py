@@ -1,0 +1,68 @@
+"""The commands of `docs/deployment.md`, with their own addresses: each machine is a network namespace.
+
+The first two machines run the two commands of the page, and the third one the command of the systemd unit.
+"""
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests import doc_pages
+from tests.doc_reader import Reader
+from tests.integration.waiting import wait_until
+
+PAGE = (doc_pages.ROOT / "docs" / "deployment.md").read_text(encoding="utf-8")
+UNIT = doc_pages.ROOT / "compose" / "systemd" / "gimmal.service"
+NAMESPACES = ("unshare", "--user", "--map-root-user", "--net", "--mount")
+
+NETWORK = """
+mount -t tmpfs tmpfs /run &&
+ip link add lan type bridge && ip address add 10.0.0.1/24 dev lan && ip link set lan up && ip link set lo up &&
+for n in 5 6 7; do
+    ip netns add m$n && ip link add m$n type veth peer name eth0 netns m$n && ip link set m$n master lan up &&
+    ip -n m$n address add 10.0.0.$n/24 dev eth0 && ip -n m$n link set eth0 up && ip -n m$n link set lo up
+done
+"""
+
+
+def blocks(tag: str) -> list[str]:
+    return [block.text for block in doc_pages.blocks_of(PAGE) if block.tag == tag]
+
+
+def test_a_node_needs_six_flags_or_seven_on_all_interfaces() -> None:
+    assert [text.count(" --") for text in blocks("bash") if text.startswith("gimmal node")] == [6, 7]
+
+
+@pytest.mark.slow
+def test_the_commands_of_the_page_form_a_cluster(tmp_path: Path) -> None:
+    if subprocess.run(["sh", "-c", '"$@"', "sh", *NAMESPACES, "sh", "-c", NETWORK], check=False).returncode:
+        pytest.skip("needs user namespaces, and: apt-get install iproute2 util-linux")
+    keys, first, second, _, *uses = blocks("bash")
+    (service,) = re.findall(r"^ExecStart=/opt/gimmal/bin/(.*)", UNIT.read_text(encoding="utf-8"), re.MULTILINE)
+    third, settings = (re.sub(r"/(etc|var/lib)/gimmal", str(tmp_path / "7"), one) for one in (service, *blocks("toml")))
+    with Reader("", tmp_path, prefix=NAMESPACES) as reader:
+        for text in ("unset GIMMAL_LISTEN", NETWORK, keys):
+            status, output = reader.run(text)
+            assert status == 0, output
+        for number, command in zip("567", (first, second, third), strict=True):
+            (tmp_path / number).mkdir()
+            for name in ("cluster.key", "access.toml"):
+                shutil.copy(tmp_path / name, tmp_path / number)
+            (tmp_path / number / "gimmal.toml").write_text(settings, encoding="utf-8")
+            reader.run(f"(cd {number} && exec ip netns exec m{number} {command.strip()}) &")
+        look, write = (doc_pages.Command(0, *pair) for pair in zip(uses, blocks("text"), strict=True))
+        wait_until(lambda: doc_pages.complaint_about_output(look, *reader.run(look.text)) is None, "three nodes serve")
+        assert doc_pages.complaint_about_output(write, *reader.run(write.text)) is None
+
+
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs: apt-get install systemd")
+def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
+    unit = tmp_path / UNIT.name  # the program has to exist
+    unit.write_text(UNIT.read_text(encoding="utf-8").replace("/opt/gimmal/bin", str(Path(sys.executable).parent)))
+    done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert UNIT.name not in done.stderr, "an unknown or invalid setting is only a warning"
