@@ -15,31 +15,15 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final, TextIO
 
 import typer
-from typer.core import TyperGroup
 
 import gimmal
+from gimmal.cli.help_text import CONNECTION, GENERAL, help_for
 from gimmal.errors import ConfigError, GimmalError, InvalidArgument
 from gimmal.escaping import escaped
 
 _HELP: Final = "Run nodes of a gimmal cluster, inspect the cluster, and use its keys, queues and channels."
 
-_HELP_ORDER: Final = (
-    *("backup", "restore", "get", "set", "del", "incr", "ttl", "count", "publish", "subscribe", "status", "health"),
-    *("doctor", "export", "import", "node", "drain", "forget", "weight", "queues", "replicas", "rebalance", "recover"),
-    *("unsafe-elect", "redis", "verify", "dev", "demo", "keys", "queue"),
-)
-
-
-class _OrderedGroup(TyperGroup):
-    """Lists commands in `_HELP_ORDER`, and others after them. typer would list them in the order of their import."""
-
-    def list_commands(self, ctx: Any) -> list[str]:
-        names = super().list_commands(ctx)
-        return [name for name in dict.fromkeys((*_HELP_ORDER, *names)) if name in names]
-
-
 app = typer.Typer(
-    cls=_OrderedGroup,
     name="gimmal",
     help=_HELP,
     add_completion=False,
@@ -88,15 +72,19 @@ Seeds = Annotated[
         help="Client addresses of one or more nodes. One reachable node is enough. The default is a node on this "
         "machine, or the cluster of `gimmal dev` or `make up`.",
         callback=reachable_seeds,
+        rich_help_panel=CONNECTION,
     ),
 ]
-Timeout = Annotated[float, typer.Option(metavar="SECONDS", help="Timeout of each request; at most 60.")]
+Timeout = Annotated[
+    float, typer.Option(metavar="SECONDS", help="Timeout of each request; at most 60.", rich_help_panel=CONNECTION)
+]
 Json = Annotated[
     bool,
     typer.Option(
         "--json",
         help='Print results and errors as JSON. Bytes are {"base64": "..."}, and floats without a JSON form are '
         '{"float": "nan"}.',
+        rich_help_panel=GENERAL,
     ),
 ]
 
@@ -111,7 +99,14 @@ def _print_version(is_given: bool) -> None:
 def _application(
     *,
     version: Annotated[
-        bool, typer.Option("--version", help="Show the version and exit.", callback=_print_version, is_eager=True)
+        bool,
+        typer.Option(
+            "--version",
+            help="Show the version and exit.",
+            callback=_print_version,
+            is_eager=True,
+            rich_help_panel=GENERAL,
+        ),
     ] = False,
 ) -> None:
     pass
@@ -137,7 +132,7 @@ def _run(arguments: Sequence[str] | None) -> int:
     words = list(sys.argv[1:] if arguments is None else arguments) or ["--help"]
     options = words[: words.index("--")] if "--" in words else words
     as_json = "--json" in options
-    if "--help" in options and (text := _help_for(options)) is not None:
+    if "--help" in options and (text := help_for(app, options)) is not None:
         print_lines(text)
         return DONE
     try:
@@ -151,24 +146,6 @@ def _run(arguments: Sequence[str] | None) -> int:
     except (typer.Abort, KeyboardInterrupt):
         return _INTERRUPTED
     return status if isinstance(status, int) else DONE
-
-
-def _help_for(words: Sequence[str]) -> str | None:
-    """Return the help of the command that the words start with, or None for an unknown command.
-
-    typer parses the command line first, which loads the types of all arguments and takes twice the time.
-    """
-    command: Any = typer.main.get_command(app)
-    context = typer.Context(command, info_name="gimmal")
-    for word in words:
-        commands = getattr(command, "commands", None)
-        if word.startswith("-") or commands is None:
-            break
-        if word not in commands:
-            return None
-        command = commands[word]
-        context = typer.Context(command, info_name=word, parent=context)
-    return str(command.get_help(context))
 
 
 def _print_error(name: str, message: str, *, as_json: bool) -> None:

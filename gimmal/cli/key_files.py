@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 keys = typer.Typer(name="keys", help="Make keys for a cluster and its clients.", rich_markup_mode=None)
 app.add_typer(keys)
 
+_RIGHTS: Final = "Rights of a client"
 _PUBLIC_MODE: Final = 0o644
 _CLUSTER_FILE: Final = Path("cluster.key")
 _ACCESS_FILE: Final = Path("access.toml")
@@ -42,7 +43,9 @@ AccessFile = Annotated[
 
 
 def _granted(things: str) -> Any:
-    return typer.Option(metavar="NAME", help=f"{things}, or a prefix such as 'page:*'. Repeat it for more.")
+    return typer.Option(
+        metavar="NAME", help=f"{things}, or a prefix such as 'page:*'. Repeat it for more.", rich_help_panel=_RIGHTS
+    )
 
 
 @keys.command()
@@ -55,7 +58,7 @@ def new(
     consume: Annotated[list[str] | None, _granted("A queue that it may consume from")] = None,
     publish: Annotated[list[str] | None, _granted("A channel that it may publish on")] = None,
     subscribe: Annotated[list[str] | None, _granted("A channel that it may subscribe to")] = None,
-    admin: Annotated[bool, typer.Option("--admin", help="It has all rights.")] = False,
+    admin: Annotated[bool, typer.Option("--admin", help="It has all rights.", rich_help_panel=_RIGHTS)] = False,
     kubernetes: Annotated[
         bool, typer.Option("--kubernetes", help="Also print the cluster's key as a Kubernetes Secret.")
     ] = False,

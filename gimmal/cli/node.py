@@ -11,16 +11,17 @@ from typing import Annotated, Any
 import typer
 
 from gimmal.cli.app import Json, app, print_json
+from gimmal.cli.help_text import GENERAL
 from gimmal.node.config import SETTINGS, Setting, flag_of, load_config
 
-_Config = Annotated[Path | None, typer.Option(metavar="FILE", help="TOML file with settings.")]
+_Config = Annotated[Path | None, typer.Option(metavar="FILE", help="TOML file with settings.", rich_help_panel=GENERAL)]
 _TestingFaults = Annotated[Path | None, typer.Option(hidden=True)]
 """Set by `gimmal.testing`. It is a flag only, so no environment variable or file can inject faults."""
 
 
-def _parameter_of(name: str, setting: Setting) -> inspect.Parameter:
+def _parameter_of(name: str, setting: Setting, heading: str) -> inspect.Parameter:
     text = f"{setting.help}  [default: {setting.default}]" if setting.default else setting.help
-    option = typer.Option(flag_of(name), metavar=setting.parser.metavar or None, help=text)
+    option = typer.Option(flag_of(name), metavar=setting.parser.metavar or None, help=text, rich_help_panel=heading)
     annotation = Annotated[setting.parser.flag_type | None, option]  # type: ignore[name-defined]
     # The default is None, so that a flag that was not given does not hide the environment or the file.
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
@@ -29,7 +30,10 @@ def _parameter_of(name: str, setting: Setting) -> inspect.Parameter:
 def _with_setting_flags(command: Any) -> Any:
     """Replace `**flags` by one parameter for each setting, in the signature from which typer builds the options."""
     context, config, *others, _ = inspect.signature(command).parameters.values()
-    flags = [_parameter_of(name, setting) for name, setting in SETTINGS.items()]
+    flags, heading = [], ""
+    for name, setting in SETTINGS.items():
+        heading = setting.heading or heading
+        flags.append(_parameter_of(name, setting, heading))
     command.__signature__ = inspect.Signature([context, config, *flags, *others])
     return command
 

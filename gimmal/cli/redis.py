@@ -8,6 +8,7 @@ import typer
 
 import gimmal
 from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, app, print_json, print_lines, print_text
+from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import ConfigError
 
 
@@ -30,7 +31,10 @@ def redis(
     commands: Annotated[bool, typer.Option("--commands", help="List the supported commands and exit.")] = False,
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Annotated[
-        float | None, typer.Option(metavar="SECONDS", help="Timeout of each request; default 5, at most 60.")
+        float | None,
+        typer.Option(
+            metavar="SECONDS", help="Timeout of each request; default 5, at most 60.", rich_help_panel=CONNECTION
+        ),
     ] = None,
     as_json: Json = False,
 ) -> None:

@@ -1,8 +1,10 @@
 import io
 import json
+import re
 import socket
 import subprocess
 import sys
+from itertools import chain
 
 import pytest
 from rich.console import Console
@@ -12,6 +14,7 @@ from gimmal.cli import app, keys, main
 from gimmal.cli.app import jsonable
 from gimmal.cli.demo import command as demo
 from gimmal.cli.demo.report import CheckFailed, Report
+from gimmal.cli.help_text import COMMANDS_BY_SUBJECT
 from gimmal.cli.keys import value_of
 from gimmal.errors import NoRoute
 from gimmal.node.config import SETTINGS, NodeConfig, load_config
@@ -50,20 +53,34 @@ def test_every_command_has_help_and_json(command: str, capsys: pytest.CaptureFix
 @pytest.mark.parametrize("words", [[], ["--help"]])
 def test_the_help_of_gimmal_lists_the_commands(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(words) == 0
-    listed = capsys.readouterr().out.partition("Commands:\n")[2]
-    assert sorted(line.split()[0] for line in listed.splitlines()) == sorted([*COMMANDS, "queue", "keys"])
+    sections = sections_in(capsys.readouterr().out)
+    assert sections == {**COMMANDS_BY_SUBJECT, "General": ("--version", "--help")}, "each command has a subject"
+    assert sorted(chain(*COMMANDS_BY_SUBJECT.values())) == sorted([*COMMANDS, "queue", "keys"])
 
 
-def test_the_order_of_the_help_does_not_depend_on_imports(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--help"]) == 0
-    listed = capsys.readouterr().out.partition("Commands:\n")[2]
-    assert tuple(line.split()[0] for line in listed.splitlines()) == app._HELP_ORDER
+def sections_in(text: str) -> dict[str, tuple[str, ...]]:
+    """Return the commands or options of a help, by their heading."""
+    found = re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", text, re.MULTILINE)
+    return {heading: tuple(re.findall(r"^  (\S+)", rows, re.MULTILINE)) for heading, rows in found}
+
+
+def test_the_help_groups_options_by_subject(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["drain", "--help"]) == 0
+    assert list(sections_in(capsys.readouterr().out).items())[1:] == [
+        ("Options", ("--fewer-replicas", "--wait")),
+        ("Connection", ("--seeds", "--timeout")),
+        ("General", ("--json", "--help")),
+    ]
+    assert main(["node", "--help"]) == 0
+    assert list(sections_in(capsys.readouterr().out).items())[:2] == [
+        ("Address and name", ("--listen", "--advertise", "--name")),
+        ("Forming a cluster", ("--join", "--expect", "--bootstrap")),
+    ]
 
 
 def test_the_help_of_queue_lists_its_commands(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["queue", "--help"]) == 0
-    listed = capsys.readouterr().out.partition("Commands:\n")[2]
-    assert [line.split()[0] for line in listed.splitlines()] == QUEUE_COMMANDS
+    assert list(sections_in(capsys.readouterr().out)["Commands"]) == QUEUE_COMMANDS
 
 
 @pytest.mark.parametrize(
