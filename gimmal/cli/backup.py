@@ -25,6 +25,7 @@ from gimmal.errors import InvalidArgument
 
 if TYPE_CHECKING:
     from gimmal.client.admin.backup import Contents
+    from gimmal.client.admin.progress import Progress
 
 _TIMEOUT_S: Final = 30.0
 _STREAM: Final = "-"
@@ -59,6 +60,7 @@ def backup(
     --from-data-dir needs no majority and no intact journal, and changes nothing in the directories. Exit status 3: FILE
     was written, but the directories do not show that it has every acknowledged write. The output says why.
     """
+    from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.backup_files import STANDARD_OUTPUT, is_standard_output  # noqa: PLC0415
 
     if from_data_dir != bool(directories) or (from_data_dir and check):
@@ -71,13 +73,13 @@ def backup(
     is_streamed = is_standard_output(path)
     if is_streamed and as_json:
         raise InvalidArgument("backup: --json needs standard output, which gets the backup. Omit it, or name a file")
-    with _ending_in_order():
+    with _ending_in_order(), shown_progress() as progress:
         if directories:
             from gimmal.cli.backup_from_directories import back_up_directories  # noqa: PLC0415
 
-            contents, findings = back_up_directories(directories, path)
+            contents, findings = back_up_directories(directories, path, progress)
         else:
-            contents, findings = _back_up(path, seeds, timeout), None
+            contents, findings = _back_up(path, seeds, timeout, progress), None
     if as_json:
         print_json(contents._asdict() | (findings.to_json() if findings else {}))
     else:
@@ -109,18 +111,20 @@ def _ending_in_order() -> Iterator[None]:
             signal.signal(number, signal.SIG_DFL)
 
 
-def _back_up(path: Path, seeds: str, timeout: float) -> "Contents":
+def _back_up(path: Path, seeds: str, timeout: float, progress: "Progress") -> "Contents":
     from gimmal.client.admin.backup import back_up  # noqa: PLC0415
     from gimmal.client.sync.client import connect  # noqa: PLC0415
 
     with connect(seeds, timeout=timeout) as client:
-        return back_up(client, path, timeout)
+        return back_up(client, path, timeout, progress)
 
 
 def _check(file: str, *, as_json: bool) -> int:
+    from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.restore import check_backup  # noqa: PLC0415
 
-    contents = check_backup(_source_of(file))
+    with shown_progress() as progress:
+        contents = check_backup(_source_of(file), progress)
     if as_json:
         print_json(contents._asdict())
     else:
@@ -161,11 +165,12 @@ def restore(
     memory or the disks of the nodes, or if the cluster is not empty. After the error RestoreIncomplete or an interrupt,
     begin again with --replace.
     """
+    from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.restore import restore_backup  # noqa: PLC0415
     from gimmal.client.sync.client import connect  # noqa: PLC0415
 
-    with connect(seeds, timeout=timeout) as client:
-        loaded = restore_backup(client, _source_of(file), timeout, replace=replace)
+    with connect(seeds, timeout=timeout) as client, shown_progress() as progress:
+        loaded = restore_backup(client, _source_of(file), timeout, replace=replace, progress=progress)
     if as_json:
         print_json(loaded._asdict())
         return

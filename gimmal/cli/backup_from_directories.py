@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from gimmal.cli.app import counted
 from gimmal.client.admin.backup import Contents, new_writer, now_ms
 from gimmal.client.admin.backup_files import destination
+from gimmal.client.admin.progress import BYTES, Progress
 from gimmal.node.data.scans import CHUNK_BYTES, CHUNK_ITEMS
 from gimmal.node.storage.salvage import Doubt, Salvage, Survey
 from gimmal.node.storage.stopped_node import StoppedNodes, set_aside_folders
@@ -79,7 +80,7 @@ def _ranges(numbers: Sequence[int]) -> str:
     return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
-def back_up_directories(directories: Sequence[Path], path: Path) -> tuple[Contents, Findings]:
+def back_up_directories(directories: Sequence[Path], path: Path, progress: Progress) -> tuple[Contents, Findings]:
     """Write the best replica of each partition in the data directories to a `destination`.
 
     Raises:
@@ -89,11 +90,16 @@ def back_up_directories(directories: Sequence[Path], path: Path) -> tuple[Conten
     """
     logging.getLogger("gimmal.node").addHandler(logging.NullHandler())  # its lines describe the start of a node
     with StoppedNodes(directories) as nodes, destination(path) as write:
+        progress.begin("read the data directories", "")
         salvage = nodes.choose()
+        progress.begin("backup", BYTES)
         writer = new_writer(write, salvage.cluster)
+        done = 0
         for partition, engine, last in nodes.states(salvage):
             number = highest_number(engine, last)
             for index, chunk in enumerate(backup_chunks(engine, CHUNK_BYTES, CHUNK_ITEMS)):
                 writer.add(partition, index, number, pack_tree(chunk))
             del engine  # before the next directory is read
+            done += 1  # noqa: SIM113 - `enumerate` would keep the engine
+            progress.update(writer.size_bytes, done / len(salvage.sources))
         return writer.finish(now_ms(), salvage.partition_count), Findings(salvage, nodes.surveys)

@@ -28,8 +28,10 @@ def export(
     import asyncio  # noqa: PLC0415 - see gimmal.cli
 
     from gimmal.cli.json_transfer import export_keys  # noqa: PLC0415
+    from gimmal.cli.progress import shown_progress  # noqa: PLC0415
 
-    return FAILED if asyncio.run(export_keys(given(prefix), seeds, timeout)) else DONE
+    with shown_progress(is_wanted=not sys.stdout.isatty()) as progress:  # the line would mix with the keys
+        return FAILED if asyncio.run(export_keys(given(prefix), seeds, timeout, progress)) else DONE
 
 
 @app.command("import")
@@ -41,8 +43,10 @@ def import_(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_j
     import asyncio  # noqa: PLC0415 - see gimmal.cli
 
     from gimmal.cli.json_transfer import import_keys  # noqa: PLC0415
+    from gimmal.cli.progress import shown_progress  # noqa: PLC0415
 
-    count = asyncio.run(import_keys(sys.stdin.buffer, seeds, timeout))
+    with shown_progress(is_wanted=not sys.stdin.isatty()) as progress:
+        count = asyncio.run(import_keys(sys.stdin.buffer, seeds, timeout, progress))
     if as_json:
         print_json({"imported": count})
     else:

@@ -7,11 +7,14 @@ Bytes are `{"base64": "..."}`, as everywhere in the command line.
 import asyncio
 import base64
 import json
-from collections.abc import AsyncIterable, AsyncIterator, Iterable
+import os
+from collections.abc import AsyncIterable, AsyncIterator
 from itertools import islice
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
-from gimmal.cli.app import print_problem, print_text, to_json
+from gimmal.cli.app import print_text, to_json
+from gimmal.cli.progress import CommandProgress
+from gimmal.client.admin.progress import Progress
 from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.commands import Commands
 from gimmal.client.values import Values
@@ -24,17 +27,21 @@ _FIELDS: Final = frozenset(["key", "value"])
 _COMMANDS: Final = Commands(1, Values())  # only to check arguments
 
 
-async def export_keys(prefix: str | bytes, seeds: str, timeout: float) -> int:
+async def export_keys(prefix: str | bytes, seeds: str, timeout: float, progress: CommandProgress) -> int:
     """Print the keys with a prefix. Report those whose value cannot be read or printed, and return their number."""
-    omitted = 0
+    omitted = done = 0
     async with connect_async(seeds, timeout=timeout) as client:
+        progress.begin("export", "key")
+        total = await client.count(prefix) if progress.is_shown else 0
         async for keys in _portions(client.scan(prefix)):
             for line in await asyncio.gather(*[_line_of(client, key) for key in keys]):
                 if isinstance(line, str):
                     print_text(line)
                 elif line is not None:
-                    print_problem(f"export: left out a key: {line}")
+                    progress.print_problem(f"export: left out a key: {line}")
                     omitted += 1
+            done += len(keys)
+            progress.update(done, done / total if total else None)
     return omitted
 
 
@@ -63,15 +70,18 @@ async def _portions(keys: AsyncIterable[str | bytes]) -> AsyncIterator[list[str 
     yield portion
 
 
-async def import_keys(lines: Iterable[bytes], seeds: str, timeout: float) -> int:
+async def import_keys(lines: BinaryIO, seeds: str, timeout: float, progress: Progress) -> int:
     """Set the keys of the lines, and return the number of lines. Raises InvalidArgument for a malformed line."""
     count = 0
     found = (fields_of(number, line) for number, line in enumerate(lines, 1) if line.strip())
     async with connect_async(seeds, timeout=timeout) as client:
+        progress.begin("import", "key")
+        size_bytes = os.fstat(lines.fileno()).st_size if progress.is_shown and lines.seekable() else 0
         while portion := list(islice(found, _KEYS_AT_ONCE)):
             last_by_key = {fields["key"]: fields for fields in portion}
             await asyncio.gather(*[_set(client, **fields) for fields in last_by_key.values()])
             count += len(portion)
+            progress.update(count, lines.tell() / size_bytes if size_bytes else None)
     return count
 
 

@@ -149,18 +149,23 @@ def weight(
 def _wait_for_move(
     name: str, seeds: str, timeout: float, wait: float | None, *, is_quiet: bool, until_removed: bool = False
 ) -> "tuple[NodeInfo | None, str]":
-    """Print what a node has left until it is empty or was removed, or the time is over.
+    """Show the progress until a node is empty or was removed, or the time is over. Print what the moves wait for.
 
     Return its row, and why it will not become empty, if another operator or its return has ended the move.
     """
+    from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.sync.client import connect  # noqa: PLC0415
 
     give_up_at = time.monotonic() + (math.inf if wait is None else wait)
-    reported, reports_at, has_begun = "", 0.0, False
-    with connect(seeds, timeout=timeout) as client:
+    reported, reports_at, has_begun, held_max = "", 0.0, False, 0
+    with connect(seeds, timeout=timeout) as client, shown_progress() as progress:
+        progress.begin(f"{'forget' if until_removed else 'drain'} {name}", "replica")
         cluster = client.cluster()
         while True:
             row, now = _row_of(name, cluster), time.monotonic()
+            held = row.partitions_held if row is not None else 0
+            held_max = max(held_max, held)
+            progress.update(held_max - held, 1 - held / held_max if held_max else None)
             if row is None or (_is_empty(row) and not until_removed):
                 return row, ""
             problem = _ended(row, until_removed=until_removed) if has_begun or not row.weight else ""
@@ -168,16 +173,16 @@ def _wait_for_move(
                 return row, problem
             has_begun = has_begun or not row.weight  # the first table may be older than the command
             if not is_quiet and now >= reports_at:
-                text = f"{name}: {_described(row)} left{_obstacle(cluster, seeds, timeout)}"
-                if text != reported:
-                    print_text(text)
-                    reported, reports_at = text, now + _REPORTS_EVERY_S
+                obstacle = _obstacle(cluster, seeds, timeout)
+                if obstacle and obstacle != reported:
+                    progress.print_problem(f"{name}: {obstacle}")
+                reported, reports_at = obstacle, now + _REPORTS_EVERY_S
             time.sleep(min(_LOOKS_EVERY_S, give_up_at - now))
             try:
                 cluster = client.cluster()
             except (NoRoute, OperationTimeout) as error:
                 if not is_quiet:
-                    print_problem(f"{error}: still waiting")
+                    progress.print_problem(f"{error}: still waiting")
 
 
 def _ended(row: "NodeInfo", *, until_removed: bool) -> str:
@@ -212,13 +217,13 @@ def _obstacle(cluster: "Cluster", seeds: str, timeout: float) -> str:
 
     if cluster.rebalancing != REBALANCE_ALL:
         state = "paused" if cluster.rebalancing == REBALANCE_NONE else "limited to repairs"
-        return f"; rebalancing is {state}: run gimmal rebalance --resume"
+        return f"rebalancing is {state}: run gimmal rebalance --resume"
     try:
         report = fetch_report(parse_seeds(seeds), min(timeout, _STATUS_TIMEOUT_S))
     except (NoRoute, OperationTimeout):
         return ""
     reason = report.outage or waits_for(report)
-    return f"; waiting: {reason}" if reason else ""
+    return f"waiting: {reason}" if reason else ""
 
 
 def _warn_of_lone_voter(name: str, cluster: "Cluster | None") -> None:

@@ -28,6 +28,7 @@ from gimmal.cli.app import (
     print_table,
     print_text,
 )
+from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute
 from gimmal.escaping import escaped
 from gimmal.monitoring.readiness import is_serving, outage, risk_of_stopping, shown_state
@@ -128,7 +129,10 @@ def health(
     node: Annotated[
         str,
         typer.Option(
-            envvar=["GIMMAL_CLIENT", "GIMMAL_LISTEN"], metavar="HOST[:PORT]", help="The node's client address."
+            envvar=["GIMMAL_CLIENT", "GIMMAL_LISTEN"],
+            metavar="HOST[:PORT]",
+            help="The node's client address.",
+            rich_help_panel=CONNECTION,
         ),
     ] = DEFAULT_ADDRESS,
     in_sync: Annotated[
@@ -244,6 +248,7 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     entry, so a partition with many writes may need several attempts. Exit status 1: replicas differ, or could not be
     compared.
     """
+    from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.requests import compare_copies  # noqa: PLC0415
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.sync.client import connect  # noqa: PLC0415
@@ -253,7 +258,9 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     address_by_name = {
         node.name: next(iter(node.addresses.values())).client for node in cluster.nodes if node.state == "alive"
     }
-    report = compare_copies(address_by_name, timeout)
+    replicas = sum(node.partitions_held for node in cluster.nodes if node.name in address_by_name)
+    with shown_progress() as progress:
+        report = compare_copies(address_by_name, timeout, progress=progress, replicas=replicas)
     if as_json:
         print_json({"equal": report.equal, "differing": report.differing, "unsettled": report.unsettled})
     else:

@@ -20,11 +20,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 from zlib import crc32
 
 from gimmal.client.admin.backup_files import BackupError, destination
+from gimmal.client.admin.progress import BYTES, SILENT, Progress
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow
@@ -113,6 +115,11 @@ class BackupWriter:
         header = _HEADER.pack(_MAGIC, _FORMAT, cluster, mark)
         self._append(header + _CRC.pack(crc32(header)))
 
+    @property
+    def size_bytes(self) -> int:
+        """The bytes written so far."""
+        return self._size_bytes
+
     def _append(self, data: bytes) -> None:
         self._write(data)
         self._size_bytes += len(data)
@@ -200,15 +207,21 @@ class Backup:
         """The highest number that any partition has used."""
         return max(state.number for state in self._states)
 
-    def states(self) -> Iterator[PartitionState]:
-        """Yield the state of each partition that is not missing.
+    def states(self, progress: Progress = SILENT) -> Iterator[PartitionState]:
+        """Yield the state of each partition that is not missing. `progress` gets the `BYTES` that are dealt with.
 
         Raises:
             BackupError: a state is malformed.
         """
+        # A frame ends where the next one begins.
+        offsets = sorted(offset for state in self._states for offset in state.offsets)
+        sizes = {offset: end - offset for offset, end in pairwise([*offsets, len(self._data)])}
+        done_bytes, total_bytes = 0, max(1, sum(sizes.values()))
         for partition, state in enumerate(self._states):
             if state.offsets:
                 yield PartitionState(partition, state.number, *self._assembled(partition))
+                done_bytes += sum(sizes[offset] for offset in state.offsets)
+                progress.update(done_bytes, done_bytes / total_bytes)
 
     def _assembled(self, partition: int) -> tuple[Frozen, Queues]:
         assembly = Assembly()
@@ -223,13 +236,15 @@ class Backup:
             raise BackupError(f"the state of partition {partition} is malformed: {reason}") from reason
 
 
-def read_states(core: ClientCore, reader: int, writer: BackupWriter) -> Flow[None]:
+def read_states(core: ClientCore, reader: int, writer: BackupWriter, progress: Progress = SILENT) -> Flow[None]:
     """Add all states to a backup. `reader` is a random number, see `gimmal.node.data.scans`.
 
     If a leader does not have the state any more, for example because it is a new leader, the partition begins again.
     """
     assert core.table is not None, "a client has a table when it is connected"
-    next_index = dict.fromkeys(range(len(core.table.partitions)), 0)
+    partitions = len(core.table.partitions)
+    next_index = dict.fromkeys(range(partitions), 0)
+    progress.begin("backup", BYTES)
     while next_index:
         asked = core.first_of_each_leader(next_index)
         call = Call([(partition, (READ_STATE, reader, next_index[partition])) for partition in asked], list)
@@ -242,6 +257,7 @@ def read_states(core: ClientCore, reader: int, writer: BackupWriter) -> Flow[Non
             next_index[partition] += 1
             if is_last:
                 del next_index[partition]
+        progress.update(writer.size_bytes, 1 - len(next_index) / partitions)
 
 
 _PAUSE: Final = 3.0
@@ -249,7 +265,7 @@ _PAUSE_MAX_S: Final = 1.0
 """Pause after each request of a backup, as a multiple of its duration."""
 
 
-def back_up(client: Client, path: Path, timeout: float) -> Contents:
+def back_up(client: Client, path: Path, timeout: float, progress: Progress = SILENT) -> Contents:
     """Write all keys and queues of a cluster to a `destination`. `timeout` is that of each request, in seconds.
 
     Raises:
@@ -260,7 +276,7 @@ def back_up(client: Client, path: Path, timeout: float) -> Contents:
     with destination(path) as write:
         writer = new_writer(write, core.table.cluster)
         reader = secrets.randbits(62) or 1
-        client._run_flow(_paced(read_states(core, reader, writer)), timeout, extra_s=math.inf)
+        client._run_flow(_paced(read_states(core, reader, writer, progress)), timeout, extra_s=math.inf)
         return writer.finish(now_ms())
 
 

@@ -12,12 +12,13 @@ up to ten times.
 
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 import zmq
 
+from gimmal.client.admin.progress import SILENT, Progress
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.options import KeySource, find_key
 from gimmal.errors import NoRoute, OperationTimeout, PermissionDenied, RemoteProtocolError
@@ -54,8 +55,12 @@ def ask_status(address: str, timeout: float, key: KeySource = None) -> dict[str,
     raise RemoteProtocolError(f"status request to {address}: unexpected reply {message}")
 
 
-def ask_digests(address: str, timeout: float, key: KeySource = None) -> dict[int, tuple[int, bytes]]:
+def ask_digests(
+    address: str, timeout: float, key: KeySource = None, on_page: Callable[[int], None] = lambda _: None
+) -> dict[int, tuple[int, bytes]]:
     """Return (log position, digest of the state) of each replica on a node, by partition.
+
+    `on_page` gets the number of digests that have arrived so far.
 
     Raises:
         NoRoute: the node did not reply within `timeout` seconds.
@@ -70,6 +75,7 @@ def ask_digests(address: str, timeout: float, key: KeySource = None) -> dict[int
             raise RemoteProtocolError(f"digest request to {address}: unexpected reply {message}")
         if message.digests or message.is_working:
             found |= {partition: (commit, digest) for partition, _, commit, digest in message.digests}
+            on_page(len(found))
             give_up_at = time.monotonic() + timeout
         elif message.upcoming >= 0:  # the node has too many digest requests
             if time.monotonic() > give_up_at:
@@ -174,15 +180,32 @@ class CopiesReport:
         return not self.differing and not self.unsettled
 
 
-def compare_copies(address_by_name: Mapping[str, str], timeout: float, key: KeySource = None) -> CopiesReport:
-    """Compare the replicas of nodes, given by their client addresses.
+def compare_copies(
+    address_by_name: Mapping[str, str],
+    timeout: float,
+    key: KeySource = None,
+    *,
+    progress: Progress = SILENT,
+    replicas: int = 0,
+) -> CopiesReport:
+    """Compare the replicas of nodes, given by their client addresses. `replicas` is their number, for `progress`.
 
     Raises:
         NoRoute: a node did not reply within `timeout` seconds.
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
+    digests_by_node: dict[str, dict[int, tuple[int, bytes]]] = {}
+
+    def on_page(count: int) -> None:
+        done = count + sum(map(len, digests_by_node.values()))
+        progress.update(done, done / replicas if replicas else None)
+
     for attempt in range(1, _TRIES_MAX + 1):
-        report = _compare({name: ask_digests(address, timeout, key) for name, address in address_by_name.items()})
+        progress.begin("verify" if attempt == 1 else f"verify, attempt {attempt}", "replica")
+        digests_by_node.clear()
+        for name, address in address_by_name.items():
+            digests_by_node[name] = ask_digests(address, timeout, key, on_page)
+        report = _compare(digests_by_node)
         if report.is_good or attempt == _TRIES_MAX:
             break
         time.sleep(_TRY_EVERY_S)

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from gimmal.client import prefixes
 from gimmal.client.admin.backup import Backup, Contents, Counts, PartitionState, contents_of, now_ms
 from gimmal.client.admin.backup_files import BackupError, source
+from gimmal.client.admin.progress import BYTES, SILENT, Progress
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.arguments import name_text
 from gimmal.client.core.calls import Call
@@ -79,17 +80,19 @@ class Inspection(NamedTuple):
     footprints: Mapping[int, Footprint]
 
 
-def check_backup(path: Path) -> Contents:
+def check_backup(path: Path, progress: Progress = SILENT) -> Contents:
     """Read a whole backup from a `source`, and return what it has.
 
     Raises:
         BackupError: the file is no complete backup that this version can load.
     """
     with source(path) as data:
-        return inspect(Backup(data), now_ms()).contents
+        return inspect(Backup(data), now_ms(), progress).contents
 
 
-def restore_backup(client: Client, path: Path, timeout: float, *, replace: bool = False) -> Loaded:
+def restore_backup(
+    client: Client, path: Path, timeout: float, *, replace: bool = False, progress: Progress = SILENT
+) -> Loaded:
     """Load a backup into an empty cluster. With `replace`, delete all keys and queues of the cluster first.
 
     Raises:
@@ -101,7 +104,7 @@ def restore_backup(client: Client, path: Path, timeout: float, *, replace: bool 
     core, deliveries = client._current_core(), client._current_network_client().deliveries
     with source(path) as data:
         backup = Backup(data)
-        footprints = inspect(backup, now_ms()).footprints
+        footprints = inspect(backup, now_ms(), progress).footprints
         assert core.table is not None, "a client has a table when it is connected"
         needs = needs_by_node(footprints, core.table)
         before = _statuses(client, needs, timeout)
@@ -110,9 +113,10 @@ def restore_backup(client: Client, path: Path, timeout: float, *, replace: bool 
         client._run_flow(prepare(backup, core, deliveries, replace=replace), timeout, extra_s=math.inf)
         try:
             if replace:
+                progress.begin("delete old data", "")
                 client._run_flow(delete_all(core, deliveries), timeout, extra_s=math.inf)
                 _wait_until_freed(client, limited, timeout)
-            loaded = client._run_flow(load_states(backup, deliveries), timeout, extra_s=math.inf)
+            loaded = client._run_flow(load_states(backup, deliveries, progress), timeout, extra_s=math.inf)
             check_evictions(before, _statuses(client, limited, timeout))
         except GimmalError as error:
             raise RestoreIncomplete(
@@ -125,7 +129,7 @@ def restore_backup(client: Client, path: Path, timeout: float, *, replace: bool 
 # -- the backup ---------------------------------------------------------------------------------------------------
 
 
-def inspect(backup: Backup, at_ms: int) -> Inspection:
+def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspection:
     """Check that a cluster can load a backup at a Unix time. One partition at a time is in memory.
 
     Raises:
@@ -133,7 +137,8 @@ def inspect(backup: Backup, at_ms: int) -> Inspection:
     """
     footprints: defaultdict[int, Footprint] = defaultdict(Footprint)
     counts = {}
-    for state in backup.states():
+    progress.begin("check", BYTES)
+    for state in backup.states(progress):
         try:
             for key, entries, size_bytes in chain(_key_sizes(state, at_ms), _shard_sizes(state, at_ms)):
                 slot = key_slot(key)
@@ -275,7 +280,7 @@ def delete_all(core: ClientCore, deliveries: Deliveries) -> Flow[None]:
         yield Call([(partition, (queue_commands.DELETE_QUEUE, key)) for partition, key in shards], list)
 
 
-def load_states(backup: Backup, deliveries: Deliveries) -> Flow[Loaded]:
+def load_states(backup: Backup, deliveries: Deliveries, progress: Progress = SILENT) -> Flow[Loaded]:
     """Load a backup after `prepare`.
 
     Raises:
@@ -284,7 +289,8 @@ def load_states(backup: Backup, deliveries: Deliveries) -> Flow[Loaded]:
     found = keys = messages = size_bytes = 0
     parts: list[tuple[int, Command]] = []
     shards: dict[bytes, Shard] = {}
-    for state in backup.states():
+    progress.begin("restore", BYTES)
+    for state in backup.states(progress):
         found += len(state.frozen.records)
         for partition, command in key_commands(state.frozen, deliveries.partition_of):
             parts.append((partition, command))

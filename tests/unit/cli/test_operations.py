@@ -1,6 +1,7 @@
 """The admin commands of the CLI: output, exit statuses and JSON."""
 
 import json
+import re
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -20,6 +21,7 @@ from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.table import Addresses
 from gimmal.wire.messages import AdminReply
+from tests.terminal import use_terminal
 
 MIB = 2**20
 
@@ -128,16 +130,23 @@ VOTING = cluster_of(*DRAINING.nodes, partitions=[partition("n1", "n2", "n3")] * 
 DRAINED = cluster_of(*VOTING.nodes[:3], replace(VOTING.nodes[3], role=""), partitions=VOTING.partitions)
 
 
-def test_drain_shows_the_remaining_replicas_until_the_node_is_empty(
+def test_drain_waits_until_the_node_is_empty_and_a_pipe_gets_no_progress(
     meta: Meta, capsys: pytest.CaptureFixture[str]
 ) -> None:
     meta.clusters = [DRAINING] * 5 + [VOTING] * 5 + [DRAINED]
-    assert run(capsys, "drain", "n4") == (
-        0,
-        ["n4: 1 replica and a vote left", "n4: a vote left", "n4 is drained: stop it"],
-        "",
-    )
+    assert run(capsys, "drain", "n4") == (0, ["n4 is drained: stop it"], "")
     assert meta.sent == [(commands.SET_WEIGHT, "n4", 0, False)]
+
+
+@pytest.mark.parametrize(("command", "state"), [("drain", "alive"), ("forget", "fenced")])
+def test_a_terminal_gets_the_progress_of_a_move(
+    command: str, state: str, meta: Meta, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = replace(DRAINING, nodes=(*DRAINING.nodes[:3], replace(DRAINING.nodes[3], state=state)))
+    meta.clusters = [before] * 5 + [THREE]
+    terminal = use_terminal(monkeypatch)
+    assert main([command, "n4"]) == 0
+    assert re.search(rf"{command} n4 .* 100%  1 replica  0\.\d/s", terminal.getvalue())
 
 
 def test_a_refused_drain_shows_the_reason(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
@@ -158,25 +167,25 @@ def test_a_drain_needs_room_on_the_other_nodes(meta: Meta, capsys: pytest.Captur
 def test_a_drain_continues_after_its_timeout(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
     meta.clusters = [replace(DRAINING, rebalancing="none")]
     text = "n4 has 1 replica and a vote left; the drain continues"
-    paused = "n4: 1 replica and a vote left; rebalancing is paused: run gimmal rebalance --resume"
-    assert run(capsys, "drain", "n4", "--wait", "3") == (1, [paused], f"{text}\n")
+    paused = "n4: rebalancing is paused: run gimmal rebalance --resume"
+    assert run(capsys, "drain", "n4", "--wait", "3") == (1, [], f"{paused}\n{text}\n")
     assert run(capsys, "drain", "n4", "--wait", "0") == (0, [text], "")
     meta.clusters = [replace(DRAINING, rebalancing="repairs")]
-    _, (limited,), _ = run(capsys, "drain", "n4", "--wait", "3")
-    assert limited.endswith("; rebalancing is limited to repairs: run gimmal rebalance --resume")
+    _, _, limited = run(capsys, "drain", "n4", "--wait", "3")
+    assert limited.startswith("n4: rebalancing is limited to repairs: run gimmal rebalance --resume\n")
 
 
 def test_a_drain_that_is_taken_back_ends(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
     kept = replace(DRAINING, nodes=(*DRAINING.nodes[:3], replace(DRAINING.nodes[3], weight=2)))
     meta.clusters = [kept, DRAINING, kept]
     text = "n4 stays: another command has set its weight to 2"
-    assert run(capsys, "drain", "n4") == (1, ["n4: 1 replica and a vote left"], f"{text}\n")
+    assert run(capsys, "drain", "n4") == (1, [], f"{text}\n")
 
 
 def test_an_idle_node_is_drained_when_the_table_says_so(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
     idle = replace(DRAINED, nodes=(*DRAINED.nodes[:3], replace(DRAINED.nodes[3], weight=1)))
     meta.clusters = [idle, DRAINED]
-    assert run(capsys, "drain", "n4") == (0, ["n4: no replica left", "n4 is drained: stop it"], "")
+    assert run(capsys, "drain", "n4") == (0, ["n4 is drained: stop it"], "")
 
 
 def test_a_drain_says_what_it_waits_for(
@@ -186,9 +195,9 @@ def test_a_drain_says_what_it_waits_for(
     facts: dict[str, int | str] = {"meta_role": "leader", "moves_wait_for": "n1 is fenced"}
     monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(failed, **facts))
     meta.clusters = [failed, failed, DRAINED]
-    _, lines, _ = run(capsys, "drain", "n4")
     reason = "waiting: n1 is fenced; if it will not return, run gimmal forget n1"
-    assert lines == [f"n4: 1 replica and a vote left; {reason}", "n4 is drained: stop it"]
+    _, lines, errors = run(capsys, "drain", "n4")
+    assert (lines, errors.splitlines()[1:]) == (["n4 is drained: stop it"], [f"n4: {reason}"])
 
 
 def test_a_drain_to_two_nodes_warns_of_the_only_vote(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
