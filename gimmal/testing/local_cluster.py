@@ -230,12 +230,7 @@ class LocalCluster:
         network_faults: bool = True,
         log_level: Literal["debug", "info", "warning", "error"] = "info",
     ) -> None:
-        if nodes < 1:
-            raise InvalidArgument(f"cannot start a cluster of {nodes} nodes: it needs at least 1")
-        try:
-            check_partitions(partitions)
-        except ValueError as reason:
-            raise InvalidArgument(f"cannot start a cluster: {reason}") from None
+        _check_size(nodes, partitions)
         self.names: tuple[str, ...] = tuple(f"n{number}" for number in range(1, nodes + 1))
         self._partitions = partitions
         self._zones = zones
@@ -656,6 +651,15 @@ class LocalCluster:
 
     def _data_dir(self, name: str) -> Path:
         return self._group.directory / f"{name}.data" if self._kept_data is None else self._kept_data / name
+
+
+def _check_size(nodes: int, partitions: int) -> None:
+    if nodes < 1:
+        raise InvalidArgument(f"cannot start a cluster of {nodes} nodes: it needs at least 1")
+    try:
+        check_partitions(partitions)
+    except ValueError as reason:
+        raise InvalidArgument(f"cannot start a cluster: {reason}") from None
 
 
 def _no_free_ports() -> NoRoute:
