@@ -4,16 +4,21 @@ import math
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any, Final
 
 import dramatiq
 from dramatiq.results import Missing, ResultBackend
 
 import gimmal
+from gimmal.contrib.outages import result_pauses
 from gimmal.contrib.prefetch import LEASE_S, TRANSIENT_ERRORS, Delivery, Leases, Prefetcher
 from gimmal.errors import GimmalError, QueueNotFound
 
 _JOIN_POLL_S: Final = 0.1
+
+_processed: Final[ContextVar[Delivery | None]] = ContextVar("processed", default=None)
+"""The delivery whose actor has ended, while middleware enqueues its retry, its callback or its next step."""
 
 
 class GimmalBroker(dramatiq.Broker):
@@ -43,20 +48,30 @@ class GimmalBroker(dramatiq.Broker):
         """Add a message that is delivered after `delay` milliseconds, by its option `broker_priority` (0 to 9)."""
         self.emit_before("enqueue", message, delay)
         delay_s, priority = max(delay or 0, 0) / 1000, message.options.get("broker_priority") or 0
-        # If a retry cannot be enqueued, a worker only logs the error and acknowledges the message.
-        retried: Delivery | None = getattr(message, "delivery", None)
+        cause = _processed.get()  # after an error here, a worker would only log it, and acknowledge that message
         try:
             self._queue(message.queue_name).produce(message.encode(), delay=delay_s, priority=priority)
         except TRANSIENT_ERRORS as error:
-            if retried is not None:
-                retried.release()
+            if cause is not None:
+                cause.release()
             raise dramatiq.ConnectionFailed(str(error)) from error
         except GimmalError as error:
-            if retried is not None:
-                retried.reject(f"cannot enqueue the retry: {error!r}")
+            if cause is not None:
+                cause.reject(f"cannot enqueue the retry, callback or next step: {error!r}")
             raise
         self.emit_after("enqueue", message, delay)
         return message
+
+    def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Call a hook of all middleware."""
+        if signal != "process_message":
+            super().emit_after(signal, *args, **kwargs)
+            return
+        token = _processed.set(getattr(args[0], "delivery", None))
+        try:
+            super().emit_after(signal, *args, **kwargs)
+        finally:
+            _processed.reset(token)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> dramatiq.Consumer:
         """Return a consumer that holds up to `prefetch` messages, and yields None after `timeout` milliseconds."""
@@ -139,9 +154,30 @@ class GimmalResultBackend(ResultBackend):
         super().__init__(namespace=namespace, encoder=encoder)
         self._url = url
 
+    def store_result(self, message: Any, result: Any, ttl: int) -> None:
+        """Store a result for `ttl` milliseconds; retry for 60 s while the cluster is unavailable.
+
+        After an error, a worker would acknowledge the message. So it is requeued after an outage, and fails otherwise.
+        """
+        try:
+            super().store_result(message, result, ttl)
+        except Exception as error:
+            if isinstance(message, _Proxy) and isinstance(error, TRANSIENT_ERRORS):
+                message.delivery.release()
+            elif isinstance(message, dramatiq.MessageProxy):
+                message.stuff_exception(error)
+                message.fail()
+            raise
+
     def _get(self, message_key: str) -> Any:
         data = gimmal.shared(self._url).get(f"{self.namespace}:{message_key}")
         return Missing if data is None else self.encoder.decode(data)
 
     def _store(self, message_key: str, result: Any, ttl: int) -> None:
-        gimmal.shared(self._url).set(f"{self.namespace}:{message_key}", self.encoder.encode(result), ttl=ttl / 1000)
+        key, data = f"{self.namespace}:{message_key}", self.encoder.encode(result)
+        for pause_s in result_pauses():
+            with suppress(*TRANSIENT_ERRORS):
+                gimmal.shared(self._url).set(key, data, ttl=ttl / 1000)
+                return
+            time.sleep(pause_s)
+        gimmal.shared(self._url).set(key, data, ttl=ttl / 1000)

@@ -8,7 +8,8 @@ import asyncio
 import weakref
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from typing import Any, TypeVar
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar
 
 from taskiq import AckableMessage, AsyncBroker, AsyncResultBackend, BrokerMessage, TaskiqResult
 from taskiq.abc.serializer import TaskiqSerializer
@@ -16,10 +17,14 @@ from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.serializers import JSONSerializer
 
 import gimmal
+from gimmal.contrib.outages import result_pauses
 from gimmal.contrib.prefetch import LEASE_S, TRANSIENT_ERRORS
 from gimmal.errors import GimmalError
 
 _T = TypeVar("_T")
+
+_result_error: Final[ContextVar[Exception | None]] = ContextVar("result_error", default=None)
+"""Why a result was not stored. taskiq only logs that, and acknowledges the message in the same asyncio task."""
 
 
 class GimmalBroker(AsyncBroker):
@@ -82,19 +87,18 @@ class _Delivery:
         self._message = message
         self._loop = asyncio.get_running_loop()
         self._has_ended = asyncio.Event()
-        self._is_settled = False
+        self._failure: str | None = "taskiq dropped the message without acknowledging it: see the log of the worker"
 
     async def wait(self) -> None:
         await self._has_ended.wait()
-        if not self._is_settled:
-            raise RuntimeError("taskiq dropped the message without acknowledging it: see the log of the worker")
+        if self._failure is not None:
+            raise RuntimeError(self._failure)  # the consumer requeues the message
 
     def ackable(self) -> AckableMessage:
         async def ack() -> None:
-            self._is_settled = True
             try:
-                with suppress(*TRANSIENT_ERRORS):  # the consumer retries when the handler returns
-                    await self._queue.ack(self._message)
+                with suppress(*TRANSIENT_ERRORS):  # the consumer retries when the handler ends
+                    await self._settle(_result_error.get())
             finally:
                 self._has_ended.set()
 
@@ -102,9 +106,19 @@ class _Delivery:
         weakref.finalize(ack, self._on_dropped)
         return AckableMessage(data=self._message.payload, ack=ack)
 
+    async def _settle(self, result_error: Exception | None) -> None:
+        if result_error is None:
+            self._failure = None
+            await self._queue.ack(self._message)
+            return
+        self._failure = f"cannot store the result: {result_error!r}"
+        if not isinstance(result_error, TRANSIENT_ERRORS):  # another run of the task would not help
+            await self._queue.nack(self._message, requeue=False, reason=self._failure)
+            self._failure = None
+
     async def release(self) -> None:
         await self._queue.release(self._message)
-        self._is_settled = True
+        self._failure = None
         self._has_ended.set()
 
     def _on_dropped(self) -> None:
@@ -129,8 +143,22 @@ class GimmalResultBackend(AsyncResultBackend[_T]):
         self._serializer = serializer or JSONSerializer()
 
     async def set_result(self, task_id: str, result: TaskiqResult[_T]) -> None:
-        """Store the result of a task."""
-        await self._store(f"result:{task_id}", result.model_dump(mode="json"))
+        """Store the result of a task; retry for 60 s while the cluster is unavailable.
+
+        After an error, `GimmalBroker` does not acknowledge the task. It is requeued after an outage, and becomes a dead
+        letter otherwise.
+        """
+        _result_error.set(None)
+        try:
+            name, fields = f"result:{task_id}", result.model_dump(mode="json")
+            for pause_s in result_pauses():
+                with suppress(*TRANSIENT_ERRORS):
+                    return await self._store(name, fields)
+                await asyncio.sleep(pause_s)
+            return await self._store(name, fields)
+        except Exception as error:
+            _result_error.set(error)
+            raise
 
     async def is_result_ready(self, task_id: str) -> bool:
         """Return whether a task has a result."""

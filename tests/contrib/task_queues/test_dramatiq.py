@@ -5,9 +5,10 @@ from unittest import mock
 
 import dramatiq
 import pytest
-from dramatiq.results import Results
+from dramatiq.results import ResultFailure, Results
 
 import gimmal
+from gimmal.contrib import outages
 from gimmal.contrib.dramatiq import GimmalBroker, GimmalResultBackend
 from tests.integration.waiting import wait_until
 
@@ -72,3 +73,57 @@ def test_a_message_whose_retry_is_refused_is_kept(url: str, name: str, error: ty
         broker.emit_after("process_message", message, exception=ValueError())
     consumer.ack(message)  # as the worker does
     assert (queue.stats()["completed"], queue.stats()[state]) == (0, 1)
+
+
+def process_one(broker: GimmalBroker) -> None:
+    """Take a message, and do what a worker does after its actor has returned 7."""
+    consumer = broker.consume("default")
+    message = next(consumer)
+    assert message is not None
+    consumer.close()
+    broker.emit_after("process_message", message, result=7)
+    if message.failed:
+        consumer.nack(message)
+        broker.emit_after("nack", message)
+    else:
+        consumer.ack(message)
+
+
+@pytest.mark.parametrize(
+    ("errors", "state"),
+    [([gimmal.NoRoute] * 2, "completed"), ([gimmal.NoRoute] * 3, "pending"), ([gimmal.TooLarge], "dead_letter")],
+)
+def test_a_message_is_acknowledged_only_with_its_result(
+    url: str, db: gimmal.Client, name: str, errors: list[type[Exception]], state: str
+) -> None:
+    backend, stored = GimmalResultBackend(url), db.set
+    broker = GimmalBroker(url, namespace=name, middleware=[Results(backend=backend, store_results=True)])
+    sent, left = dramatiq.actor(broker=broker)(os.getpid).send(), errors.copy()
+
+    def store(key: str, value: bytes, ttl: float) -> None:
+        if left:
+            raise left.pop()("injected")
+        stored(key, value, ttl=ttl)
+
+    with mock.patch.object(db, "set", store), mock.patch("gimmal.contrib.dramatiq.result_pauses", return_value=[0, 0]):
+        process_one(broker)
+    wait_until(lambda: db.queue(f"{name}:default").stats()[state] == 1, f"the message is {state}")
+    if state == "completed":
+        assert sent.get_result(backend=backend) == 7
+    elif state == "dead_letter":
+        with pytest.raises(ResultFailure, match="TooLarge"):
+            sent.get_result(backend=backend)
+
+
+def test_the_retries_for_a_result_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outages, "time", mock.Mock(monotonic=iter([0.0, 5.0, 59.0, 60.0]).__next__))
+    assert len(list(outages.result_pauses())) == 2
+
+
+def test_a_message_whose_next_step_is_not_enqueued_is_requeued(url: str, db: gimmal.Client, name: str) -> None:
+    broker = GimmalBroker(url, namespace=name, middleware=[dramatiq.middleware.Pipelines()])
+    actor = dramatiq.actor(broker=broker)(os.getpid)
+    dramatiq.pipeline([actor.message(), actor.message()], broker=broker).run()
+    with mock.patch.object(gimmal.Queue, "produce", side_effect=gimmal.NoRoute("injected")):
+        process_one(broker)
+    wait_until(lambda: db.queue(f"{name}:default").stats()["pending"] == 1, "the message is requeued")

@@ -69,3 +69,41 @@ def test_progress_is_no_result(url: str, name: str) -> None:
             await backend.get_result(name)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("errors", "runs", "state"),
+    [
+        ([gimmal.NoRoute] * 2, 1, "completed"),
+        ([gimmal.NoRoute] * 3, 2, "completed"),
+        ([gimmal.TooLarge], 1, "dead_letter"),
+    ],
+)
+def test_a_task_is_acknowledged_only_with_its_result(
+    url: str, name: str, monkeypatch: pytest.MonkeyPatch, errors: list[type[Exception]], runs: int, state: str
+) -> None:
+    broker = GimmalBroker(url, queue_name=name, prefetch=1, queue_settings={"backoff": 0.01})
+    broker.with_result_backend(GimmalResultBackend(url))
+    left, stored, calls = errors.copy(), gimmal.AsyncClient.set, []
+
+    async def store(db: gimmal.AsyncClient, key: str, value: bytes, ttl: float) -> None:
+        if left:
+            raise left.pop()("injected")
+        await stored(db, key, value, ttl=ttl)
+
+    @broker.task
+    async def count() -> None:
+        calls.append(1)
+
+    async def main() -> None:
+        task, messages, receiver = await count.kiq(), broker.listen(), Receiver(broker, max_async_tasks=1)
+        for _ in range(runs):
+            await asyncio.create_task(receiver.callback(await anext(messages)))
+        assert await task.is_ready() == (state == "completed")
+        await messages.aclose()
+        await broker.shutdown()
+
+    monkeypatch.setattr(gimmal.AsyncClient, "set", store)
+    monkeypatch.setattr("gimmal.contrib.taskiq.result_pauses", lambda: [0, 0])
+    asyncio.run(main())
+    assert (len(calls), gimmal.shared(url).queue(name).stats()[state]) == (runs, 1)
