@@ -1,17 +1,21 @@
-"""The tests of limits for all storages and strategies, without those for asyncio, which the adapter does not have."""
+"""The tests of limits for all storages and strategies, for threads and for asyncio."""
 
 import os
 
 import pytest
+from tests.aio.test_storage import TestConcreteStorages as TestAsyncStorages
+from tests.aio.test_strategy import TestAsyncFixedWindow, TestAsyncMovingWindow, TestAsyncSlidingWindow
 from tests.test_storage import TestConcreteStorages
 from tests.test_strategy import TestFixedWindow, TestMovingWindow, TestSlidingWindow
 
-from gimmal.contrib.limits import GimmalStorage
+from gimmal.contrib.limits import AsyncGimmalStorage, GimmalStorage
 
 URL = os.environ["GIMMAL_URL"]
 
 for suite in (TestConcreteStorages, TestFixedWindow, TestMovingWindow, TestSlidingWindow):
     suite.pytestmark = [pytest.mark.parametrize(("uri", "args"), [(URL, {})], ids=["gimmal"])]
+for suite in (TestAsyncStorages, TestAsyncFixedWindow, TestAsyncMovingWindow, TestAsyncSlidingWindow):
+    suite.pytestmark = [pytest.mark.parametrize(("uri", "args"), [(f"async+{URL}", {})], ids=["gimmal"])]
 
 
 @pytest.fixture
@@ -20,5 +24,5 @@ def fixture():
 
 
 @pytest.fixture
-def expected_instance():
-    return GimmalStorage
+def expected_instance(uri):
+    return AsyncGimmalStorage if uri.startswith("async+") else GimmalStorage
