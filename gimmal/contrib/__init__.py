@@ -1,1 +1,1 @@
-"""Adapters for frameworks. Each needs the extra of its name, and uses only the public clients."""
+"""Adapters for frameworks. Each needs the extra of its name, and reaches nodes through the public clients."""

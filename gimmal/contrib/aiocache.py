@@ -5,7 +5,7 @@ add to it. All caches of an event loop use its shared client, which `close` leav
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from typing import Any, Final
 
 from aiocache.base import BaseCache
@@ -13,19 +13,72 @@ from aiocache.serializers import JsonSerializer
 
 import gimmal
 from gimmal.contrib.entries import Namespace
+from gimmal.contrib.outages import CLUSTER_ERRORS, LenientCache
 
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 
 
-class GimmalCache(BaseCache):
-    """A cache in the cluster at `url`. Its keys are `key_prefix`, the namespace with a colon, and the name."""
+class GimmalCache(LenientCache, BaseCache):
+    """A cache in the cluster at `url`. Its keys are `key_prefix`, the namespace with a colon, and the name.
+
+    With `ignore_errors`, an error of the cluster or the end of `timeout` is a miss or a failed write. `add`,
+    `increment`, `clear` and locks still raise it.
+    """
 
     NAME = "gimmal"
 
-    def __init__(self, url: str, *, key_prefix: str = "aiocache:", serializer: Any = None, **options: Any) -> None:
+    def __init__(
+        self,
+        url: str,
+        *,
+        key_prefix: str = "aiocache:",
+        serializer: Any = None,
+        ignore_errors: bool = False,
+        **options: Any,
+    ) -> None:
         super().__init__(serializer=serializer or JsonSerializer(), **options)
+        self.ignore_errors = ignore_errors
         self._url = url
         self._key = Namespace(key_prefix).key
+
+    async def get(self, key: Any, default: Any = None, *arguments: Any, **options: Any) -> Any:
+        """Return a value, or `default`."""
+        return await self._result_or(default, super().get(key, default, *arguments, **options))
+
+    async def multi_get(self, keys: Iterable[Any], *arguments: Any, **options: Any) -> Any:
+        """Return a value or None for each key."""
+        keys = list(keys)
+        return await self._result_or([None] * len(keys), super().multi_get(keys, *arguments, **options))
+
+    async def exists(self, *arguments: Any, **options: Any) -> bool:
+        """Return whether a key exists."""
+        return bool(await self._result_or(None, super().exists(*arguments, **options)))
+
+    async def set(self, *arguments: Any, **options: Any) -> bool:
+        """Store a value; return whether it was stored."""
+        return bool(await self._result_or(None, super().set(*arguments, **options)))
+
+    async def multi_set(self, *arguments: Any, **options: Any) -> bool:
+        """Store several values; return whether they were stored."""
+        return bool(await self._result_or(None, super().multi_set(*arguments, **options)))
+
+    async def expire(self, *arguments: Any, **options: Any) -> bool:
+        """Set the time to live of a key; return whether it exists."""
+        return bool(await self._result_or(None, super().expire(*arguments, **options)))
+
+    async def delete(self, *arguments: Any, **options: Any) -> int:
+        """Delete a key; return the number of deleted keys."""
+        return int(await self._result_or(0, super().delete(*arguments, **options)))
+
+    async def _result_or(self, fallback: Any, call: Awaitable[Any]) -> Any:
+        """Return the result of a public method. These apply aiocache's `timeout`, which may end before the client's."""
+        try:
+            return await call
+        except (*CLUSTER_ERRORS, TimeoutError) as error:
+            if not self.ignore_errors:
+                raise
+            self.log_ignored(error)
+            return fallback
 
     def _build_key(self, key: Any, namespace: str | None = None) -> Any:
         namespace = self.namespace if namespace is None else namespace

@@ -8,21 +8,37 @@ from cachelib import BaseCache
 
 import gimmal
 from gimmal.contrib.entries import Namespace, dump, load
+from gimmal.contrib.outages import LenientCache
 
 _Timeout: TypeAlias = int | timedelta | None
 
 
-class GimmalCache(BaseCache):
-    """A cache in the cluster at `url`. An entry with a timeout of 0 does not expire; a negative one has expired."""
+class GimmalCache(LenientCache, BaseCache):
+    """A cache in the cluster at `url`. An entry with a timeout of 0 does not expire; a negative one has expired.
+
+    The default `key_prefix` is `cachelib:`. With `ignore_errors`, an error of the cluster is a miss or a failed write.
+    """
 
     serializer: Any = pickle
 
     def __init__(
-        self, url: str, default_timeout: int | timedelta = 300, key_prefix: str = "cachelib:", **options: Any
+        self,
+        url: str,
+        default_timeout: int | timedelta = 300,
+        key_prefix: str | None = None,
+        *,
+        ignore_errors: bool = False,
+        **options: Any,
     ) -> None:
         super().__init__(default_timeout, **options)
+        if key_prefix is None and "ignore_delete_many_errors" in options:  # Flask-Caching always passes this option
+            raise gimmal.ConfigError(
+                "cannot create the cache without a key_prefix: Flask-Caching does not pass CACHE_KEY_PREFIX to it, so "
+                "applications would share their keys; set key_prefix in CACHE_OPTIONS"
+            )
+        self.ignore_errors = ignore_errors
         self._url = url
-        self._namespace = Namespace(key_prefix)
+        self._namespace = Namespace("cachelib:" if key_prefix is None else key_prefix)
 
     @property
     def client(self) -> gimmal.Client:
@@ -31,54 +47,54 @@ class GimmalCache(BaseCache):
 
     def get(self, key: str) -> Any:
         """Return a value, or None."""
-        return load(self.client.get(self._namespace.key(key)), self.serializer)
+        return self.get_many(key)[0]
 
     def get_many(self, *keys: str) -> list[Any]:
         """Return a value or None for each key."""
         stored_keys = [self._namespace.key(key) for key in keys]
-        found = self.client.get_many(stored_keys)
+        found = self.attempt(lambda: self.client.get_many(stored_keys)) or {}
         return [load(found.get(key), self.serializer) for key in stored_keys]
 
     def has(self, key: str) -> bool:
         """Return whether a key exists."""
-        return self.client.exists(self._namespace.key(key))
+        return bool(self.attempt(lambda: self.client.exists(self._namespace.key(key))))
 
     def set(self, key: str, value: Any, timeout: _Timeout = None) -> bool:
-        """Store a value and return True."""
+        """Store a value; return whether it was stored."""
         return bool(self.set_many({key: value}, timeout))
 
     def set_many(self, mapping: dict[str, Any], timeout: _Timeout = None) -> list[str]:
-        """Store several values and return their keys."""
+        """Store several values, and return the keys that were stored."""
         if (ttl := self._normalize_timeout(timeout)) < 0:
             return self.delete_many(*mapping)
         entries = {self._namespace.key(key): dump(value, self.serializer) for key, value in mapping.items()}
-        self.client.set_many(entries, ttl or None)
-        return list(mapping)
+        return list(mapping) if self.attempt(lambda: self.client.set_many(entries, ttl or None)) else []
 
     def add(self, key: str, value: Any, timeout: _Timeout = None) -> bool:
         """Store a value; return False if the key exists."""
-        if (ttl := self._normalize_timeout(timeout)) < 0:
-            return not self.has(key)
-        return self.client.set(self._namespace.key(key), dump(value, self.serializer), ttl=ttl or None, nx=True)
+        stored_key, ttl = self._namespace.key(key), self._normalize_timeout(timeout)
+        if ttl < 0:
+            return bool(self.attempt(lambda: not self.client.exists(stored_key)))
+        stored = dump(value, self.serializer)
+        return bool(self.attempt(lambda: self.client.set(stored_key, stored, ttl=ttl or None, nx=True)))
 
     def delete(self, key: str) -> bool:
         """Delete a key; return whether it existed."""
-        return self.client.delete(self._namespace.key(key))
+        return bool(self.attempt(lambda: self.client.delete(self._namespace.key(key))))
 
     def delete_many(self, *keys: str) -> list[str]:
-        """Delete several keys and return them."""
-        self.client.delete_many(map(self._namespace.key, keys))
-        return list(keys)
+        """Delete several keys, and return those that do not exist any more."""
+        count = self.attempt(lambda: self.client.delete_many(map(self._namespace.key, keys)))
+        return [] if count is None else list(keys)
 
-    def inc(self, key: str, delta: int = 1) -> int:
+    def inc(self, key: str, delta: int = 1) -> int | None:
         """Add to a counter atomically and return it. A new counter does not expire."""
-        return self.client.incr(self._namespace.key(key), delta)
+        return self.attempt(lambda: self.client.incr(self._namespace.key(key), delta))
 
-    def dec(self, key: str, delta: int = 1) -> int:
+    def dec(self, key: str, delta: int = 1) -> int | None:
         """Subtract from a counter; otherwise as `inc`."""
         return self.inc(key, -delta)
 
     def clear(self) -> bool:
-        """Delete all keys with the prefix and return True."""
-        self.client.delete_prefix(self._namespace.prefix)
-        return True
+        """Delete all keys with the prefix; return whether that has succeeded."""
+        return self.attempt(lambda: self.client.delete_prefix(self._namespace.prefix)) is not None

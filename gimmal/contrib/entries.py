@@ -4,7 +4,10 @@ from hashlib import sha256
 from typing import Any, Final
 
 from gimmal.errors import ConfigError
+from gimmal.wire.limits import TTL_MS_MAX
 
+ENDLESS_LEASE_S: Final = TTL_MS_MAX / 1000
+"""The lease of a lock without a timeout: 100 years."""
 _KEY_BYTES_MAX: Final = 1_000  # also fits the name of a lock
 _PREFIX_BYTES_MAX: Final = 256
 _COUNTERS: Final = range(-(2**63), 2**63)
@@ -14,6 +17,8 @@ class Namespace:
     """The keys with one prefix. It is never empty, so clearing a cache does not delete all keys of the cluster."""
 
     def __init__(self, prefix: str) -> None:
+        if type(prefix) is not str:
+            raise ConfigError(f"cannot use the key prefix {prefix!r}: it has to be a str")
         self.prefix = prefix.encode()
         if not 0 < len(self.prefix) <= _PREFIX_BYTES_MAX:
             raise ConfigError(f"cannot use the key prefix {prefix!r}: choose one of 1 to {_PREFIX_BYTES_MAX} bytes")
@@ -25,6 +30,11 @@ class Namespace:
             return key
         digest = sha256(key).hexdigest().encode()
         return key[: _KEY_BYTES_MAX - len(digest)] + digest
+
+
+def lock_key(name: bytes) -> bytes:
+    """Return the key of `Client.lock(name)`. It exists while the lock is held, and its version is the token."""
+    return b"lock:" + name
 
 
 def dump(value: Any, serializer: Any) -> Any:

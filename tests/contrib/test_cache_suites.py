@@ -11,7 +11,7 @@ from tests.contrib.sources import source_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-PASSED_MIN = {"django": 182, "cachelib": 21, "aiocache": 110, "dogpile": 56, "limits": 54}
+PASSED_MIN = {"django": 248, "cachelib": 21, "aiocache": 110, "dogpile": 56, "limits": 54}
 IMPORT_ROOT = {"django": "tests", "cachelib": "tests", "aiocache": ".", "limits": "."}
 """Directories in the source distributions. The tests of dogpile.cache are installed with it."""
 

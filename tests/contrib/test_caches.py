@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -12,7 +13,9 @@ from dogpile.cache import make_region
 from flask import Flask
 from flask_caching import Cache
 from limits import parse
+from limits.aio.strategies import STRATEGIES as ASYNC_STRATEGIES
 from limits.errors import StorageError
+from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES
 
 import gimmal
@@ -59,7 +62,7 @@ def test_django_stores_values_with_its_serializer(url: str, serializer: object) 
 
 
 def test_django_counts_atomically_in_async_code(url: str) -> None:
-    async def count() -> list[int]:
+    async def count() -> list[Any]:
         return await asyncio.gather(*(cache.aincr("hits") for _ in range(10)))
 
     cache = django.GimmalCache(url, {})
@@ -70,10 +73,75 @@ def test_django_counts_atomically_in_async_code(url: str) -> None:
 
 def test_a_django_lock_outlasts_versions_and_clear(url: str) -> None:
     old, new = (django.GimmalCache(url, {"VERSION": version}) for version in (1, 2))
-    with old.lock("report", lease=600):
+    with old.lock("report"):
         new.clear()
-        assert not new.lock("report", timeout=0).acquire()
-    assert new.lock("report", timeout=0).acquire()
+        assert not new.lock("report", blocking=False).acquire()
+    assert new.lock("report").acquire(blocking=False)
+
+
+def test_the_timeout_of_a_django_lock_is_its_lease(url: str) -> None:
+    cache, key = django.GimmalCache(url, {}), "lock:django::0:import"
+    with cache.lock("import", timeout=3_000) as lock:
+        assert cache.client.ttl(key) == pytest.approx(3_000, abs=200)
+        with pytest.raises(gimmal.LockNotAvailable), cache.lock("import", sleep=0.001, blocking_timeout=0.01):
+            pass
+        assert lock.extend(1_000)
+        assert cache.client.ttl(key) == pytest.approx(4_000, abs=200)
+        assert lock.reacquire()
+        assert cache.client.ttl(key) == pytest.approx(3_000, abs=200)
+    assert not lock.locked()
+    with cache.lock("import") as endless:
+        assert cache.client.ttl(key) > 10**9
+        assert (endless.owned(), lock.owned(), endless.token > lock.token) == (True, False, True)
+        with pytest.raises(gimmal.StaleLease):
+            lock.release()
+
+
+def test_another_thread_releases_a_django_lock_only_without_thread_local(url: str) -> None:
+    cache = django.GimmalCache(url, {})
+    with ThreadPoolExecutor(1) as pool:
+        with cache.lock("own") as own:
+            assert isinstance(pool.submit(own.release).exception(), gimmal.StaleLease)
+        passed = cache.lock("passed", thread_local=False)
+        assert passed.acquire()
+        pool.submit(passed.release).result()
+    assert not passed.locked()
+
+
+def test_django_has_the_expiry_methods_of_django_redis(url: str) -> None:
+    cache = django.GimmalCache(url, {"OPTIONS": {"namespace": "expiry:"}})
+    assert (cache.ttl("a"), cache.expire("a", 5), cache.persist("a")) == (0, False, False)
+    assert [cache.set("a", 1, xx=True), cache.set("a", 1, None, nx=True), cache.set("a", 2, nx=True)] == [0, 1, 0]
+    assert cache.ttl("a") is None
+    assert cache.expire("a", timedelta(hours=1))
+    assert cache.ttl("a") == pytest.approx(3_600, abs=200)
+    assert (cache.persist("a"), cache.ttl("a"), cache.expire("a", 0), cache.get("a")) == (True, None, True, None)
+    assert cache.incr("a", 3, ignore_key_check=True) == 3
+
+
+def test_django_patterns_stay_within_prefix_and_version(url: str) -> None:
+    cache, other = (django.GimmalCache(url, {"KEY_PREFIX": prefix}) for prefix in ("s[h]op*", "shop2"))
+    names = ["user:1", "user:2", "user:10", "user*", "größe"]
+    for one, version in (cache, 1), (cache, 2), (other, 1):
+        one.set_many(dict.fromkeys(names, 1), version=version)
+    assert sorted(cache.keys("*") or ()) == sorted(names)
+    assert [cache.keys(pattern) for pattern in ("user:[^2]", r"user\*", "gr*e")] == [["user:1"], ["user*"], ["größe"]]
+    assert cache.delete_pattern("user:?", itersize=1) == 2
+    assert cache.delete_pattern("user*", prefix="shop2") == 4
+    assert [len(cache.get_many(names)), len(cache.get_many(names, version=2)), len(other.get_many(names))] == [3, 5, 1]
+
+
+class Reversed:
+    """A serializer with the interface of django-redis."""
+
+    def __init__(self, options: object) -> None:
+        self.dumps = self.loads = lambda data: data[::-1]
+
+
+def test_django_uses_a_serializer_of_django_redis(url: str) -> None:
+    cache = django.GimmalCache(url, {"OPTIONS": {"SERIALIZER": f"{__name__}.Reversed"}})
+    cache.set("reversed", b"ab")
+    assert (cache.get("reversed"), cache.client.get("django::1:reversed")) == (b"ab", b"ba")
 
 
 def test_wrong_settings_are_named(url: str) -> None:
@@ -86,8 +154,9 @@ def test_wrong_settings_are_named(url: str) -> None:
 
 
 def test_cachelib_memoizes_for_flask(url: str) -> None:
+    options = {"url": url, "key_prefix": "flask:"}
     cache: Any = Cache(
-        Flask("a"), config={"CACHE_TYPE": "gimmal.contrib.cachelib.GimmalCache", "CACHE_OPTIONS": {"url": url}}
+        Flask("a"), config={"CACHE_TYPE": "gimmal.contrib.cachelib.GimmalCache", "CACHE_OPTIONS": options}
     )
     numbers = iter(range(10))
     number = cache.memoize()(lambda: next(numbers))
@@ -114,6 +183,32 @@ def test_dogpile_returns_a_value_whose_lock_expired(url: str, caplog: pytest.Log
     assert region.get_or_create("slow", lambda: gimmal.shared(url).delete("lock:dogpile:slow")) is True
     assert "lock expired" in caplog.text
     assert gimmal.shared(url).ttl("dogpile:slow") > 0
+
+
+def test_dogpile_honours_the_times_of_its_backend_for_redis(url: str) -> None:
+    arguments = {"url": url, "redis_expiration_time": 600, "distributed_lock": True, "lock_timeout": None}
+    region, db = make_region().configure("gimmal", arguments=arguments), gimmal.shared(url)
+    assert region.get_or_create("times", lambda: db.ttl("lock:dogpile:times")) > 10**9
+    assert 0 < db.ttl("dogpile:times") <= 600
+
+
+def test_limits_reset_only_their_own_prefix(url: str) -> None:
+    app, app2 = (limits.GimmalStorage(url, key_prefix=prefix) for prefix in ("app", "app2"))
+    app2.incr("hits", 600)
+    assert (app.reset(), app2.get("hits")) == (0, 1)
+
+
+@pytest.mark.parametrize("strategy", ASYNC_STRATEGIES)
+def test_limits_for_asyncio_share_their_windows_with_threads(url: str, strategy: str) -> None:
+    storage: Any = storage_from_string(f"async+{url}")
+    kind: Any = ASYNC_STRATEGIES[strategy]
+    limiter, limit = kind(storage), parse("10/year")
+
+    async def hit() -> list[bool]:
+        return await asyncio.gather(*(limiter.hit(limit, "grace", strategy) for _ in range(30)))
+
+    assert STRATEGIES[strategy](limits.GimmalStorage(url)).hit(limit, "grace", strategy)
+    assert sum(asyncio.run(hit())) == 9
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)

@@ -13,6 +13,6 @@ from gimmal.contrib.cachelib import GimmalCache
 
 class TestCache(CommonTests, ClearTests, HasTests, DeleteManyWithPrefixTests, SerializerTests):
     def cache_factory(self, **options):
-        cache = GimmalCache(os.environ["GIMMAL_URL"], **options)
+        cache = GimmalCache(os.environ["GIMMAL_URL"], **{"key_prefix": "cachelib:", **options})
         cache.clear()
         return cache

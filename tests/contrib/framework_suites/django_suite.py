@@ -11,6 +11,8 @@ from django.contrib.sessions.backends import cache, cached_db
 from django.core.cache import caches
 from django.test import utils
 
+from gimmal.contrib.django import sessions
+
 CACHE = {"BACKEND": "gimmal.contrib.django.GimmalCache", "LOCATION": os.environ["GIMMAL_URL"]}
 
 settings.configure(
@@ -41,6 +43,10 @@ class TestSessions(session_tests.SessionTestsMixin, test.SimpleTestCase):
     def test_a_session_is_a_key_of_the_cluster(self):
         self.session.save()
         assert caches["default"].client.ttl(f"django::1:{self.session.cache_key}") > 0
+
+
+class TestOwnSessions(TestSessions):
+    backend = sessions.SessionStore
 
 
 class TestSessionsWithDatabase(session_tests.SessionTestsMixin, test.TestCase):

@@ -1,0 +1,5 @@
+"""A cache backend for Django with locks, and a session engine: `docs/integrations/django.md`."""
+
+from gimmal.contrib.django.cache import GimmalCache
+
+__all__ = ["GimmalCache"]

@@ -1,0 +1,253 @@
+"""The cache backend, with the additional methods of django-redis.
+
+Django creates a backend for each thread and task. All of them use the shared client of the process.
+"""
+
+import copy
+import math
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import timedelta
+from itertools import islice
+from typing import Any, Final, Self
+
+from asgiref.sync import sync_to_async
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_func
+from django.core.exceptions import ImproperlyConfigured
+
+import gimmal
+from gimmal.contrib.django.lock import CacheLock
+from gimmal.contrib.django.options import check_options, ignores_errors, logger_for_ignored_errors, serializer_of
+from gimmal.contrib.entries import Namespace, dump, load
+from gimmal.contrib.outages import LenientCache, ignorable
+from gimmal.node.pubsub.patterns import Patterns
+from gimmal.wire.limits import CHANNEL_BYTES_MAX
+
+_DELETED_AT_ONCE: Final = 1_000
+
+
+class GimmalCache(LenientCache, BaseCache):
+    """The backend. `LOCATION` is the URL of a cluster.
+
+    With the option `IGNORE_EXCEPTIONS`, an error of the cluster is a miss for `get` and `get_many`. The other methods
+    return None then, except for `iter_keys` and locks.
+    """
+
+    def __init__(self, location: str, params: Mapping[str, Any]) -> None:
+        super().__init__(params)
+        if not location or type(location) is not str:
+            raise ImproperlyConfigured("cannot create the cache: set LOCATION to one URL, as gimmal://a:7700,b:7700")
+        options = params.get("OPTIONS", {})
+        check_options(options)
+        self._serializer = serializer_of(options)
+        self._namespace = Namespace(options.get("namespace", "django:"))
+        self.ignore_errors = ignores_errors(options)
+        self._reverse_key = get_key_func(params.get("REVERSE_KEY_FUNCTION") or _reverse_key)
+        self._url = location
+
+    @property
+    def client(self) -> gimmal.Client:
+        """The client of this process, also for queues and channels."""
+        return gimmal.shared(self._url)
+
+    def strict(self) -> Self:
+        """Return a cache with the same entries that ignores no errors."""
+        cache = copy.copy(self)
+        cache.ignore_errors = False
+        return cache
+
+    def log_ignored(self, error: Exception) -> None:
+        """Log an ignored error; each one, if the settings of django-redis ask for that."""
+        if logger := logger_for_ignored_errors():
+            logger.error("cache error ignored", exc_info=error)
+        else:
+            super().log_ignored(error)
+
+    def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
+        """Return the time to live in seconds: None without expiry, 0 for an entry that has expired."""
+        seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        return None if seconds is None else max(0.0, float(seconds))
+
+    def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
+        """Return a value, or `default`."""
+        stored = self.attempt(lambda: self.client.get(self._key(key, version)))
+        return default if stored is None else load(stored, self._serializer)
+
+    @ignorable
+    def set(
+        self,
+        key: str,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> bool:
+        """Store a value; return False if the key exists despite `nx`, or is missing despite `xx`."""
+        stored_key = self._key(key, version)
+        if (ttl := self.get_backend_timeout(timeout)) == 0:
+            return not self.client.exists(stored_key) if nx else self.client.delete(stored_key)
+        return self.client.set(stored_key, dump(value, self._serializer), ttl=ttl, nx=nx, xx=xx)
+
+    def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool | None:
+        """Store a value; return False if the key exists."""
+        return self.set(key, value, timeout, version, nx=True)
+
+    @ignorable
+    def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        """Set the expiry of a key; return whether it exists."""
+        stored_key, ttl = self._key(key, version), self.get_backend_timeout(timeout)
+        if ttl is None:
+            return self.client.persist(stored_key) or self.client.exists(stored_key)
+        return self.client.expire(stored_key, ttl) if ttl else self.client.delete(stored_key)
+
+    @ignorable
+    def delete(self, key: str, version: int | None = None) -> bool:
+        """Delete a key; return whether it existed."""
+        return self.client.delete(self._key(key, version))
+
+    @ignorable
+    def has_key(self, key: str, version: int | None = None) -> bool:
+        """Return whether a key exists."""
+        return self.client.exists(self._key(key, version))
+
+    @ignorable
+    def incr(self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
+        """Add to an integer atomically, and keep its expiry.
+
+        Raises ValueError if the key does not exist. With `ignore_key_check`, it is created without an expiry instead.
+        """
+        db, stored_key = self.client, self._key(key, version)
+        try:
+            value = db.incr(stored_key, delta) if ignore_key_check else db.incr(stored_key, delta, xx=True)
+        except gimmal.NotAnInteger as error:
+            raise TypeError(f"cannot increment key {key!r}: its value is not an integer of 64 bits") from error
+        if value is None:
+            raise ValueError(f"Key '{key}' not found")
+        return value
+
+    def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
+        """Return the values of the keys that exist."""
+        names = {self._key(key, version): key for key in keys}
+        found = self.attempt(lambda: self.client.get_many(names)) or {}
+        return {name: load(found[key], self._serializer) for key, name in names.items() if key in found}
+
+    @ignorable
+    def set_many(
+        self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[str]:
+        """Store several values. The returned list of failed keys is empty, because a failure raises its error."""
+        if (ttl := self.get_backend_timeout(timeout)) == 0:
+            self.client.delete_many([self._key(key, version) for key in data])
+        else:
+            entries = {self._key(key, version): dump(value, self._serializer) for key, value in data.items()}
+            self.client.set_many(entries, ttl)
+        return []
+
+    @ignorable
+    def delete_many(self, keys: Iterable[str], version: int | None = None) -> int | None:
+        """Delete several keys; return how many existed. Without keys it returns None, as Django requires."""
+        stored_keys = [self._key(key, version) for key in keys]
+        return self.client.delete_many(stored_keys) if stored_keys else None
+
+    @ignorable
+    def clear(self) -> None:
+        """Delete all keys of the namespace. Locks stay held."""
+        self.client.delete_prefix(self._namespace.prefix)
+
+    # The base class builds these from `aget` and `aset`: not atomically, and with one request for each key.
+    aincr = sync_to_async(incr)
+    ahas_key = sync_to_async(has_key)
+    aget_many = sync_to_async(get_many)
+    aset_many = sync_to_async(set_many)
+    adelete_many = sync_to_async(delete_many)
+
+    # -- as in django-redis -----------------------------------------------------------------------------------
+
+    @ignorable
+    def ttl(self, key: str, version: int | None = None) -> int | None:
+        """Return the whole seconds until a key expires; None if it does not expire, 0 if there is no such key."""
+        left_s = self.client.ttl(self._key(key, version))
+        return None if left_s == -1 else max(0, math.floor(left_s + 0.5))
+
+    def expire(self, key: str, timeout: float | timedelta, version: int | None = None) -> bool | None:
+        """Let a key expire in `timeout` seconds; return whether it exists."""
+        if timeout is None:
+            raise TypeError(f"cannot set the expiry of key {key!r} to None: use `persist`")
+        return self.touch(key, timeout.total_seconds() if isinstance(timeout, timedelta) else timeout, version)
+
+    @ignorable
+    def persist(self, key: str, version: int | None = None) -> bool:
+        """Remove the expiry of a key; return False if it had none, or if there is no such key."""
+        return self.client.persist(self._key(key, version))
+
+    @ignorable
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        """Return the keys that match a pattern of Redis, such as `user:*`, in no order."""
+        return list(dict.fromkeys(self.iter_keys(search, version=version)))
+
+    def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:
+        """Yield the keys that match a pattern, some possibly twice. As in Redis, `itersize` is only a hint."""
+        for stored_key in self._matching(search, version, self.key_prefix):
+            yield self._reverse_key(stored_key.removeprefix(self._namespace.prefix).decode(errors="replace"))
+
+    @ignorable
+    def delete_pattern(
+        self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
+    ) -> int:
+        """Delete the keys that match a pattern, and return their number. `prefix` replaces `KEY_PREFIX`."""
+        found, deleted = self._matching(pattern, version, self.key_prefix if prefix is None else prefix), 0
+        while stored_keys := list(islice(found, min(itersize or _DELETED_AT_ONCE, _DELETED_AT_ONCE))):
+            deleted += self.client.delete_many(stored_keys)
+        return deleted
+
+    def lock(
+        self,
+        key: str,
+        *,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        thread_local: bool = True,
+    ) -> CacheLock:
+        """Return a lock. Processes share it even if their caches differ in `VERSION`. Nothing is sent yet.
+
+        It is held for up to `timeout` seconds (None: until it is released). With `blocking`, `acquire` tries every
+        `sleep` seconds, for up to `blocking_timeout` seconds (None: no limit). With `thread_local`, only the thread
+        that has acquired the lock can release it.
+        """
+        return CacheLock(
+            lambda: self.client,
+            self._key(key, version=0),
+            timeout=timeout,
+            sleep=sleep,
+            blocking=blocking,
+            blocking_timeout=blocking_timeout,
+            thread_local=thread_local,
+        )
+
+    # -- stored keys ------------------------------------------------------------------------------------------
+
+    def _key(self, key: str, version: int | None) -> bytes:
+        return self._namespace.key(self.make_and_validate_key(key, version))
+
+    def _matching(self, search: str, version: int | None, key_prefix: str) -> Iterator[bytes]:
+        """Yield the stored keys that match a pattern. The nodes compare its literal start."""
+        escaped_prefix = re.sub(r"[*?\[\\]", r"\\\g<0>", key_prefix)
+        pattern = self.key_func(search, escaped_prefix, self.version if version is None else version).encode()
+        if len(pattern) > CHANNEL_BYTES_MAX:
+            raise ValueError(
+                f"cannot use the pattern: with KEY_PREFIX and VERSION it exceeds {CHANNEL_BYTES_MAX} bytes"
+            )
+        patterns, namespace = Patterns[bytes](), self._namespace.prefix
+        patterns.add(pattern, pattern)
+        for stored_key in self.client.scan(namespace + re.split(rb"[*?\[\\]", pattern)[0]):
+            if patterns.matching(stored_key.removeprefix(namespace)):
+                yield stored_key
+
+
+def _reverse_key(key: str) -> str:
+    """Return the name for a result of Django's default `KEY_FUNCTION`."""
+    return key.split(":", 2)[2]

@@ -1,0 +1,104 @@
+"""The lock of `cache.lock`: a lock of the client, with the interface that django-redis has from redis-py."""
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Self
+
+import gimmal
+from gimmal.contrib.entries import ENDLESS_LEASE_S, lock_key
+
+
+class CacheLock:
+    """A lock between all processes. Created by `GimmalCache.lock`, which describes the arguments."""
+
+    def __init__(
+        self,
+        client: Callable[[], gimmal.Client],
+        name: bytes,
+        *,
+        timeout: float | None,
+        sleep: float,
+        blocking: bool,
+        blocking_timeout: float | None,
+        thread_local: bool,
+    ) -> None:
+        self.name = name
+        self.timeout = timeout
+        self.sleep = sleep
+        self.blocking = blocking
+        self.blocking_timeout = blocking_timeout
+        self._client = client
+        self._key = lock_key(name)
+        self._holder = threading.local() if thread_local else SimpleNamespace()
+
+    def __enter__(self) -> Self:
+        if not self.acquire():
+            raise gimmal.LockNotAvailable(f"lock {self.name!r}: not acquired in time: others hold it; retry")
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    @property
+    def token(self) -> int:
+        """The fencing token: each holder of the lock has a higher one than all before. Raises StaleLease."""
+        token: int | None = getattr(self._holder, "token", None)
+        if token is None:
+            raise gimmal.StaleLease(f"lock {self.name!r} is not held here: acquire it first")
+        return token
+
+    def acquire(
+        self,
+        sleep: float | None = None,
+        blocking: bool | None = None,  # noqa: FBT001 - the signature of redis-py
+        blocking_timeout: float | None = None,
+    ) -> bool:
+        """Acquire the lock; return False if others hold it for too long. The defaults are those of the lock."""
+        sleep_s = self.sleep if sleep is None else sleep
+        is_blocking = self.blocking if blocking is None else blocking
+        wait_s = self.blocking_timeout if blocking_timeout is None else blocking_timeout
+        give_up_at = math.inf if wait_s is None else time.monotonic() + wait_s
+        lock = self._client().lock(self.name, lease=self.timeout or ENDLESS_LEASE_S)
+        is_free = True
+        while not (is_free and lock.acquire(0)):
+            if not is_blocking or time.monotonic() + sleep_s > give_up_at:
+                return False
+            time.sleep(sleep_s)
+            is_free = not self.locked()  # a read is not logged, as another attempt would be
+        self._holder.token = lock.token
+        return True
+
+    def release(self) -> None:
+        """Release the lock. Raises StaleLease if it is not held here. After other errors, the call can be repeated."""
+        if not self._client().delete(self._key, if_version=self.token):
+            raise self._lost()
+
+    def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:  # noqa: FBT001, FBT002
+        """Add seconds to the lease, or replace it with `replace_ttl`; return True. Raises StaleLease as `release`."""
+        if not self.timeout:
+            raise gimmal.InvalidArgument(f"cannot extend lock {self.name!r}: it has no timeout")
+        left_s = 0.0 if replace_ttl else max(0.0, self._client().ttl(self._key))
+        if not self._client().expire(self._key, left_s + additional_time, if_version=self.token):
+            raise self._lost()
+        return True
+
+    def reacquire(self) -> bool:
+        """Let the lease end in `timeout` seconds from now; otherwise as `extend`."""
+        return self.extend(self.timeout or 0.0, replace_ttl=True)
+
+    def locked(self) -> bool:
+        """Return whether any process holds the lock."""
+        return self._client().exists(self._key)
+
+    def owned(self) -> bool:
+        """Return whether the lock is held here."""
+        found = self._client().get_versioned(self._key)
+        return found is not None and found[1] == getattr(self._holder, "token", None)
+
+    def _lost(self) -> gimmal.StaleLease:
+        return gimmal.StaleLease(
+            f"lock {self.name!r} is not held here: it was released, or its timeout has passed; use a longer timeout"
+        )
