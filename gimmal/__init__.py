@@ -2,7 +2,7 @@
 
     import gimmal
 
-    db = gimmal.connect("127.0.0.1:7700")
+    db = gimmal.open("./state")  # or a cluster: gimmal.connect("127.0.0.1:7700")
     db.set("greeting", "hello", ttl=60)
     db.get("greeting")
 
@@ -17,7 +17,7 @@ from gimmal.version import PROGRAM_VERSION
 __version__ = PROGRAM_VERSION
 
 _NAMES_BY_MODULE = {
-    "client.aio.client": ("AsyncClient", "connect_async", "shared_async"),
+    "client.aio.client": ("AsyncClient", "connect_async", "open_async", "shared_async"),
     "client.aio.consumer": ("AsyncConsumer",),
     "client.aio.lock": ("AsyncLock",),
     "client.aio.queue": ("AsyncQueue",),
@@ -25,7 +25,7 @@ _NAMES_BY_MODULE = {
     "client.deliveries": ("DeadLetter", "Message", "MessageStatus"),
     "client.hooks": ("FinishedCall", "add_call_hook", "remove_call_hook"),
     "client.pubsub.inbox": ("ChannelMessage", "Gap"),
-    "client.sync.client": ("Client", "connect", "shared"),
+    "client.sync.client": ("Client", "connect", "open", "shared"),
     "client.sync.consumer": ("Consumer",),
     "client.sync.lock": ("Lock",),
     "client.sync.queue": ("Queue",),
@@ -67,6 +67,7 @@ if TYPE_CHECKING:
     from gimmal import errors as errors
     from gimmal.client.aio.client import AsyncClient as AsyncClient
     from gimmal.client.aio.client import connect_async as connect_async
+    from gimmal.client.aio.client import open_async as open_async
     from gimmal.client.aio.client import shared_async as shared_async
     from gimmal.client.aio.consumer import AsyncConsumer as AsyncConsumer
     from gimmal.client.aio.lock import AsyncLock as AsyncLock
@@ -82,6 +83,7 @@ if TYPE_CHECKING:
     from gimmal.client.pubsub.inbox import Gap as Gap
     from gimmal.client.sync.client import Client as Client
     from gimmal.client.sync.client import connect as connect
+    from gimmal.client.sync.client import open as open  # noqa: A004 - as in shelve and dbm
     from gimmal.client.sync.client import shared as shared
     from gimmal.client.sync.consumer import Consumer as Consumer
     from gimmal.client.sync.lock import Lock as Lock

@@ -51,8 +51,29 @@ def free_ports(count: int) -> list[int]:
         if len(ports) < count and _reserve(port):
             ports.append(port)
     if len(ports) < count:
-        raise NoRoute(f"cannot find {count} free ports from {PORTS[0]} to {PORTS[-1]}: stop programs that use them")
+        raise _none_free(count)
     return ports
+
+
+def free_run(count: int) -> int:
+    """Return the first of `count` consecutive ports. They are free as those of `free_ports` are."""
+    for first in SystemRandom().sample(PORTS[:-count], _ATTEMPTS_MAX):
+        if all(map(_reserve, range(first, first + count))):
+            return first
+    raise _none_free(count)
+
+
+def can_listen(port: int) -> bool:
+    """Return whether a node could listen on a port of loopback now."""
+    try:
+        socket.create_server((_HOST, port)).close()
+    except OSError:
+        return False
+    return True
+
+
+def _none_free(count: int) -> NoRoute:
+    return NoRoute(f"cannot find {count} free ports from {PORTS[0]} to {PORTS[-1]}: stop programs that use them")
 
 
 def _reserve(port: int) -> bool:

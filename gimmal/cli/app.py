@@ -11,7 +11,8 @@ import math
 import os
 import socket
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Annotated, Any, Final, TextIO
 
 import typer
@@ -45,6 +46,35 @@ _PROBE_TIMEOUT_S: Final = 0.2
 _UsageError: Final[Any] = typer.BadParameter.__base__
 
 
+def resolve_seeds(context: typer.Context, seeds: str) -> str:
+    """Return the seeds for a command. A local store is open until the command ends, and its key is the command's."""
+    if context.params.get("check") or context.params.get("from_data_dir"):
+        return seeds  # this backup contacts no node, and the data may be too damaged to start one
+    from gimmal.client.local.store import LocalStore  # noqa: PLC0415 - see gimmal.cli
+
+    store = LocalStore.of(seeds)
+    if store is None:
+        return reachable_seeds(seeds)
+    store.open()
+    context.call_on_close(store.close)
+    if store.key_source:
+        context.with_resource(_variable("GIMMAL_KEY_FILE", str(store.key_source)))
+    _, has_options, options = seeds.partition("?")
+    return f"gimmal://{store.address}/?{options}" if has_options else store.address
+
+
+@contextmanager
+def _variable(name: str, value: str) -> Iterator[None]:
+    before, os.environ[name] = os.environ.get(name), value
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ[name]
+        else:
+            os.environ[name] = before
+
+
 def reachable_seeds(seeds: str) -> str:
     """Return the default seeds without those that refuse connections; other seeds, or if all refuse, unchanged.
 
@@ -69,9 +99,9 @@ Seeds = Annotated[
     typer.Option(
         envvar="GIMMAL_SEEDS",
         metavar="HOST[:PORT],...",
-        help="Client addresses of one or more nodes. One reachable node is enough. The default is a node on this "
-        "machine, or the cluster of `gimmal dev` or `make up`.",
-        callback=reachable_seeds,
+        help="Client addresses of one or more nodes, or gimmal:///PATH of a local store. One reachable node is enough. "
+        "The default is a node on this machine, or the cluster of `gimmal dev` or `make up`.",
+        callback=resolve_seeds,
         rich_help_panel=CONNECTION,
     ),
 ]

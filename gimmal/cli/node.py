@@ -56,15 +56,10 @@ def node(
     Order of precedence: flag, environment variable (GIMMAL_MAX_ENTRIES for --max-entries), file (--config or
     GIMMAL_CONFIG), default.
     """
-    from gimmal.node.run import run_node  # noqa: PLC0415
+    from gimmal.launcher.services import launch  # noqa: PLC0415
 
     # The context has the flags as they were typed. In `flags`, typer has turned an empty path into ".".
     settings = load_config({name: context.params[name] for name in flags}, file=config)
-    if settings.http is None:
-        name = run_node(settings, testing_faults)
-    else:
-        from gimmal.monitoring.routes import open_http  # noqa: PLC0415
-
-        name = run_node(settings, testing_faults, open_http)
+    name = launch(settings, testing_faults)
     if as_json:
         print_json({"node": name, "stopped": True})

@@ -1,7 +1,7 @@
 """Combines the arguments of `connect` with the options in a URL. An argument takes precedence.
 
 Seeds are `host:port,host:port`, or a URL `gimmal://...` with options. The key of the client may also come from the
-environment (`find_key`).
+environment (`find_key`). A URL without a host, `gimmal:///path`, names a local store: see `gimmal.client.local`.
 """
 
 import os
@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from gimmal.client.net.transport import check_timeout
 from gimmal.errors import InvalidArgument
@@ -41,6 +41,32 @@ def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(addresses))
 
 
+def directory_in(seeds: str | Iterable[str]) -> Path | None:
+    """Return the directory of a URL `gimmal:///path`; None for other seeds.
+
+    Raises:
+        InvalidArgument: the URL has no valid path.
+    """
+    if not isinstance(seeds, str) or not seeds.strip().startswith(f"{SCHEME}/"):
+        return None
+    path = unquote(seeds.strip().removeprefix(SCHEME).partition("?")[0], errors="surrogateescape")
+    if not path.strip("/") or "\0" in path:
+        raise InvalidArgument(f"the URL has neither seeds nor a directory: use {SCHEME}host or {SCHEME}/srv/state")
+    return Path(path)
+
+
+def url_of(directory: str | os.PathLike[str]) -> str:
+    """Return the URL of the local store in a directory.
+
+    Raises:
+        InvalidArgument: the name is empty, or a URL.
+    """
+    name = os.fsdecode(directory)
+    if not name or "://" in name:
+        raise InvalidArgument("cannot open the store: give a directory, such as './state'. Use connect for a URL")
+    return SCHEME + quote(str(Path(name).expanduser().absolute()), errors="surrogateescape")
+
+
 def options_in(seeds: str | Iterable[str]) -> dict[str, str]:
     """Return the options of a URL such as `gimmal://host:port/?timeout=2&key=FILE`, by name.
 
@@ -56,6 +82,8 @@ def options_in(seeds: str | Iterable[str]) -> dict[str, str]:
 
 
 def _split(text: str) -> list[str]:
+    if text.startswith(f"{SCHEME}/"):
+        raise InvalidArgument(f"a URL without a host names a local store, {SCHEME}/path: give it alone, not in a list")
     if text.startswith(SCHEME):
         text = text.removeprefix(SCHEME).partition("?")[0].removesuffix("/")
     return [_with_port(address.strip()) for address in text.split(",")]
@@ -152,7 +180,7 @@ class Options(NamedTuple):
 
 
 def options_of(seeds: str | Iterable[str], timeout: float | None, network: str | None, key: KeySource) -> Options:
-    """Return the options of a client.
+    """Return the options of a client. Those of a local store have no seeds and no key: its node reports them.
 
     Raises:
         InvalidArgument: a seed or an option is invalid.
@@ -160,11 +188,12 @@ def options_of(seeds: str | Iterable[str], timeout: float | None, network: str |
     """
     if isinstance(seeds, Iterable) and not isinstance(seeds, str | bytes):  # type: ignore[redundant-expr]
         seeds = list(seeds)  # an iterator can be read only once
-    addresses, in_url = parse_seeds(seeds), options_in(seeds)
+    is_local = directory_in(seeds) is not None
+    addresses, in_url = () if is_local else parse_seeds(seeds), options_in(seeds)
     if timeout is None:
         try:
             timeout = float(in_url.get("timeout", _TIMEOUT_S))
         except ValueError:
             raise InvalidArgument("the timeout in the URL is not a number: use seconds, such as ?timeout=2.5") from None
     network = in_url.get("network") if network is None else network
-    return Options(addresses, check_timeout(timeout), network, find_key(key, seeds))
+    return Options(addresses, check_timeout(timeout), network, None if is_local else find_key(key, seeds))

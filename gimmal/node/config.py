@@ -454,7 +454,7 @@ class _Given(NamedTuple):
 def load_config(
     flags: Mapping[str, Any], environment: Mapping[str, str] = os.environ, file: Path | None = None
 ) -> NodeConfig:
-    """Return the settings from all sources. A flag that is None was not given.
+    """Return the settings from all sources. A flag that is None was not given. A path in the file is relative to it.
 
     Raises:
         ConfigError: a source cannot be read, or has an unknown setting or an invalid value.
@@ -472,13 +472,15 @@ def load_config(
         if value is not None:
             given[name] = _Given(value, f"as {flag_of(name)}", 3)
     settings = {}
-    for name, (value, where, _) in given.items():
+    for name, (value, where, precedence) in given.items():
         if name not in SETTINGS:
             raise ConfigError(f"unknown setting {name!r} {where}; known settings: {', '.join(SETTINGS)}")
         try:
             settings[name] = SETTINGS[name].parser.parse(value)
         except (ValueError, TypeError) as reason:
             raise ConfigError(f"setting {name!r} {where} cannot be {value!r}: {reason}") from None
+        if file is not None and precedence == 1 and isinstance(settings[name], Path):
+            settings[name] = file.parent / settings[name]
     _expand_short_forms(settings, given)
     config = NodeConfig(**settings)
     return config if "name" in settings else replace(config, name=_default_name(config), has_default_name=True)

@@ -62,15 +62,15 @@ _RETURN_EVERY_S: Final = 1.0
 _RETURNED_BYTES_MIN: Final = 16 * 1024 * 1024
 
 _Service: TypeAlias = Callable[[], Coroutine[None, None, None]]
-_OpenHttp: TypeAlias = Callable[[NodeConfig, NodeCore, AccessControl | None], _Service]
+OpenService: TypeAlias = Callable[[NodeConfig, NodeCore, AccessControl | None], _Service]
 
 
-def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _OpenHttp | None = None) -> str:
+def run_node(config: NodeConfig, faults_file: Path | None = None, *open_services: OpenService) -> str:
     """Run a node until a signal stops it, and return its name.
 
     A `faults_file` enables fault injection (`gimmal.node.net.faults`).
 
-    `open_http` returns the service for the setting `http`. It uses a client, which this package cannot import.
+    Each of `open_services` returns a task that runs beside the node, and never ends: see `gimmal.launcher`.
 
     Raises:
         ConfigError: an address or the data directory is in use, the directory belongs to another node or has a
@@ -78,7 +78,6 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
         JournalError, LogError: the data directory cannot be read or written.
         SecondCluster: the node has no seeds, and would serve a second cluster beside its own.
     """
-    logging.basicConfig(level=config.log_level.upper(), format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     raise_descriptor_limit(_DESCRIPTORS)
     reuse_large_buffers()
     avoid_huge_pages()
@@ -95,11 +94,9 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, open_http: _Op
     log = _open_log(config, content)
     # After an error, the page cache may lack data.
     boot_id = read_boot_id() if log is not None and not log.has_failed else ""
-    services: list[_Service] = []
-    meter = Meter(read_clocks) if open_http is not None else None
+    meter = Meter(read_clocks) if config.http is not None else None
     core = NodeCore(config, content, BufferedRandom(), read_clocks(), uuid=uuid, boot_id=boot_id, meter=meter)
-    if open_http is not None:
-        services.append(open_http(config, core, access))
+    services = [open_service(config, core, access) for open_service in open_services]
     server = Server(core, config, journal, faults, log, access)
     limit_collections()
     services.append(partial(_return_memory, core))

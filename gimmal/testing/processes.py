@@ -12,12 +12,11 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import weakref
 from pathlib import Path
 from typing import Final
 
-import gimmal
+from gimmal.interpreter import start_module
 
 # The kernel sends SIGHUP to an orphaned process group with stopped members.
 _KEEPER_SCRIPT: Final = 'trap "" HUP; read -r _; rm -rf -- "$1"; kill -KILL 0'
@@ -48,24 +47,9 @@ class ProcessGroup:
         return self.start_module(["gimmal", "node", *arguments], log)
 
     def start_module(self, arguments: list[str], log: Path) -> "subprocess.Popen[bytes]":
-        """Start a Python module with these arguments. Its output is appended to `log`.
-
-        It does not get the environment variables `GIMMAL_...`, which configure the user's own nodes.
-        """
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("GIMMAL_")}
-        # Use the same gimmal as this process, and no modules from the current directory.
-        package_root = str(Path(gimmal.__file__).parent.parent)
-        search_path = [package_root, *filter(None, [environment.get("PYTHONPATH")])]
-        environment["PYTHONPATH"] = os.pathsep.join(search_path)
+        """Start a Python module with these arguments. Its output is appended to `log`."""
         with log.open("ab") as output:
-            process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-                [sys.executable, "-P", "-m", *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                env=environment,
-                process_group=self._keeper.pid,
-            )
+            process = start_module(arguments, output, process_group=self._keeper.pid)
         self._processes.append(process)
         return process
 

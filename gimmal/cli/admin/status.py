@@ -27,6 +27,7 @@ from gimmal.cli.app import (
     print_lines,
     print_table,
     print_text,
+    resolve_seeds,
 )
 from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute
@@ -132,6 +133,7 @@ def health(
             envvar=["GIMMAL_CLIENT", "GIMMAL_LISTEN"],
             metavar="HOST[:PORT]",
             help="The node's client address.",
+            callback=resolve_seeds,
             rich_help_panel=CONNECTION,
         ),
     ] = DEFAULT_ADDRESS,

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import os
 import time
 import warnings
 import weakref
@@ -19,9 +20,10 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Deadline, Flow
 from gimmal.client.hooks import HOOKS, observe
+from gimmal.client.local.store import LocalStore
 from gimmal.client.net.diagnosis import FailedConnects
 from gimmal.client.net.transport import check_timeout
-from gimmal.client.options import KeySource, options_of
+from gimmal.client.options import KeySource, options_of, url_of
 from gimmal.client.per_process import PerProcess
 from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.pubsub.receiver import Receiver
@@ -51,6 +53,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
         key: KeySource = None,
     ) -> None:
         self._seeds, self._timeout, self._network, self._key = options_of(seeds, timeout, network, key)
+        self._store = LocalStore.of(seeds, key)
         self._values = Values(serializer)
         self._commands_of_cluster: Commands
         self._queue_cache = QueueCache(SystemRandom())
@@ -91,6 +94,21 @@ class AsyncClient(AsyncOperations, ProcessBound):
             self._failed_connects.on_end(attempt.exception())
 
     async def _open(self) -> None:
+        store = self._store
+        if store is None:
+            await self._open_network()
+            return
+        try:
+            for pause_s in store.opening():
+                await asyncio.sleep(pause_s)
+            self._seeds, self._key = (store.address,), store.key
+            await self._open_network()
+        except BaseException:
+            store.release()
+            raise
+        store.on_moved = self._current_network_client().add_seed
+
+    async def _open_network(self) -> None:
         network_client = AsyncNetworkClient(self._seeds, self._network, self._key)
         try:
             partitions = await network_client.connect(self._seeds, self._timeout)
@@ -118,9 +136,10 @@ class AsyncClient(AsyncOperations, ProcessBound):
         Its consumers stop first. This waits until their handlers have ended, for at most `timeout` seconds (None: no
         limit), while the leases of their messages are renewed. It returns whether all have ended. If not, it cancels
         them, and logs the messages that are redelivered. Other messages that the client holds are redelivered at once,
-        without a failure.
+        without a failure. The last user of a local store then waits until its node has ended, for `timeout` at most.
         """
-        have_ended = await stop_all(list(self._consumers), math.inf if timeout is None else wait_seconds(timeout))
+        limit_s = math.inf if timeout is None else wait_seconds(timeout)
+        have_ended = await stop_all(list(self._consumers), limit_s)
         self._is_closed = True
         self._why_closed = "this client was closed: connect a new one"
         if self._connecting is not None and not self._connecting.done():
@@ -128,6 +147,8 @@ class AsyncClient(AsyncOperations, ProcessBound):
         network_client, self._network_client = self._network_client, None
         if network_client is not None:
             network_client.close(self._why_closed)
+        for pause_s in self._store.closing(limit_s) if self._store is not None else ():
+            await asyncio.sleep(pause_s)
         return have_ended
 
     def __del__(self) -> None:
@@ -200,6 +221,7 @@ def connect_async(
     """Return a client for asyncio: `async with gimmal.connect_async("127.0.0.1:7700") as db`, or `await` it.
 
     `seeds` are client addresses of any nodes, or a URL with the options below: `gimmal://a:7700,b:7700/?timeout=2`.
+    `gimmal:///path` is the local store in a directory, as with `gimmal.open`.
     `timeout` is the default of every operation, in seconds: 5 unless it is given, and at most 60.
     `network` selects one of the nodes' named address sets; the default is the one that contains a seed. `serializer`
     has `dumps` to bytes and `loads`; the default is msgpack. `key` is the key file of this client, for a cluster that
@@ -212,6 +234,22 @@ def connect_async(
         InvalidArgument: a seed is not `host:port`, or the timeout is out of range.
     """
     return AsyncClient(seeds, timeout=timeout, network=network, serializer=serializer, key=key)
+
+
+def open_async(
+    directory: str | os.PathLike[str], *, timeout: float | None = None, serializer: Serializer | None = None
+) -> AsyncClient:
+    """Return an asyncio client of the local store in a directory: `async with gimmal.open_async("./state") as db`.
+
+    The directory is created if it is missing. Any number of processes may open it. They share one node, a separate
+    process that runs until the last of them has closed the store or ended. `timeout` and `serializer` are those of
+    `gimmal.connect`. The timeout does not limit the start of the node, which first loads its data.
+
+    Raises:
+        ConfigError: the directory cannot be written, its settings are invalid, or the node cannot start (when awaited).
+        NoRoute: the start of the node has made no progress for 60 s.
+    """
+    return AsyncClient(url_of(directory), timeout=timeout, serializer=serializer)
 
 
 _Clients: TypeAlias = dict[str, AsyncClient]

@@ -196,6 +196,10 @@ class AsyncNetworkClient:
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self.close, why)
 
+    def add_seed(self, address: str) -> None:
+        """Also ask this address for the cluster table. Any thread may call this."""
+        self._transport.add_seed(address)
+
     def wake(self) -> None:
         """Update the sockets in the next turn of the event loop. Any thread may call this."""
         with contextlib.suppress(RuntimeError):  # the loop is closed

@@ -238,6 +238,11 @@ class ClientCore:
             return b"", 0, 0, 0
         return table.cluster, 0, link.incarnation, table.version
 
+    def add_seed(self, address: str, now: float) -> None:
+        """Add an address at which to ask for the table, and ask: the node of a local store has moved there."""
+        self._routes.add_seed(address, now)
+        self._table_refresh.request_now(now)
+
     def on_ready(self, address: str) -> None:
         """Mark the link as writable."""
         link = self._routes.links.get(address)

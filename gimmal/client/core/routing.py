@@ -68,6 +68,12 @@ class Routes:
         """The named address set by which this client reaches nodes; empty before there is a table."""
         return self._network or ""
 
+    def add_seed(self, address: str, now: float) -> None:
+        """Add a seed, and a link to it."""
+        if address not in self._seeds:
+            self._seeds += (address,)
+            self.links = {address: Link(address, now), **self.links}
+
     def all_links(self) -> list[Link]:
         """Return every link with a queue, including the one for partitions without a leader."""
         return [*self.links.values(), self._nowhere]

@@ -85,6 +85,8 @@ class Transport:
         self._blocked: dict[str, SendWindow] = {}  # those in which frames wait
         self._unconfirmed_bytes: dict[str, int] = {}  # received from each node since the last request to it
         self._links: object = None
+        self._new_seeds: list[str] = []
+        self._on_found = on_found
         self.address_by_descriptor: dict[int, str] = {}  # replaced when sockets change, never modified
         self._warned_at_s = -math.inf
         self._searched_at_s: dict[str, float] = {}
@@ -96,8 +98,16 @@ class Transport:
 
     # -- sockets ----------------------------------------------------------------------------------------------
 
+    def add_seed(self, address: str) -> None:
+        """Let the next `update_sockets` add a seed. Any thread may call this."""
+        self._new_seeds.append(address)
+        self._on_found()
+
     def update_sockets(self) -> None:
         """Open and close sockets until they match the core's links. After an interrupt, the next call continues."""
+        while self._new_seeds:
+            self.core.add_seed(self._new_seeds[0], time.monotonic())
+            del self._new_seeds[0]
         links = self.core.links
         if self._sockets.found_by_address:
             self._connect_found(links)

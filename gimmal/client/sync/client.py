@@ -16,8 +16,9 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import CancelToken, Deadline, Flow
 from gimmal.client.hooks import HOOKS, observed
+from gimmal.client.local.store import LocalStore
 from gimmal.client.net.transport import check_timeout
-from gimmal.client.options import KeySource, options_of
+from gimmal.client.options import KeySource, options_of, url_of
 from gimmal.client.per_process import PerProcess
 from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.queues.shards import QueueCache
@@ -52,8 +53,16 @@ class Client(Operations, ProcessBound):
         key: KeySource = None,
     ) -> None:
         self._seeds, self._timeout, self._network, self._key = options_of(seeds, timeout, network, key)
+        self._store = LocalStore.of(seeds, key)
         self._is_closed = False
-        self._network_client = NetworkClient(self._seeds, self._network, self._timeout, self._key)
+        try:
+            self._open_store()
+            self._network_client = NetworkClient(self._seeds, self._network, self._timeout, self._key)
+        except BaseException:
+            if self._store is not None:
+                self._store.release()
+            raise
+        self._follow_store()
         self._subscriptions = Subscriptions(self._network_client)
         self._pid = os.getpid()
         self._connector = PerProcess(Connector[None])
@@ -64,6 +73,15 @@ class Client(Operations, ProcessBound):
         self._consumers: dict[Consumer, None] = {}
 
     # -- connection -------------------------------------------------------------------------------------------
+
+    def _open_store(self) -> None:
+        if self._store is not None:
+            self._store.open()
+            self._seeds, self._key = (self._store.address,), self._store.key
+
+    def _follow_store(self) -> None:
+        if self._store is not None:
+            self._store.on_moved = self._network_client.add_seed
 
     def __enter__(self) -> Self:
         return self
@@ -79,6 +97,7 @@ class Client(Operations, ProcessBound):
         Its consumers stop first. This waits until their handlers have ended, for at most `timeout` seconds (None: no
         limit), while the leases of their messages are renewed. It returns whether all have ended. If not, it logs the
         messages that are redelivered. Other messages that the client holds are redelivered at once, without a failure.
+        The last user of a local store then waits until its node has ended, again for at most `timeout` seconds.
 
         If a signal handler calls this during a call of the same thread, another thread closes the client, and the
         interrupted call ends with `ClientClosed`.
@@ -92,6 +111,8 @@ class Client(Operations, ProcessBound):
         if self._pid == os.getpid():
             self._subscriptions.close()
             self._network_client.close("this client was closed: connect a new one")
+        if self._store is not None:
+            self._store.close(limit_s)
         return have_ended
 
     def _current_network_client(self, timeout: float | None = None) -> NetworkClient:
@@ -104,7 +125,9 @@ class Client(Operations, ProcessBound):
 
     def _connect_after_fork(self, timeout: float) -> None:
         if self._pid != os.getpid():
+            self._open_store()
             self._network_client = self._network_client.replacement_after_fork(self._seeds, self._network, timeout)
+            self._follow_store()
             self._subscriptions = self._subscriptions.replacement_after_fork(self._network_client)
             self._queue_cache.attach(self._network_client.deliveries)
             self._consumers.clear()  # their threads are the parent's
@@ -164,6 +187,7 @@ def connect(
     """Connect to a cluster and return a thread-safe client: `gimmal.connect("127.0.0.1:7700,127.0.0.1:7710")`.
 
     `seeds` are client addresses of any nodes, or a URL with the options below: `gimmal://a:7700,b:7700/?timeout=2`.
+    `gimmal:///path` is the local store in a directory, as with `gimmal.open`.
     `timeout` is the default of every operation, in seconds: 5 unless it is given, and at most 60.
     `network` selects one of the nodes' named address sets; the default is the one that contains a seed. `serializer`
     has `dumps` to bytes and `loads`; the default is msgpack. `key` is the key file of this client, for a cluster that
@@ -176,6 +200,22 @@ def connect(
         InvalidArgument: a seed is not `host:port`, or the timeout is out of range.
     """
     return Client(seeds, timeout=timeout, network=network, serializer=serializer, key=key)
+
+
+def open(  # noqa: A001 - as in shelve and dbm
+    directory: str | os.PathLike[str], *, timeout: float | None = None, serializer: Serializer | None = None
+) -> Client:
+    """Return a thread-safe client of the local store in a directory: `gimmal.open("./state")`.
+
+    The directory is created if it is missing. Any number of processes may open it. They share one node, a separate
+    process that runs until the last of them has closed the store or ended. `timeout` and `serializer` are those of
+    `gimmal.connect`. The timeout does not limit the start of the node, which first loads its data.
+
+    Raises:
+        ConfigError: the directory cannot be written, its settings are invalid, or the node cannot start.
+        NoRoute: the start of the node has made no progress for 60 s.
+    """
+    return Client(url_of(directory), timeout=timeout, serializer=serializer)
 
 
 _client_by_url: Final[dict[str, Client]] = {}

@@ -223,6 +223,10 @@ class NetworkClient:
             raise
         return call.outcome()
 
+    def add_seed(self, address: str) -> None:
+        """Also ask this address for the cluster table. Any thread may call this."""
+        self._transport.add_seed(address)
+
     def wake(self) -> None:
         """Let a thread of this client update the sockets. Any thread may call this."""
         with self._lock:

@@ -163,7 +163,7 @@ def test_lag_and_probes_show_a_slow_and_a_failed_follower() -> None:
 
 
 def test_a_node_without_http_does_not_import_it() -> None:
-    code = "import sys, gimmal.cli.node, gimmal.node.run; sys.exit('gimmal.monitoring.http_server' in sys.modules)"
+    code = "import sys, gimmal.launcher.services; sys.exit('gimmal.monitoring.http_server' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 

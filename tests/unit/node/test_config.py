@@ -99,8 +99,10 @@ def test_each_setting_can_come_from_each_source(tmp_path: Path) -> None:
     assert {*GIVEN, "listen", "advertise"} == set(SETTINGS)
     for name, (in_file, in_environment, expected) in GIVEN.items():
         file = toml(tmp_path, f"{name} = {str(in_file).lower() if in_file is True else repr(in_file)}\n")
+        assert getattr(load_config({}, {}, file), name) == (
+            tmp_path / expected if isinstance(expected, Path) else expected
+        )
         for config in (
-            load_config({}, {}, file),
             load_config({}, {f"GIMMAL_{name.upper()}": in_environment}),
             load_config({name: in_file}, {}),
         ):

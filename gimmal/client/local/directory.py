@@ -1,0 +1,159 @@
+"""The directory of a local store, and the two locks by which its users and its node find each other.
+
+- Each user holds `users.lock` shared. A node that was started on demand ends when it gets this lock exclusively.
+- The node holds `node.lock` exclusively, and writes its `NodeRecord` into it. A user that finds it free starts a node.
+
+The kernel releases both locks when a process ends. A child process inherits a lock with its descriptor. So a user never
+takes `node.lock` on behalf of its node, and unlocks each lock that it takes for a test.
+"""
+
+import fcntl
+import json
+import os
+import time
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+_RECORD_BYTES: Final = 1_024
+"""Records are padded to this length. To overwrite one then needs no space on a full disk."""
+
+_RECORD_BYTES_MAX: Final = 65_536
+_RETRY_S: Final = 0.01
+
+
+class NodeRecord(NamedTuple):
+    """What a node reports to the users. `address` is empty until they can connect, and `key_file` if it has no key."""
+
+    pid: int = 0
+    is_permanent: bool = False  # it was started by `gimmal node`, and does not end with the last user
+    loaded_percent: int | None = None
+    address: str = ""
+    key_file: str = ""
+
+
+class StoreDirectory:
+    """The files of a local store. The methods raise OSError if a lock file cannot be opened."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.config_file = path / "gimmal.toml"
+        self.key_file = path / "cluster.key"
+        self.log_file = path / "node.log"
+        self.data_dir = path / "data"
+        self.users_lock = path / "users.lock"
+        self.node_lock = path / "node.lock"
+
+    def find_node(self) -> NodeRecord | None:
+        """Return the record of the running node, which is empty at its start and its end; None if no node runs."""
+        with _opened(self.node_lock) as descriptor:
+            if _try_lock(descriptor, fcntl.LOCK_SH):
+                return None
+            try:
+                return NodeRecord(**json.loads(os.pread(descriptor, _RECORD_BYTES_MAX, 0)))
+            except (ValueError, TypeError):  # it is being written
+                return NodeRecord()
+
+    def has_users(self) -> bool:
+        """Return whether a process has the store open."""
+        with _opened(self.users_lock) as descriptor:
+            # If neither lock can be taken, an ending node has the file.
+            return not _try_lock(descriptor, fcntl.LOCK_EX) and _try_lock(descriptor, fcntl.LOCK_SH)
+
+
+class UserLock:
+    """The share of one user in `users.lock`. It ends when all processes that have inherited it have released it."""
+
+    def __init__(self, directory: StoreDirectory) -> None:
+        self._file = directory.users_lock
+        self._descriptor = _open(self._file)
+        self._identity = os.fstat(self._descriptor)
+        self._close = weakref.finalize(self, _close_if_same, self._descriptor, self._identity)
+        self._close.atexit = False  # other functions that run at the exit may still use the store
+
+    def try_acquire(self) -> bool:
+        """Take the lock, unless a node is ending."""
+        return _try_lock(self._descriptor, fcntl.LOCK_SH)
+
+    def is_open(self) -> bool:
+        """Return whether this process still has the descriptor. A daemon closes all that it has inherited."""
+        if not _is_same(self._descriptor, self._identity):
+            self._close.detach()
+        return self._close.alive
+
+    def is_in_place(self) -> bool:
+        """Return whether the directory was neither moved nor deleted."""
+        return _is_same(self._file, self._identity)
+
+    def release(self) -> None:
+        """Release the share of this process. Further calls do nothing."""
+        self._close()
+
+
+class NodeLock:
+    """`node.lock` in the process of a node, which holds it until it ends."""
+
+    def __init__(self, directory: StoreDirectory) -> None:
+        self._directory = directory
+        self._descriptor = _open(directory.node_lock)
+
+    def try_acquire(self) -> bool:
+        """Take the lock, unless another node has it."""
+        while _try_lock(self._descriptor, fcntl.LOCK_SH):
+            self.write(NodeRecord())  # first: no user may take the record of an earlier node for that of this one
+            if _try_lock(self._descriptor, fcntl.LOCK_EX):
+                return True
+            fcntl.flock(self._descriptor, fcntl.LOCK_UN)  # a user tests the lock, or another node starts
+            time.sleep(_RETRY_S * os.urandom(1)[0] / 255)
+        return False
+
+    def acquire(self) -> None:
+        """Take the lock when the other node has ended."""
+        fcntl.flock(self._descriptor, fcntl.LOCK_EX)
+
+    def write(self, record: NodeRecord) -> None:
+        """Replace the record."""
+        content = json.dumps(record._asdict()).encode().ljust(_RECORD_BYTES)
+        os.pwrite(self._descriptor, content, 0)
+        os.ftruncate(self._descriptor, len(content))
+
+    def wait_for_last_user(self) -> None:
+        """Return when the store has no user. New users then wait until this process has ended."""
+        fcntl.flock(_open(self._directory.users_lock), fcntl.LOCK_EX)
+
+
+def _open(file: Path) -> int:
+    return os.open(file, os.O_RDWR | os.O_CREAT, 0o600)
+
+
+@contextmanager
+def _opened(file: Path) -> Iterator[int]:
+    descriptor = _open(file)
+    try:
+        yield descriptor
+    finally:
+        with suppress(OSError):
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # another thread may have forked meanwhile
+        os.close(descriptor)
+
+
+def _try_lock(descriptor: int, kind: int) -> bool:
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _is_same(file: int | Path, identity: os.stat_result) -> bool:
+    try:
+        return os.path.samestat(os.stat(file), identity)
+    except OSError:
+        return False
+
+
+def _close_if_same(descriptor: int, identity: os.stat_result) -> None:
+    if _is_same(descriptor, identity):
+        os.close(descriptor)

@@ -1,0 +1,46 @@
+"""The node of a local store: `python -m gimmal.launcher.on_demand DIRECTORY`. It ends when the store has no user.
+
+Several users may start one at the same time. So it takes its lock before it imports a node, and the others end early.
+"""
+
+import os
+import signal
+import sys
+import threading
+from pathlib import Path
+from typing import Final
+
+from gimmal.client.local.directory import NodeLock, NodeRecord, StoreDirectory
+from gimmal.errors import GimmalError
+
+_FAILED: Final = 1
+
+
+def main(directory: StoreDirectory) -> int:
+    """Run the node unless another one does, and return the exit status."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the user's process may have ignored or blocked it
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    try:
+        lock = NodeLock(directory)
+        if lock.try_acquire():
+            lock.write(NodeRecord(os.getpid()))
+            threading.Thread(target=_end_without_users, args=(lock,), name="gimmal-users", daemon=True).start()
+            from gimmal.launcher import services, store_config  # noqa: PLC0415
+
+            services.launch(store_config.prepare(directory), lock=lock)
+    except (GimmalError, OSError) as error:
+        sys.stderr.write(f"{type(error).__name__}: {error}\n")
+        return _FAILED
+    return 0
+
+
+def _end_without_users(lock: NodeLock) -> None:
+    try:
+        lock.wait_for_last_user()
+        lock.write(NodeRecord())
+    finally:  # also if the directory was deleted
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+if __name__ == "__main__":
+    sys.exit(main(StoreDirectory(Path(sys.argv[1]))))

@@ -1,0 +1,76 @@
+"""Runs a node with the services that its settings need."""
+
+import asyncio
+import logging
+import os
+import time
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from gimmal.client.local.directory import NodeLock, NodeRecord, StoreDirectory
+from gimmal.errors import ConfigError
+from gimmal.monitoring.readiness import is_serving
+from gimmal.node.clocks import read_clocks
+from gimmal.node.config import NodeConfig
+from gimmal.node.core import NodeCore
+from gimmal.node.run import OpenService, run_node
+
+logger = logging.getLogger("gimmal.node")
+
+_POLL_S: Final = 0.02
+_SERVES_WITHIN_S: Final = 5.0
+"""After this time, users connect to a loaded node that does not serve: it may lack a majority, and reports that."""
+
+
+def launch(config: NodeConfig, faults_file: Path | None = None, *, lock: NodeLock | None = None) -> str:
+    """Run a node as `run_node` does. `lock` is that of the local store for which it was started on demand."""
+    logging.basicConfig(level=config.log_level.upper(), format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    services: list[OpenService] = []
+    if config.http is not None:
+        from gimmal.monitoring.routes import open_http  # noqa: PLC0415 - it loads a client
+
+        services.append(open_http)
+    record = NodeRecord(os.getpid(), is_permanent=lock is None)
+    if (held := lock or _lock_store(config, record)) is not None:
+        services.append(lambda config, core, _: partial(_report, config, core, held, record))
+    return run_node(config, faults_file, *services)
+
+
+def _lock_store(config: NodeConfig, record: NodeRecord) -> NodeLock | None:
+    """Become the node of the local store that the data directory belongs to, if any.
+
+    Users start a node whenever none runs, also while a service restarts. So this one waits for its turn.
+    """
+    if config.data_dir is None:
+        return None
+    data_dir = config.data_dir.absolute()
+    directory = StoreDirectory(data_dir.parent)
+    try:
+        if directory.data_dir != data_dir or not directory.users_lock.exists():
+            return None
+        lock = NodeLock(directory)
+        if not lock.try_acquire():
+            pid = (directory.find_node() or NodeRecord()).pid or "unknown"
+            text = "node waits: process %s is the node of the store %s. Stop that process, or close the store"
+            logger.warning(text, pid, directory.path)
+            lock.acquire()
+        lock.write(record)
+    except OSError as reason:
+        raise ConfigError(f"cannot use the store {directory.path}: {reason.strerror}") from None
+    return lock
+
+
+async def _report(config: NodeConfig, core: NodeCore, lock: NodeLock, record: NodeRecord) -> None:
+    """Report the progress of the start to the users, and then the address."""
+    loading_at = time.monotonic()
+    while time.monotonic() < loading_at + _SERVES_WITHIN_S:
+        if (percent := core.control.lifecycle.loaded_percent) is not None:
+            loading_at = time.monotonic()
+            lock.write(record._replace(loaded_percent=percent))
+        elif is_serving(core.status(read_clocks())):
+            break
+        await asyncio.sleep(_POLL_S)
+    key_file = str(config.cluster_key_file.absolute()) if config.cluster_key_file is not None else ""
+    lock.write(record._replace(address=config.advertise_client or config.client, key_file=key_file))
+    await asyncio.Event().wait()  # the end of a service would stop the node

@@ -1,0 +1,68 @@
+"""Writes and reads the configuration of a local store. The caller holds `node.lock`."""
+
+import re
+from pathlib import Path
+from typing import Final
+
+from gimmal.client.local.directory import StoreDirectory
+from gimmal.errors import ConfigError
+from gimmal.node.config import NodeConfig, load_config
+from gimmal.node.storage.journal import JOURNAL
+from gimmal.ports import PORTS, can_listen, free_run
+from gimmal.security.key_files import cluster_key_text, write_new
+from gimmal.security.key_pairs import ClusterKey, KeyPair
+from gimmal.system import sync_path
+
+_PORT_COUNT: Final = 3
+_OWN_PORT: Final = re.compile(r'(?<=^listen = "127\.0\.0\.1:)[0-9]{5}(?=")', re.MULTILINE)
+_TEMPLATE: Final = """\
+# The settings of the node of this store. `gimmal node --help` lists all. A change applies when the node starts again.
+name = "n1"
+listen = "127.0.0.1:{port}"
+data_dir = "{data_dir}"
+cluster_key_file = "{key_file}"
+
+# max_memory = "512mb"
+# fsync = "interval"
+"""
+
+
+def prepare(directory: StoreDirectory) -> NodeConfig:
+    """Return the settings of a store. Create them for a new one, and replace ports that another process has taken.
+
+    Raises:
+        ConfigError: the settings are invalid.
+        OSError: they cannot be written.
+    """
+    file = directory.config_file
+    if not file.exists():
+        _create(directory)
+    config = load_config({}, {}, file)
+    if config.data_dir is None:
+        raise ConfigError(f"{file} has no setting 'data_dir': correct the file, or delete it to get the defaults")
+    text = file.read_text(encoding="utf-8")
+    found = _OWN_PORT.search(text)
+    if found and (port := int(found[0])) in PORTS and not all(map(can_listen, range(port, port + _PORT_COUNT))):
+        _replace(file, _OWN_PORT.sub(str(free_run(_PORT_COUNT)), text))
+        return load_config({}, {}, file)
+    return config
+
+
+def _create(directory: StoreDirectory) -> None:
+    if (directory.path / JOURNAL).exists() and (directory.path / "reserve").exists():
+        raise ConfigError(f"{directory.path} is the data directory of a node: use it with gimmal node --data-dir")
+    if not directory.key_file.exists():
+        _replace(directory.key_file, cluster_key_text(ClusterKey((KeyPair.create(),))))
+    names = {"data_dir": directory.data_dir.name, "key_file": directory.key_file.name}
+    _replace(directory.config_file, _TEMPLATE.format(port=free_run(_PORT_COUNT), **names))
+    sync_path(directory.path.parent)
+
+
+def _replace(file: Path, text: str) -> None:
+    """Write a file completely or not at all."""
+    new_file = file.with_name(f"{file.name}.new")
+    new_file.unlink(missing_ok=True)
+    write_new(new_file, text)
+    sync_path(new_file)
+    new_file.replace(file)
+    sync_path(file.parent)

@@ -1,0 +1,82 @@
+"""The URL, the locks and the errors of a local store, without a node."""
+
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+import gimmal
+from gimmal.client.local.directory import NodeLock, NodeRecord, StoreDirectory, UserLock
+from gimmal.client.local.store import LocalStore
+from gimmal.client.options import directory_in, url_of
+
+
+@pytest.mark.parametrize("name", ["state", "a b?c=d#e%41,f;g", os.fsdecode(b"\xff")])
+def test_a_url_names_any_directory(name: str) -> None:
+    assert directory_in(f"{url_of(name)}?timeout=2") == Path.cwd() / name
+
+
+@pytest.mark.parametrize("seeds", ["gimmal:///", "gimmal:///?timeout=2", "gimmal:///a%00", ["gimmal:///a", "b:7700"]])
+def test_a_url_without_one_directory_is_refused(seeds: str | list[str]) -> None:
+    with pytest.raises(gimmal.InvalidArgument):
+        gimmal.connect(seeds)
+
+
+def test_invalid_arguments_create_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for directory, timeout in (("", 1), ("gimmal://a:7700", 1), ("state", -1)):
+        with pytest.raises(gimmal.InvalidArgument):
+            gimmal.open(directory, timeout=timeout)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("name", "reason"), [("file", "it is not a directory"), ("file/state", "Not a directory")])
+def test_a_directory_that_cannot_be_written_is_a_config_error(tmp_path: Path, name: str, reason: str) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(gimmal.ConfigError, match=f"cannot open the store {tmp_path / name}: {reason}"):
+        gimmal.open(tmp_path / name)
+
+
+def test_users_see_only_the_record_of_the_node_that_has_the_lock(tmp_path: Path) -> None:
+    directory = StoreDirectory(tmp_path)
+    first, second = NodeLock(directory), NodeLock(directory)
+    assert first.try_acquire()
+    first.write(record := NodeRecord(7, address="127.0.0.1:7700", key_file="long" * 1_000))
+    assert not second.try_acquire()
+    assert directory.find_node() == record
+    os.close(first._descriptor)  # the process ends
+    assert directory.find_node() is None
+    assert second.try_acquire()
+    assert directory.find_node() == NodeRecord()
+    os.close(second._descriptor)
+
+
+def test_a_user_does_not_close_a_descriptor_that_has_become_another_file(tmp_path: Path) -> None:
+    directory = StoreDirectory(tmp_path)
+    lock = UserLock(directory)
+    assert lock.try_acquire()
+    assert directory.has_users()
+    with (tmp_path / "other").open("w") as other:
+        os.dup2(other.fileno(), lock._descriptor)
+    assert not directory.has_users()
+    lock.release()
+    os.close(lock._descriptor)
+
+
+def test_a_user_waits_while_the_node_loads_and_not_while_it_hangs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = [0.0]
+    monkeypatch.setattr("gimmal.client.local.store.time", SimpleNamespace(monotonic=lambda: now[0]))
+    node, steps = NodeLock(StoreDirectory(tmp_path)), LocalStore(tmp_path).opening()
+    assert node.try_acquire()
+    for percent in range(5):
+        node.write(NodeRecord(7, loaded_percent=percent))
+        now[0] += 50
+        next(steps)
+    now[0] += 61
+    with pytest.raises(gimmal.NoRoute, match=r"its node \(process 7\) has made no progress in 60 s"):
+        next(steps)
+    assert not StoreDirectory(tmp_path).has_users()
+    os.close(node._descriptor)
