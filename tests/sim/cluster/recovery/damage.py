@@ -51,7 +51,9 @@ class DirectoryCopy(NamedTuple):
 
 
 def flip_bit(content: bytes, rng: Random) -> bytes:
-    """Return the content of a file with one other bit, often near its end."""
+    """Return the content of a file with one other bit, often near its end. An empty file stays empty."""
+    if not content:
+        return content
     position = rng.randrange(rng.choice((0, max(0, len(content) - 100))), len(content))
     return content[:position] + bytes([content[position] ^ 1 << rng.randrange(8)]) + content[position + 1 :]
 
@@ -162,4 +164,4 @@ class Damage:
 
 
 def _cut(content: bytes, rng: Random) -> bytes:
-    return content[: rng.randrange(rng.choice((0, max(0, len(content) - 300))), len(content))]
+    return content and content[: rng.randrange(rng.choice((0, max(0, len(content) - 300))), len(content))]

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster.workload import Workload
     from tests.sim.cluster.world import World
 
+_FLIPS_MAX: Final = 20
 _RETRY_AFTER_S: Final = 0.5
 _LEASES_END_IN_S: Final = 6.0
 _SETTLES_IN_S: Final = 45.0
@@ -101,8 +102,9 @@ class Disasters:
                 empty_directory(host, self._rng)
                 continue
             intact = host.disk.read()
-            while not is_refused(host):  # the last write may be incomplete, and damage to it has no effect
-                host.disk = Disk(flip_bit(intact, self._rng))
+            for _ in range(_FLIPS_MAX):  # damage has no effect on an empty journal, or on an incomplete last write
+                if not is_refused(host):
+                    host.disk = Disk(flip_bit(intact, self._rng))
 
     def _check_leases(self) -> None:
         """Check that the tools can tell that the cluster is down. They go by the leases of the nodes."""
