@@ -1,7 +1,8 @@
 """Stores the declarations and bindings of kombu's queues as keys.
 
 `kombu:queue:NAME` is the declaration of a queue. `kombu:exchange:NAME` is the list of an exchange's bindings, changed
-by compare-and-set. A binding counts only while its queue has a declaration.
+by compare-and-set. A binding counts only while its queue has a declaration. The option `global_keyprefix` is in
+front of these keys, and of the names of the queues in the cluster.
 
 The declaration of a temporary queue expires unless a connection renews it. Publishers then stop using the queue and
 remove its bindings, and the cluster deletes it as idle. So a killed process leaves no queue behind.
@@ -16,12 +17,10 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from gimmal import Client, Queue
-from gimmal.errors import ClientClosed, GimmalError, QueueNotFound
+from gimmal.errors import ClientClosed, GimmalError, PermissionDenied, QueueNotFound
 
 logger = logging.getLogger(__name__)
 
-_QUEUE: Final = "kombu:queue:"
-_EXCHANGE: Final = "kombu:exchange:"
 _RENEW_DURABLE_EVERY_S: Final = 10.0
 
 
@@ -45,9 +44,12 @@ class Binding(NamedTuple):
 class Topology:
     """Queues and bindings as one connection uses them. `declared` has the queues that it has declared."""
 
-    def __init__(self, db: Client, queue_settings: dict[str, Any]) -> None:
+    def __init__(self, db: Client, prefix: str, queue_settings: dict[str, Any]) -> None:
         self.declared: dict[str, Declaration] = {}
         self._db = db
+        self._prefix = prefix
+        self._queue_prefix = f"{prefix}kombu:queue:"
+        self._exchange_prefix = f"{prefix}kombu:exchange:"
         self._queue_settings = queue_settings
         self._bindings_by_queue: dict[str, set[tuple[str, Binding]]] = {}
         self._stop_by_queue: dict[str, threading.Event] = {}
@@ -57,12 +59,12 @@ class Topology:
         """Return a queue with the settings for its declaration, which is looked up if not given."""
         declaration = declaration or self.declaration_of(name)
         if declaration is None or declaration.idle_ttl_s is None:
-            return self._db.queue(name, **self._queue_settings)
-        return self._db.queue(name, lease=self._queue_settings["lease"], idle_ttl=declaration.idle_ttl_s)
+            return self._db.queue(self._prefix + name, **self._queue_settings)
+        return self._db.queue(self._prefix + name, lease=self._queue_settings["lease"], idle_ttl=declaration.idle_ttl_s)
 
     def declaration_of(self, name: str) -> Declaration | None:
         """Return the declaration of a queue by any connection, or None."""
-        fields = self.declared.get(name) or self._db.get(_QUEUE + name)
+        fields = self.declared.get(name) or self._db.get(self._queue_prefix + name)
         return None if fields is None else Declaration(*fields)
 
     def declare(self, name: str, declaration: Declaration) -> None:
@@ -90,13 +92,20 @@ class Topology:
             self._forget(name)
 
     def delete(self, name: str) -> None:
-        """Delete a queue with its messages and bindings."""
+        """Delete a queue with its messages and bindings. Without the right `admin`, a temporary one expires later."""
+        declaration = self.declaration_of(name)
+        is_durable = declaration is not None and declaration.idle_ttl_s is None
+        queue = self._db.queue(self._prefix + name)
+        if is_durable:  # first, so that a refusal changes nothing
+            with suppress(QueueNotFound):
+                queue.delete()
         bindings = self._forget(name)
-        self._db.delete(_QUEUE + name)
+        self._db.delete(self._queue_prefix + name)
         for exchange, binding in bindings:
             self.unbind(exchange, binding)
-        with suppress(QueueNotFound):
-            self._db.queue(name).delete()
+        if not is_durable:  # last, so that a late reply does not create it again
+            with suppress(QueueNotFound, PermissionDenied):
+                queue.delete()
 
     def bind(self, exchange: str, binding: Binding) -> None:
         """Add a binding of a declared queue."""
@@ -124,14 +133,14 @@ class Topology:
         return routes
 
     def _store(self, name: str, declaration: Declaration) -> None:
-        self._db.set(_QUEUE + name, list(declaration), ttl=declaration.idle_ttl_s)
+        self._db.set(self._queue_prefix + name, list(declaration), ttl=declaration.idle_ttl_s)
 
     def _read(self, exchange: str) -> tuple[set[Binding], int]:
-        rows, version = self._db.get_versioned(_EXCHANGE + exchange) or ([], 0)
+        rows, version = self._db.get_versioned(self._exchange_prefix + exchange) or ([], 0)
         return {Binding(*row) for row in rows}, version
 
     def _with_declarations(self, bindings: set[Binding]) -> dict[Binding, Declaration]:
-        keys = {binding: _QUEUE + binding.queue for binding in bindings}
+        keys = {binding: self._queue_prefix + binding.queue for binding in bindings}
         found = self._db.get_many(set(keys.values()))
         return {binding: Declaration(*found[key]) for binding, key in keys.items() if key in found}
 
@@ -140,7 +149,7 @@ class Topology:
 
         An unchanged list is written too: the new version fails a concurrent update that has missed a new declaration.
         """
-        key, is_stored = _EXCHANGE + exchange, False
+        key, is_stored = self._exchange_prefix + exchange, False
         while not is_stored:
             bindings, version = self._read(exchange)
             if rows := sorted(map(list, self._with_declarations(change(bindings)))):

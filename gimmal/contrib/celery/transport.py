@@ -15,13 +15,18 @@ from kombu.transport import virtual
 
 import gimmal
 from gimmal.contrib.celery import channel
+from gimmal.contrib.celery.options import check_connection
 from gimmal.contrib.celery.topology import Topology
 from gimmal.contrib.prefetch import LEASE_S, TRANSIENT_ERRORS, Leases
 from gimmal.errors import ClientClosed
 
 
 class Transport(virtual.Transport):
-    """The transport for `gimmal://`. Its option `queue_settings` has arguments of `Client.queue`."""
+    """The transport for `gimmal://`. Its option `queue_settings` has arguments of `Client.queue`.
+
+    Raises:
+        ImproperlyConfigured: the connection has an option that this transport does not honour.
+    """
 
     Channel = channel.Channel
     driver_type = driver_name = "gimmal"
@@ -32,6 +37,7 @@ class Transport(virtual.Transport):
     )
 
     def __init__(self, client: Any, **options: Any) -> None:
+        check_connection(client)
         super().__init__(client, **options)
         self._is_woken = threading.Event()
         self._waker: _LoopWaker | None = None
@@ -48,7 +54,8 @@ class Transport(virtual.Transport):
         """Connect to the cluster."""
         settings = {"lease": LEASE_S, **self.client.transport_options.get("queue_settings", {})}
         seeds = self.client.host if self.client.port else self.client.hostname  # kombu splits its alternate URLs
-        self.topology = Topology(gimmal.shared(seeds), settings)
+        prefix = self.client.transport_options.get("global_keyprefix") or ""
+        self.topology = Topology(gimmal.shared(seeds), prefix, settings)
         self.leases = Leases(settings["lease"])
         self._pid = os.getpid()
         return super().establish_connection()
