@@ -2,40 +2,63 @@
 
 A waiting client subscribes first and reads then, so it misses no result. It also reads after a gap, and every 5 s: a
 worker can fail between storing and announcing.
+
+`chords` decides when a chord is complete. A worker that fails while it sends the body leaves its task unacknowledged.
+The next delivery sends the body again, with the same dedup ids.
 """
 
+import logging
 import math
 import time
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress
+from functools import partial
 from itertools import islice
 from queue import Empty, SimpleQueue
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
-from celery import exceptions, states
+from celery import exceptions, signals, states
 from celery.backends.base import KeyValueStoreBackend
+from celery.canvas import maybe_signature
+from celery.result import ResultSet
+from kombu.exceptions import OperationalError
+from kombu.utils.encoding import bytes_to_str
+from kombu.utils.functional import retry_over_time
 
 import gimmal
+from gimmal.contrib.celery import deduplication
+from gimmal.contrib.celery.chords import Chord, Header, Part
+from gimmal.contrib.celery.options import check_backend
 from gimmal.contrib.prefetch import TRANSIENT_ERRORS
 
-Meta = dict[str, Any]
+logger = logging.getLogger(__name__)
 
+Meta = dict[str, Any]
+T = TypeVar("T")
+
+_RETRIED_ERRORS: Final = (*TRANSIENT_ERRORS, OperationalError)  # the last is from the broker, for the body of a chord
 _REREAD_AFTER_S: Final = 5.0
 _SUBSCRIPTIONS_MAX: Final = 100
 _CHANNEL_BYTES_MAX: Final = 256
 
 
 class Backend(KeyValueStoreBackend):
-    """The result backend for `gimmal://`. Results expire after `result_expires`, and chords use a counter."""
+    """The result backend for `gimmal://`. Results expire after `result_expires`. Writes follow `retry_policy`."""
 
     supports_autoexpire = True
     supports_native_join = True
-    implements_incr = True
+    supports_result_compression = True
+    supports_failure_expires = True
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         if not self.url:
             raise exceptions.ImproperlyConfigured("result_backend has no seeds: use a URL such as gimmal://host:7700")
+        check_backend(self.app.conf)
+        given = self.app.conf.result_backend_transport_options or {}
+        self.retry_policy: dict[str, Any] = {**KeyValueStoreBackend.retry_policy, **given.get("retry_policy", {})}
+        self._is_chord_ordered = given.get("result_chord_ordered", True)
 
     def __reduce__(self) -> Any:
         return super().__reduce__((), {"url": self.url, "expires": self.expires})
@@ -50,7 +73,7 @@ class Backend(KeyValueStoreBackend):
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         """Return whether `result_backend_always_retry` applies to an error."""
-        return isinstance(exc, TRANSIENT_ERRORS)
+        return isinstance(exc, _RETRIED_ERRORS)
 
     def get(self, key: bytes) -> Any:
         """Return the value of a key, or None."""
@@ -68,23 +91,6 @@ class Backend(KeyValueStoreBackend):
         """Delete a key."""
         self._db.delete(key)
 
-    def incr(self, key: bytes) -> int:
-        """Count a finished task of a chord."""
-        return self._db.incr(key, ttl=self.expires or None)
-
-    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
-        """Count a task of a chord, unless an earlier delivery was counted.
-
-        The mark is stored last. Otherwise a worker that fails before it counts would leave the chord unfinished.
-        """
-        mark = self.get_key_for_chord(request.group, f".{request.id}") if request.group and request.id else None
-        if mark and self._ensure_retryable(self.get, mark):
-            return
-        super().on_chord_part_return(request, state, result, **options)
-        if mark:
-            with suppress(gimmal.GimmalError):  # the task was counted, so it must not fail
-                self.set(mark, state)
-
     def expire(self, key: bytes, value: float | None) -> None:
         """Set the time to live of a key; 0 and None remove it."""
         if value:
@@ -92,19 +98,134 @@ class Backend(KeyValueStoreBackend):
         else:
             self._db.persist(key)
 
-    def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
+    def _with_policy(self, step: Callable[..., T], *arguments: Any, **options: Any) -> T:
+        """Repeat a step as `retry_policy` says, while the cluster is unavailable."""
+
+        def pause_s(error: Exception, pauses_s: Iterator[float], _: int) -> float:
+            logger.warning("result backend: write failed, retrying: %s", error)
+            return next(pauses_s)
+
+        result: T = retry_over_time(step, _RETRIED_ERRORS, arguments, options, pause_s, **self.retry_policy)
+        return result
+
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
+    ) -> Any:
+        meta = self._get_result_meta(result, state, traceback, request) | {"task_id": bytes_to_str(task_id)}
+        key, own_s = self.get_key_for_task(task_id), self.app.conf.result_failure_expires
+        ttl_s = self.prepare_expires(own_s) if state == states.FAILURE and own_s is not None else self.expires
         try:
-            self.set(key, value)
+            self._with_policy(self._replace_unless_successful, key, self.encode(meta), ttl_s or None)
         except gimmal.TooLarge as error:
-            raise exceptions.BackendStoreError(str(error)) from error
+            raise exceptions.BackendStoreError(str(error), state=state, task_id=task_id) from error
         if state in states.READY_STATES:
             with suppress(*TRANSIENT_ERRORS):
                 self._db.publish(key[:_CHANNEL_BYTES_MAX], None)
+        return result
+
+    def _replace_unless_successful(self, key: bytes, value: str | bytes, ttl_s: float | None) -> None:
+        """Store the state of a task. A second delivery must not replace a success. Most tasks have no earlier state."""
+        version = 0
+        while not self._db.set(key, value, ttl=ttl_s, if_version=version):
+            stored, version = self._db.get_versioned(key) or (None, 0)
+            if stored and self.decode(stored)["status"] == states.SUCCESS:
+                return
+
+    def _save_group(self, group_id: str, result: Any) -> Any:
+        try:
+            return self._with_policy(super()._save_group, group_id, result)
+        except gimmal.TooLarge as error:
+            raise exceptions.BackendStoreError(str(error)) from error
+
+    # -- chords -----------------------------------------------------------------------------------------------
+
+    def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **_: Any) -> None:
+        """Start a run of a chord. A header from a generator is not read, so its nested groups are flat in the body."""
+        group_id, results = header_result_args
+        is_nested = type(results) is list and any(isinstance(result, ResultSet) for result in results)
+        chord = self._chord(group_id)
+        self._retry(chord.start, chord.new_run(), list(map(_shape_of, results)) if is_nested else None)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        """Store the number of tasks in the header of a chord."""
+        self._retry(self._chord(group_id).set_size, chord_size)
+
+    def add_to_chord(self, group_id: str, result: Any) -> None:
+        """Make the chord of the current task wait for a result. Each delivery of the task fills the same places."""
+        request = self.app.current_task.request
+        added: list[str] = vars(request).setdefault("_gimmal_added", [])
+        for task_id in _flat(_shape_of(result)):
+            place = request.id, request.group_index, request.retries, request.replaced_task_nesting, len(added)
+            self._retry(self._chord(group_id).add, Part(task_id, place=repr(place)))
+            added.append(task_id)
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        """Add the outcome of a task to its chord. If the chord is complete, send its body or make it fail."""
+        if not (request.group and request.id):
+            return
+        chord, outcome = self._chord(request.group), self.encode([state, self.encode_result(result, state)])
+        run = self._retry(chord.add, Part(str(request.id), request.group_index, outcome))
+        if (header := self._retry(chord.claim, run)) is None:
+            return
+        body = maybe_signature(request.chord, app=self.app)
+        try:
+            self._send_body(body, self._values_of(header), chord.name_of(run))
+        except exceptions.ChordError as error:
+            logger.exception("chord %s failed", request.group)
+            self.chord_error_from_stack(body, error)
+        self._retry(chord.finish, run)
+
+    def _chord(self, group_id: str) -> Chord:
+        """Return a chord whose keys are in one partition, so that a task reads them with one operation."""
+        return Chord(self._db, self.get_key_for_chord(f"{{{group_id}}}", "."), self.chord_expires or None)
+
+    def _retry(self, step: Callable[..., T], *arguments: Any) -> T:
+        """Repeat a step as `retry_policy` says, and then as `result_backend_always_retry` says."""
+        result: T = self._ensure_retryable(self._with_policy, step, *arguments)
+        return result
+
+    def _values_of(self, header: Header) -> list[Any]:
+        """Return the argument of the body. Raises ChordError if a task has failed."""
+        parts = header.parts
+        if self._is_chord_ordered:
+            parts = sorted(parts, key=lambda part: math.inf if part.position is None else part.position)
+        values = [self._value_of(part) for part in parts]
+        if header.shape is None:
+            return values
+        value_by_id = {part.task_id: value for part, value in zip(parts, values, strict=True)}
+        in_shape = set(_flat(header.shape))
+        if missing := in_shape - value_by_id.keys():
+            raise exceptions.ChordError(f"Join error: the header ended without the tasks {sorted(missing)}")
+        added = [task_id for task_id in value_by_id if task_id not in in_shape]
+        return _filled([*header.shape, *added], value_by_id)
+
+    def _value_of(self, part: Part) -> Any:
+        try:
+            state, value = self.decode(part.outcome)
+            if state in states.EXCEPTION_STATES:
+                value = self.exception_to_python(value)
+        except Exception as error:  # a serializer may raise anything
+            raise exceptions.ChordError(f"Join error: {error!r}") from error
+        if state in states.PROPAGATE_STATES:
+            cause = value if isinstance(value, Exception) else None
+            raise exceptions.ChordError(f"Dependency {part.task_id} raised {value!r}") from cause
+        return value
+
+    def _send_body(self, body: Any, values: list[Any], run_name: bytes) -> None:
+        try:
+            with deduplication.repeatable(run_name):
+                self._retry(body.delay, values)
+        except Exception as error:  # noqa: BLE001 - routers and handlers of signals may raise anything
+            raise exceptions.ChordError(f"Callback error: {error!r}") from None
+
+    # -- waiting for results ----------------------------------------------------------------------------------
 
     def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> Meta:
         """Return the result of a task when it is ready."""
         self._ensure_not_eager()
         ((_, meta),) = self.get_many([task_id], timeout, **options)
+        if meta["status"] in states.PROPAGATE_STATES and (on_interval := options.get("on_interval")) is not None:
+            on_interval()  # raises the error of a parent, which is the cause of this one
         return meta
 
     def get_many(
@@ -142,6 +263,48 @@ class Backend(KeyValueStoreBackend):
                 keys = watch.wait(pending, min(left_s, interval or 0.5))
                 if time.monotonic() >= give_up_at:
                     keys = list(pending)
+
+
+def _shape_of(result: Any) -> Any:
+    """Return the id of a task, or a list with the shapes of the members of a group."""
+    return list(map(_shape_of, result.results)) if isinstance(result, ResultSet) else str(result.id)
+
+
+def _flat(shape: Any) -> list[str]:
+    return [shape] if isinstance(shape, str) else [task_id for member in shape for task_id in _flat(member)]
+
+
+def _filled(shape: list[Any], value_by_id: dict[str, Any]) -> list[Any]:
+    return [value_by_id[member] if isinstance(member, str) else _filled(member, value_by_id) for member in shape]
+
+
+@signals.task_received.connect
+def _guard_chord(request: Any, **_: Any) -> None:
+    """Add a task to its chord if its process was lost after it had stored the result.
+
+    Celery does not run such a task again if only a process of the pool was lost, or with
+    `worker_deduplicate_successful_tasks`. Its chord would never finish.
+    """
+    if isinstance(request.task.backend, Backend):
+        request.on_failure = partial(_on_failure, weakref.ref(request))  # a cycle would keep the arguments in memory
+        if request.app.conf.worker_deduplicate_successful_tasks and request.delivery_info.get("redelivered"):
+            _add_stored_result(request)
+
+
+def _on_failure(reference: Callable[[], Any], *arguments: Any, **options: Any) -> Any:
+    request = reference()
+    if not options.get("return_ok"):  # otherwise the process has handled the error itself
+        _add_stored_result(request)
+    return type(request).on_failure(request, *arguments, **options)
+
+
+def _add_stored_result(request: Any) -> None:
+    backend = request.task.backend
+    try:
+        if request.chord and (meta := backend._retry(backend.get_task_meta, request.id))["status"] == states.SUCCESS:
+            backend.on_chord_part_return(request, states.SUCCESS, meta["result"])
+    except Exception:  # the worker still has to settle the task
+        logger.exception("chord %s: adding the result of task %s failed", request.group, request.id)
 
 
 class _Watch:

@@ -6,7 +6,7 @@ A message is kombu's envelope as JSON. It stays in its queue until it is settled
 import logging
 import os
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
@@ -15,6 +15,7 @@ from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils import json
 
+from gimmal.contrib.celery import deduplication
 from gimmal.contrib.celery.topology import Binding, Declaration, Topology
 from gimmal.contrib.prefetch import Delivery, Leases, Prefetcher
 from gimmal.errors import QueueNotFound
@@ -38,6 +39,8 @@ class Channel(virtual.Channel):
     """A channel of `Transport`. The prefetch count applies to each of its consumers."""
 
     supports_fanout = True
+    from_transport_options = ("body_encoding", "priority_steps")
+    priority_steps: Sequence[int] | None = None
 
     def __init__(self, connection: Any, **options: Any) -> None:
         super().__init__(connection, **options)
@@ -116,9 +119,9 @@ class Channel(virtual.Channel):
     def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **_: Any) -> None:
         """Add a message to each queue that it is routed to."""
         properties = message["properties"]
-        dedup_id = properties.pop(_DEDUP_ID, None) or uuid4().bytes
+        dedup_id = properties.pop(_DEDUP_ID, None) or deduplication.id_for(_name_of(message))
         self._inplace_augment_message(message, exchange, routing_key)
-        payload, delay_s, priority = json.dumps(message), _delay_s(message), self._get_message_priority(message)
+        payload, delay_s, priority = json.dumps(message), _delay_s(message), self._priority_of(message)
         properties[_DEDUP_ID] = dedup_id  # kombu retries with the same properties, also if the write was applied
         for name, declaration in self._destinations(exchange, routing_key).items():
             ttl_s = _ttl_s(message, declaration)
@@ -126,6 +129,13 @@ class Channel(virtual.Channel):
             queue = self._topology.queue(name, declaration)
             queue.produce(payload, delay=delay_s, expires=expires, priority=priority, dedup_id=dedup_id)
         del properties[_DEDUP_ID]
+
+    def _priority_of(self, message: Envelope) -> int:
+        """Return the priority in the queue. With `priority_steps` it is rounded down, and 0 is first, as with Redis."""
+        priority: int = self._get_message_priority(message)
+        if self.priority_steps is None:
+            return priority
+        return int(self.max_priority - max(step for step in self.priority_steps if step <= priority))
 
     def _destinations(self, exchange: str, routing_key: str) -> dict[str, Declaration]:
         def matches(binding: Binding) -> bool:
@@ -237,6 +247,12 @@ def _declaration_from(options: dict[str, Any]) -> Declaration:
 def _seconds(duration_ms: float | str | None) -> float | None:
     """Convert a duration of AMQP, which can be 0, to one of at least 10 ms."""
     return None if duration_ms is None else max(float(duration_ms), 10.0) / 1000
+
+
+def _name_of(message: Envelope) -> str | None:
+    """Return what distinguishes a task from the others of a workflow; None for other messages."""
+    task_id = message["properties"].get("correlation_id")
+    return None if task_id is None else f"{task_id} {message['headers'].get('group_index')}"
 
 
 def _delay_s(message: Envelope) -> float:

@@ -9,7 +9,6 @@ from unittest import mock
 import celery
 import kombu
 import pytest
-from celery.app.task import Context
 
 import gimmal
 from gimmal.contrib.celery import backend
@@ -153,14 +152,3 @@ def test_a_timeout_ends_the_subscription(app: Any, db: gimmal.Client, name: str)
     with pytest.raises(celery.exceptions.TimeoutError):
         app.AsyncResult(name).get(timeout=0.05)
     wait_until(lambda: db.publish(f"celery-task-meta-{name}", None) == 0, "the subscription has ended")
-
-
-def test_a_repeated_task_counts_once_for_its_chord(app: Any, db: gimmal.Client, name: str) -> None:
-    app.conf.result_chord_join_timeout = 0.01
-    body = app.signature("total", queue=name)
-    result, first, second = body.freeze(), f"{name}-1", f"{name}-2"
-    app.backend.apply_chord((name, [app.AsyncResult(first), app.AsyncResult(second)]), body)
-    for task_id in first, first, second, second:
-        app.backend.mark_as_done(task_id, 1, Context(id=task_id, group=name, chord=body))
-        assert result.state == "PENDING"
-    assert db.queue(name).stats()["pending"] == 1
