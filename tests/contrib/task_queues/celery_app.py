@@ -1,9 +1,12 @@
 """The application of `test_celery_workers.py`. As a program, it is a worker: URL, queue, options of the worker."""
 
+import os
+import signal
 import sys
 from typing import Any
 
 import celery
+import celery.signals
 
 import gimmal
 import gimmal.contrib.celery
@@ -11,6 +14,8 @@ from tests.integration.waiting import wait_until
 
 SHORT_LEASE_QUEUE = "tasks"
 LEASE_S = 5.0
+PREFIXED_QUEUE = "prefixed"
+PREFIX = "shop:"
 
 
 def make_app(url: str, queue: str) -> Any:
@@ -21,6 +26,8 @@ def make_app(url: str, queue: str) -> Any:
         task_acks_late=True,
         broker_transport_options={"queue_settings": {"lease": LEASE_S}} if queue == SHORT_LEASE_QUEUE else {},
     )
+    if queue == PREFIXED_QUEUE:
+        app.conf.broker_transport_options = app.conf.result_backend_transport_options = {"global_keyprefix": PREFIX}
 
     @app.task(name="add", shared=False)
     def add(left: int, right: int) -> int:
@@ -43,8 +50,21 @@ def make_app(url: str, queue: str) -> Any:
         wait_until(lambda: lock is None or not gimmal.shared(url).exists(f"lock:{lock}"), "the lock is free")
         return starts
 
+    @app.task(name="lose_process", shared=False, bind=True)
+    def lose_process(task: Any, number: int) -> int:
+        """End the process of the pool between storing the result and adding it to the chord."""
+        task.backend.on_chord_part_return = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+        return number
+
     return app
 
 
+def die_after_fatal_task(sender: str, headers: dict[str, Any], **_: Any) -> None:
+    """Kill this worker when it has sent a task named `fatal` for the first time."""
+    if sender == "fatal" and gimmal.shared(sys.argv[1]).set(f"fatal:{headers['id']}", 1, nx=True):
+        os.killpg(0, signal.SIGKILL)
+
+
 if __name__ == "__main__":
+    celery.signals.after_task_publish.connect(die_after_fatal_task)
     make_app(*sys.argv[1:3]).worker_main(["worker", "--loglevel=WARNING", "--concurrency=2", *sys.argv[3:]])

@@ -1,19 +1,21 @@
 """Celery with worker processes and three nodes."""
 
 import fnmatch
+import json
 import os
 import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 from uuid import uuid4
 
 import celery
 import pytest
-from celery.exceptions import ChordError, TaskRevokedError
+from celery.exceptions import TaskRevokedError
 
 import gimmal
 from benchmarks.processes import start_child
@@ -52,12 +54,12 @@ def own_app(url: str, name: str) -> Iterator[Any]:
 
 
 @contextmanager
-def worker(app: Any, *options: str) -> Iterator[subprocess.Popen[bytes]]:
+def worker(app: Any, *options: str, is_awaited: bool = True) -> Iterator[subprocess.Popen[bytes]]:
     node = f"worker@{uuid4().hex}"
     arguments = app.conf.broker_url, app.conf.task_default_queue, f"--hostname={node}", *options
     with start_child([sys.executable, "-m", celery_app.__name__, *arguments]) as process:
         try:
-            wait_until(lambda: bool(app.control.ping([node])), "the worker replies")
+            wait_until(lambda: not is_awaited or bool(app.control.ping([node])), "the worker replies", 2 * PATIENCE_S)
             yield process
         finally:
             with suppress(ProcessLookupError):
@@ -86,8 +88,96 @@ def test_chain(app: Any) -> None:
 def test_chord(app: Any) -> None:
     add, total = app.tasks["add"], app.tasks["total"]
     assert celery.chord([add.s(n, n) for n in range(20)], total.s())().get(PATIENCE_S) == 380
-    with pytest.raises((ChordError, TypeError)):
+    with pytest.raises(TypeError):
         celery.chord([add.s(1, 1), add.s(1, "1")], total.s())().get(PATIENCE_S)
+
+
+def test_a_chord_survives_the_loss_of_a_process_of_the_pool(own_app: Any) -> None:
+    tasks = own_app.tasks
+    with worker(own_app):
+        assert celery.chord([tasks["add"].s(1, 1), tasks["lose_process"].s(3)], tasks["total"].s())().get(60) == 5
+
+
+@pytest.mark.timeout(600)
+def test_each_body_is_sent_once_while_workers_and_nodes_fail(
+    cluster: LocalCluster, db: gimmal.Client, name: str, report: Callable[[str], None]
+) -> None:
+    """Three workers die just after they have sent a body, and others at any point. No worker consumes the bodies."""
+    url = f"gimmal://{cluster.seeds}"  # its timeout is shorter than the outage
+    own_app = celery_app.make_app(url, name)
+    tasks, bodies = db.queue(name), db.queue(f"{name}-bodies")
+    ids = [
+        celery.chord(
+            [own_app.tasks["add"].s(number, part) for part in range(4)],
+            own_app.signature("fatal" if number in (10, 50, 90) else "total", queue=bodies.name),
+        )().id
+        for number in range(100)
+    ]
+    with ExitStack() as stack:
+        stack.enter_context(gimmal.shared(url))
+        stack.enter_context(own_app)
+        workers: list[subprocess.Popen[bytes]] = []
+
+        def running() -> list[subprocess.Popen[bytes]]:
+            while len(alive := [process for process in workers if process.poll() is None]) < 2:
+                workers.append(stack.enter_context(worker(own_app, "--without-mingle", is_awaited=False)))
+            return alive
+
+        def work_until(completed: int) -> None:
+            wait_until(lambda: bool(running()) and tasks.stats()["completed"] >= completed, "tasks end", 150.0)
+
+        work_until(80)
+        os.killpg(running()[0].pid, signal.SIGKILL)
+        work_until(150)
+        for node in "n1", "n2":
+            cluster.pause(node)
+        time.sleep(6.0)
+        os.killpg(running()[0].pid, signal.SIGKILL)
+        time.sleep(6.0)
+        for node in "n1", "n2":
+            cluster.resume(node)
+        cluster.wait_healthy()
+        work_until(300)
+        os.killpg(running()[0].pid, signal.SIGKILL)
+        work_until(400)
+    messages = [message for batch in iter(lambda: bodies.consume_many(100, timeout=1.0), []) for message in batch]
+    report(f"{len(messages)} bodies of 100 chords; {len(workers)} workers were started")
+    assert Counter(json.loads(message.payload)["headers"]["id"] for message in messages) == Counter(ids)
+    assert db.count("fatal:") == 3
+
+
+def test_a_revocation_survives_a_rolling_restart(own_app: Any, db: gimmal.Client, name: str) -> None:
+    def is_known_to_a_new_worker() -> bool:
+        """It waits only 1 s for the others, which a loaded machine can exceed."""
+        new = stack.enter_context(worker(own_app))
+        replies = own_app.control.inspect(limit=2, timeout=PATIENCE_S).revoked()
+        if list(replies.values()) == [[name], [name]]:
+            return True
+        new.terminate()
+        new.wait(PATIENCE_S)
+        return False
+
+    with ExitStack() as stack:
+        with worker(own_app):
+            own_app.control.revoke(name, reply=True, limit=1, timeout=PATIENCE_S)
+            wait_until(is_known_to_a_new_worker, "a new worker knows the revocation", 2 * PATIENCE_S)
+        own_app.tasks["count"].apply_async([name], task_id=name)
+        wait_until(lambda: db.queue(name).stats()["completed"] == 1, "the task is acknowledged")
+    assert not db.exists(name)
+
+
+def test_rights_for_the_prefix_are_enough() -> None:
+    rights = {
+        right: [f"{celery_app.PREFIX}*"] for right in ("read", "write", "produce", "consume", "publish", "subscribe")
+    }
+    with LocalCluster(nodes=1, partitions=16, keys=True) as cluster:
+        url = f"gimmal://{cluster.seeds}/?timeout=20&key={cluster.new_key('shop', **rights)}"
+        with gimmal.shared(url), celery_app.make_app(url, celery_app.PREFIXED_QUEUE) as app, worker(app, "-E"):
+            assert celery.chord([app.tasks["add"].s(1, 2)], app.tasks["total"].s())().get(PATIENCE_S) == 3
+            assert app.control.inspect(limit=1, timeout=PATIENCE_S).stats()
+            with app.connection() as connection, pytest.raises(gimmal.PermissionDenied):
+                connection.default_channel.queue_delete(celery_app.PREFIXED_QUEUE)
+            assert app.tasks["add"].delay(1, 1).get(PATIENCE_S) == 2
 
 
 def test_countdown_and_task_longer_than_the_lease_run_once(app: Any, db: gimmal.Client, name: str) -> None:

@@ -1,0 +1,108 @@
+"""The options of kombu's Redis transport and of Celery's Redis backend are honoured, or refused by name."""
+
+import subprocess
+import sys
+from contextlib import closing
+from typing import Any
+from unittest import mock
+
+import celery
+import kombu
+import pytest
+from celery.app.defaults import DEFAULTS
+from celery.exceptions import ImproperlyConfigured
+from kombu.transport.redis import SentinelChannel
+
+import gimmal
+import gimmal.contrib.celery
+from tests.integration.waiting import PATIENCE_S
+
+_HONOURED = {"body_encoding", "global_keyprefix", "priority_steps", "queue_order_strategy"}
+
+
+def make_app(url: str, **settings: Any) -> Any:
+    app = celery.Celery(broker=url, backend=url, set_as_current=False)
+    app.conf.update(settings)
+    return app
+
+
+def test_the_other_options_of_the_redis_transport_are_refused() -> None:
+    for option in {*SentinelChannel.from_transport_options, "polling_interval", "reauth_check_interval"} - _HONOURED:
+        with pytest.raises(ImproperlyConfigured, match=rf"{option} \((?!it is none)"):
+            kombu.Connection("gimmal://127.0.0.1:1", transport_options={option: 1}).connect()
+
+
+def test_the_settings_of_the_redis_backend_are_refused() -> None:
+    for setting in (name for name in DEFAULTS if name.startswith("redis_")):
+        with pytest.raises(ImproperlyConfigured, match=rf"{setting} \((?!it is none)"):
+            make_app("gimmal://127.0.0.1:1", **{setting: 1}).backend.get("key")
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "named"),
+    [
+        ("broker_transport_options", {"global_key_prefix": "a"}, "global_key_prefix.*none of global_keyprefix"),
+        ("broker_transport_options", {"global_keyprefix": b"a"}, "global_keyprefix"),
+        ("broker_transport_options", {"queue_order_strategy": "priority"}, "queue_order_strategy"),
+        ("broker_transport_options", {"priority_steps": [0, 10]}, "priority_steps"),
+        ("broker_use_ssl", {"ssl_cert_reqs": 2}, "ssl"),
+        ("broker_password", "secret", "password"),
+        ("broker_vhost", "1", "virtual_host"),
+        ("result_backend_transport_options", {"visibility_timeout": 1}, "visibility_timeout"),
+        ("result_backend_transport_options", {"retry_policy": {"retries": 1}}, "retries"),
+    ],
+)
+def test_a_refusal_names_the_option(url: str, setting: str, value: Any, named: str) -> None:
+    with make_app(url, **{setting: value}) as app, pytest.raises(ImproperlyConfigured, match=named):
+        app.send_task("task")
+
+
+def test_a_prefix_separates_applications(url: str, db: gimmal.Client, name: str) -> None:
+    options = [{"global_keyprefix": f"{name}:{stage}:"} for stage in ("staging", "production")]
+    staging, production = (
+        make_app(url, broker_transport_options=each, result_backend_transport_options=each) for each in options
+    )
+    with staging, production:
+        staging.send_task("test")
+        production.send_task("charge_card")
+        production.backend.mark_as_done(name, 1)
+        assert (staging.AsyncResult(name).state, production.AsyncResult(name).state) == ("PENDING", "SUCCESS")
+        assert staging.control.purge() == 1
+    assert db.queue(f"{name}:production:celery").stats()["pending"] == 1
+    assert db.count(f"{name}:production:kombu:") == 2
+
+
+def test_priority_steps_order_as_with_redis(url: str, name: str) -> None:
+    options = {"priority_steps": [0, 3, 6, 9], "queue_order_strategy": "round_robin"}
+    with kombu.Connection(url, transport_options=options) as connection, closing(connection.SimpleQueue(name)) as queue:
+        for priority in 9, 5, 3, 2, None:
+            queue.put([priority], priority=priority)
+        assert [queue.get_nowait().payload[0] for _ in range(5)] == [2, None, 5, 3, 9]
+
+
+def test_failures_expire_on_their_own_and_results_are_compressed(url: str, db: gimmal.Client, name: str) -> None:
+    backend = make_app(url, result_expires=1000, result_failure_expires=5000, result_compression="gzip").backend
+    key = backend.get_key_for_task(name)
+    backend.mark_as_failure(name, KeyError())
+    assert db.ttl(key) > 1000
+    backend.mark_as_done(name, "a" * 10_000)
+    backend.mark_as_failure(name, KeyError())
+    assert db.ttl(key) <= 1000
+    assert len(db.get(key)) < 1000
+    assert backend.get_result(name) == "a" * 10_000
+
+
+def test_the_retry_policy_bounds_a_write(url: str, name: str) -> None:
+    options = {"retry_policy": {"max_retries": 2, "interval_step": 0}}
+    backend = make_app(url, result_backend_transport_options=options).backend
+    with mock.patch.object(gimmal.Client, "set", side_effect=gimmal.NoRoute("injected")) as write:
+        with pytest.raises(gimmal.NoRoute):
+            backend.mark_as_done(name, 1)
+        assert write.call_count == 3
+
+
+@pytest.mark.slow
+def test_the_command_line_needs_no_application(url: str, db: gimmal.Client, name: str) -> None:
+    command = sys.executable, "-m", "celery", "-b", url, "--result-backend", url, "call", "task", "--queue", name
+    subprocess.run(command, check=True, timeout=2 * PATIENCE_S)
+    assert db.queue(name).stats()["pending"] == 1
