@@ -17,8 +17,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gimmal.cli.admin.redundancy import shown_bytes
-from gimmal.cli.app import counted, print_problem
+from gimmal.cli.app import counted, print_problem, shown_bytes
 from gimmal.client.admin.progress import BYTES, Progress
 from gimmal.escaping import escaped
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
-from gimmal.cli.admin.redundancy import replica_bytes, shown_bytes, waits_for, why_not_drained
+from gimmal.cli.admin.redundancy import replica_bytes, waits_for, why_not_drained
 from gimmal.cli.admin.report import fetch_outage, fetch_report
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
@@ -27,6 +27,7 @@ from gimmal.cli.app import (
     print_problem,
     print_table,
     print_text,
+    shown_bytes,
 )
 from gimmal.errors import InvalidArgument, NoRoute, OperationTimeout
 

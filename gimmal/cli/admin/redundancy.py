@@ -4,7 +4,7 @@ from collections import Counter
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cli.app import counted
+from gimmal.cli.app import counted, shown_bytes
 from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE
 
 if TYPE_CHECKING:
@@ -258,13 +258,3 @@ def _unwritable(report: "ClusterReport") -> list[str]:
             reason = f"the leader {node.name} gets no reply from an in-sync follower. Check their links and disks"
             texts.append(f"{stalled} cannot be written: {reason}")
     return texts
-
-
-def shown_bytes(size_bytes: int) -> str:
-    """Return a size with its unit, such as 1.5 MiB."""
-    size = float(size_bytes)
-    for unit in ("B", "KiB", "MiB"):
-        if size < 1024:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1024
-    return f"{size:.1f} GiB"

@@ -12,8 +12,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from gimmal.cli.admin.redundancy import notes, shown_bytes
+from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import ClusterReport, NodeReport
+from gimmal.cli.app import shown_bytes
 from gimmal.errors import GimmalError
 from gimmal.escaping import escaped
 

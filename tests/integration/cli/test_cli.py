@@ -402,7 +402,7 @@ def test_a_file_with_an_unknown_setting_is_named_with_it(tmp_path: Path, capsys:
     file.write_text("colour = 1\n", encoding="utf-8")
     status, output, error = Shell(capsys)("node", "--config", str(file))
     assert (status, output, error.count("\n")) == (2, "", 1)
-    assert error.startswith(f"ConfigError: unknown setting 'colour' in {file}; known settings: name, client,")
+    assert error.startswith(f"ConfigError: unknown setting 'colour' in {file}; known settings: listen, advertise,")
 
 
 # --- operators
