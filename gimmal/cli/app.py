@@ -47,13 +47,20 @@ _UsageError: Final[Any] = typer.BadParameter.__base__
 
 
 def resolve_seeds(context: typer.Context, seeds: str) -> str:
-    """Return the seeds for a command. A local store is open until the command ends, and its key is the command's."""
+    """Return the seeds for a command. A local store is open until the command ends.
+
+    The key of a local store, or else that of the URL, becomes the key of all requests of the command.
+    """
     if context.params.get("check") or context.params.get("from_data_dir"):
         return seeds  # this backup contacts no node, and the data may be too damaged to start one
     from gimmal.client.local.store import LocalStore  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.client.options import find_key, options_in  # noqa: PLC0415
 
     store = LocalStore.of(seeds)
     if store is None:
+        if key_file := options_in(seeds).get("key"):
+            find_key(key_file)  # refuses a secret in place of a file
+            context.with_resource(_variable("GIMMAL_KEY_FILE", key_file))
         return reachable_seeds(seeds)
     store.open()
     context.call_on_close(store.close)

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import gimmal
+from gimmal.cli import main
 from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import fetch_report
 from gimmal.client.admin.requests import ask_digests, ask_status
@@ -177,3 +178,10 @@ def test_status_shows_that_access_files_differ(cluster: LocalCluster, monkeypatc
     other = replace(report.nodes[0], status={**report.nodes[0].status, "access_digest": "another"})
     changed = replace(report, nodes=(other, *report.nodes[1:]))
     assert [note for note in notes(changed) if "access files" in note]
+
+
+def test_the_commands_of_operators_use_the_key_of_a_url(cluster: LocalCluster) -> None:
+    assert cluster._keys is not None
+    url = f"gimmal://{cluster.addresses['n1']}/?key={cluster._keys.access_file.parent / 'cluster.key'}"
+    assert main(["status", "--seeds", url]) == 0
+    assert main(["health", "--node", url]) == 0
