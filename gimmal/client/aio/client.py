@@ -77,9 +77,8 @@ class AsyncClient(AsyncOperations, ProcessBound):
                 self._connecting.add_done_callback(self._on_attempt_ended)
             attempt, wait_s = self._connecting, self._failed_connects.wait_s(0.0, time.monotonic())
             try:
-                await asyncio.wait(
-                    [attempt], timeout=None if wait_s == math.inf else wait_s
-                )  # other tasks may wait too
+                # `wait` does not cancel the attempt, for which other tasks may wait too
+                await asyncio.wait([attempt], timeout=None if wait_s == math.inf else wait_s)
                 if not attempt.done():
                     raise self._failed_connects.error()
                 attempt.result()
@@ -91,7 +90,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
 
     def _on_attempt_ended(self, attempt: asyncio.Future[None]) -> None:
         if not attempt.cancelled():
-            self._failed_connects.on_end(attempt.exception())
+            self._failed_connects.on_end(attempt.exception(), time.monotonic())
 
     async def _open(self) -> None:
         store = self._store

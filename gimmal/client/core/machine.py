@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 _STUCK_AFTER_S: Final = 0.3
 _CONNECTS_WITHIN_S: Final = 1.0
 _FAILS_FAST_AFTER_S: Final = 0.002  # not at once: the owner of the sockets first looks whether one has connected
+FORGETS_OUTAGE_AFTER_S: Final = 10.0
+"""A client that is idle for this long cannot know whether its outage has ended, and whether another one has begun."""
 
 
 @mypyc_attr(weakrefs=True)
@@ -57,6 +59,7 @@ class ClientCore:
         self._refresh_waiters = RefreshWaiters()
         self._stuck_at = math.inf  # when to request a table because operations cannot be sent
         self._silent_since = math.inf  # the start of the first call after the last message or new connection
+        self._forgets_silence_at = math.inf
         self._needs_whole_table = False
         self._outbox: list[tuple[str, Message]] = []
 
@@ -143,8 +146,9 @@ class ClientCore:
         call.resend_at = now + SLOW_AFTER_S + call.waits_s
         check_at = min(call.deadline, call.resend_at)
         if not call.waits_s:
-            if now < self._silent_since:
+            if now < self._silent_since or now > self._forgets_silence_at:
                 self._silent_since = now
+            self._forgets_silence_at = call.deadline + FORGETS_OUTAGE_AFTER_S
             if self._silent_since + timeout < check_at:
                 check_at = min(check_at, max(self._silent_since + timeout, now + _FAILS_FAST_AFTER_S))
         if check_at < self._check_at:

@@ -12,7 +12,7 @@ from typing import Final
 
 import zmq
 
-from gimmal.client.core.machine import ClientCore
+from gimmal.client.core.machine import FORGETS_OUTAGE_AFTER_S, ClientCore
 from gimmal.client.net.resolver import SIGNATURE, SILENT, find_endpoint, start_thread
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.endpoints import Endpoint
@@ -263,21 +263,24 @@ class FailedConnects:
     """Decides how long a caller waits for an attempt to connect. Times are monotonic seconds.
 
     After an attempt has found no cluster, callers wait only for the first 0.25 s of each further one, which continues
-    without them. So they fail fast during an outage, and the first call after a long pause can still succeed.
+    without them. So they fail fast during an outage. After a long pause without attempts, they wait again.
     """
 
     def __init__(self) -> None:
-        self._began_at = -math.inf
+        self._began_at = self._ended_at = -math.inf
         self._failing_since = math.inf
         self._why = ""
 
     def on_attempt(self, now: float) -> None:
         """Note the start of an attempt."""
         self._began_at = now
+        if now > self._ended_at + FORGETS_OUTAGE_AFTER_S:
+            self._failing_since = math.inf
 
-    def on_end(self, error: BaseException | None) -> None:
+    def on_end(self, error: BaseException | None, now: float) -> None:
         """Note the end of an attempt. Other errors than `NoRoute`, such as a refused key, take no timeout."""
         self._failing_since = min(self._failing_since, self._began_at) if type(error) is NoRoute else math.inf
+        self._ended_at = now
         self._why = str(error)
 
     def wait_s(self, timeout: float, now: float) -> float:

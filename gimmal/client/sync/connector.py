@@ -53,12 +53,12 @@ class Connector(Generic[T]):
             connection = connect()
         except Exception as error:  # noqa: BLE001 - the threads that wait raise it
             with self._lock:
-                self._failures.on_end(error)
+                self._failures.on_end(error, time.monotonic())
                 attempt.set_exception(error)
         except BaseException:
             attempt.set_exception(NoRoute("cannot connect: interrupted; retry"))
             raise
         else:
             with self._lock:
-                self._failures.on_end(None)
+                self._failures.on_end(None, time.monotonic())
                 attempt.set_result(connection)

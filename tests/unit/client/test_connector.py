@@ -17,11 +17,22 @@ def test_callers_wait_briefly_once_attempts_have_failed_for_their_timeout() -> N
     failures = FailedConnects()
     failures.on_attempt(0.0)
     assert failures.wait_s(0.0, 0.0) == math.inf
-    failures.on_end(NoRoute("refused"))
+    failures.on_end(NoRoute("refused"), 5.0)
     failures.on_attempt(5.0)
     assert [failures.wait_s(5.0, 5.0), failures.wait_s(5.0, 6.0), failures.wait_s(30.0, 6.0)] == [0.25, 0.0, math.inf]
-    failures.on_end(AuthenticationFailed("wrong key"))
+    failures.on_end(AuthenticationFailed("wrong key"), 7.0)
     assert failures.wait_s(5.0, 7.0) == math.inf
+
+
+def test_callers_wait_again_after_a_long_pause() -> None:
+    failures = FailedConnects()
+    failures.on_attempt(0.0)
+    failures.on_end(NoRoute("refused"), 60.0)
+    failures.on_attempt(61.0)
+    assert failures.wait_s(0.0, 61.0) == 0.25
+    failures.on_end(NoRoute("refused"), 66.0)
+    failures.on_attempt(3_600.0)
+    assert failures.wait_s(0.0, 3_600.0) == math.inf
 
 
 def test_threads_do_not_wait_for_the_attempt_after_a_failed_one() -> None:

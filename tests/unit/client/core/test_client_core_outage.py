@@ -64,6 +64,22 @@ def test_the_next_outage_is_waited_for_again(world: World, client: FakeClient) -
     assert seconds_until_error(world, client.get("key")) == pytest.approx(5.0)
 
 
+def test_an_outage_whose_end_an_idle_client_has_missed_does_not_count(world: World, client: FakeClient) -> None:
+    """A client for threads does not look at its sockets between calls. To it, both outages are one."""
+    world.run(3_600.0)
+    count = client.incr("key")
+    world.run(2.0)
+    world.disconnected.clear()
+    world.run(1.0)
+    assert count.result() == 1
+
+
+def test_calls_with_pauses_keep_failing_fast(world: World, client: FakeClient) -> None:
+    for _ in range(10):
+        assert seconds_until_error(world, client.get("key")) < 0.01
+        world.run(5.0)
+
+
 def test_calls_that_are_given_up_count(world: World) -> None:
     client = world.connect()
     world.disconnected = set(NODES)
