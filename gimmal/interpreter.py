@@ -1,6 +1,7 @@
 """Starts a module in a new Python process, with the same interpreter and the same gimmal as this one."""
 
 import os
+import site
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -15,10 +16,10 @@ def start_module(arguments: Sequence[str], output: IO[bytes], **options: Any) ->
     user's own nodes.
     """
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GIMMAL_")}
-    search_path = [
-        str(Path(__file__).parent.parent),
-        *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep)),
-    ]
+    search_path = [*filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
+    # PYTHONPATH precedes the standard library, which a backport among the installed packages would then replace.
+    if (root := str(Path(__file__).parent.parent)) not in (*site.getsitepackages(), site.getusersitepackages()):
+        search_path.insert(0, root)
     environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, search_path))
     return subprocess.Popen(  # noqa: S603 - our own interpreter and module
         [_executable(), "-P", "-m", *arguments],
