@@ -45,6 +45,9 @@ _PROBE_TIMEOUT_S: Final = 0.2
 # The base class of all usage errors: click's, or in newer versions of typer its own.
 _UsageError: Final[Any] = typer.BadParameter.__base__
 
+_NEED_A_STORE: Final = ("backup", "export", "verify", "status", "doctor", "health")
+"""After a wrong path, these commands would succeed with a new, empty store: a backup would replace a good one."""
+
 
 def resolve_seeds(context: typer.Context, seeds: str) -> str:
     """Return the seeds for a command. A local store is open until the command ends.
@@ -62,6 +65,10 @@ def resolve_seeds(context: typer.Context, seeds: str) -> str:
             find_key(key_file)  # refuses a secret in place of a file
             context.with_resource(_variable("GIMMAL_KEY_FILE", key_file))
         return reachable_seeds(seeds)
+    if context.command.name in _NEED_A_STORE and not store.exists:
+        raise InvalidArgument(
+            f"{context.command.name}: cannot find a store at {seeds}. Check the path, and that this account may read it"
+        )
     store.open()
     context.call_on_close(store.close)
     if store.key_source:

@@ -1,6 +1,9 @@
 """The node of a local store: `python -m gimmal.launcher.on_demand DIRECTORY`. It ends when the store has no user.
 
 Several users may start one at the same time. So it takes its lock before it imports a node, and the others end early.
+
+It uses all files relative to its working directory. So it never writes into another store that has taken the path of
+its own, after that was moved or deleted, or a symbolic link was changed.
 """
 
 import os
@@ -16,11 +19,13 @@ from gimmal.errors import GimmalError
 _FAILED: Final = 1
 
 
-def main(directory: StoreDirectory) -> int:
+def main(path: str) -> int:
     """Run the node unless another one does, and return the exit status."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the user's process may have ignored or blocked it
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     try:
+        os.chdir(path)
+        directory = StoreDirectory(Path())
         lock = NodeLock(directory)
         if lock.try_acquire():
             lock.write(NodeRecord(os.getpid()))
@@ -43,4 +48,4 @@ def _end_without_users(lock: NodeLock) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(StoreDirectory(Path(sys.argv[1]))))
+    sys.exit(main(sys.argv[1]))

@@ -71,6 +71,8 @@ async def _report(config: NodeConfig, core: NodeCore, lock: NodeLock, record: No
         elif is_serving(core.status(read_clocks())):
             break
         await asyncio.sleep(_POLL_S)
-    key_file = str(config.cluster_key_file.absolute()) if config.cluster_key_file is not None else ""
-    lock.write(record._replace(address=config.advertise_client or config.client, key_file=key_file))
+    key_file = config.cluster_key_file
+    if key_file is not None and record.is_permanent:  # only a node on demand works in the directory of the store
+        key_file = key_file.absolute()
+    lock.write(record._replace(address=config.advertise_client or config.client, key_file=str(key_file or "")))
     await asyncio.Event().wait()  # the end of a service would stop the node

@@ -1,6 +1,7 @@
 """Writes and reads the configuration of a local store. The caller holds `node.lock`."""
 
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -15,10 +16,11 @@ from gimmal.system import sync_path
 
 _PORT_COUNT: Final = 3
 _OWN_PORT: Final = re.compile(r'(?<=^listen = "127\.0\.0\.1:)[0-9]{5}(?=")', re.MULTILINE)
+_CHOSEN_FOR: Final = re.compile(r"(?<=# chosen for the directory with inode )[0-9]+")
 _TEMPLATE: Final = """\
 # The settings of the node of this store. `gimmal node --help` lists all. A change applies when the node starts again.
 name = "n1"
-listen = "127.0.0.1:{port}"
+listen = "127.0.0.1:{port}"  # chosen for the directory with inode {inode}
 data_dir = "{data_dir}"
 cluster_key_file = "{key_file}"
 
@@ -29,6 +31,9 @@ cluster_key_file = "{key_file}"
 
 def prepare(directory: StoreDirectory) -> NodeConfig:
     """Return the settings of a store. Create them for a new one, and replace ports that another process has taken.
+
+    A copy gets other ports even if they are free. It has the key and the cluster id of its original, whose clients
+    would write to the copy while their own node restarts.
 
     Raises:
         ConfigError: the settings are invalid.
@@ -42,20 +47,25 @@ def prepare(directory: StoreDirectory) -> NodeConfig:
         raise ConfigError(f"{file} has no setting 'data_dir': correct the file, or delete it to get the defaults")
     text = file.read_text(encoding="utf-8")
     found = _OWN_PORT.search(text)
-    if found and (port := int(found[0])) in PORTS and not all(map(can_listen, range(port, port + _PORT_COUNT))):
-        _replace(file, _OWN_PORT.sub(str(free_run(_PORT_COUNT)), text))
-        return load_config({}, {}, file)
-    return config
+    if not found or (port := int(found[0])) not in PORTS:
+        return config
+    own_text = _CHOSEN_FOR.sub(str(directory.path.stat().st_ino), text)
+    if own_text == text and all(map(can_listen, range(port, port + _PORT_COUNT))):
+        return config
+    _replace(file, _OWN_PORT.sub(str(free_run(_PORT_COUNT)), own_text))
+    return load_config({}, {}, file)
 
 
 def _create(directory: StoreDirectory) -> None:
     if (directory.path / JOURNAL).exists() and (directory.path / "reserve").exists():
-        raise ConfigError(f"{directory.path} is the data directory of a node: use it with gimmal node --data-dir")
+        raise ConfigError("this is the data directory of a node: use it with gimmal node --data-dir")
     if not directory.key_file.exists():
         _replace(directory.key_file, cluster_key_text(ClusterKey((KeyPair.create(),))))
     names = {"data_dir": directory.data_dir.name, "key_file": directory.key_file.name}
-    _replace(directory.config_file, _TEMPLATE.format(port=free_run(_PORT_COUNT), **names))
-    sync_path(directory.path.parent)
+    text = _TEMPLATE.format(port=free_run(_PORT_COUNT), inode=directory.path.stat().st_ino, **names)
+    _replace(directory.config_file, text)
+    with suppress(PermissionError):  # a parent that cannot be listed, such as /home with mode 0711
+        sync_path(directory.path / "..")
 
 
 def _replace(file: Path, text: str) -> None:

@@ -31,7 +31,7 @@ class NodeRecord(NamedTuple):
     is_permanent: bool = False  # it was started by `gimmal node`, and does not end with the last user
     loaded_percent: int | None = None
     address: str = ""
-    key_file: str = ""
+    key_file: str = ""  # absolute, or relative to the store
 
 
 class StoreDirectory:
@@ -45,6 +45,18 @@ class StoreDirectory:
         self.data_dir = path / "data"
         self.users_lock = path / "users.lock"
         self.node_lock = path / "node.lock"
+
+    def other_owner(self) -> int | None:
+        """Return the id of the account that has the store, if it is not that of this process.
+
+        Root may own the directory itself, as it does a mounted volume.
+        """
+        own_id = os.geteuid()
+        for path, allowed in ((self.path, (own_id, 0)), (self.users_lock, (own_id,)), (self.node_lock, (own_id,))):
+            with suppress(FileNotFoundError):
+                if (owner := path.stat().st_uid) not in allowed:
+                    return owner
+        return None
 
     def find_node(self) -> NodeRecord | None:
         """Return the record of the running node, which is empty at its start and its end; None if no node runs."""

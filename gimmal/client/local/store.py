@@ -82,6 +82,11 @@ class LocalStore:
         return None if path is None else cls(path, options_in(seeds).get("key") if key is None else key)
 
     @property
+    def exists(self) -> bool:
+        """Whether `opening` would find a store, rather than create one."""
+        return os.path.exists(self._directory.data_dir)  # that of Path raises PermissionError
+
+    @property
     def address(self) -> str:
         """The client address of the node."""
         return self._record.address
@@ -89,7 +94,9 @@ class LocalStore:
     @property
     def key_source(self) -> KeySource:
         """The key that the caller has given, or else that of the node."""
-        return (self._record.key_file or None) if self._key is None else self._key
+        if self._key is None and self._record.key_file:
+            return self._directory.path / self._record.key_file
+        return self._key
 
     @property
     def key(self) -> ClientKey | None:
@@ -116,6 +123,7 @@ class LocalStore:
         try:
             if self._lock is None or not self._lock.is_open():
                 self._directory.path.mkdir(0o700, parents=True, exist_ok=True)
+                self._check_owner()
                 self._lock = UserLock(self._directory)
             yield from self._wait_for_node(self._lock)
         except OSError as error:
@@ -129,6 +137,14 @@ class LocalStore:
             raise
         self._watcher = threading.Thread(target=_watch, args=(weakref.ref(self),), name="gimmal-store", daemon=True)
         self._watcher.start()
+
+    def _check_owner(self) -> None:
+        """A node of root would leave files that the owner cannot read. And an owner could plant a key or an address."""
+        if (owner := self._directory.other_owner()) is not None:
+            raise ConfigError(
+                f"{self._cannot_open}: it belongs to another account (user id {owner}). Run this program with that "
+                "account, or choose a new directory"
+            )
 
     def _wait_for_node(self, lock: UserLock) -> Iterator[float]:
         starts, self._record = 0, NodeRecord()

@@ -156,6 +156,24 @@ def test_a_copy_of_an_open_store_gets_its_own_node(directory: Path) -> None:
 
 
 @pytest.mark.slow
+def test_the_node_of_a_store_that_is_moved_while_open_stays_out_of_its_successor(directory: Path) -> None:
+    moved = directory.with_name("moved")
+
+    def segments(store: Path) -> int:
+        return len(list((store / "data" / "log").iterdir()))
+
+    with gimmal.open(directory, timeout=LONG_S) as db:
+        directory.rename(moved)
+        (directory / "data" / "log").mkdir(parents=True)
+        first = {*(moved / "data" / "log").iterdir()}
+        while {*(moved / "data" / "log").iterdir()} <= first and not segments(directory):
+            db.set("large", bytes(4 * 2**20))
+        assert segments(directory) == 0
+        with gimmal.open(moved, timeout=LONG_S) as other:
+            assert len(other.get("large")) == 4 * 2**20
+
+
+@pytest.mark.slow
 def test_open_clients_follow_a_node_to_other_ports(directory: Path) -> None:
     async def run() -> None:
         with gimmal.open(directory, timeout=LONG_S) as db, db.subscribe("news") as news:

@@ -1,15 +1,18 @@
 """The URL, the locks and the errors of a local store, without a node."""
 
 import os
+import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 import gimmal
+from gimmal.cli import main
 from gimmal.client.local.directory import NodeLock, NodeRecord, StoreDirectory, UserLock
 from gimmal.client.local.store import LocalStore
 from gimmal.client.options import directory_in, url_of
+from gimmal.launcher.store_config import prepare
 
 
 @pytest.mark.parametrize("name", ["state", "a b?c=d#e%41,f;g", os.fsdecode(b"\xff")])
@@ -80,3 +83,31 @@ def test_a_user_waits_while_the_node_loads_and_not_while_it_hangs(
         next(steps)
     assert not StoreDirectory(tmp_path).has_users()
     os.close(node._descriptor)
+
+
+def test_the_store_of_another_account_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "users.lock").touch()
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    with pytest.raises(gimmal.ConfigError, match=rf"belongs to another account \(user id {os.getuid()}\)"):
+        gimmal.open(tmp_path)
+    assert [path.name for path in tmp_path.iterdir()] == ["users.lock"]
+
+
+def test_a_moved_store_keeps_its_ports_and_a_copy_gets_others(tmp_path: Path) -> None:
+    first, moved, copy = (StoreDirectory(tmp_path / name) for name in ("first", "moved", "copy"))
+    first.path.mkdir()
+    address = prepare(first).client
+    first.path.rename(moved.path)
+    shutil.copytree(moved.path, copy.path)
+    assert prepare(moved).client == address
+    assert prepare(copy).client == prepare(copy).client != address
+
+
+@pytest.mark.parametrize("words", ["backup file --seeds", "export --seeds", "health --node"])
+def test_a_wrong_path_is_not_taken_for_an_empty_store(
+    words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main([*words.split(), url_of("typo")]) == 2
+    assert "cannot find a store" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
