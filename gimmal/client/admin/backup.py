@@ -147,10 +147,11 @@ class BackupWriter:
 
 
 class PartitionState(NamedTuple):
-    """The keys and queues of a partition in a backup, and the highest number that it has used."""
+    """The keys and queues of a partition in a backup, the highest number that it has used, and its share of all."""
 
     partition: int
     number: int
+    share: float
     frozen: Frozen
     queues: Queues
 
@@ -219,8 +220,9 @@ class Backup:
         done_bytes, total_bytes = 0, max(1, sum(sizes.values()))
         for partition, state in enumerate(self._states):
             if state.offsets:
-                yield PartitionState(partition, state.number, *self._assembled(partition))
-                done_bytes += sum(sizes[offset] for offset in state.offsets)
+                size_bytes = sum(sizes[offset] for offset in state.offsets)
+                yield PartitionState(partition, state.number, size_bytes / total_bytes, *self._assembled(partition))
+                done_bytes += size_bytes
                 progress.update(done_bytes, done_bytes / total_bytes)
 
     def _assembled(self, partition: int) -> tuple[Frozen, Queues]:

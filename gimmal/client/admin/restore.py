@@ -54,6 +54,8 @@ _MESSAGES_AT_ONCE: Final = 10_000
 _SHARDS_AT_ONCE: Final = 1_000
 """Messages and queue shards that are collected before they are loaded."""
 
+_SHARE_AT_ONCE: Final = 0.05
+"""The part of a backup that is collected at most. The progress counts what was read, so it is ahead by less."""
 
 _POLL_EVERY_S: Final = 0.05
 
@@ -289,6 +291,7 @@ def load_states(backup: Backup, deliveries: Deliveries, progress: Progress = SIL
     found = keys = messages = size_bytes = 0
     parts: list[tuple[int, Command]] = []
     shards: dict[bytes, Shard] = {}
+    share = 0.0
     progress.begin("restore", BYTES)
     for state in backup.states(progress):
         found += len(state.frozen.records)
@@ -299,10 +302,12 @@ def load_states(backup: Backup, deliveries: Deliveries, progress: Progress = SIL
                 keys += yield Call(parts, sum)
                 parts, size_bytes = [], 0
         shards |= state.queues.shards
+        share += state.share
         del state  # before the next one is read
-        if len(shards) >= _SHARDS_AT_ONCE or _message_count(shards) >= _MESSAGES_AT_ONCE:
+        if share >= _SHARE_AT_ONCE or len(shards) >= _SHARDS_AT_ONCE or _message_count(shards) >= _MESSAGES_AT_ONCE:
+            keys += yield Call(parts, sum)
             messages += yield from _load_queues(shards, deliveries.partition_of)
-            shards = {}
+            parts, size_bytes, shards, share = [], 0, {}, 0.0
     keys += yield Call(parts, sum)
     messages += yield from _load_queues(shards, deliveries.partition_of)
     return Loaded(keys, messages, found - keys)

@@ -11,6 +11,7 @@ from gimmal.cli import main
 from gimmal.client.admin import restore
 from gimmal.client.admin.backup import Backup, BackupWriter, read_states
 from gimmal.client.admin.backup_files import BackupError
+from gimmal.client.admin.progress import Progress
 from gimmal.client.admin.restore import (
     Loaded,
     check_evictions,
@@ -115,6 +116,19 @@ def source() -> FakeClient:
     return client
 
 
+def test_the_progress_of_a_small_restore_follows_what_is_loaded(source: FakeClient) -> None:
+    backup, other, shares = Backup(backup_of(source)), client_of(64), [0.0]
+
+    class Recorded(Progress):
+        def update(self, count: int, share: float | None) -> None:
+            shares.append(share or 0.0)
+
+    run_flow(other, prepare(backup, other.core, deliveries_of(other), replace=False))
+    with pytest.raises(InterruptedError):
+        run_flow(other, load_states(backup, deliveries_of(other), Recorded()), calls_max=1)
+    assert shares[-1] < 0.05
+
+
 # -- reading ------------------------------------------------------------------------------------------------------
 
 
@@ -214,12 +228,13 @@ def test_an_interrupted_restore_is_begun_again(source: FakeClient, calls: int) -
 def test_keys_that_were_written_during_a_restore_are_kept(source: FakeClient) -> None:
     other = client_of(4)
     plan = restoring(other, backup_of(source))
-    call = next(plan)
-    while isinstance(call, Call) and call.parts[0][1][0] != kv.LOAD:
-        call = plan.send(run(other, call))
-    run(other, other.world.commands.set("key7", "new"))
-    assert isinstance(call, Call)
-    assert run(other, call) == 300
+    call, is_written = next(plan), False
+    with pytest.raises(StopIteration) as end:  # noqa: PT012 - the plan ends at one of its steps
+        while isinstance(call, Call):
+            if not is_written and call.parts and call.parts[0][1][0] == kv.LOAD:
+                is_written = bool(run(other, other.world.commands.set("key7", "new")))
+            call = plan.send(call.outcome() if call.is_done else run(other, call))
+    assert end.value.value == Loaded(300, 50, skipped_keys=1)
     assert run(other, other.world.commands.get("key7", None, "linearizable")) == "new"
 
 
