@@ -255,7 +255,6 @@ class LocalCluster:
         self._places: dict[str, NodeAddresses] = {}
         self._arguments: dict[str, list[str]] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._drained: set[str] = set()
         self._last_number = nodes
         self._leaders: tuple[str | None, ...] = ()
         self._leaders_until = 0.0
@@ -379,7 +378,7 @@ class LocalCluster:
             NoRoute: a node has ended by itself, or is not ready in time; the message has the last lines of its log.
         """
         self._check_open()
-        self._checks.wait(lambda: self._checks.check_healthy(len(self.names) - len(self._drained)), timeout)
+        self._checks.wait(self._checks.check_healthy, timeout)
         self._leaders_until = 0.0
 
     # -- replicas of nodes that join and leave ----------------------------------------------------------------
@@ -418,7 +417,6 @@ class LocalCluster:
             raise InvalidArgument(f"cannot forget node {name}: it is running; drain it, or kill it first")
         self._remove_replicas(name, timeout, is_failed=True)
         self.names = tuple(other for other in self.names if other != name)
-        self._drained.discard(name)
         del self._places[name]
 
     def _remove_replicas(self, name: str, timeout: float, *, is_failed: bool) -> None:
@@ -426,7 +424,6 @@ class LocalCluster:
             (address, *_) = (self._places[other].client for other in self._processes if other != name)
             drain = partial(self._checks.drain_node, client, address, name, is_failed=is_failed)
             self._checks.wait(drain, timeout, _POLL_INTERVAL_S)
-            self._drained.add(name)
             self._checks.wait(lambda: check_left(client, name, is_removed=is_failed), timeout, _POLL_INTERVAL_S)
 
     # -- clients and partitions -----------------------------------------------------------------------------

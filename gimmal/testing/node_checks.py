@@ -97,8 +97,8 @@ class NodeChecks:
             if self.check_serving(name)["access_digest"] != digest:
                 raise NotYet(name, "did not read the access file")
 
-    def check_healthy(self, size: int) -> None:
-        """Check that all running nodes agree and have leases, and that the meta group has the voters for `size`."""
+    def check_healthy(self) -> None:
+        """Check that all running nodes agree and have leases, and that the meta group has all its voters."""
         running = list(self._processes)
         for name in running:  # first, as the others wait for a node that has ended
             self.check_lives(name)
@@ -112,13 +112,23 @@ class NodeChecks:
             if status["table_version"] != status_by_name[running[0]]["table_version"]:
                 raise NotYet(name, f"did not get the cluster table of {running[0]}")
         roles = Counter(status["meta_role"] for status in status_by_name.values())
-        wanted = min(voters_wanted(size), len(running))
+        wanted = min(voters_wanted(len(self._places)), len(running))
+        if roles["leader"] == 1 and 1 + roles["voter"] < wanted:
+            wanted = min(wanted, voters_wanted(self._undrained_count(running[0])))
         if running and (roles["leader"] != 1 or roles["leader"] + roles["voter"] < wanted):
             reason = ", ".join(f"{name} is {status['meta_role']}" for name, status in status_by_name.items())
             raise NotYet(running[0], f"did not get a meta group of {wanted} voters", reason)
         for name, status in status_by_name.items():
             if not status["has_lease"]:
                 raise NotYet(name, "did not get a lease")
+
+    def _undrained_count(self, name: str) -> int:
+        """Ask a node how many nodes may vote. A command, or an earlier cluster in the directory, may drain some."""
+        try:
+            with connect(self._places[name].client, timeout=_ASK_TIMEOUT_S, key=self._key) as client:
+                return sum(node.weight > 0 for node in client.cluster().nodes if node.name in self._places)
+        except (NoRoute, OperationTimeout) as error:
+            raise NotYet(name, "did not send the cluster table", str(error)) from None
 
     def drain_node(self, client: Client, address: str, name: str, *, is_failed: bool) -> None:
         """Set the weight of a node to 0, by a request to the node at `address`. A failed node may be removed already.
