@@ -1,16 +1,18 @@
 """`gimmal dev` runs a `LocalCluster` for development, and starts its nodes again when the user kills them."""
 
 import math
+import os
 import signal
 import time
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 
 import typer
 
 from gimmal.cli.app import DEFAULT_ADDRESS, Json, app, counted, print_json, print_problem, print_table, print_text
 from gimmal.errors import ConfigError
+from gimmal.node.config import CLUSTER_KEY, load_config, variables_by_setting
 from gimmal.signals import stop_signals
 
 if TYPE_CHECKING:
@@ -20,6 +22,12 @@ _NODES: Final = 3
 _NODES_MAX: Final = 20
 _LOOKS_EVERY_S: Final = 0.1
 _FILES_OF_ONE_NODE: Final = ("journal", "gimmal.toml")
+_OWN_SETTINGS: Final = ("listen", "data_dir")
+_NODE_SETTINGS: Final = (
+    *("partitions", "replicas", "on_total_loss", "lost_after_s", "storage", "fsync"),
+    *("max_entries", "max_memory", "policy", "subscriber_backlog", "log_level"),
+)
+"""The settings that `LocalCluster` gives to each node."""
 
 
 @app.command()
@@ -33,7 +41,11 @@ def dev(
     ] = None,
     data_dir: Annotated[
         Path | None,
-        typer.Option(metavar="DIRECTORY", help="Keep the data here for the next run. Default: delete it at the end."),
+        typer.Option(
+            envvar="GIMMAL_DATA_DIR",
+            metavar="DIRECTORY",
+            help="Keep the data here for the next run. Default: delete it at the end.",
+        ),
     ] = None,
     listen: Annotated[
         str | None,
@@ -52,12 +64,12 @@ def dev(
     """Run a cluster on this machine until Ctrl-C.
 
     Prints the seeds, and the live page and the process id of each node. Kill a node to watch a failover. The nodes have
-    no keys, and only this machine reaches them.
+    no keys, and only this machine reaches them. Variables such as GIMMAL_MAX_MEMORY apply to each node.
     """
     from gimmal.testing import LocalCluster  # noqa: PLC0415 - see gimmal.cli
     from gimmal.testing.places import places_from, taken_address  # noqa: PLC0415
 
-    nodes = _node_count(nodes, data_dir)
+    nodes, settings = _node_count(nodes, data_dir), _node_settings()
     first = listen or DEFAULT_ADDRESS
     if taken := taken_address(places_from(first, nodes, http=True)):
         if listen:
@@ -67,12 +79,33 @@ def dev(
         signal.signal(number, signal.default_int_handler)
     try:
         with LocalCluster(
-            nodes, listen=None if taken else first, data_dir=data_dir or True, http=True, network_faults=False
+            nodes,
+            listen=None if taken else first,
+            data_dir=data_dir or True,
+            http=True,
+            network_faults=False,
+            **settings,
         ) as cluster:
             _print_cluster(cluster, data_dir, as_json=as_json)
             _restart_ended_nodes(cluster, restart_after, as_json=as_json)
     except KeyboardInterrupt:
         pass
+
+
+def _node_settings() -> dict[str, Any]:
+    """Return the settings in the environment as arguments of `LocalCluster`. Raise ConfigError for all others."""
+    variables = variables_by_setting(os.environ)
+    refused = [variable for name, variable in variables.items() if name not in (*_OWN_SETTINGS, *_NODE_SETTINGS)]
+    refused += [variable for variable in ("GIMMAL_CONFIG", CLUSTER_KEY) if os.environ.get(variable)]
+    if refused:
+        raise ConfigError(
+            f"gimmal dev cannot apply {', '.join(refused)}: unset that, or use gimmal node. It applies the variables "
+            f"of these settings: {', '.join((*_OWN_SETTINGS, *_NODE_SETTINGS))}"
+        )
+    wanted = {name: variable for name, variable in variables.items() if name in _NODE_SETTINGS}
+    # Each node has a data directory, on which the valid combinations depend.
+    config = load_config({"data_dir": "n1"}, {variable: os.environ[variable] for variable in wanted.values()})
+    return {name: getattr(config, name) for name in wanted}
 
 
 def _node_count(wanted: int | None, data_dir: Path | None) -> int:

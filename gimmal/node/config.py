@@ -464,10 +464,8 @@ def load_config(
     if file is not None:
         for name, value in _read_toml(file).items():
             given[name] = _Given(value, f"in {file}", 1)
-    for variable, value in environment.items():
-        name = variable.removeprefix("GIMMAL_").lower()
-        if variable.startswith("GIMMAL_") and name not in _NOT_SETTINGS and not _is_of_service(variable, environment):
-            given[name] = _Given(value, f"in the environment as {variable}", 2)
+    for name, variable in variables_by_setting(environment).items():
+        given[name] = _Given(environment[variable], f"in the environment as {variable}", 2)
     for name, value in flags.items():
         if value is not None:
             given[name] = _Given(value, f"as {flag_of(name)}", 3)
@@ -484,6 +482,13 @@ def load_config(
     _expand_short_forms(settings, given)
     config = NodeConfig(**settings)
     return config if "name" in settings else replace(config, name=_default_name(config), has_default_name=True)
+
+
+def variables_by_setting(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that a node takes for settings, also for unknown ones."""
+    variables = [one for one in environment if one.startswith("GIMMAL_") and not _is_of_service(one, environment)]
+    by_name = {variable.removeprefix("GIMMAL_").lower(): variable for variable in variables}
+    return {name: variable for name, variable in by_name.items() if name not in _NOT_SETTINGS}
 
 
 def _expand_short_forms(settings: dict[str, Any], given: Mapping[str, _Given]) -> None:

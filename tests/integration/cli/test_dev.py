@@ -78,6 +78,41 @@ def test_the_data_directory_serves_the_next_run_on_other_ports_and_with_more_nod
             assert process.wait(PATIENCE_S) == 0
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_the_nodes_have_the_settings_of_the_environment_and_start_again_after_a_drain(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in (("PARTITIONS", "4"), ("MAX_MEMORY", "64mb"), ("LOST_AFTER_S", "90"), ("DATA_DIR", tmp_path)):
+        monkeypatch.setenv(f"GIMMAL_{name}", str(value))
+    for run in (1, 2):
+        with dev("--json", "--listen", unused_host()) as process:
+            seeds = next_event(process)["seeds"]
+            with gimmal.connect(seeds, timeout=PATIENCE_S) as db:
+                assert (db.incr("runs"), len(db.cluster().partitions)) == (run, 4)
+            if run == 1:
+                assert main(["drain", "n3", "--fewer-replicas", "--seeds", seeds, "--timeout=30"]) == 0
+            process.terminate()
+            assert process.wait(PATIENCE_S) == 0
+
+
+@pytest.mark.parametrize(
+    ("variable", "message"),
+    [
+        ("GIMMAL_CLUSTER_KEY_FILE", "cannot apply GIMMAL_CLUSTER_KEY_FILE"),
+        ("GIMMAL_CONFIG", "cannot apply GIMMAL_CONFIG"),
+        ("GIMMAL_MAX_MEMROY", "cannot apply GIMMAL_MAX_MEMROY"),
+        ("GIMMAL_FSYNC", "as GIMMAL_FSYNC cannot be 'some'"),
+    ],
+)
+def test_a_variable_that_cannot_be_applied_is_refused(
+    variable: str, message: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv(variable, "some")
+    assert main(["dev", "--listen=0.0.0.0"]) == 2
+    assert message in capsys.readouterr().err
+
+
 @contextmanager
 def default_port_in_use() -> Iterator[None]:
     with socket.socket() as one:
