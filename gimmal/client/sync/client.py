@@ -132,6 +132,8 @@ class Client(Operations, ProcessBound):
             self._queue_cache.attach(self._network_client.deliveries)
             self._consumers.clear()  # their threads are the parent's
             self._pid = os.getpid()  # last: other threads read it without a lock
+            if self._is_closed:  # meanwhile, by a `close` that has found no connection of this process
+                self.close()
 
     @property
     def is_closed(self) -> bool:

@@ -75,6 +75,48 @@ else:
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["0", "handled"]
 
 
+def test_a_child_process_can_close_a_client_that_is_connecting(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    db = gimmal.connect(url)
+    inherited = db._network_client
+
+    def connect(*_: object) -> object:
+        db.close()  # as another thread would, while the attempt runs in the background
+        return inherited
+
+    monkeypatch.setattr(inherited, "replacement_after_fork", connect)
+    db._pid = 0
+    with pytest.raises(gimmal.ClientClosed):
+        db.get("key")
+
+
+@pytest.mark.slow
+def test_a_child_process_does_not_need_the_locks_of_other_threads(url: str, key: str) -> None:
+    program = f"""
+import gimmal, os, signal, threading
+from gimmal.client.net import sockets
+db = gimmal.shared({url!r})
+jobs, events = db.queue({key!r}), db.subscribe({key!r})
+network = db._network_client
+owners = network, network.deliveries, network._keepalive, db._subscriptions, sockets._shared_context.get()
+holder = threading.Thread(target=lambda: [owner._lock.acquire() for owner in owners])
+holder.start()
+holder.join()
+if os.fork() == 0:
+    signal.alarm(60)
+    events.unsubscribe()
+    events = db.subscribe({key!r})
+    jobs.produce("job")
+    message = jobs.consume(timeout=30)
+    jobs.ack(message)
+    db.publish({key!r}, message.payload)
+    print(events.get(timeout=30).payload, db.close(), flush=True)
+else:
+    os.wait()
+os._exit(0)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["job", "True"]
+
+
 @pytest.mark.slow
 def test_calls_fail_fast_while_the_cluster_is_down_and_recover(directories: Path) -> None:
     with LocalCluster(nodes=1) as cluster:
