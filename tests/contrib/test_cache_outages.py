@@ -39,6 +39,7 @@ def test_django_ignores_errors_as_django_redis_does() -> None:
     assert (cache.get("key", 7), cache.get_many(["key"]), cache.get_or_set("key", 7)) == (7, {}, 7)
     assert {cache.set("key", 1), cache.add("key", 1), cache.delete("key"), cache.incr("key")} == {None}
     assert {cache.ttl("key"), cache.keys("*"), cache.delete_pattern("*"), asyncio.run(cache.aincr("key"))} == {None}
+    assert {cache.incr_version("key"), asyncio.run(cache.adecr_version("key"))} == {None}
     with pytest.raises(gimmal.NoRoute):
         cache.lock("key").acquire()
 

@@ -20,7 +20,7 @@ from limits.strategies import STRATEGIES
 
 import gimmal
 from gimmal.contrib import aiocache, cachelib, django, dogpile, limits
-from gimmal.contrib.entries import Namespace
+from gimmal.contrib.entries import ENDLESS_LEASE_S, Namespace
 from gimmal.ports import free_ports
 from gimmal.testing import LocalCluster
 
@@ -117,6 +117,24 @@ def test_django_has_the_expiry_methods_of_django_redis(url: str) -> None:
     assert cache.ttl("a") == pytest.approx(3_600, abs=200)
     assert (cache.persist("a"), cache.ttl("a"), cache.expire("a", 0), cache.get("a")) == (True, None, True, None)
     assert cache.incr("a", 3, ignore_key_check=True) == 3
+
+
+def test_django_keeps_the_expiry_of_a_key_whose_version_changes(url: str) -> None:
+    cache = django.GimmalCache(url, {"OPTIONS": {"namespace": "versions:"}})
+    cache.set("endless", None, None)
+    cache.set("daily", 1, 86_400)
+    assert (cache.incr_version("endless"), asyncio.run(cache.adecr_version("daily"))) == (2, 0)
+    assert cache.get("endless", "miss", version=2) is None
+    assert (cache.ttl("endless", version=2), cache.get_many(["endless", "daily"])) == (None, {})
+    assert cache.ttl("daily", version=0) == pytest.approx(86_400, abs=200)
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr_version("daily")
+
+
+def test_django_cuts_a_timeout_that_means_never(url: str) -> None:
+    cache = django.GimmalCache(url, {"TIMEOUT": 999_999_999_999})
+    assert cache.set("never", 1)
+    assert cache.ttl("never") == pytest.approx(ENDLESS_LEASE_S, abs=200)
 
 
 def test_django_patterns_stay_within_prefix_and_version(url: str) -> None:

@@ -21,7 +21,7 @@ from gimmal.contrib.django.options import check_options, ignores_errors, logger_
 from gimmal.contrib.entries import Namespace, dump, load
 from gimmal.contrib.outages import LenientCache, ignorable
 from gimmal.node.pubsub.patterns import Patterns
-from gimmal.wire.limits import CHANNEL_BYTES_MAX
+from gimmal.wire.limits import CHANNEL_BYTES_MAX, TTL_MS_MAX
 
 _DELETED_AT_ONCE: Final = 1_000
 
@@ -64,9 +64,9 @@ class GimmalCache(LenientCache, BaseCache):
             super().log_ignored(error)
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
-        """Return the time to live in seconds: None without expiry, 0 for an entry that has expired."""
+        """Return the time to live in seconds: None without expiry, 0 if it has passed, and at most 100 years."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
-        return None if seconds is None else max(0.0, float(seconds))
+        return None if seconds is None else min(max(0.0, float(seconds)), TTL_MS_MAX / 1000)
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         """Return a value, or `default`."""
@@ -127,6 +127,21 @@ class GimmalCache(LenientCache, BaseCache):
             raise ValueError(f"Key '{key}' not found")
         return value
 
+    @ignorable
+    def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> int:
+        """Move a value and its expiry to another version, not atomically; return that version.
+
+        Raises ValueError if the key does not exist.
+        """
+        version = self.version if version is None else version
+        db, stored_key = self.client, self._key(key, version)
+        stored, left_s = db.get(stored_key), db.ttl(stored_key)
+        if stored is None or left_s in (0, -2):
+            raise ValueError(f"Key '{key}' not found")
+        db.set(self._key(key, version + delta), stored, ttl=None if left_s == -1 else left_s)
+        db.delete(stored_key)
+        return version + delta
+
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         """Return the values of the keys that exist."""
         names = {self._key(key, version): key for key in keys}
@@ -158,6 +173,7 @@ class GimmalCache(LenientCache, BaseCache):
 
     # The base class builds these from `aget` and `aset`: not atomically, and with one request for each key.
     aincr = sync_to_async(incr)
+    aincr_version = sync_to_async(incr_version)
     ahas_key = sync_to_async(has_key)
     aget_many = sync_to_async(get_many)
     aset_many = sync_to_async(set_many)
