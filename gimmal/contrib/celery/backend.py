@@ -212,9 +212,12 @@ class Backend(KeyValueStoreBackend):
         return value
 
     def _send_body(self, body: Any, values: list[Any], run_name: bytes) -> None:
-        try:
+        def send() -> None:
             with deduplication.repeatable(run_name):
-                self._retry(body.delay, values)
+                body.delay(values)
+
+        try:
+            self._retry(send)
         except Exception as error:  # noqa: BLE001 - routers and handlers of signals may raise anything
             raise exceptions.ChordError(f"Callback error: {error!r}") from None
 

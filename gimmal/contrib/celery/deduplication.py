@@ -1,18 +1,33 @@
-"""Gives the same ids to the messages of a step that is repeated, so that their queues add each of them once."""
+"""Gives the same ids to the messages of a step that is repeated, so that their queues add each of them once.
+
+Celery draws new task ids and group ids while it applies a nested workflow, also a frozen one. It has no hook for them,
+so this module replaces the function that `celery.canvas` uses. Outside a step, the ids are random as before.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from hashlib import blake2b
-from uuid import uuid4
+from itertools import count
+from typing import Final, NamedTuple
+from uuid import UUID, uuid4
 
-_step: ContextVar[bytes | None] = ContextVar("gimmal_step", default=None)
+from celery import canvas
+
+
+class _Step(NamedTuple):
+    name: bytes
+    draws: Iterator[int]
+
+
+_step: ContextVar[_Step | None] = ContextVar("gimmal_step", default=None)
+_random_uuid: Final = canvas.uuid
 
 
 @contextmanager
 def repeatable(step: bytes) -> Iterator[None]:
-    """Derive the ids of this thread from the name of a step."""
-    token = _step.set(step)
+    """Derive the ids of this thread from the name of a step. Each repetition has to enter it again."""
+    token = _step.set(_Step(step, count()))
     try:
         yield
     finally:
@@ -24,4 +39,12 @@ def id_for(name: str | None) -> bytes:
     step = _step.get()
     if step is None or name is None:
         return uuid4().bytes
-    return blake2b(step + b"\0" + name.encode(), digest_size=16).digest()
+    return blake2b(step.name + b"\0" + name.encode(), digest_size=16).digest()
+
+
+def _next_uuid() -> str:
+    step = _step.get()
+    return str(_random_uuid() if step is None else UUID(bytes=id_for(f"draw {next(step.draws)}"), version=4))
+
+
+canvas.uuid = _next_uuid

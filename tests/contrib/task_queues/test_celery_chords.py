@@ -11,10 +11,12 @@ import celery
 import pytest
 from celery import chord, group
 from celery.app.task import Context
+from celery.canvas import _chain
 from celery.exceptions import ChordError
 
 import gimmal
 from gimmal.contrib.celery import chords
+from gimmal.contrib.celery.channel import Channel
 from tests.integration.waiting import PATIENCE_S
 
 
@@ -202,6 +204,39 @@ def test_a_chord_as_the_body_starts_once_wherever_the_worker_is_lost(app: Any) -
         assert [each.args for each in requests] == [[[1, 2]]], call
         if not is_injected:
             break
+
+
+@pytest.mark.parametrize("error", [Lost(), gimmal.OperationTimeout("injected", maybe_applied=True)], ids=repr)
+@pytest.mark.parametrize("kind", ["chord in chord", "chord in group", "group in chain"])
+def test_a_nested_body_runs_once_if_sending_it_is_interrupted(app: Any, kind: str, error: BaseException) -> None:
+    """Celery draws new ids for the inner header each time that it applies such a body."""
+    one, two, three, four = (sig(app, n).set(immutable=True) for n in range(1, 5))
+    body = {
+        "chord in chord": chord([chord([one, two], three)], four),
+        "chord in group": group(chord([one, two], three, app=app), four, app=app),
+        "group in chain": _chain(group(one, two), three, four, app=app),
+    }[kind]
+    app.conf.task_publish_retry = False
+    chord([sig(app, 0)], body)()
+    (request,) = received(app)
+    publish, errors = Channel.basic_publish, [error]
+
+    def fail_once(*arguments: Any, **options: Any) -> None:
+        publish(*arguments, **options)
+        if errors:
+            raise errors.pop()
+
+    with mock.patch.object(Channel, "basic_publish", fail_once), suppress(Lost):
+        finish(app, request)
+    finish(app, request)
+    ended = []
+    while requests := received(app):
+        for each in requests:
+            ended.append(each.args[-1])
+            if each.chain:
+                app.signature(each.chain.pop()).apply_async(chain=each.chain)
+            finish(app, each)
+    assert sorted(ended) == [1, 2, 3, 4]
 
 
 def test_a_task_costs_the_same_in_a_chord_with_repeated_tasks(app: Any) -> None:
