@@ -164,16 +164,16 @@ class Backend(KeyValueStoreBackend):
         if not (request.group and request.id):
             return
         chord, outcome = self._chord(request.group), self.encode([state, self.encode_result(result, state)])
-        run = self._retry(chord.add, Part(str(request.id), request.group_index, outcome))
-        if (header := self._retry(chord.claim, run)) is None:
+        slot = self._retry(chord.add, Part(str(request.id), request.group_index, outcome))
+        if (header := self._retry(chord.claim, slot)) is None:
             return
         body = maybe_signature(request.chord, app=self.app)
         try:
-            self._send_body(body, self._values_of(header), chord.name_of(run))
+            self._send_body(body, self._values_of(header), chord.name_of(header.run))
         except exceptions.ChordError as error:
             logger.exception("chord %s failed", request.group)
             self.chord_error_from_stack(body, error)
-        self._retry(chord.finish, run)
+        self._retry(chord.finish, header.run)
 
     def _chord(self, group_id: str) -> Chord:
         """Return a chord whose keys are in one partition, so that a task reads them with one operation."""

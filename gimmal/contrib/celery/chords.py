@@ -19,10 +19,10 @@ empty one. So the counter only says when to read all slots. Their distinct tasks
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from gimmal import Client
+from gimmal import Client, TooLarge
 from gimmal.contrib.celery import deduplication
 
 _SLOTS_MAX: Final = 2**32
@@ -30,6 +30,7 @@ _RUNS_MAX: Final = 2**31
 _BATCH_MAX: Final = 1000
 _CLAIM_S: Final = 10.0
 _CLAIM_POLL_S: Final = 0.02
+_FINISHED_S: Final = 24 * 3600.0  # without a `ttl_s`
 
 
 class Part(NamedTuple):
@@ -47,12 +48,16 @@ class Part(NamedTuple):
 class Header(NamedTuple):
     """The parts of a complete run in the order in which they ended, and its shape if it has nested groups."""
 
+    run: int
     parts: list[Part]
     shape: list[Any] | None
 
 
 class Chord:
-    """The keys that start with `prefix`. They stay for `ttl_s` after the last part, and at most twice as long."""
+    """The keys that start with `prefix`. They stay for `ttl_s` after the last part, and at most twice as long.
+
+    Without a `ttl_s`, they stay until a day after the run is finished.
+    """
 
     def __init__(self, db: Client, prefix: bytes, ttl_s: float | None) -> None:
         self._db = db
@@ -82,25 +87,30 @@ class Chord:
         self._db.set(self._key(_run_of(self._db.get(self._count, 0)), "size"), size, ttl=self._key_ttl_s)
 
     def add(self, part: Part) -> int:
-        """Store a part in a new slot, and return its run."""
+        """Store a part in a new slot, and return the number of the slot."""
         slot = self._db.incr(self._count, ttl=self._key_ttl_s)
         self._db.set(self._slot_key(slot), list(part), ttl=self._key_ttl_s)
-        return _run_of(slot)
+        return slot
 
-    def claim(self, run: int) -> Header | None:
-        """Return the header if the run is complete, and the caller has to finish it."""
+    def claim(self, slot: int) -> Header | None:
+        """Return the header if the run of the caller's slot is complete, and the caller has to finish it."""
+        run = _run_of(slot)
         keys = [self._count, *(self._key(run, name) for name in ("size", "due", "renewed", "finished"))]
         count, size, due, is_renewed, is_finished = map(self._db.get_many(keys).get, keys)
         if count is None or _run_of(count) != run:  # the tasks of the later run finish the chord
             return None
         if is_finished:
-            self._delete(run, count)
+            if size is None:  # the other slots were deleted before the size
+                self._db.delete(self._slot_key(slot))
+            else:
+                self._clean_up(run)
             return None
         if not is_renewed:
             self._renew(run, count)
         if size is None or count < (due or run + size):
             return None
-        slots = list(self._read(run, count))
+        slots: list[Part] = []
+        self._in_batches(run, count, lambda keys: slots.extend(self._read(keys)))
         parts, missing = _select(slots, size)
         if missing:
             # An empty slot may still get one of the missing parts.
@@ -109,7 +119,7 @@ class Chord:
         shape = self._db.get(self._key(run, "shape"))
         while not self._db.exists(self._key(run, "finished")):
             if self._db.set(self._key(run, "claim"), 1, nx=True, ttl=_CLAIM_S):
-                return Header(parts, shape)
+                return Header(run, parts, shape)
             time.sleep(_CLAIM_POLL_S)
         return None
 
@@ -119,32 +129,41 @@ class Chord:
 
     def finish(self, run: int) -> None:
         """Record that a run is finished, and delete its parts."""
-        self._db.set(self._key(run, "finished"), 1, ttl=self._key_ttl_s)
-        if _run_of(count := self._db.get(self._count, 0)) == run:
-            self._delete(run, count)
+        self._db.set(self._key(run, "finished"), 1, ttl=self._key_ttl_s or _FINISHED_S)
+        self._clean_up(run)
 
-    def _read(self, run: int, count: int) -> Iterator[Part]:
-        for batch in self._batches(run, count):
-            found = self._db.get_many(batch)
-            yield from (Part(*found[key]) for key in batch if key in found)
+    def _read(self, keys: list[bytes]) -> list[Part]:
+        found = self._db.get_many(keys)
+        return [Part(*found[key]) for key in keys if key in found]
 
-    def _delete(self, run: int, count: int) -> None:
-        for batch in self._batches(run, count):
-            self._db.delete_many(batch)
+    def _clean_up(self, run: int) -> None:
+        while True:
+            count, version = self._db.get_versioned(self._count) or (None, 0)
+            if count is None or _run_of(count) != run:
+                return
+            if self._key_ttl_s or self._db.set(self._count, count, ttl=_FINISHED_S, if_version=version):
+                break
+        self._in_batches(run, count, self._db.delete_many)
         self._db.delete_many([self._key(run, name) for name in ("size", "shape", "due", "renewed")])
 
     def _renew(self, run: int, count: int) -> None:
         if self._key_ttl_s is not None:
             for key in self._count, self._key(run, "size"), self._key(run, "shape"):
                 self._db.expire(key, self._key_ttl_s)
-            for batch in self._batches(run, count):
-                self._db.set_many(self._db.get_many(batch), self._key_ttl_s)  # a slot never changes
+            # A slot never changes, so it can be written again.
+            self._in_batches(run, count, lambda keys: self._db.set_many(self._db.get_many(keys), self._key_ttl_s))
         self._db.set(self._key(run, "renewed"), 1, ttl=self._ttl_s)
 
-    def _batches(self, run: int, count: int) -> Iterator[list[bytes]]:
-        slots = range(run + 1, count + 1)
-        for start in range(0, len(slots), _BATCH_MAX):
-            yield list(map(self._slot_key, slots[start : start + _BATCH_MAX]))
+    def _in_batches(self, run: int, count: int, step: Callable[[list[bytes]], object]) -> None:
+        """Call `step` with the keys of all slots, in order, and with fewer at a time if their values are too large."""
+        slots, length = range(run + 1, count + 1), _BATCH_MAX
+        while batch := slots[:length]:
+            try:
+                step(list(map(self._slot_key, batch)))
+                slots = slots[length:]
+            except TooLarge:
+                if not (length := len(batch) // 2):
+                    raise
 
     def _key(self, run: int, name: str) -> bytes:
         return b"%s%x.%s" % (self._prefix, run, name.encode())

@@ -4,6 +4,7 @@ import itertools
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from copy import deepcopy
 from typing import Any
 from unittest import mock
 
@@ -208,14 +209,17 @@ def test_a_chord_as_the_body_starts_once_wherever_the_worker_is_lost(app: Any) -
 
 @pytest.mark.parametrize("error", [Lost(), gimmal.OperationTimeout("injected", maybe_applied=True)], ids=repr)
 @pytest.mark.parametrize("kind", ["chord in chord", "chord in group", "group in chain"])
-def test_a_nested_body_runs_once_if_sending_it_is_interrupted(app: Any, kind: str, error: BaseException) -> None:
+def test_a_nested_body_runs_once_if_sending_it_is_interrupted(
+    app: Any, monkeypatch: pytest.MonkeyPatch, kind: str, error: BaseException
+) -> None:
     """Celery draws new ids for the inner header each time that it applies such a body."""
     one, two, three, four = (sig(app, n).set(immutable=True) for n in range(1, 5))
     body = {
         "chord in chord": chord([chord([one, two], three)], four),
-        "chord in group": group(chord([one, two], three, app=app), four, app=app),
+        "chord in group": group(chord([one, two], three), four),
         "group in chain": _chain(group(one, two), three, four, app=app),
     }[kind]
+    monkeypatch.setattr("celery._state._tls.current_app", app)  # as in a worker
     app.conf.task_publish_retry = False
     chord([sig(app, 0)], body)()
     (request,) = received(app)
@@ -227,7 +231,7 @@ def test_a_nested_body_runs_once_if_sending_it_is_interrupted(app: Any, kind: st
             raise errors.pop()
 
     with mock.patch.object(Channel, "basic_publish", fail_once), suppress(Lost):
-        finish(app, request)
+        finish(app, deepcopy(request))
     finish(app, request)
     ended = []
     while requests := received(app):
@@ -246,6 +250,48 @@ def test_a_task_costs_the_same_in_a_chord_with_repeated_tasks(app: Any) -> None:
         finish(app, *requests[:15], *requests)
     assert select.call_count == 2
     assert arguments_received(app) == [[list(range(30))]]
+
+
+def test_a_late_task_deletes_only_its_own_slot(app: Any, db: gimmal.Client, name: str) -> None:
+    chord([sig(app, 0), sig(app, 1)], sig(app))()
+    requests = received(app)
+    finish(app, *requests)
+    keys = set(db.scan(f"{name}_chord"))
+    with mock.patch.object(gimmal.Client, "delete_many") as delete_many:
+        finish(app, *requests)
+    delete_many.assert_not_called()
+    assert set(db.scan(f"{name}_chord")) <= keys
+
+
+def test_a_finished_chord_expires_although_results_do_not(app: Any, db: gimmal.Client, name: str) -> None:
+    app.conf.result_expires = None
+    chord([sig(app, 0), sig(app, 1)], sig(app))()
+    first, second = received(app)
+    finish(app, first)
+    assert set(map(db.ttl, db.scan(f"{name}_chord"))) == {-1}
+    finish(app, second)
+    assert all(db.ttl(key) > 0 for key in db.scan(f"{name}_chord") if "claim" not in key)
+
+
+@pytest.mark.slow
+def test_results_that_exceed_one_reply(app: Any, db: gimmal.Client, name: str) -> None:
+    values = [letter * 6_000_000 for letter in "abc"]
+    chord([sig(app) for _ in values], sig(app))()
+    with mock.patch.object(app, "send_task") as send_task:  # other brokers accept such a body
+        for request, value in zip(received(app), values, strict=True):
+            db.delete_many([key for key in db.scan(f"{name}_chord") if key.endswith("renewed")])
+            app.backend.on_chord_part_return(request, "SUCCESS", value)
+    assert list(send_task.call_args.args[1]) == [values]
+
+
+def test_a_revoked_task_is_the_error_of_the_chord(app: Any) -> None:
+    result = chord([sig(app, 0), sig(app, 1)], sig(app))()
+    first, second = received(app)
+    app.backend.mark_as_revoked(first.id, "expired", first)
+    finish(app, first, second)
+    assert isinstance(result.result, ChordError)
+    assert "TaskRevokedError" in str(result.result)
+    assert received(app) == []
 
 
 def test_a_chord_that_makes_progress_does_not_expire(app: Any, db: gimmal.Client, name: str) -> None:
