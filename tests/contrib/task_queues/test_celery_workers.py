@@ -126,14 +126,20 @@ def test_each_body_is_sent_once_while_workers_and_nodes_fail(
         def work_until(completed: int) -> None:
             wait_until(lambda: bool(running()) and tasks.stats()["completed"] >= completed, "tasks end", 150.0)
 
+        def write_in_vain() -> None:
+            with pytest.raises((gimmal.Unavailable, gimmal.OperationTimeout)):
+                db.set(name, 1, timeout=6.0)
+
         work_until(80)
         os.killpg(running()[0].pid, signal.SIGKILL)
         work_until(150)
         for node in "n1", "n2":
             cluster.pause(node)
-        time.sleep(6.0)
+        paused_at = time.monotonic()
+        write_in_vain()
         os.killpg(running()[0].pid, signal.SIGKILL)
-        time.sleep(6.0)
+        write_in_vain()
+        report(f"two nodes hung for {time.monotonic() - paused_at:.0f} s")
         for node in "n1", "n2":
             cluster.resume(node)
         cluster.wait_healthy()
