@@ -85,7 +85,7 @@ def compare(tests: Sequence[str], directory: Path, report: Callable[[str], None]
 
 def test_suite_of_celery(tmp_path: Path, report: Callable[[str], None], full: bool) -> None:
     if not full:
-        pytest.skip("takes 20 minutes: add --full")
+        pytest.skip("takes long, and needs an idle machine: add --full")
     if not shutil.which("redis-server"):
         pytest.skip("redis-server is not installed: apt-get install redis-server")
     compare(_MODULES, tmp_path, report)
