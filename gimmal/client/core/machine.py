@@ -247,6 +247,10 @@ class ClientCore:
         self._routes.add_seed(address, now)
         self._table_refresh.request_now(now)
 
+    def on_node_found(self) -> None:
+        """Let calls wait again: a search has reached a node, and its socket needs time to connect."""
+        self._silent_since = math.inf
+
     def on_ready(self, address: str) -> None:
         """Mark the link as writable."""
         link = self._routes.links.get(address)

@@ -235,6 +235,11 @@ class NodeSockets:
             ):
                 self._searched.discard(address)
 
+    @property
+    def has_found(self) -> bool:
+        """Whether a search has reached a node since the last `connect_found`."""
+        return not self._found.empty()
+
     def connect_found(self) -> list[str]:
         """Connect the sockets for which a search has ended. Return the addresses whose connection was replaced."""
         replaced = []

@@ -141,8 +141,10 @@ class Transport:
     def _connect_found(self, links: dict[str, Link]) -> None:
         """Connect to the endpoints that were found. Search again for addresses without a connection."""
         now = time.monotonic()
-        for address in self._sockets.connect_found():
-            self.core.on_connection_replaced(address, now)
+        if self._sockets.has_found:
+            self.core.on_node_found()
+            for address in self._sockets.connect_found():
+                self.core.on_connection_replaced(address, now)
         for address in self._sockets.found_by_address:
             link = links.get(address)
             if link is not None:

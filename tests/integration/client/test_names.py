@@ -9,8 +9,11 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.errors import NoRoute
+from gimmal.client.net import sockets
+from gimmal.errors import NoRoute, OperationTimeout, Unavailable
+from gimmal.testing import LocalCluster
 from tests.integration.node.test_node_process import free_addresses, node
+from tests.integration.waiting import wait_until
 from tests.unit.client.net.name_service import Names
 
 LONG_S = 30.0
@@ -63,6 +66,24 @@ def test_a_client_finds_the_node_behind_a_name_again(names: Names, tmp_path: Pat
                 assert db.publish("news", 1) == 1
                 assert news.get(LONG_S) is not None
         names.ends["node.test"] = [("::1", 0), ("127.0.0.2", 0)]
+
+
+@pytest.mark.slow
+def test_a_call_waits_for_the_connection_to_a_node_that_was_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a key, a call replaces a socket that has not connected for some seconds. The new one needs a search too."""
+    monkeypatch.setattr(sockets, "numeric", lambda address: None)  # each address counts as a name
+    with LocalCluster(nodes=1, partitions=16, keys=True, data_dir=True) as cluster, cluster.connect() as db:
+        cluster.kill("n1")
+        with pytest.raises((NoRoute, OperationTimeout)):
+            db.get("key", timeout=3)
+        cluster.start("n1")
+        wait_until(lambda: db._network_client._transport._sockets.has_found, "the search has found the node")
+        error = ""
+        try:
+            db.get("key", timeout=3)
+        except (Unavailable, OperationTimeout) as late:  # on a busy machine
+            error = str(late)
+        assert "no node is reachable" not in error
 
 
 @pytest.mark.slow
