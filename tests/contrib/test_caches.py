@@ -63,7 +63,7 @@ def test_django_stores_values_with_its_serializer(url: str, serializer: object) 
 
 def test_django_counts_atomically_in_async_code(url: str) -> None:
     async def count() -> list[Any]:
-        return await asyncio.gather(*(cache.aincr("hits") for _ in range(10)))
+        return list(await asyncio.gather(*(cache.aincr("hits") for _ in range(10))))
 
     cache = django.GimmalCache(url, {})
     cache.set("hits", 0, timeout=None)
@@ -223,7 +223,7 @@ def test_limits_for_asyncio_share_their_windows_with_threads(url: str, strategy:
     limiter, limit = kind(storage), parse("10/year")
 
     async def hit() -> list[bool]:
-        return await asyncio.gather(*(limiter.hit(limit, "grace", strategy) for _ in range(30)))
+        return list(await asyncio.gather(*(limiter.hit(limit, "grace", strategy) for _ in range(30))))
 
     assert STRATEGIES[strategy](limits.GimmalStorage(url)).hit(limit, "grace", strategy)
     assert sum(asyncio.run(hit())) == 9
