@@ -17,7 +17,7 @@ from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.recovery.damage import DirectoryCopy, empty_directory, flip_bit, is_refused
-from tests.sim.cluster.recovery.way_out import check_way_out
+from tests.sim.cluster.recovery.way_out import check_way_out, only_on_lost_machines
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
@@ -58,6 +58,7 @@ class Disasters:
         self._faults = faults
         self._workload = workload
         self._allow_loss = allow_loss
+        self._unknown_to_nodes: set[str] = set()  # no node can report their loss: docs/durability.md
         self._rng = Random(f"disaster {plan.seed}")
 
     def begin(self) -> None:
@@ -139,6 +140,8 @@ class Disasters:
         """Note that a voter has forgotten what another voter lacks."""
         self._record(kinds.OLD_VOTER)
         self._world.checks.suspend()
+        hosts = [host for host in self._world.hosts if host.group == HOME]
+        self._unknown_to_nodes = only_on_lost_machines(hosts, self._workload.receipts())
         for partition in range(PARTITIONS):
             self._allow_loss(partition)
 
@@ -150,7 +153,7 @@ class Disasters:
         world.run(world.now + _SETTLES_IN_S)
         reads = self._workload.read_receipts()
         world.run(world.now + _READS_END_IN_S)
-        missing = [read for read in reads if read.result is None]
+        missing = [read for read in reads if read.result is None and read.key not in self._unknown_to_nodes]
         if not missing:
             return
         world.counts["losses_reported"] += 1

@@ -36,6 +36,14 @@ class _Directory:
         return replica is not None and encode_key(key) in final_state(replica).keys.records
 
 
+def only_on_lost_machines(hosts: list[Host], receipts: list[str]) -> set[str]:
+    """Return the receipts that are on the disk of a machine that is lost for good, and on no other disk."""
+    lost = [_Directory(host) for host in hosts if host.retired and host.stored_log is not None]
+    candidates = [key for key in receipts if any(one.has(key) for one in lost)]
+    others = [_Directory(host) for host in hosts if candidates and not host.retired and host.stored_log is not None]
+    return {key for key in candidates if not any(one.has(key) for one in others)}
+
+
 def check_way_out(
     world: "World", hosts: list[Host], receipts: list[str], *, has_all_disks: bool, diverged: Collection[str]
 ) -> None:
