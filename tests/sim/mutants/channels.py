@@ -70,6 +70,12 @@ def _subscriber_faults(plan: Plan) -> Plan:
     )
 
 
+def _slow_subscribers(plan: Plan) -> Plan:
+    """Fill the buffers of subscribers. Leaders stay and connections hold: each change would report a gap by itself."""
+    conditions = replace(plan.conditions, loss=0.0, delay_mean_s=0.05)
+    return replace(_subscriber_faults(plan), kinds=(), weights={kinds.CLOG: 1.0}, conditions=conditions)
+
+
 _UNREPORTED_LOSS: Final = ("missing messages are reported as a gap", "loss of the last message is reported")
 
 CHANNELS: Final = (
@@ -84,9 +90,9 @@ CHANNELS: Final = (
     Mutant(
         "last sequence number sent only once",
         ((Broadcaster, "_on_timer", _without_repetition),),
-        seeds=[4],
+        seeds=[18],
         detected_by=_UNREPORTED_LOSS,
-        workload=_subscriber_faults,
+        workload=_slow_subscribers,
     ),
     Mutant(
         "leader change not reported as a gap",

@@ -294,7 +294,7 @@ LEASES: Final = (
         "clock that stops while suspended",
         ((clocks, "CLOCK", _is(time.CLOCK_MONOTONIC)),),
         "leases_suspend",
-        seeds=[58],
+        seeds=[77],
         detected_by=(CHECK,),
     ),
     Mutant("no margin", ((fencing, "_LEASE_WAIT_S", _is(LEASE_S)),), "leases_drift", seeds=[79], detected_by=(CHECK,)),
@@ -309,7 +309,7 @@ LEASES: Final = (
         "leader resumes after a transfer timeout",
         ((OperationHandler, "tick", _resumes),),
         "leases_give",
-        seeds=[3],
+        seeds=[85],
         detected_by=(CHECK,),
     ),
 )

@@ -301,7 +301,7 @@ REPLICATION: Final = (
             (LeaderState, "on_refused", _refused_whatever_the_row),
         ),
         "replication_max_isr_refused",
-        seeds=up_to(200),
+        seeds=up_to(1_000),
     ),
     Mutant(
         "ELR never emptied",
@@ -327,7 +327,7 @@ REPLICATION: Final = (
         "ISR joined before the epoch start offset",
         ((LeaderState, "may_join", _may_join_without_noop),),
         "replication_join_before_leso",
-        seeds=up_to(1_000),
+        seeds=up_to(3_000),
     ),
     Mutant(
         "match index kept in a new epoch",
