@@ -4,7 +4,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count
 
@@ -29,6 +29,7 @@ class Writes:
         self._connect = connect
         self._has_ended = threading.Event()
         work = self._increment, self._produce, self._consume, self._publish
+        self._has_produced_all = threading.Event()  # later than `_has_ended`: the last call may take long
         self._threads = [threading.Thread(target=run) for run in work]
         self.acknowledged: Counter[str] = Counter()
         self.produced: list[int] = []
@@ -73,7 +74,9 @@ class Writes:
                         self.errors.append(f"{key} was {self.acknowledged[key]}, and another value was read")
 
     def _produce(self) -> None:
-        with self._connect(timeout=30) as client:
+        with ExitStack() as stack:
+            stack.callback(self._has_produced_all.set)
+            client = stack.enter_context(self._connect(timeout=30))
             queue = client.queue("jobs")
             while not self._has_ended.is_set():
                 number = len(self.produced)
@@ -83,7 +86,7 @@ class Writes:
     def _consume(self) -> None:
         with self._connect(timeout=30) as client:
             queue = client.queue("jobs")
-            while not self._has_ended.is_set() or len(self.handled) < len(self.produced):
+            while not self._has_produced_all.is_set() or len(self.handled) < len(self.produced):
                 for message in queue.consume_many(50, timeout=0.5):
                     self.handled.append(message.payload)
                     queue.ack(message)
