@@ -12,12 +12,14 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.checks.history import DONE
 from tests.sim.cluster.checks.liveness import members
 from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.recovery.damage import DirectoryCopy, empty_directory, flip_bit, is_refused
 from tests.sim.cluster.recovery.way_out import check_way_out, only_on_lost_machines
+from tests.sim.cluster.workload import partition_of
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
@@ -154,11 +156,18 @@ class Disasters:
         reads = self._workload.read_receipts()
         world.run(world.now + _READS_END_IN_S)
         missing = [read for read in reads if read.result is None and read.key not in self._unknown_to_nodes]
+        missing = [read for read in missing if read.outcome == DONE or not self._is_leaderless(read.key)]
         if not missing:
             return
         world.counts["losses_reported"] += 1
         if not self._diverged():
             raise Violation("a loss is reported", f"{len(missing)} acknowledged writes are missing: {missing[0]}")
+
+    def _is_leaderless(self, key: str) -> bool:
+        """Return whether all nodes show that the partition of a key has no leader. The tools report that outage."""
+        tables = [host.table for host in members(self._world) if host.is_up and host.identity.incarnation]
+        rows = [table.partitions[partition_of(key)] for table in tables if table is not None]
+        return bool(rows) and all(row.leader is None for row in rows)
 
     def _diverged(self) -> list[str]:
         """Return the nodes that are reported to have committed entries which a leader lacks."""
