@@ -87,7 +87,7 @@ QUEUES: Final = (
     Mutant(
         "deliveries forgotten when the leader changes",
         ((Engine, "apply", _without_memory),),
-        seeds=[2],
+        seeds=[3],
         detected_by=("deliveries are exclusive",),
         workload=_consumer_faults,
     ),
