@@ -50,7 +50,7 @@ class Writes:
             self._has_ended.set()
             for thread in self._threads:
                 thread.join()
-        assert self.errors == []
+        assert self.errors == [], self.errors
         with self._connect(timeout=30) as client:
             assert client.get_many(COUNTERS) == dict(self.acknowledged)
         assert sorted(self.handled) == self.produced
