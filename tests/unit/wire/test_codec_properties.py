@@ -212,7 +212,7 @@ def check_well_formed(message: Message) -> None:
     def natural(number: object) -> bool:
         return type(number) is int and number in range(2**63)
 
-    assert type(message) in MESSAGES
+    assert isinstance(message, Message)  # also of a type without examples here: a flipped bit can change the type
     assert type(message.cluster) is bytes
     assert len(message.cluster) in (0, 16)
     assert all(map(natural, (message.source, message.destination, message.table_version)))
