@@ -13,7 +13,8 @@
 - The last seed of a node may not be drained or lost for good: a node without a journal could not find the cluster.
 - Nodes outside the cluster must stay fewer than any `--expect` above 1, or they would bootstrap a second cluster.
 - The files of one machine may be damaged in any way if a crash without its disk would be allowed, or if all machines
-  store their replicas. Its disk then counts as the one that may fail.
+  store their replicas. Its disk then counts as the one that may fail. A single replica does not survive that
+  (docs/durability.md), so its files are damaged only if the schedule `may_lose` partitions.
 
 `tests/sim/cluster/recovery` has the faults beyond this budget, each with the way out that the documentation names.
 """
@@ -55,7 +56,7 @@ class Budget:
         """Return whether the process of a machine may end now, and lose any part of its files."""
         if self.damaged not in (None, host):
             return False
-        is_only_disk = self._stores_replicas() and not self._has_twins()
+        is_only_disk = self._stores_replicas() and not self._has_twins() and not self._has_single_replica(host)
         keeps_data = self._may_lose or is_only_disk or self._keeps_replicas_without(host)
         return self._has_cluster() and keeps_data and self._keeps_few_outside(host) and self._can_elect_without(host)
 
@@ -80,6 +81,10 @@ class Budget:
             host.group == HOME and not host.retired for host in hosts
         )
         return is_intact and self._stores_replicas()
+
+    def _has_single_replica(self, host: Host) -> bool:
+        table = self._world.checks.tables.newest(HOME)
+        return table is not None and any(row.replicas == (host.name,) for row in table.partitions)
 
     def _has_twins(self) -> bool:
         return any(host.is_impostor and not host.retired for host in self._world.hosts)
