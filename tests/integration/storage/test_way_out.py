@@ -1,4 +1,4 @@
-"""The commands of the page "Recovery" bring back a cluster that has lost its majority under writes."""
+"""The commands of the page "Recovery" bring back the data of a cluster that cannot recover by itself."""
 
 import re
 import shutil
@@ -14,6 +14,7 @@ from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
 from tests import doc_pages
 from tests.doc_reader import Reader
+from tests.integration.node.test_node_process import node
 from tests.integration.waiting import wait_until
 
 PAGE = (doc_pages.ROOT / "docs" / "how-to" / "recovery.md").read_text(encoding="utf-8")
@@ -66,9 +67,14 @@ def fail_under_load(root: Path, destination: Path) -> Load:
                 assert not any(writer.done() for writer in writers)
             finally:
                 cluster.kill("n2", "n3", "n1")
-        for journal in list(root.glob("*/**/journal")):
-            shutil.move(journal.parent, destination / re.findall(r"n\d", journal.parent.name)[0])
+        move_directories(root, destination)
     return load
+
+
+def move_directories(root: Path, destination: Path) -> None:
+    """Move the data directories of a stopped `LocalCluster` below `root`. Each gets the name of its node."""
+    for directory in list(root.glob("*/n[0-9].data")):
+        shutil.move(directory, destination / directory.stem)
 
 
 def follow(text: str, reader: Reader) -> None:
@@ -77,7 +83,7 @@ def follow(text: str, reader: Reader) -> None:
         if block.tag != "bash":
             continue
         status, output = reader.run(re.sub(r"(?m)^gimmal node .*$", r"\g<0> &", block.text))
-        assert status == (3 if "--from-data-dir" in block.text else 0), output  # most journals are lost
+        assert status == (3 if "--from-data-dir" in block.text else 0), output  # no directory shows that it is current
         if following.tag == "text":
             command = doc_pages.Command(block.line, block.text, following.text)
             assert doc_pages.complaint_about_output(command, status, output) is None, output
@@ -108,3 +114,29 @@ def test_the_page_brings_back_all_acknowledged_writes(directories: Path, fault: 
                 found.update(message.payload for message in queue.consume_many(1_000))
     assert load.produced - load.maybe_settled <= found
     assert not load.settled & found
+
+
+@pytest.mark.slow
+def test_the_page_brings_back_a_single_replica_that_an_empty_node_has_replaced(directories: Path) -> None:
+    home, elsewhere = directories / "home", directories / "elsewhere"
+    home.mkdir()
+    elsewhere.mkdir()
+    written = {f"key{number}": number for number in range(200)}
+    with LocalCluster(3, partitions=16, replicas=1, data_dir=True) as cluster, cluster.connect(timeout=60.0) as client:
+        client.set_many(written)
+        cluster.kill("n1")
+        with node(
+            elsewhere, "--name=n1", f"--data-dir={elsewhere / 'data'}", f"--join={cluster.peers['n2']}"
+        ) as second:
+            second.wait_until_serving()
+            assert 0 < len(client.get_many(written)) < len(written)
+            cluster.start("n1")
+            wait_until(lambda: "is registered as 'n1'" in cluster.logs("n1"), "the first node is refused")
+            cluster.stop("n1")
+            cluster.kill("n2", "n3")
+        move_directories(directories, home)
+    text = section("An empty node has replaced a single replica") + section("Restore into a new cluster")
+    with Reader(text, home) as reader:
+        follow(text, reader)
+        with gimmal.connect(reader.seeds, timeout=30.0) as client:
+            assert client.get_many(written) == written

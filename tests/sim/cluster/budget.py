@@ -14,7 +14,8 @@
 - Nodes outside the cluster must stay fewer than any `--expect` above 1, or they would bootstrap a second cluster.
 - The files of one machine may be damaged in any way if a crash without its disk would be allowed, or if all machines
   store their replicas. Its disk then counts as the one that may fail. A single replica does not survive that
-  (docs/explanation/durability.md), so its files are damaged only if the schedule `may_lose` partitions.
+  (docs/explanation/durability.md), so its files are damaged only if the schedule `may_lose` partitions. The same holds
+  for a second node with its name (docs/explanation/failures.md).
 
 `tests/sim/cluster/recovery` has the faults beyond this budget, each with the way out that the documentation names.
 """
@@ -118,7 +119,7 @@ class Budget:
 
     def may_replace(self, host: Host) -> bool:
         """Return whether a second node with the name of a host may take its place, without its data."""
-        return self._may_lose or self._keeps_replicas_without(host)
+        return self._may_lose or (not self._has_single_replica(host) and self._keeps_replicas_without(host))
 
     def record_crash(self, host: Host) -> None:
         """Record the crash of a process that has lost its memory."""
