@@ -66,7 +66,8 @@ def status(
 
     A node that does not reply within the timeout is shown as unreachable. A narrow terminal shows fewer columns. With
     --watch and --json, each report is one line. Exit status 1: no node replied, the nodes have not formed a cluster
-    yet, none of them has a lease, replicas have diverged, or a node of another cluster replied.
+    yet, none of them has a lease, a partition has no leader, replicas have diverged, or a node of another cluster
+    replied.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -86,7 +87,7 @@ def status(
 
         output = console()
         output.print(rendered(report, output.width))
-    return DONE if report.cluster is not None and not (report.outage or report.divergence or report.foreign) else FAILED
+    return FAILED if report.cluster is None or report.foreign or _needs_recovery(report) else DONE
 
 
 def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, as_json: bool) -> int:
@@ -215,7 +216,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
 
 
 def _needs_recovery(report: ClusterReport) -> bool:
-    """Return whether any replica may still be needed, also one that is not in sync."""
+    """Return whether data is unavailable or has diverged. Any replica may then be needed, also one out of sync."""
     return bool(report.outage or report.divergence or report.numbers(lambda partition: partition.leader is None))
 
 

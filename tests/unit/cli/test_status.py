@@ -127,7 +127,7 @@ def test_partitions_without_leader_and_lost_partitions_are_counted(
     waiting = PartitionInfo(None, ("n2",), (), returned=(("n2", 7),))
     partitions = (PARTITIONS[0], restarted, waiting, PartitionInfo(None, ("n3",), (), is_lost=True))
     nodes.clusters["n1:1"] = replace(CLUSTER, partitions=partitions)
-    main(["status"])
+    assert main(["status"]) == 1
     *_, summary, note = capsys.readouterr().out.splitlines()
     assert summary.endswith("4 partitions, 2 without a leader, 1 with lost writes, 1 lost: run gimmal recover")
     assert note.startswith(
