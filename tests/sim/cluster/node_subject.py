@@ -14,7 +14,7 @@ from gimmal.node.core import NodeCore
 from gimmal.node.storage.journal import recover_journal
 from gimmal.replication.log import Log
 from gimmal.replication.replica import Replica
-from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANT, LEASE_EXPIRED
+from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANTING, LEASE_EXPIRED
 from gimmal.store.queues.replay import TRIM
 from gimmal.types import Entry as DataEntry
 from gimmal.types import Instant
@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
 
 PARTITIONS: Final = 8
-_OF_QUEUES: Final = tuple(COMMANDS[code].name for code in (GRANT, CANCEL_GRANT, LEASE_EXPIRED, CONSUMER_LOST, TRIM))
+_OF_QUEUES: Final = tuple(
+    COMMANDS[code].name for code in (*sorted(GRANTING), CANCEL_GRANT, LEASE_EXPIRED, CONSUMER_LOST, TRIM)
+)
 COPIES: Final = 3
 
 logging.getLogger("gimmal.node").addHandler(logging.NullHandler())  # else each incomplete write prints a line

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from gimmal.node.core import NodeCore
-from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANT, LEASE_EXPIRED
+from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANTING, LEASE_EXPIRED
 from gimmal.wire.commands import COMMANDS
 from tests.sim.cluster import world
 from tests.sim.cluster.plan import DISASTERS
@@ -58,7 +58,7 @@ MUST_HAPPEN = (
     *("transaction_audits", "transaction_payments", "transactions_watched"),
     *("channel_published", "channel_received", "channel_gaps_exact", "channel_gaps_unknown", "subscriptions_confirmed"),
     *("subscriber_connections", "subscriber_connections_broken", "publications_dropped"),
-    *(COMMANDS[code].name for code in (GRANT, CANCEL_GRANT, LEASE_EXPIRED, CONSUMER_LOST)),
+    *(COMMANDS[code].name for code in (*GRANTING, CANCEL_GRANT, LEASE_EXPIRED, CONSUMER_LOST)),
     *("drains", "machines_lost", "replication_factors", "replicas_deleted"),
     *("partial_partitions", "broken_link_phases", "some_addresses_changed", "all_addresses_changed"),
     *("journals_flipped", "journals_cut", "journals_older", "directories_older", "directories_emptied"),
