@@ -1,5 +1,6 @@
 """The chapters about queues: two consumers of one queue, and failover while consumers hold messages."""
 
+import logging
 import threading
 import time
 from collections import Counter
@@ -117,6 +118,7 @@ class QueueDemo:
 
             return queue.start_consumer(name, handle)
 
+        logging.getLogger("gimmal.client").addFilter(_is_unexpected)
         tasks = [(kind, number) for number in range(_TASKS_OF_EACH_KIND) for kind in ("email", "payment")]
         queue.produce({"kind": "report", "number": 0})
         queue.produce_many({"kind": kind, "number": number} for kind, number in tasks)
@@ -200,3 +202,8 @@ def _stats(queue: Queue, *names: str) -> tuple[int, ...]:
 
 def _listed(shares: Counter[str]) -> str:
     return ", ".join(f"{name} handled {count}" for name, count in sorted(shares.items()))
+
+
+def _is_unexpected(record: logging.LogRecord) -> bool:
+    """Return false for the traceback of the task that is meant to fail. The chapter reports that failure itself."""
+    return not record.exc_info or str(record.exc_info[1]) != _ERROR

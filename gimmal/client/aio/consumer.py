@@ -212,7 +212,7 @@ class AsyncConsumer(ProcessBound):
                 self._end(message, RELEASE)
                 raise
             error = raised
-        self._end(message, self._core.verdict_for(error))
+        self._end(message, self._core.verdict_for(message, error))
         if _is_cancelled():
             raise asyncio.CancelledError
 

@@ -248,12 +248,15 @@ class ConsumerCore:
         """Return the argument of the handler."""
         return message if self._options.pass_message else message.payload
 
-    def verdict_for(self, error: BaseException | None) -> Verdict:
-        """Return ACK for a handler that has returned, or NACK for one that has raised `error`."""
+    def verdict_for(self, message: Message, error: BaseException | None) -> Verdict:
+        """Return ACK for a handler that has returned, or NACK for one that has raised `error`.
+
+        The queue keeps only the text of the error, so its traceback is logged.
+        """
         if error is None:
             return ACK
-        if not isinstance(error, Exception):
-            logger.warning("consumer of queue %r: handler raised %s", self.shards.name, type(error).__name__)
+        text = "consumer of queue %r: message %s, attempt %d: handler raised %s"
+        logger.warning(text, self.shards.name, message.id, message.attempts, type(error).__name__, exc_info=error)
         return wire.NACK, (True, None), reason_bytes(error_text(error))
 
     def log_abandoned(self) -> None:

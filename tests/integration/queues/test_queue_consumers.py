@@ -97,7 +97,7 @@ def test_what_a_handler_raises_is_the_error_of_its_message(
         "interrupt": "KeyboardInterrupt: ",
     }
     logged = Counter(record.message.split()[-1] for record in caplog.records if "handler raised" in record.message)
-    assert logged == {"SystemExit": 2, "KeyboardInterrupt": 2}
+    assert logged == {"ValueError": 2, "SystemExit": 2, "KeyboardInterrupt": 2}
 
 
 def test_the_lease_is_renewed_while_a_handler_works(db: gimmal.Client, name: str) -> None:

@@ -272,9 +272,15 @@ def test_an_error_without_a_text_does_not_stop_a_consumer(run: Any) -> None:
 
 def test_a_handler_that_returns_acks_and_one_that_raises_nacks() -> None:
     core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
-    assert core.verdict_for(None) == (wire.ACK,)
-    assert core.verdict_for(ValueError("no such user")) == (wire.NACK, (True, None), b"ValueError: no such user")
-    assert core.verdict_for(SystemExit(3))[2] == b"SystemExit: 3"
+    assert core.verdict_for(message(1), None) == (wire.ACK,)
+    assert core.verdict_for(message(1), ValueError("no user")) == (wire.NACK, (True, None), b"ValueError: no user")
+    assert core.verdict_for(message(1), SystemExit(3))[2] == b"SystemExit: 3"
+
+
+def test_the_traceback_of_a_handler_is_logged(run: Any, caplog: pytest.LogCaptureFixture) -> None:
+    run(Script([[message(1)]], [None]), lambda _: 1 / 0)
+    assert f"message {message(1).id}, attempt 1: handler raised ZeroDivisionError" in caplog.text
+    assert "lambda _: 1 / 0" in caplog.text
 
 
 def test_a_lease_renewal_times_out_before_the_next_one(run: Any) -> None:
