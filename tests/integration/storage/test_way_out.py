@@ -129,7 +129,9 @@ def test_the_page_brings_back_a_single_replica_that_an_empty_node_has_replaced(d
             elsewhere, "--name=n1", f"--data-dir={elsewhere / 'data'}", f"--join={cluster.peers['n2']}"
         ) as second:
             second.wait_until_serving()
-            assert 0 < len(client.get_many(written)) < len(written)
+            lost = written.keys() - client.get_many(written).keys()
+            assert 0 < len(lost) < len(written)
+            client.set(min(lost), "later")
             cluster.start("n1")
             wait_until(lambda: "is registered as 'n1'" in cluster.logs("n1"), "the first node is refused")
             cluster.stop("n1")
@@ -140,3 +142,6 @@ def test_the_page_brings_back_a_single_replica_that_an_empty_node_has_replaced(d
         follow(text, reader)
         with gimmal.connect(reader.seeds, timeout=30.0) as client:
             assert client.get_many(written) == written
+            assert reader.run(f"gimmal backup later.gimmal --from-data-dir {elsewhere / 'data'}")[0] == 3
+            assert reader.run("gimmal restore later.gimmal --replace")[0] == 0
+            assert client.get_many(written) == {min(lost): "later"}
