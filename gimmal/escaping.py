@@ -27,6 +27,9 @@ def escape_record(record: logging.LogRecord) -> bool:
     if _CONTROL.search(message):
         record.msg, record.args = escaped(message), ()
     if record.exc_info and not record.exc_text:
-        lines = logging.Formatter().formatException(record.exc_info).split("\n")
+        try:
+            lines = logging.Formatter().formatException(record.exc_info).split("\n")
+        except Exception:  # noqa: BLE001 - a user's class may raise anything, and logging does not catch it for filters
+            lines, record.exc_info = ["(the traceback cannot be formatted)"], None
         record.exc_text = "\n".join(_INDENT + escaped(line) for line in lines)
     return True

@@ -254,17 +254,24 @@ def test_a_consumer_logs_unsettled_messages_when_it_stops(caplog: pytest.LogCapt
     assert "consumer of queue 'q': ack of message 0-1 failed: b" in caplog.text
 
 
-def test_an_error_without_a_text_does_not_stop_a_consumer(run: Any) -> None:
-    class Mute(Exception):
-        def __str__(self) -> str:
-            raise RuntimeError("no text")
+class Mute(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError("no text")
 
+
+class Wrapper(Exception):
+    def __getattr__(self, name: str) -> object:
+        raise KeyError(name)  # `traceback` reads `__notes__`
+
+
+@pytest.mark.parametrize("kind", [Mute, Wrapper])
+def test_an_error_without_a_text_or_traceback_does_not_stop_a_consumer(run: Any, kind: type[Exception]) -> None:
     seen: list[Any] = []
 
     def handle(payload: Any) -> None:
         seen.append(payload)
         if payload == 1:
-            raise Mute
+            raise kind
 
     run(Script([[message(1)], [message(2)]], [None, None]), handle)
     assert seen == [1, 2]
