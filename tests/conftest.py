@@ -5,6 +5,7 @@ Hypothesis has three profiles (`--hypothesis-profile`): `quick` for `make test`,
 that reproduces a failure.
 """
 
+import gc
 from collections.abc import Callable
 
 import pytest
@@ -52,6 +53,12 @@ def pytest_report_header() -> str:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Skip the tests that cannot run on compiled modules."""
     skip_replacements(items)
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the collected tests from garbage collections. To visit them again and again took a tenth of the time."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture

@@ -34,7 +34,6 @@ def examined() -> Iterator[list[int]]:
     yield found
     gc.callbacks.remove(count)
     gc.enable()
-    gc.unfreeze()
 
 
 def test_a_collection_examines_only_objects_since_the_last_one(examined: list[int]) -> None:
