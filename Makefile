@@ -30,6 +30,7 @@ PURE_TESTS := tests/unit tests/transcripts tests/sim tests/fuzz tests/test_compi
 PROCESS_TESTS := tests/test_docs.py tests/test_docstrings.py tests/integration tests/contrib
 # A node withstands this flood only while it has CPU time (docs/how-to/security.md), so no other test runs beside it.
 FLOOD_TEST := tests/integration/security/test_connections.py::test_a_stranger_takes_little_memory_and_keeps_no_client_out
+# `make test` has one of these, which runs beside the other processes.
 CONTAINER_TESTS := tests/docker/test_containers.py
 RULE_TESTS := tests/test_tidy.py tests/test_architecture.py tests/test_unasync.py
 
@@ -97,6 +98,8 @@ down: ## stop that cluster, and remove its containers, volumes and network
 
 test: SELECTED := -m "not slow" --hypothesis-profile=quick --source-image
 test: ## run the tests for every change, in five minutes (ARGS="-k queue" selects tests)
+test: PROCESS_TESTS := $(CONTAINER_TESTS) $(PROCESS_TESTS)
+test-all: LAST_TESTS := $(CONTAINER_TESTS)
 test-all: PURE_TESTS += $(RULE_TESTS)
 test-all: SERIAL_TESTS := $(FLOOD_TEST) tests/test_packages.py
 test-all: ## run all tests, in an hour (TESTS=tests/contrib runs only these, one by one; ARGS=--full at full size)
@@ -108,7 +111,7 @@ else
 	$(call group,unit tests and schedules,$(PURE_TESTS) $(SELECTED) -n 2 --dist worksteal); \
 	$(call group,real processes,$(PROCESS_TESTS) $(SELECTED) --deselect $(FLOOD_TEST) -n 3 --dist worksteal); \
 	$(if $(SERIAL_TESTS),$(call group,a flood and the packages,$(SERIAL_TESTS));) \
-	$(if $(CONTAINER_TESTS),$(call group,containers,$(CONTAINER_TESTS) $(SELECTED));) \
+	$(if $(LAST_TESTS),$(call group,containers,$(LAST_TESTS));) \
 	printf "\n$$times"; exit $$failed
 endif
 

@@ -15,7 +15,7 @@ os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
 from tests.docker.containers import ContainerCluster
 from tests.docker.images import Images, NoImagesError, build_images
 
-_WHY_NOT: Final = pytest.StashKey[str]()
+_SKIPPED: Final = "TESTS WITH CONTAINERS WERE SKIPPED"
 
 
 @pytest.fixture(scope="session")
@@ -26,8 +26,7 @@ def images(pytestconfig: pytest.Config) -> Images:
     except NoImagesError as reason:
         if "CI" in os.environ and _has_engine():
             pytest.fail(f"there is a container engine, but no image: {reason}")
-        pytestconfig.stash[_WHY_NOT] = str(reason)
-        pytest.skip(str(reason))
+        pytest.skip(f"{_SKIPPED}: {reason}")
 
 
 def _has_engine() -> bool:
@@ -43,8 +42,8 @@ def cluster(images: Images) -> Iterator[ContainerCluster]:
         yield three
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    """Report why tests with containers were skipped."""
-    reason = config.stash.get(_WHY_NOT, "")
-    if reason:
-        terminalreporter.write_line(f"TESTS WITH CONTAINERS WERE SKIPPED: {reason}", yellow=True, bold=True)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Report why tests with containers were skipped, also if they ran in parallel."""
+    for reason in {report.longrepr[2] for report in terminalreporter.stats.get("skipped", ())}:
+        if _SKIPPED in reason:
+            terminalreporter.write_line(reason.removeprefix("Skipped: "), yellow=True, bold=True)
