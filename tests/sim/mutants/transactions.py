@@ -22,6 +22,7 @@ from tests.changes import Change
 from tests.harness.cluster.queue_world import QueueWorld
 from tests.harness.cluster.replicated_network import three_replicas
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.transactions.workload import ATOMIC, SERIALIZABLE, UNLOCKED
 from tests.sim.mutants.mutant import Mutant, always
@@ -54,16 +55,34 @@ def _transaction_faults(plan: Plan) -> Plan:
     )
 
 
-def _with_skew(original: Any) -> Any:
-    """Let the logs of nodes have times that are seconds apart. The time of the cluster would prevent that."""
-    offsets_ms: dict[HybridClock, int] = {}
+class _Skew:
+    """Lets the logs of nodes have times that are seconds apart. The time of the cluster would prevent that.
 
-    def read(clock: HybridClock, now: Instant) -> Instant:
-        offset_ms = offsets_ms.setdefault(clock, (len(offsets_ms) % 3 - 1) * _SKEW_MS)
-        seconds, unix_ms = original(clock, now)
-        return Instant(seconds, unix_ms + offset_ms)
+    The skew heals with the other faults: all clocks advance to the latest. Until then it prolongs the locks of a
+    transaction, because the home compares their deadline with its own time.
+    """
 
-    return read
+    def __init__(self) -> None:
+        self._is_healed = False
+        self.changes: tuple[Change, ...] = (HybridClock, "read", self._reading), (Faults, "heal", self._healing)
+
+    def _reading(self, original: Any) -> Any:
+        self._is_healed = False  # a schedule begins
+        offsets_ms: dict[HybridClock, int] = {}
+
+        def read(clock: HybridClock, now: Instant) -> Instant:
+            offset_ms = offsets_ms.setdefault(clock, (len(offsets_ms) % 3 - 1) * _SKEW_MS)
+            seconds, unix_ms = original(clock, now)
+            return Instant(seconds, unix_ms + (_SKEW_MS if self._is_healed else offset_ms))
+
+        return read
+
+    def _healing(self, original: Any) -> Any:
+        def heal(faults: Faults) -> None:
+            self._is_healed = True
+            original(faults)
+
+        return heal
 
 
 def _forgetting_at_once(original: Any) -> Any:
@@ -106,7 +125,7 @@ def _at_the_present_time(original: Any) -> Any:
 
 
 def _of_schedules(name: str, change: Change, seed: int, checks: tuple[str, ...] = _SAFETY) -> Mutant:
-    setup = ((HybridClock, "read", _with_skew),)
+    setup = _Skew().changes
     return Mutant(name, (change,), seeds=[seed], detected_by=checks, workload=_transaction_faults, setup=setup)
 
 
