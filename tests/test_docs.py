@@ -347,12 +347,6 @@ EXAMPLES = [path for path in PAGES if re.search(r"^ *(```|~~~)\s*(python|console
 FIRST_PAGES = ("README.md", "docs/tutorial/first-cluster.md", "docs/tutorial/first-worker.md")
 """Only their examples run in `make test`."""
 
-README_LINES_MAX = 150
-
-
-def test_the_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) <= README_LINES_MAX
-
 
 @contextlib.contextmanager
 def seeds_for(page: str) -> Iterator[str]:

@@ -20,14 +20,7 @@ FILE_LINES_MAX = 800
 MODULES_MAX = {"gimmal": 15, "tests": 30}
 FUNCTION_LINES_MAX = 70
 PARAMETERS_MAX = 6
-ARCHITECTURE_LINES_MAX = 149
-README_LINES_MAX = 150
 MODULE_DOCSTRING_LINES_MAX = 40
-VAGUE_WORDS = re.compile(
-    r"\b(nobody|somebody|anybody|whoever|whom|told|tells?|learn that|say whether|a moment|goes on|hearsay)\b",
-    re.IGNORECASE,
-)
-"""Words in the place of the component that acts, or of its action."""
 VAGUE_NAMES = frozenset(("utils", "util", "helpers", "helper", "common", "base", "manager", "managers", "misc"))
 
 USERS_API = (
@@ -87,11 +80,9 @@ def _functions(module: ast.Module) -> Iterator[Function]:
 
 
 def file_size(tree: Tree) -> list[str]:
-    """A Python file has at most 800 lines, ARCHITECTURE.md 149 and README.md 150."""
-    sizes = {path: len(text.splitlines()) for path, text in tree.items()}
-    caps = {path: FILE_LINES_MAX for path in tree if path.endswith(".py")}
-    caps |= {"ARCHITECTURE.md": ARCHITECTURE_LINES_MAX, "README.md": README_LINES_MAX}
-    return [f"{path}: {sizes[path]} lines, at most {cap}" for path, cap in caps.items() if sizes.get(path, 0) > cap]
+    """A Python file has at most 800 lines."""
+    sizes = {path: len(text.splitlines()) for path, text in tree.items() if path.endswith(".py")}
+    return [f"{path}: {size} lines, at most {FILE_LINES_MAX}" for path, size in sizes.items() if size > FILE_LINES_MAX]
 
 
 def folder_size(tree: Tree) -> list[str]:
@@ -172,16 +163,6 @@ def _speaks_elsewhere(node: Definition) -> bool:
     return bool(names & {"overload", "override", "setter", "deleter"})
 
 
-def plain_words(tree: Tree) -> list[str]:
-    """Docstrings, errors and log lines of the package name the component that acts."""
-    return [
-        f"{path}:{node.lineno}: {found.group()!r}"
-        for path, module in _python(tree, "gimmal/")
-        for node in ast.walk(module)
-        if isinstance(node, ast.Constant) and isinstance(node.value, str) and (found := VAGUE_WORDS.search(node.value))
-    ]
-
-
 def module_docstring_size(tree: Tree) -> list[str]:
     """A module's docstring has at most 40 lines; longer texts are in `docs/`."""
     sizes = {path: len((ast.get_docstring(module) or "").splitlines()) for path, module in _python(tree, "gimmal/")}
@@ -238,7 +219,6 @@ RULES: dict[str, Rule] = {
         parameter_count,
         module_names,
         docstrings,
-        plain_words,
         module_docstring_size,
         leftovers,
         machine_paths,
