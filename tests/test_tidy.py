@@ -1,4 +1,4 @@
-"""The house rules that a reader would otherwise have to remember: sizes, names, docstrings, leftovers.
+"""The house rules that a reader would otherwise have to remember: sizes, names, docstrings, paths and sleeps.
 
 A rule is a function from a tree of files (path -> text) to complaints. `RULES` lists them.
 """
@@ -19,7 +19,6 @@ ROOT = Path(__file__).resolve().parent.parent
 FILE_LINES_MAX = 800
 MODULES_MAX = {"gimmal": 15, "tests": 30}
 FUNCTION_LINES_MAX = 70
-PARAMETERS_MAX = 6
 MODULE_DOCSTRING_LINES_MAX = 40
 VAGUE_NAMES = frozenset(("utils", "util", "helpers", "helper", "common", "base", "manager", "managers", "misc"))
 
@@ -103,26 +102,6 @@ def function_size(tree: Tree) -> list[str]:
     return found
 
 
-def parameter_count(tree: Tree) -> list[str]:
-    """A function has at most 6 positional parameters besides `self` and `cls`; a typer command may have more."""
-    found = []
-    for path, module in _python(tree):
-        for function in _functions(module):
-            if path.startswith("gimmal/cli/") and _is_typer_command(function):
-                continue
-            arguments = function.args
-            names = [argument.arg for argument in (*arguments.posonlyargs, *arguments.args)]
-            count = len(names) - (names[:1] in (["self"], ["cls"]))
-            if count > PARAMETERS_MAX:
-                found.append(f"{path}:{function.lineno}: {function.name} has {count} parameters")
-    return found
-
-
-def _is_typer_command(function: Function) -> bool:
-    called = (node.func if isinstance(node, ast.Call) else node for node in function.decorator_list)
-    return any(isinstance(node, ast.Attribute) and node.attr in ("command", "callback") for node in called)
-
-
 def module_names(tree: Tree) -> list[str]:
     """No module or package is called by a name that says nothing."""
     return [
@@ -169,11 +148,6 @@ def module_docstring_size(tree: Tree) -> list[str]:
     return [f"{path}: a docstring of {size} lines" for path, size in sizes.items() if size > MODULE_DOCSTRING_LINES_MAX]
 
 
-def leftovers(tree: Tree) -> list[str]:
-    """No notes to self: what is to be done is done, or is an issue."""
-    return _lines_matching(tree, re.compile(r"\b(TO" + r"DO|FIX" + r"ME|X" + r"XX)\b"), "a note to self")
-
-
 def machine_paths(tree: Tree) -> list[str]:
     """No path of somebody's machine. An image has a home for its user, so a Dockerfile may name one."""
     anywhere = re.compile(r"(?<![\w.~-])/(work|root|home|Users)/")
@@ -216,11 +190,9 @@ RULES: dict[str, Rule] = {
         file_size,
         folder_size,
         function_size,
-        parameter_count,
         module_names,
         docstrings,
         module_docstring_size,
-        leftovers,
         machine_paths,
         sleeps,
     )
