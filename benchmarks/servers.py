@@ -15,7 +15,7 @@ import redis
 
 from benchmarks.processes import LOOPBACK, spawn, wait_for_ports, wait_until
 from gimmal.hashing import PARTITIONS_DEFAULT
-from gimmal.ports import free_ports
+from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
 
 NODES = 3

@@ -20,7 +20,7 @@ from benchmarks.harness.rows import Session
 from benchmarks.keys.clients import KeyClient
 from benchmarks.processes import LOOPBACK, python_call, spawn, wait_for_ports
 from benchmarks.servers import NODES, Servers
-from gimmal.ports import free_ports
+from gimmal.system.ports import free_ports
 
 # pyzmq's enums are slower than integers.
 EVENTS, POLLIN, SNDMORE = int(zmq.EVENTS), int(zmq.POLLIN), int(zmq.SNDMORE)

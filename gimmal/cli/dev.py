@@ -13,7 +13,7 @@ import typer
 from gimmal.cli.app import DEFAULT_ADDRESS, Json, app, counted, print_json, print_problem, print_table, print_text
 from gimmal.errors import ConfigError
 from gimmal.node.config import CLUSTER_KEY, load_config, variables_by_setting
-from gimmal.signals import stop_signals
+from gimmal.system.signals import stop_signals
 
 if TYPE_CHECKING:
     from gimmal.testing import LocalCluster

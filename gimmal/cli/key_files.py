@@ -9,7 +9,7 @@ import typer
 
 from gimmal.cli.app import DONE, FAILED, Json, app, print_json, print_lines, print_text
 from gimmal.errors import ConfigError, InvalidArgument
-from gimmal.system import sync_file
+from gimmal.system.calls import sync_file
 
 if TYPE_CHECKING:
     from gimmal.security.access import Access

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from typing import Final
 
 from gimmal.client.aio.client import AsyncClient
-from gimmal.endpoints import Endpoint
 from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import Database, Scans
@@ -22,7 +21,8 @@ from gimmal.gateway.dispatch import Dispatcher
 from gimmal.gateway.handlers.channels import end_subscriptions
 from gimmal.gateway.resp import REPLY_BYTES_MAX, REQUEST_BYTES_MAX, ReplyError, encode, read_request
 from gimmal.gateway.settings import Settings
-from gimmal.signals import stop_signals
+from gimmal.system.endpoints import Endpoint
+from gimmal.system.signals import stop_signals
 
 logger = logging.getLogger("gimmal.gateway")
 

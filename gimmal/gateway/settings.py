@@ -6,8 +6,8 @@ from ipaddress import ip_address
 from typing import Final
 
 from gimmal.client.options import parse_seeds
-from gimmal.endpoints import NO_ADDRESS, Endpoint, look_up
 from gimmal.errors import ConfigError
+from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up
 
 _PASSWORD_BYTES: Final = range(16, 513)
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from gimmal.system import CLOCK_WITH_SLEEP
+from gimmal.system.calls import CLOCK_WITH_SLEEP
 from gimmal.types import Instant, instant
 
 CLOCK: Final = CLOCK_WITH_SLEEP

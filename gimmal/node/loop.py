@@ -13,7 +13,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final, TypeVarTuple
 
-from gimmal.system import epoll_of
+from gimmal.system.calls import epoll_of
 
 _EVENTS_MAX: Final = 64
 

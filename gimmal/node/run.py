@@ -13,7 +13,6 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Final, TypeAlias
 
-from gimmal.allocator import return_free_memory, reuse_large_buffers
 from gimmal.cluster.raft import read_journal
 from gimmal.errors import ConfigError
 from gimmal.node.clocks import read_clocks
@@ -28,7 +27,8 @@ from gimmal.node.server import Server
 from gimmal.node.storage.files import LogFiles
 from gimmal.node.storage.journal import JournalFile, check_formats, confirm_sync, recover_journal, stored_name
 from gimmal.node.storage.wal import WriteAheadLog, scrub
-from gimmal.system import avoid_huge_pages, raise_descriptor_limit, read_boot_id
+from gimmal.system.allocator import return_free_memory, reuse_large_buffers
+from gimmal.system.calls import avoid_huge_pages, raise_descriptor_limit, read_boot_id
 
 _WORD_BITS: Final = 64
 _BUFFER_BYTES: Final = 4_096

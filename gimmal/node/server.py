@@ -37,7 +37,7 @@ from gimmal.node.storage.flusher import Flusher, LogSchedule
 from gimmal.node.storage.journal import JournalFile
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite
-from gimmal.signals import stop_signals
+from gimmal.system.signals import stop_signals
 from gimmal.types import Instant
 from gimmal.wire.codec import UnsupportedVersion, decode, encode, frames
 from gimmal.wire.messages import FROM_CLIENTS, KINDS, ErrorCode, ErrorReply, KeepAlive, Message

@@ -31,12 +31,12 @@ from gimmal.client.sync.client import Client, connect
 from gimmal.errors import ClientClosed, InvalidArgument, NoRoute
 from gimmal.hashing import PARTITIONS_DEFAULT, check_partitions, key_slot, partition_of
 from gimmal.node.net.faults import DELAY_MAX_S, STAMP_BYTES, FaultKind
-from gimmal.ports import NodeAddresses, free_places
 from gimmal.security.access import Access
 from gimmal.security.access_text import with_key
 from gimmal.security.key_files import client_key_text, cluster_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_name
-from gimmal.system import wait_until_stopped
+from gimmal.system.calls import wait_until_stopped
+from gimmal.system.ports import NodeAddresses, free_places
 from gimmal.testing.node_checks import NodeChecks, check_balanced, check_left
 from gimmal.testing.places import places_from
 from gimmal.testing.processes import ProcessGroup

@@ -16,7 +16,7 @@ from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome
 from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.table import Addresses
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute, OperationTimeout
-from gimmal.ports import NodeAddresses
+from gimmal.system.ports import NodeAddresses
 
 _ASK_TIMEOUT_S: Final = 2.0
 _ADMIN_TIMEOUT_S: Final = 5.0

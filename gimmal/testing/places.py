@@ -3,10 +3,10 @@
 import socket
 from typing import Final
 
-from gimmal.endpoints import look_up
 from gimmal.errors import InvalidArgument
 from gimmal.node.config import CLIENT_PORT, is_loopback, parse_host
-from gimmal.ports import NodeAddresses
+from gimmal.system.endpoints import look_up
+from gimmal.system.ports import NodeAddresses
 
 _PORTS_PER_NODE: Final = 10
 

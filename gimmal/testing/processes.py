@@ -16,7 +16,7 @@ import weakref
 from pathlib import Path
 from typing import Final
 
-from gimmal.interpreter import start_module
+from gimmal.system.interpreter import start_module
 
 # The kernel sends SIGHUP to an orphaned process group with stopped members.
 _KEEPER_SCRIPT: Final = 'trap "" HUP; read -r _; rm -rf -- "$1"; kill -KILL 0'

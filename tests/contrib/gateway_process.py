@@ -6,7 +6,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 
-from gimmal.ports import free_ports
+from gimmal.system.ports import free_ports
 
 
 @contextlib.contextmanager

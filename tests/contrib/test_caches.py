@@ -21,7 +21,7 @@ from limits.strategies import STRATEGIES
 import gimmal
 from gimmal.contrib import aiocache, cachelib, django, dogpile, limits
 from gimmal.contrib.entries import ENDLESS_LEASE_S, Namespace
-from gimmal.ports import free_ports
+from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
 
 

@@ -28,9 +28,9 @@ from gimmal.gateway.handlers import channels, scripts
 from gimmal.gateway.resp import encode
 from gimmal.gateway.settings import Settings
 from gimmal.hashing import key_slot
-from gimmal.ports import free_ports
 from gimmal.security.key_files import cluster_key_text
 from gimmal.security.key_pairs import ClusterKey, KeyPair
+from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
 from tests.contrib.gateway_process import gateway
 from tests.doc_pages import ROOT

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 import pytest
 
 from gimmal.gateway.resp import encode
-from gimmal.ports import free_ports
+from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
 from tests.contrib.gateway_process import gateway
 from tests.integration.waiting import wait_until

@@ -22,7 +22,7 @@ import gimmal
 from gimmal.client.admin.requests import CopiesReport, ask_status, compare_copies
 from gimmal.errors import GimmalError
 from gimmal.hashing import key_slot, partition_of
-from gimmal.ports import NodeAddresses, free_places
+from gimmal.system.ports import NodeAddresses, free_places
 from tests.docker.network_faults import Machine, NetworkFaults, SlowLink
 from tests.integration.faults.budget import unhealthy_reason
 

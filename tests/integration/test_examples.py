@@ -20,7 +20,7 @@ from urllib.parse import urlencode
 import pytest
 
 import gimmal
-from gimmal.ports import free_ports
+from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
 from tests.doc_pages import ROOT, blocks_of
 from tests.integration.waiting import wait_until

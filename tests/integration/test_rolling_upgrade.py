@@ -17,8 +17,9 @@ from unittest.mock import patch
 import pytest
 
 import gimmal
-from gimmal import Client, cli, interpreter
+from gimmal import Client, cli
 from gimmal.client.admin.requests import ask_status
+from gimmal.system import interpreter
 from gimmal.testing import CounterLedger, LocalCluster, QueueLedger, SetLedger, TransactionLedger
 from tests.integration.waiting import PATIENCE_S, wait_until
 
@@ -35,7 +36,7 @@ class Code(NamedTuple):
 
     def for_new_nodes(self) -> AbstractContextManager[object]:
         """Let `LocalCluster` start nodes with this code. It gives them the package in which `interpreter` is."""
-        return patch.object(interpreter, "__file__", str(self.root / "gimmal" / "interpreter.py"))
+        return patch.object(interpreter, "__file__", str(self.root / "gimmal" / "system" / "interpreter.py"))
 
 
 NEW = Code(Path(gimmal.__file__).parents[1], gimmal.__version__)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from gimmal.errors import GimmalError
-from gimmal.system import sync_file, sync_path
+from gimmal.system.calls import sync_file, sync_path
 
 STANDARD_INPUT: Final = Path("/dev/stdin")
 STANDARD_OUTPUT: Final = Path("/dev/stdout")

@@ -17,8 +17,8 @@ from typing import Final
 from gimmal.client.local.directory import NodeRecord, StoreDirectory, UserLock
 from gimmal.client.options import KeySource, directory_in, find_key, options_in
 from gimmal.errors import ClientClosed, ConfigError, NoRoute
-from gimmal.interpreter import start_module
 from gimmal.security.key_pairs import ClientKey
+from gimmal.system.interpreter import start_module
 
 logger = logging.getLogger("gimmal.client")
 

@@ -15,9 +15,9 @@ import zmq
 from gimmal.client.core.machine import FORGETS_OUTAGE_AFTER_S, ClientCore
 from gimmal.client.net.resolver import SIGNATURE, SILENT, find_endpoint, start_thread
 from gimmal.client.net.sockets import NodeSockets
-from gimmal.endpoints import Endpoint
 from gimmal.errors import AuthenticationFailed, NoRoute
 from gimmal.security.key_pairs import ClientKey, encode, shown
+from gimmal.system.endpoints import Endpoint
 
 _TIMEOUT_S: Final = 0.3
 _RECEIVED_MAX: Final = 4_096

@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from errno import EINPROGRESS
 from typing import Final, NamedTuple
 
-from gimmal.endpoints import NO_ADDRESS, Endpoint, look_up
+from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up
 
 SIGNATURE: Final = b"\xff"
 """The first byte that every ZeroMQ socket sends."""

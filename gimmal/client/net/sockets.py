@@ -28,10 +28,10 @@ import zmq
 
 from gimmal.client.net.resolver import find_endpoint, start_thread
 from gimmal.client.per_process import PerProcess
-from gimmal.endpoints import Endpoint, numeric
 from gimmal.errors import NoRoute
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
+from gimmal.system.endpoints import Endpoint, numeric
 
 Socket: TypeAlias = "zmq.Socket[bytes]"
 

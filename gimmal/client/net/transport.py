@@ -20,7 +20,6 @@ from typing import Any, Final
 
 import zmq
 
-from gimmal.allocator import reuse_large_buffers
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.core.routing import Link
@@ -32,6 +31,7 @@ from gimmal.client.numbers import seconds
 from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.store.queues.commands import CLIENT_BYTES
+from gimmal.system.allocator import reuse_large_buffers
 from gimmal.wire import limits
 from gimmal.wire.codec import UnsupportedVersion, decode, encode, frames
 from gimmal.wire.messages import TO_CLIENTS, Mark, Request

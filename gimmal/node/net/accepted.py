@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable
 from contextlib import suppress
 from typing import Final
 
-from gimmal.system import Traffic, cookie_of, read_traffic
+from gimmal.system.calls import Traffic, cookie_of, read_traffic
 
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
 _IPV4_IN_IPV6: Final = "::ffff:"

@@ -22,7 +22,7 @@ from gimmal.node.net.memory_watch import MemoryWatch
 from gimmal.node.net.peers import LINKS_MAX
 from gimmal.node.net.sockets import NO_CONNECTION, BoundSocket, ReceivingSocket, SubscriberSocket
 from gimmal.node.net.subscriber_pacing import SubscriberPacing
-from gimmal.system import OwnProcess, Traffic, unsent_bytes
+from gimmal.system.calls import OwnProcess, Traffic, unsent_bytes
 from gimmal.wire import limits
 
 logger = logging.getLogger("gimmal.node")

@@ -7,7 +7,6 @@ from typing import NamedTuple, TypeAlias, TypeVar
 
 import zmq
 
-from gimmal.endpoints import NO_ADDRESS, look_up, numeric
 from gimmal.errors import ConfigError
 from gimmal.node.config import NodeConfig, is_loopback
 from gimmal.node.net.authenticator import AccessControl, Authenticator
@@ -19,6 +18,7 @@ from gimmal.node.net.sockets import (
     SubscriberSocket,
 )
 from gimmal.security.curve import CLIENTS, NODES, SUBSCRIBERS, listening_options
+from gimmal.system.endpoints import NO_ADDRESS, look_up, numeric
 from gimmal.wire import limits
 
 logger = logging.getLogger("gimmal.node")

@@ -13,7 +13,7 @@ from typing import Final
 
 from gimmal.node.net.accepted import AcceptedConnection
 from gimmal.node.net.sockets import SubscriberSocket
-from gimmal.system import CAN_PAUSE_INPUT, Arrivals, pause_input, resume_input
+from gimmal.system.calls import CAN_PAUSE_INPUT, Arrivals, pause_input, resume_input
 
 WAITING_BYTES_MAX: Final = 128 * 1024
 """Subscriptions of one connection that wait in the node: up to 50 ms of work."""

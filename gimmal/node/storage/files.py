@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import ClassVar, Final, TypeVar
 
 from gimmal.errors import GimmalError
-from gimmal.system import allocate, sync_data, sync_file, sync_path
+from gimmal.system.calls import allocate, sync_data, sync_file, sync_path
 from gimmal.wire.segments import Content, Tail
 
 logger = logging.getLogger("gimmal.node")

@@ -25,7 +25,7 @@ from gimmal.cluster.raft import JournalCorrupt, Save, Stored, read_journal, rewr
 from gimmal.errors import WAY_OUT, ConfigError, GimmalError, RemoteProtocolError
 from gimmal.node.control.meta_member import ProcessStarts, node_name
 from gimmal.node.storage.files import DiskReserve, DurableFiles, LogError, LogFiles, write_all
-from gimmal.system import sync_data, sync_file, sync_path
+from gimmal.system.calls import sync_data, sync_file, sync_path
 from gimmal.wire import limits
 from gimmal.wire.segments import HEADER_BYTES, read_header
 

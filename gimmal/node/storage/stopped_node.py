@@ -20,7 +20,7 @@ from gimmal.node.storage.salvaged_transactions import Decisions, Outcomes, decis
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.store.engine import Engine
-from gimmal.system import read_boot_id
+from gimmal.system.calls import read_boot_id
 from gimmal.wire.segments import HEADER_BYTES, LogReader, read_header
 
 

@@ -26,7 +26,7 @@ from gimmal.errors import ConfigError, GimmalError
 from gimmal.node.storage.files import DiskFull, FileContent, LogError, LogFiles
 from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
 from gimmal.replication.stored_replicas import NEXT_PROCESS, StoredReplica, StoredReplicas
-from gimmal.system import bypass_cache
+from gimmal.system.calls import bypass_cache
 from gimmal.wire.segments import HEADER_BYTES, MARK_BYTES, Content, LogReader, LogWriter, Tail, read_header
 
 logger = logging.getLogger("gimmal.node")

@@ -18,9 +18,9 @@ import gimmal
 from gimmal.client.admin.balance import imbalance
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.options import NO_KEY, find_key
-from gimmal.ports import free_ports
 from gimmal.security.access import Access
 from gimmal.security.key_pairs import KeyPair, encode, shown
+from gimmal.system.ports import free_ports
 from tests.docker.images import ROOT, Images
 from tests.integration.writes import Writes
 

@@ -16,7 +16,7 @@ import zmq
 import gimmal
 from gimmal.client.admin.requests import ask_status
 from gimmal.node.net.sockets import SubscriberSocket
-from gimmal.ports import free_places
+from gimmal.system.ports import free_places
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits, topics
 from tests.integration.security.test_hostile import MB, memory_bytes

@@ -17,7 +17,7 @@ import pytest
 
 import gimmal
 from gimmal.client.options import NO_KEY
-from gimmal.ports import free_run
+from gimmal.system.ports import free_run
 from tests.integration.local.stores import node_processes, port_of, serving_node
 from tests.integration.shell import Shell
 from tests.integration.waiting import wait_until

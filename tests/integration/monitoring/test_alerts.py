@@ -15,7 +15,7 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from gimmal.ports import free_ports
+from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
 from tests.doc_pages import ROOT
 from tests.integration.monitoring.http_client import fetch

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from gimmal.endpoints import Endpoint, numeric
 from gimmal.node.net import peers
 from gimmal.node.net.peers import ProbeResult, probe_address
+from gimmal.system.endpoints import Endpoint, numeric
 from tests.integration.node.test_peer_transport import free_address
 
 

@@ -17,7 +17,7 @@ from gimmal.node.core import NodeCore
 from gimmal.node.net.faults import FaultFile, FaultyLinks
 from gimmal.node.net.peers import PeerLinks
 from gimmal.node.server import Server
-from gimmal.ports import free_places
+from gimmal.system.ports import free_places
 from gimmal.testing.local_cluster import FaultLog
 from gimmal.types import Instant
 from gimmal.wire.codec import encode

@@ -16,7 +16,7 @@ import zmq
 import gimmal
 from gimmal.client.admin.requests import ask_status
 from gimmal.errors import GimmalError, NoRoute
-from gimmal.ports import free_ports
+from gimmal.system.ports import free_ports
 from gimmal.wire.codec import VERSION, encode
 from gimmal.wire.messages import FetchStatus
 from tests.integration.waiting import PATIENCE_S, wait_until

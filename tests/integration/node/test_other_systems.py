@@ -1,4 +1,4 @@
-"""Nodes and clients with the alternatives of `gimmal.system`, as on macOS."""
+"""Nodes and clients with the alternatives of `gimmal.system.calls`, as on macOS."""
 
 import os
 import subprocess
@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 PROGRAM = """
-from gimmal import system
+from gimmal.system import calls
 from gimmal.testing import LocalCluster
 
-assert not system.IS_LINUX
+assert not calls.IS_LINUX
 values = {f"key{number}": bytes(100_000) for number in range(100)}  # nodes grow, and check their connections
 with LocalCluster(nodes=3, partitions=16, data_dir=True, keys=True) as cluster, cluster.connect(timeout=60) as db:
     db.set_many(values)

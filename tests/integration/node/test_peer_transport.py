@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 import zmq
 
-from gimmal.endpoints import Endpoint, numeric
 from gimmal.node.net import peers
 from gimmal.node.net.peers import PeerLinks
 from gimmal.node.net.sockets import ClientSocket, ListeningSocket
+from gimmal.system.endpoints import Endpoint, numeric
 from tests.integration.waiting import PATIENCE_S
 
 Context = zmq.Context[zmq.Socket[bytes]]

@@ -16,7 +16,7 @@ from gimmal.node.core import NodeCore
 from gimmal.node.server import Server
 from gimmal.node.storage.files import LogFiles
 from gimmal.node.storage.wal import WriteAheadLog
-from gimmal.ports import free_places
+from gimmal.system.ports import free_places
 from gimmal.wire import limits
 from gimmal.wire.messages import Message, Status
 from gimmal.wire.peer_messages import BLANK, PeerMessage, View

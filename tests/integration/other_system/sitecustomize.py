@@ -1,4 +1,4 @@
-"""Makes a process on Linux use the alternatives of `gimmal.system`, and removes what macOS lacks.
+"""Makes a process on Linux use the alternatives of `gimmal.system.calls`, and removes what macOS lacks.
 
 Python imports this module at its start if the folder is in PYTHONPATH.
 """
@@ -47,11 +47,11 @@ def _imitate() -> None:
     import subprocess  # noqa: F401 - it has to see the real platform
 
     real, sys.platform = sys.platform, "darwin"
-    from gimmal import system
+    from gimmal.system import calls
 
     sys.platform = real
     # The kernel of Linux has the same counters in another structure.
-    vars(system).update(_TCP_CONNECTION_INFO=tcp_info, _CONNECTION_INFO=struct.Struct("=120xQQ"))
+    vars(calls).update(_TCP_CONNECTION_INFO=tcp_info, _CONNECTION_INFO=struct.Struct("=120xQQ"))
 
 
 if __name__ == "sitecustomize":

@@ -14,9 +14,9 @@ from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import fetch_report
 from gimmal.client.admin.requests import ask_digests, ask_status
 from gimmal.errors import AuthenticationFailed, PermissionDenied
-from gimmal.ports import free_places
 from gimmal.security.key_files import client_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, KeyPair
+from gimmal.system.ports import free_places
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
 

@@ -15,8 +15,8 @@ from zmq.utils import z85
 
 import gimmal
 from gimmal.client.options import NO_KEY, find_key
-from gimmal.ports import NodeAddresses, free_places
 from gimmal.security.key_pairs import KeyPair, encode
+from gimmal.system.ports import NodeAddresses, free_places
 from gimmal.testing import LocalCluster
 from gimmal.testing.local_cluster import ClusterKeys
 from tests.integration.node.test_node_process import node

@@ -14,9 +14,9 @@ import zmq
 import gimmal
 from gimmal.client.admin.requests import ask_digests, ask_status
 from gimmal.client.options import NO_KEY
-from gimmal.ports import free_ports
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey, KeyPair, encode, shown
+from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
 from gimmal.testing.local_cluster import ClusterKeys
 from gimmal.wire import codec

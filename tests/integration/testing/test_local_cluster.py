@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from gimmal import ports
 from gimmal.client.admin.requests import ask_status
 from gimmal.errors import InvalidArgument, NoRoute
+from gimmal.system import ports
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import state_of, wait_until
 

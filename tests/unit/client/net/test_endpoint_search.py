@@ -12,7 +12,7 @@ import zmq
 from gimmal.client.net.diagnosis import Diagnosis, explain, summary
 from gimmal.client.net.resolver import find_endpoint
 from gimmal.client.net.sockets import NodeSockets
-from gimmal.endpoints import look_up
+from gimmal.system.endpoints import look_up
 from tests.unit.client.net.name_service import Names
 
 WAIT_S = 10

@@ -15,7 +15,7 @@ from gimmal.node.net.connections import Connection, Connections
 from gimmal.node.net.sockets import BoundSocket, ClientSocket, SubscriberSocket
 from gimmal.security.curve import CLIENTS, connecting_options, listening_options
 from gimmal.security.key_pairs import ClusterKey, KeyPair
-from gimmal.system import read_traffic
+from gimmal.system.calls import read_traffic
 from gimmal.wire import limits
 
 LONG_MS = 30_000

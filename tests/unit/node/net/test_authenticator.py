@@ -11,10 +11,10 @@ from gimmal.errors import ConfigError
 from gimmal.node.config import NodeConfig
 from gimmal.node.net.authenticator import AccessControl, open_access
 from gimmal.node.net.listeners import Listeners, open_listeners
-from gimmal.ports import free_places
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_files import cluster_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, encode
+from gimmal.system.ports import free_places
 from gimmal.wire import limits
 from tests.slow import slow_after
 

@@ -7,7 +7,7 @@ import pytest
 
 from gimmal.node.net.accepted import network_of
 from gimmal.node.net.connections import Connection, ConnectionLimits, shares
-from gimmal.system import Traffic
+from gimmal.system.calls import Traffic
 from gimmal.wire.limits import INPUT_BYTES_MAX
 
 

@@ -10,7 +10,7 @@ import pytest
 import zmq
 
 from gimmal.node.net.sockets import ClientSocket, ListeningSocket, SubscriberSocket
-from gimmal.ports import free_places
+from gimmal.system.ports import free_places
 
 Socket = zmq.Socket[bytes]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.interpreter import start_module
+from gimmal.system.interpreter import start_module
 
 
 @pytest.mark.parametrize("is_installed", [False, True])

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gimmal import system
+from gimmal.system import calls
 
 
 @pytest.mark.parametrize(("failure", "is_raised"), [(errno.ENOTSUP, False), (errno.EIO, True)])
@@ -19,21 +19,21 @@ def test_fsync_replaces_a_full_sync_only_if_the_file_system_has_none(
 
     synced, raised = list[int](), False
     with monkeypatch.context() as patch:
-        patch.setattr(system, "_F_FULLFSYNC", 51)
+        patch.setattr(calls, "_F_FULLFSYNC", 51)
         patch.setattr(fcntl, "fcntl", fail)
         patch.setattr(os, "fsync", synced.append)
         try:
-            system.sync_file(7)
+            calls.sync_file(7)
         except OSError:
             raised = True
     assert (raised, synced) == (is_raised, [] if is_raised else [7])
 
 
 def test_an_allocated_file_occupies_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(system, "IS_LINUX", False)
+    monkeypatch.setattr(calls, "IS_LINUX", False)
     file = tmp_path / "reserve"
     file.write_bytes(b"start")
     with file.open("r+b") as opened:
-        system.allocate(opened.fileno(), 100_000)
+        calls.allocate(opened.fileno(), 100_000)
         os.fsync(opened.fileno())
     assert file.stat().st_size == 100_000 <= file.stat().st_blocks * 512

@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
-from gimmal import ports
 from gimmal.errors import NoRoute
+from gimmal.system import ports
 
 
 def test_no_outgoing_connection_can_take_a_port() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 PROGRAM = """
 import resource, sys
-from gimmal.allocator import reuse_large_buffers
+from gimmal.system.allocator import reuse_large_buffers
 if sys.argv[1:]:
     reuse_large_buffers()
 before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt

@@ -18,7 +18,7 @@ def start_module(arguments: Sequence[str], output: IO[bytes], **options: Any) ->
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GIMMAL_")}
     search_path = [*filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
     # PYTHONPATH precedes the standard library, which a backport among the installed packages would then replace.
-    if (root := str(Path(__file__).parent.parent)) not in (*site.getsitepackages(), site.getusersitepackages()):
+    if (root := str(Path(__file__).parents[2])) not in (*site.getsitepackages(), site.getusersitepackages()):
         search_path.insert(0, root)
     environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, search_path))
     return subprocess.Popen(  # noqa: S603 - our own interpreter and module
