@@ -20,7 +20,7 @@ import typer
 import gimmal
 from gimmal.cli.help_text import CONNECTION, GENERAL, help_for
 from gimmal.errors import ConfigError, GimmalError, InvalidArgument
-from gimmal.escaping import escaped
+from gimmal.security.escaping import escaped
 
 _HELP: Final = "Run nodes of a gimmal cluster, inspect the cluster, and use its keys, queues and channels."
 

@@ -19,7 +19,7 @@ from rich.text import Text
 
 from gimmal.cli.app import counted, print_problem, shown_bytes
 from gimmal.client.admin.progress import BYTES, Progress
-from gimmal.escaping import escaped
+from gimmal.security.escaping import escaped
 
 _BAR_WIDTH_MAX: Final = 30
 _TEXT_WIDTH: Final = 66

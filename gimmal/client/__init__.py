@@ -7,6 +7,6 @@ subscriptions. The design is described in `docs/explanation/client.md`.
 
 import logging
 
-from gimmal.escaping import escape_record
+from gimmal.security.escaping import escape_record
 
 logging.getLogger("gimmal.client").addFilter(escape_record)

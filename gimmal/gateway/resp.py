@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, TypeAlias
 
 from gimmal.errors import RemoteProtocolError
-from gimmal.escaping import escaped
+from gimmal.security.escaping import escaped
 
 Reply: TypeAlias = "bytes | str | int | float | Sequence[Reply] | Mapping[bytes, Reply] | ReplyError | None"
 """`bytes` is a bulk string, and `str` a status such as OK, which never has text of a client."""

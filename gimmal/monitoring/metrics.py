@@ -10,12 +10,12 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from typing import Final
 
-from gimmal.escaping import escaped
 from gimmal.monitoring.readiness import is_serving, risk_of_stopping
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.node.meter import BOUNDS_S, TIMED_ONE_IN, Meter
+from gimmal.security.escaping import escaped
 from gimmal.store.queues import Shard
 from gimmal.store.queues.commands import queue_of, shard_number
 from gimmal.wire import commands

@@ -2,6 +2,6 @@
 
 import logging
 
-from gimmal.escaping import escape_record
+from gimmal.security.escaping import escape_record
 
 logging.getLogger("gimmal.node").addFilter(escape_record)

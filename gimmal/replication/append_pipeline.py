@@ -18,10 +18,10 @@ from collections.abc import Iterator
 from math import inf
 from typing import Final
 
-from gimmal.backoff import backoff_s
 from gimmal.replication.leader_state import Progress
 from gimmal.replication.log import Batch, Section
 from gimmal.replication.replica import Replica
+from gimmal.timing.backoff import backoff_s
 from gimmal.types import Incarnation
 from gimmal.wire.peer_messages import BLANK, Append, AppendAck
 

@@ -1,1 +1,4 @@
-"""Keys of clusters and clients, and the rights of clients. Nodes, clients and the command line share it."""
+"""Keys of clusters and clients, the rights of clients, and the escaping of untrusted text.
+
+Nodes, clients and the command line share this package.
+"""

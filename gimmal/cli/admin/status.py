@@ -31,8 +31,8 @@ from gimmal.cli.app import (
 )
 from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute
-from gimmal.escaping import escaped
 from gimmal.monitoring.readiness import is_serving, outage, risk_of_stopping, shown_state
+from gimmal.security.escaping import escaped
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

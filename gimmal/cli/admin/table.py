@@ -16,7 +16,7 @@ from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.cli.app import shown_bytes
 from gimmal.errors import GimmalError
-from gimmal.escaping import escaped
+from gimmal.security.escaping import escaped
 
 _PIPE_WIDTH: Final = 200
 _LEFT_ALIGNED: Final = ("node", "client address", "state", "role")

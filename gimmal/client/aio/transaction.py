@@ -10,7 +10,6 @@ from random import SystemRandom
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from gimmal.backoff import backoff_s
 from gimmal.client.aio.queue import AsyncQueue
 from gimmal.client.arguments import ProcessBound, check_function
 from gimmal.client.collections import writes
@@ -25,6 +24,7 @@ from gimmal.client.transactions.draft import Draft
 from gimmal.errors import Conflict, InvalidArgument
 from gimmal.store.collection import HASH, SET, SORTED_SET
 from gimmal.store.transactions.commands import ID_BYTES
+from gimmal.timing.backoff import backoff_s
 
 T = TypeVar("T")
 

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.backoff import backoff_s
 from gimmal.client.core.calls import UNANSWERED, Call, with_wait
 from gimmal.client.core.retry import (
     ACTION_BY_REFUSAL,
@@ -29,6 +28,7 @@ from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
 from gimmal.errors import GimmalError, Unavailable
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
+from gimmal.timing.backoff import backoff_s
 from gimmal.types import Floor, Operation
 from gimmal.wire import limits
 

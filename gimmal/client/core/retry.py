@@ -18,7 +18,6 @@ from collections.abc import Container
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.backoff import backoff_s
 from gimmal.client.core.calls import Call
 from gimmal.client.core.routing import NOWHERE, Link, Routes
 from gimmal.client.core.write_sessions import WriteSession
@@ -49,6 +48,7 @@ from gimmal.errors import (
     WrongType,
     with_way_out,
 )
+from gimmal.timing.backoff import backoff_s
 from gimmal.wire import commands, limits
 from gimmal.wire.messages import Refusal
 

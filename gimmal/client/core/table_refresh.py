@@ -14,9 +14,9 @@ import math
 from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Final
 
-from gimmal.backoff import backoff_s
 from gimmal.client.core.calls import Call
 from gimmal.errors import GimmalError
+from gimmal.timing.backoff import backoff_s
 
 if TYPE_CHECKING:
     from random import Random

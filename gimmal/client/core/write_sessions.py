@@ -17,8 +17,8 @@ from bisect import bisect_left, insort
 from collections.abc import Container, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from gimmal.backoff import backoff_s
 from gimmal.errors import GimmalError
+from gimmal.timing.backoff import backoff_s
 from gimmal.types import Floor
 from gimmal.wire import limits
 

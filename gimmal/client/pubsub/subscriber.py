@@ -13,12 +13,12 @@ from collections.abc import Iterable
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from gimmal.backoff import backoff_s
 from gimmal.client.arguments import name_text
 from gimmal.client.pubsub.feed import Feed, MessageSink
 from gimmal.cluster.table import ALIVE, Table
 from gimmal.errors import GimmalError, NoRoute, Overloaded, PermissionDenied
 from gimmal.hashing import SLOTS, key_slot
+from gimmal.timing.backoff import backoff_s
 from gimmal.wire import topics
 from gimmal.wire.messages import ErrorCode, ErrorReply, Message, Publication
 

@@ -15,7 +15,6 @@ from itertools import chain
 from random import SystemRandom
 from typing import Any, Final, TypeAlias
 
-from gimmal.backoff import backoff_s
 from gimmal.client.arguments import count_of, error_text, lease_to_ms, name_bytes, reason_bytes
 from gimmal.client.commands import Key
 from gimmal.client.deliveries import Message, Receipt
@@ -37,6 +36,7 @@ from gimmal.errors import (
     Unavailable,
 )
 from gimmal.store.queues import commands as wire
+from gimmal.timing.backoff import backoff_s
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 

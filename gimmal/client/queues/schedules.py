@@ -14,8 +14,8 @@ from gimmal.client.numbers import milliseconds
 from gimmal.client.queues.produce import EncodedMessage, Terms
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueShards
 from gimmal.errors import GimmalError, InvalidArgument, QueueNotFound, TooLarge
-from gimmal.recurrence import Recurrence
 from gimmal.store.queues.schedules import LIST_SCHEDULES, SCHEDULE, UNSCHEDULE
+from gimmal.timing.recurrence import Recurrence
 from gimmal.types import Command
 from gimmal.wire import limits
 

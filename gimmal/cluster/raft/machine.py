@@ -16,7 +16,6 @@ from enum import StrEnum
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.backoff import backoff_s
 from gimmal.cluster.raft.configuration import Configuration, is_single_change, read_configuration
 from gimmal.cluster.raft.events import BecameLeader, Event, HardState, SecondLeader, SteppedDown, Unsaved
 from gimmal.cluster.raft.leadership import Leadership
@@ -24,6 +23,7 @@ from gimmal.cluster.raft.log import COMMAND, CONFIGURATION, NOOP, Entry, Log, Sn
 from gimmal.cluster.raft.parameters import RaftParameters
 from gimmal.cluster.raft.quorum import is_up_to_date, tally
 from gimmal.cluster.raft.raft_log import AppendResult, RaftLog
+from gimmal.timing.backoff import backoff_s
 from gimmal.types import Command
 from gimmal.wire.messages import Wire
 from gimmal.wire.peer_messages import (

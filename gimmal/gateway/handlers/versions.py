@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator
 from random import SystemRandom
 from typing import Any, Final
 
-from gimmal.backoff import backoff_s
 from gimmal.client.collections import reads
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.resp import ReplyError
 from gimmal.gateway.words import COLLECTION
+from gimmal.timing.backoff import backoff_s
 
 _ATTEMPTS_MAX: Final = 64
 _PAUSE_FIRST_S: Final = 0.001

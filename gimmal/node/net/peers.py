@@ -31,11 +31,11 @@ from typing import Any, Final
 
 import zmq
 
-from gimmal.backoff import backoff_s
 from gimmal.node.net.sockets import send_frame
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
 from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up, numeric
+from gimmal.timing.backoff import backoff_s
 from gimmal.wire import limits
 from gimmal.wire.codec import UnsupportedVersion, is_error_of_other_version
 

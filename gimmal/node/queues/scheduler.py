@@ -14,11 +14,11 @@ from typing import Final, TypeAlias
 
 from gimmal.errors import InvalidArgument
 from gimmal.node.event_log import EventLog
-from gimmal.recurrence import Recurrence
 from gimmal.store.queues import Queues
 from gimmal.store.queues.commands import queue_of
 from gimmal.store.queues.message import Schedule
 from gimmal.store.queues.schedules import FIRE, PLANNING, Fired
+from gimmal.timing.recurrence import Recurrence
 from gimmal.types import Command, Instant
 from gimmal.wire import limits
 

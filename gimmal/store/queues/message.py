@@ -57,7 +57,7 @@ class Message:
 class Schedule(NamedTuple):
     """A message that a queue produces again and again. Times are Unix milliseconds.
 
-    - `rule`: the fields of a `gimmal.recurrence.Recurrence`.
+    - `rule`: the fields of a `gimmal.timing.recurrence.Recurrence`.
     - `template`: payload, group key, milliseconds until expiry (0: never) and priority of its messages.
     - `version`: sequence number of the entry that changed it last.
     - `last_ms`: the last time that has fired or was skipped; before the first, when it got its rule.

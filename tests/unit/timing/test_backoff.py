@@ -1,6 +1,6 @@
 from random import Random
 
-from gimmal.backoff import backoff_s
+from gimmal.timing.backoff import backoff_s
 
 
 def test_the_pause_doubles_up_to_the_longest() -> None:

@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from gimmal.errors import InvalidArgument
-from gimmal.recurrence import Recurrence
+from gimmal.timing.recurrence import Recurrence
 
 BERLIN = "Europe/Berlin"
 
