@@ -36,7 +36,7 @@ class GimmalCluster:
 
     def leader_of(self, key: str) -> str:
         """Return the node that leads a key."""
-        return self._nodes.owner_of(key)
+        return self._nodes.leader_of(key)
 
     def is_meta_leader(self, node: str) -> bool:
         """Return whether a node leads the meta group."""

@@ -22,7 +22,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Literal, Self
 
-from gimmal.client.admin.requests import CopiesReport, compare_copies
+from gimmal.client.admin.requests import ReplicasReport, compare_replicas
 from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.arguments import count_of, parse_queue_name
 from gimmal.client.commands import Key, encode_key
@@ -213,7 +213,7 @@ class LocalCluster:
 
         with LocalCluster(nodes=3) as cluster, cluster.connect() as client:
             client.set("key", "value")
-            cluster.isolate(cluster.owner_of("key"))
+            cluster.isolate(cluster.leader_of("key"))
             # the code under test
             cluster.heal()
             cluster.wait_healthy()
@@ -490,15 +490,15 @@ class LocalCluster:
         self._checks.wait(lambda: self._checks.check_access(digest), START_TIMEOUT_S)
         return file
 
-    def owner_of(self, key: Key) -> str:
+    def leader_of(self, key: Key) -> str:
         """Return the name of the node that leads a key's partition.
 
         Raises:
             NoRoute: no node replied, or the partition has no leader now.
         """
-        return self._leader_of(encode_key(key), f"key {key!r}")
+        return self._find_leader(encode_key(key), f"key {key!r}")
 
-    def owner_of_queue(self, name: Key, shard: int = 0) -> str:
+    def leader_of_queue(self, name: Key, shard: int = 0) -> str:
         """Return the name of the node that leads the partition of a queue shard.
 
         Raises:
@@ -507,9 +507,9 @@ class LocalCluster:
         """
         place = parse_queue_name(name)
         count_of("shard", shard, 0 if place.is_tagged else SHARDS_MAX - 1, min_value=0)
-        return self._leader_of(place.key(shard), f"shard {shard} of queue {name!r}")
+        return self._find_leader(place.key(shard), f"shard {shard} of queue {name!r}")
 
-    def _leader_of(self, key: bytes, what: str) -> str:
+    def _find_leader(self, key: bytes, what: str) -> str:
         self._check_open()
         if time.monotonic() >= self._leaders_until:
             with self.connect() as client:
@@ -520,7 +520,7 @@ class LocalCluster:
             raise NoRoute(f"cannot find the leader of {what}: its partition has no leader now; retry")
         return leader
 
-    def compare_copies(self, timeout: float = 5.0) -> CopiesReport:
+    def compare_replicas(self, timeout: float = 5.0) -> ReplicasReport:
         """Compare the replicas of all partitions on the running nodes. Call it while no client writes.
 
         The result counts the `equal` partitions, and lists the `differing` ones. `unsettled` are those with writes
@@ -530,7 +530,12 @@ class LocalCluster:
             NoRoute: a node did not reply within `timeout` seconds.
         """
         self._check_open()
-        return compare_copies({name: self.addresses[name] for name in self.pids}, timeout, self._key)
+        return compare_replicas({name: self.addresses[name] for name in self.pids}, timeout, self._key)
+
+    # The names of 0.1.0.
+    owner_of = leader_of
+    owner_of_queue = leader_of_queue
+    compare_copies = compare_replicas
 
     def logs(self, name: str) -> str:
         """Return the complete log of a node."""

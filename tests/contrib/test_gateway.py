@@ -477,13 +477,13 @@ def test_a_cluster_client_routes_to_leaders_and_continues_after_a_failure() -> N
 
         def routes_to_leaders() -> bool:
             client.nodes_manager.initialize()
-            return all(client.get_node_from_key(key).port == ports[cluster.owner_of(key)] for key in keys)
+            return all(client.get_node_from_key(key).port == ports[cluster.leader_of(key)] for key in keys)
 
         wait_until(routes_to_leaders, "each key goes to the gateway beside its leader")
         assert {client.incr(key) for key in keys} == {1}
         subscriber = stack.enter_context(raw(ports["n1"]))
         subscriber.sendall(requests("PSUBSCRIBE *"))
         assert b"psubscribe" in subscriber.recv(100)
-        cluster.kill(cluster.owner_of("k0"))
+        cluster.kill(cluster.leader_of("k0"))
         assert {client.incr(key) for key in keys} == {2}
         assert subscriber.recv(100) == b"", "it may have missed messages"

@@ -19,7 +19,7 @@ from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
 import gimmal
-from gimmal.client.admin.requests import CopiesReport, ask_status, compare_copies
+from gimmal.client.admin.requests import ReplicasReport, ask_status, compare_replicas
 from gimmal.errors import GimmalError
 from gimmal.hashing import key_slot, partition_of
 from gimmal.system.ports import NodeAddresses, free_places
@@ -291,9 +291,9 @@ class ContainerCluster:
         assert leader is not None, f"the partition of {key} has no leader"
         return leader
 
-    def compare_copies(self, timeout: float = 5.0) -> CopiesReport:
+    def compare_replicas(self, timeout: float = 5.0) -> ReplicasReport:
         """Compare the replicas of all partitions on the running nodes."""
-        return compare_copies({name: self.addresses[name] for name in self.pids}, timeout)
+        return compare_replicas({name: self.addresses[name] for name in self.pids}, timeout)
 
     def logs(self, name: str) -> str:
         """Return everything a node has logged."""

@@ -642,8 +642,8 @@ def check_replicas(cluster: LocalCluster, db: Client, cases: list[Case], event: 
 
     until(lambda: not under_replicated())
     assert not (calls := calls_in(under_replicated())), f"after {event}, replicas are missing for {calls}"
-    until(lambda: not cluster.compare_copies(TIMEOUT_S).unsettled)
-    report = cluster.compare_copies(TIMEOUT_S)
+    until(lambda: not cluster.compare_replicas(TIMEOUT_S).unsettled)
+    report = cluster.compare_replicas(TIMEOUT_S)
     assert report.is_good, f"after {event}, replicas differ for {calls_in({*report.differing, *report.unsettled})}"
 
 

@@ -184,8 +184,8 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
         with cluster.connect(timeout=PATIENCE_S) as db:
             check_data(db, rounds)
             check_queue(db, rounds)
-        wait_until(lambda: not cluster.compare_copies().unsettled, "all replicas have the last entries")
-        copies = cluster.compare_copies()
+        wait_until(lambda: not cluster.compare_replicas().unsettled, "all replicas have the last entries")
+        copies = cluster.compare_replicas()
         assert (copies.equal, list(copies.differing)) == (16, [])
         check_nodes(cluster)
     report(f"upgrade from {old.version} to {NEW.version}: {len(rounds)} rounds of all kinds of writes, no error")

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 if TYPE_CHECKING:
     from gimmal.cli.admin.report import ClusterReport
 if TYPE_CHECKING:
-    from gimmal.client.admin.requests import CopiesReport
+    from gimmal.client.admin.requests import ReplicasReport
 
 
 _STATUS_TIMEOUT_S = 2.0
@@ -258,7 +258,7 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     compared.
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
-    from gimmal.client.admin.requests import compare_copies  # noqa: PLC0415
+    from gimmal.client.admin.requests import compare_replicas  # noqa: PLC0415
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.sync.client import connect  # noqa: PLC0415
 
@@ -269,7 +269,7 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     }
     replicas = sum(node.partitions_held for node in cluster.nodes if node.name in address_by_name)
     with shown_progress() as progress:
-        report = compare_copies(address_by_name, timeout, progress=progress, replicas=replicas)
+        report = compare_replicas(address_by_name, timeout, progress=progress, replicas=replicas)
     if as_json:
         print_json({"equal": report.equal, "differing": report.differing, "unsettled": report.unsettled})
     else:
@@ -277,7 +277,7 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     return DONE if report.is_good else FAILED
 
 
-def _described(report: "CopiesReport") -> str:
+def _described(report: "ReplicasReport") -> str:
     lines = [f"{report.equal:,} partitions: all replicas are equal"]
     for partition, digests in list(report.differing.items())[:_SHOWN_MAX]:
         by_node = ", ".join(f"{escaped(name)} {digest}" for name, digest in digests.items())

@@ -165,7 +165,7 @@ class Publisher:
 def channel_failover(report: Report, cluster: LocalCluster) -> None:
     """Kill the leader of a channel, and check that subscribers receive each later message, or a gap in its place."""
     say, check, check_becomes = report.say, report.check, report.check_becomes
-    leader = cluster.owner_of(_CHANNEL)
+    leader = cluster.leader_of(_CHANNEL)
     with cluster.connect() as client, Subscribers(cluster) as subscribers:
         say(f"three clients subscribe to {_CHANNEL!r}: with a callback, by the pattern {_PATTERN!r}, and with asyncio")
         check("publish returns 3, the number of subscriptions", 3, client.publish(_CHANNEL, 0))

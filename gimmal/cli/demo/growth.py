@@ -26,7 +26,7 @@ def growth(report: Report, cluster: LocalCluster, client: Client) -> None:
             lambda: _replicas_in_sync(client),
             timeout=_TIMEOUT_S,
         )
-        lost = cluster.owner_of("visits")
+        lost = cluster.leader_of("visits")
         cluster.kill(lost)
         report.say(f"kill -9 {lost}, the leader of 'visits'; gimmal forget {lost}: it will not come back")
         cluster.forget(lost)

@@ -127,14 +127,14 @@ class KeyDemo:
             before = self._counters("entries")
             self._client.set(key, value)
             say(f"set {key!r} = {value!r}")
-            check(f"get returns it from its leader, {self._cluster.owner_of(key)}", value, self._client.get(key))
+            check(f"get returns it from its leader, {self._cluster.leader_of(key)}", value, self._client.get(key))
             check_becomes(
                 "each of the three nodes has a replica",
                 dict.fromkeys(self._cluster.names, 1),
                 partial(self._growth_since, before),
                 timeout=_STATUS_TIMEOUT_S,
             )
-        leaders = {key: self._cluster.owner_of(key) for key in values}
+        leaders = {key: self._cluster.leader_of(key) for key in values}
         check("keys with the same {tag} have the same leader", leaders["{ada}:name"], leaders["{ada}:cart"])
         absent = (self._client.get("nothing"), self._client.exists("nothing"))
         check("a key that was never set does not exist", (None, False), absent)
@@ -148,7 +148,7 @@ class KeyDemo:
         for key in keys:
             client.set(key, "a session", ttl=_TTL_S)
         left = client.ttl(watched)
-        say(f"set 9 sessions with a time to live of {_TTL_S:g} s; {self._cluster.owner_of(watched)} leads {watched!r}")
+        say(f"set 9 sessions with a time to live of {_TTL_S:g} s; {self._cluster.leader_of(watched)} leads {watched!r}")
         self._report.check(f"the remaining time is above 0 and at most {_TTL_S:g} s", True, 0 < left <= _TTL_S)
         say_below_s = left
         while left > 0:
@@ -161,7 +161,7 @@ class KeyDemo:
         # No client reads the other keys, so the nodes must expire them without a request.
         check_becomes(
             f"the nodes expired the {len(unread)} other sessions, which no client read",
-            dict(sorted(Counter(map(self._cluster.owner_of, keys)).items())),
+            dict(sorted(Counter(map(self._cluster.leader_of, keys)).items())),
             lambda: _growth(expired_before, self._counters("expired")),
             timeout=_TTL_S + 10,
         )
@@ -175,7 +175,7 @@ class KeyDemo:
     def counter(self) -> None:
         """Increment one counter from 20 clients at once."""
         totals: list[int] = []
-        leader = self._cluster.owner_of("visits")
+        leader = self._cluster.leader_of("visits")
         self._report.say(f"{_CLIENTS} clients increment 'visits' {_INCREMENTS_EACH} times each; {leader} leads it")
         started_at_s = time.monotonic()
 
@@ -207,7 +207,7 @@ class KeyDemo:
         say(f"get_many: {_BATCH_KEYS / (read_at_s - written_at_s):>9,.0f} keys/s")
         check(f"get_many returned all {_BATCH_KEYS:,} values", True, count == _BATCH_KEYS and found == batch)
         say("keys per leader:")
-        self._report.bars(dict(sorted(Counter(map(self._cluster.owner_of, batch)).items())))
+        self._report.bars(dict(sorted(Counter(map(self._cluster.leader_of, batch)).items())))
         self._report.check_becomes(
             "each node has a replica of all keys",
             dict.fromkeys(self._cluster.names, _BATCH_KEYS),
@@ -218,10 +218,10 @@ class KeyDemo:
     def failover(self) -> None:
         """Kill the leader of a counter during increments, and check that none is lost or applied twice."""
         say, check, client, cluster = self._report.say, self._report.check, self._client, self._cluster
-        killed = cluster.owner_of("visits")
+        killed = cluster.leader_of("visits")
         before, incarnation = client.get("visits"), _status(cluster, killed)["incarnation"]
         keys = [f"item:{number}" for number in range(_BATCH_KEYS)]
-        led_count = sum(cluster.owner_of(key) == killed for key in keys)
+        led_count = sum(cluster.leader_of(key) == killed for key in keys)
         say(f"{killed} leads 'visits' and {led_count:,} of the {_BATCH_KEYS:,} items")
         say(f"kill -9 {killed} while {_WRITERS} clients increment 'visits'")
         with Increments(cluster, "visits") as increments:

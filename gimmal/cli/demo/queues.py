@@ -164,7 +164,7 @@ class QueueDemo:
         say(f"produced {_JOBS} jobs; {_CLIENTS} clients with {_THREADS_PER_CLIENT} threads each consume them")
         with Workers(cluster, ledger) as workers:
             in_flight_count = workers.wait_until_busy()
-            killed = cluster.owner_of_queue("jobs")
+            killed = cluster.leader_of_queue("jobs")
             cluster.kill(killed)
             say(f"kill -9 {killed}, the leader of the queue")
             check(f"{in_flight_count} messages were in flight", True, in_flight_count > 0)
@@ -177,7 +177,7 @@ class QueueDemo:
                 timeout=_TIMEOUT_S,
             )
         check("no consumer had an error", [], workers.errors)
-        leader = cluster.owner_of_queue("jobs")
+        leader = cluster.leader_of_queue("jobs")
         check(f"{leader} leads the queue now", True, leader != killed)
         result = ledger.check()
         say(

@@ -59,7 +59,7 @@ def transfers(report: Report, cluster: LocalCluster) -> None:
             True,
             lambda: queue.stats()["completed"] >= _BEFORE_KILL,
         )
-        leader = cluster.owner_of_queue("transfers")
+        leader = cluster.leader_of_queue("transfers")
         workers[0].kill()
         cluster.restart(leader)
         say(f"kill -9 a worker, and {leader}, the leader of the queue; starting {leader} again")

@@ -5,7 +5,7 @@ the leader of the meta group.
 
 `key` is the key of the client, as in `gimmal.connect`.
 
-`compare_copies` asks all nodes for digests. A digest covers the whole state of a replica at one entry of its log. Two
+`compare_replicas` asks all nodes for digests. A digest covers the whole state of a replica at one entry of its log. Two
 replicas can only be compared at the same entry. If clients are writing, they rarely are, so the comparison is repeated
 up to ten times.
 """
@@ -163,7 +163,7 @@ _TRY_EVERY_S: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class CopiesReport:
+class ReplicasReport:
     """The result of a comparison, by partition.
 
     `equal` counts the partitions whose replicas are equal. `differing` has the digest (hex) of each node for the
@@ -180,14 +180,14 @@ class CopiesReport:
         return not self.differing and not self.unsettled
 
 
-def compare_copies(
+def compare_replicas(
     address_by_name: Mapping[str, str],
     timeout: float,
     key: KeySource = None,
     *,
     progress: Progress = SILENT,
     replicas: int = 0,
-) -> CopiesReport:
+) -> ReplicasReport:
     """Compare the replicas of nodes, given by their client addresses. `replicas` is their number, for `progress`.
 
     Raises:
@@ -212,7 +212,7 @@ def compare_copies(
     return report
 
 
-def _compare(digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]]) -> CopiesReport:
+def _compare(digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]]) -> ReplicasReport:
     differing: dict[int, dict[str, str]] = {}
     unsettled: dict[int, dict[str, int]] = {}
     partitions = sorted({partition for replicas in digests_by_node.values() for partition in replicas})
@@ -225,4 +225,4 @@ def _compare(digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]]) -> 
             differing[partition] = {name: digest.hex() for name, (_, digest) in replicas.items()}
         elif len(digests_by_commit) > 1:
             unsettled[partition] = {name: commit for name, (commit, _) in replicas.items()}
-    return CopiesReport(len(partitions) - len(differing) - len(unsettled), differing, unsettled)
+    return ReplicasReport(len(partitions) - len(differing) - len(unsettled), differing, unsettled)

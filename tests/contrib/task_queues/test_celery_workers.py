@@ -228,7 +228,7 @@ def test_events_and_inspection_leave_no_queues(app: Any, db: gimmal.Client) -> N
 
 
 def test_node_killed_under_100_tasks(app: Any, cluster: LocalCluster, db: gimmal.Client, name: str) -> None:
-    keys, leader = [f"{name}:{number}" for number in range(100)], cluster.owner_of_queue(celery_app.SHORT_LEASE_QUEUE)
+    keys, leader = [f"{name}:{number}" for number in range(100)], cluster.leader_of_queue(celery_app.SHORT_LEASE_QUEUE)
     with db.lock(name):
         results = celery.group([app.tasks["count"].s(key, name) for key in keys])()
         wait_until(lambda: db.count(name) == 2, "tasks are running")

@@ -54,7 +54,7 @@ def test_every_message_is_received_or_in_a_gap_whoever_dies_or_hangs(
     async def use() -> None:
         async with load_on(cluster, channels) as load:
             for number in range(tries):
-                name = await asyncio.to_thread(cluster.owner_of, channels[number % len(channels)])
+                name = await asyncio.to_thread(cluster.leader_of, channels[number % len(channels)])
                 began_at = time.monotonic()
                 await asyncio.to_thread(strike, name)
                 load.strike()
@@ -82,7 +82,7 @@ def test_a_node_that_stops_and_returns_causes_no_gap(cluster: LocalCluster, trie
     async def use() -> None:
         async with load_on(cluster, channels) as load:
             for number in range(tries):
-                name = await asyncio.to_thread(cluster.owner_of, channels[number % len(channels)])
+                name = await asyncio.to_thread(cluster.leader_of, channels[number % len(channels)])
                 await asyncio.to_thread(cluster.stop, name)
                 load.strike()
                 await load.heard_again_at()
@@ -143,4 +143,4 @@ def test_5_000_channels_of_a_client_survive_restarts(
 
 def busiest(cluster: LocalCluster) -> str:
     """Return the name of the node that leads most channels."""
-    return Counter(cluster.owner_of(f"channel:{number}") for number in range(CHANNELS)).most_common(1)[0][0]
+    return Counter(cluster.leader_of(f"channel:{number}") for number in range(CHANNELS)).most_common(1)[0][0]

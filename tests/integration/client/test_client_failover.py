@@ -53,7 +53,7 @@ def test_threads_go_on_counting_when_a_leader_is_gone(trio: LocalCluster, fault:
 
         workers = [pool.submit(work, number) for number in range(4)]
         wait_until(lambda: min(acknowledged.values()) >= 3, "all count")
-        victim = trio.owner_of(keys[0])
+        victim = trio.leader_of(keys[0])
         getattr(trio, fault)(victim)
         before = dict(acknowledged)
         try:
@@ -80,7 +80,7 @@ def interrupt(*_: object) -> None:
 @pytest.mark.slow
 def test_a_write_that_was_given_up_does_not_replace_a_later_one(trio: LocalCluster) -> None:
     """While both followers hang, the leader refuses the write, and the client would retry it later."""
-    leader = trio.owner_of("key")
+    leader = trio.leader_of("key")
     followers = [name for name in trio.addresses if name != leader]
 
     def has_in_flight(db: Any) -> bool:
@@ -147,7 +147,7 @@ def test_tasks_with_short_deadlines_say_what_may_have_been_done(trio: LocalClust
             await asyncio.gather(*(db.set(key, 0) for key in keys))
             tasks = [asyncio.create_task(work(db, random.Random(i))) for i in range(50)]
             await asyncio.sleep(0.05)
-            trio.kill(trio.owner_of(keys[0]))
+            trio.kill(trio.leader_of(keys[0]))
             await asyncio.gather(*tasks)
 
     asyncio.run(use())

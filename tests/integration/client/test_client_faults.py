@@ -44,7 +44,7 @@ def db(trio: LocalCluster) -> Iterator[gimmal.Client]:
 def keys_of(cluster: LocalCluster, name: str, count: int, prefix: str) -> list[str]:
     cluster.wait_healthy()  # a node that hung before may not have been taken back yet
     candidates = (f"{prefix}{i}" for i in range(1_000_000))
-    mine = (key for key in candidates if cluster.owner_of(key) == name)
+    mine = (key for key in candidates if cluster.leader_of(key) == name)
     return [next(mine) for _ in range(count)]
 
 
@@ -151,7 +151,7 @@ def test_a_hang_longer_than_the_heartbeat_ends_as_if_nothing_had_been(
 def test_keys_of_a_dead_node_have_no_route_and_others_are_served(gimmal_prefix: str) -> None:
     with LocalCluster(nodes=3, replicas=1) as cluster, cluster.connect(timeout=LONG_S) as db:
         mapping = {f"{gimmal_prefix}{i}": i for i in range(300)}
-        dead = {key for key in mapping if cluster.owner_of(key) == "n3"}
+        dead = {key for key in mapping if cluster.leader_of(key) == "n3"}
         assert db.set_many(mapping) == 300
         cluster.kill("n3")
         wait_until(

@@ -69,4 +69,4 @@ def test_a_hook_gets_each_call_once(gimmal_cluster: LocalCluster, key: str, call
     asyncio.run(use())
     assert [call.name for call in calls] == ["set", "incr", "produce", "get", "consume"]
     assert [call.error for call in calls] == [None, caught.value, None, None, None]
-    assert calls[0].nodes == (gimmal_cluster.addresses[gimmal_cluster.owner_of(key)],)
+    assert calls[0].nodes == (gimmal_cluster.addresses[gimmal_cluster.leader_of(key)],)

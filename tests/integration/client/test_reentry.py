@@ -14,7 +14,7 @@ from tests.integration.waiting import wait_until
 
 def test_a_signal_handler_that_uses_the_client_it_interrupted_gets_a_clear_error(gimmal_cluster: LocalCluster) -> None:
     with gimmal_cluster.connect() as db:
-        name = gimmal_cluster.owner_of("key")
+        name = gimmal_cluster.leader_of("key")
 
         def on_alarm(number: int, frame: object) -> None:
             db.get("key")
@@ -47,7 +47,7 @@ def test_a_signal_handler_that_closes_the_client_in_the_middle_of_a_step_ends_it
         start(*arguments)
 
     monkeypatch.setattr(exchange.core, "start", struck)
-    name = gimmal_cluster.owner_of("key")
+    name = gimmal_cluster.leader_of("key")
     previous = signal.signal(signal.SIGUSR1, lambda *_: db.close())
     gimmal_cluster.pause(name)
     started_at_s = time.monotonic()

@@ -68,7 +68,7 @@ def ask_directly(cluster: LocalCluster, name: str, command: Command) -> object:
 
 @pytest.mark.slow
 def test_a_leader_that_is_cut_off_refuses_and_its_clients_go_on_with_the_majority(cluster: LocalCluster) -> None:
-    leader = cluster.owner_of("k")
+    leader = cluster.leader_of("k")
     others = [name for name in cluster.names if name != leader]
     write: Command = (kv.SET, b"k", pack_value("late"), 0, 0, None)
     with cluster.connect() as client, gimmal.connect(cluster.addresses[others[0]]) as other:
@@ -95,12 +95,12 @@ def test_a_leader_that_is_cut_off_refuses_and_its_clients_go_on_with_the_majorit
         cluster.wait_healthy()
         wait_until(lambda: has_all_in_sync(cluster), f"{leader} has caught up")
         assert client.get("k") == other.get("k") == "after"
-    assert cluster.compare_copies().is_good
+    assert cluster.compare_replicas().is_good
 
 
 @pytest.mark.slow
 def test_a_node_that_was_cut_off_catches_up_by_log(cluster: LocalCluster, away_s: float) -> None:
-    name = cluster.owner_of("counter:0")
+    name = cluster.leader_of("counter:0")
     with Writers(cluster) as writers:
         wait_until(lambda: len(writers.answered) == 3, "the first increments")
         sent = total(cluster, "snapshots_sent")
@@ -117,12 +117,12 @@ def test_a_node_that_was_cut_off_catches_up_by_log(cluster: LocalCluster, away_s
         print(f"{written:,} increments in about {away_s:g} s without {name}")
     check_counters(cluster, writers)
     assert total(cluster, "snapshots_sent") == sent, "the logs reached back that far"
-    assert cluster.compare_copies().is_good
+    assert cluster.compare_replicas().is_good
 
 
 @pytest.mark.slow
 def test_a_node_that_was_away_for_longer_than_logs_reach_gets_snapshots(cluster: LocalCluster) -> None:
-    name = cluster.owner_of("large:0")
+    name = cluster.leader_of("large:0")
     others = [other for other in cluster.names if other != name]
     with Writers(cluster) as writers, cluster.connect(timeout=30.0) as client:
         wait_until(lambda: len(writers.answered) == 3, "the first increments")
@@ -156,4 +156,4 @@ def test_a_node_that_was_away_for_longer_than_logs_reach_gets_snapshots(cluster:
     assert fact(cluster, name, "snapshots_taken") > 0
     # As much again may be kept behind a snapshot, and one may have begun before the node was fenced.
     assert all(size_bytes <= 2.1 * LOG_BYTES for size_bytes in logs.values())
-    assert cluster.compare_copies().is_good
+    assert cluster.compare_replicas().is_good

@@ -36,7 +36,7 @@ def test_a_node_that_comes_back_ten_minutes_ahead_expires_nothing(
             assert abs(offset_ms - AHEAD_S * 1000) < 30_000
             assert "ahead of the time of the cluster" in cluster.logs(name)
         cluster.kill("n1")
-        wait_until(lambda: "n1" not in {cluster.owner_of(key) for key in keys}, "the others lead everything")
+        wait_until(lambda: "n1" not in {cluster.leader_of(key) for key in keys}, "the others lead everything")
         assert db.get_many(keys) == keys
         assert all(200 < db.ttl(key) <= 303 for key in keys)
         assert queue.consume("me", timeout=0) is None

@@ -138,7 +138,7 @@ def test_a_node_that_is_isolated_from_clients_answers_none_until_it_is_healed(cl
 @pytest.mark.slow
 def test_a_write_to_a_node_that_is_isolated_from_clients_is_not_done() -> None:
     with LocalCluster(nodes=3, partitions=16, replicas=1) as cluster, cluster.connect() as db:  # nobody takes over
-        key = next(f"key{number}" for number in itertools.count() if cluster.owner_of(f"key{number}") == "n2")
+        key = next(f"key{number}" for number in itertools.count() if cluster.leader_of(f"key{number}") == "n2")
         db.set(key, "before")
         cluster.isolate("n2", clients=True)
         with pytest.raises(OperationTimeout):

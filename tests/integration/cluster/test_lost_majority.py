@@ -16,7 +16,7 @@ def test_each_error_points_to_the_way_out(capsys: pytest.CaptureFixture[str], tm
     gimmal = Shell(capsys)
     with LocalCluster(3, partitions=8, http=True) as cluster, cluster.connect(timeout=30) as db:
         url, seeds = cluster.urls["n1"], ("--seeds", cluster.addresses["n1"], "--timeout", "2")
-        keys = {cluster.owner_of(f"key{number}"): f"key{number}" for number in range(40)}.values()
+        keys = {cluster.leader_of(f"key{number}"): f"key{number}" for number in range(40)}.values()
         db.set_many(dict.fromkeys(keys, 1))
         cluster.kill("n2", "n3")
         wait_until(lambda: fetch(url, "/readyz")[1].startswith("no majority: 1 of 3 voters"), "n1 has no majority")

@@ -86,7 +86,7 @@ def test_every_node_may_be_restarted_while_clients_write() -> None:
                 writers.wait_for(20)
         check_counters(cluster, writers)
         wait_until(lambda: has_balance(cluster), "leaders have spread")
-        assert cluster.compare_copies().is_good
+        assert cluster.compare_replicas().is_good
 
 
 @pytest.mark.slow
@@ -105,7 +105,7 @@ def test_every_node_may_be_killed_in_turn_while_clients_write(capsys: pytest.Cap
             with capsys.disabled():
                 print(f"\n  leaders are spread {time.monotonic() - began_at:.1f} s after the last of 5 nodes started")
         check_counters(cluster, writers)
-        assert cluster.compare_copies().is_good
+        assert cluster.compare_replicas().is_good
 
 
 @pytest.mark.slow

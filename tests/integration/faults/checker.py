@@ -25,7 +25,7 @@ def check_data(cluster: ClusterControl, record: Record) -> list[str]:
         check_linearizability(record.history).raise_if_wrong()
     except (ConsistencyViolation, Undecided) as error:
         found.append(str(error))
-    comparison = cluster.compare_copies(30.0)
+    comparison = cluster.compare_replicas(30.0)
     if not comparison.is_good:
         found.append(
             f"replicas differ: {comparison.differing}; never compared at the same entry: {comparison.unsettled}"

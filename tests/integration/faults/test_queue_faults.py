@@ -100,7 +100,7 @@ def run_faults(
             found += check_queues(db, queue)
             found += check_data(queue, workers, nemesis, (started_at, faults_s, minutes), report)
             report(f"drained {drained_s:.1f} s after the last message; {workers.text()}\n{nemesis.text()}")
-            comparison = cluster.compare_copies(30.0)
+            comparison = cluster.compare_replicas(30.0)
             if not comparison.is_good:
                 found.append(
                     f"replicas differ: {comparison.differing}; never compared at the same entry: {comparison.unsettled}"

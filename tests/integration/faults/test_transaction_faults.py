@@ -119,7 +119,7 @@ def check_end(cluster: LocalCluster, transfers: Transfers) -> int:
     for number in transfers.ordered:
         transfers.ledger.committed(number)
     receipts = check_state(transfers.db, transfers.ledger)
-    until("equal replicas", lambda: cluster.compare_copies(TIMEOUT_S).is_good)
+    until("equal replicas", lambda: cluster.compare_replicas(TIMEOUT_S).is_good)
     return receipts
 
 

@@ -188,7 +188,7 @@ def test_one_execution_across_a_failover_and_none_cached_in_an_outage(
         results = [pool.submit(price, "tea") for price in prices * 8]
         wait_until(lambda: watches_waiting(cluster) == 15, "the other callers wait")
         (entry,) = first.scan("cached:")
-        leader = cluster.owner_of(entry)
+        leader = cluster.leader_of(entry)
         cluster.kill(leader)
         may_end.set()
         assert ([result.result(PATIENCE_S) for result in results], source.call_count) == ([42] * 16, 1)

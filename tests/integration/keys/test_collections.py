@@ -91,7 +91,7 @@ def test_a_large_sorted_set_outlives_its_leader_and_moves(full: bool, report: Ca
     with LocalCluster(3, partitions=16) as cluster, cluster.connect(timeout=60) as db, ThreadPoolExecutor() as pool:
         idle_bytes = resident_bytes(cluster, "n1")
         fill(db, "board", count)
-        writer, killed = pool.submit(write), cluster.owner_of("board")
+        writer, killed = pool.submit(write), cluster.leader_of("board")
         try:
             wait_until(lambda: db.zcard("board") > count + 10, "the first writes")
             cluster.kill(killed)
@@ -99,12 +99,12 @@ def test_a_large_sorted_set_outlives_its_leader_and_moves(full: bool, report: Ca
             cluster.start(killed)
             cluster.wait_healthy(300)
             new = cluster.add_node()
-            cluster.drain(cluster.owner_of("board") if cluster.owner_of("board") != new else killed, 300)
+            cluster.drain(cluster.leader_of("board") if cluster.leader_of("board") != new else killed, 300)
         finally:
             has_ended.set()
         written = writer.result()
         assert (db.zcard("board"), db.zscore("board", "counter")) == (count + 1 + written, written)
-        assert cluster.compare_copies(60).is_good
+        assert cluster.compare_replicas(60).is_good
         counted, real = status_of(cluster, new)["memory_bytes"], resident_bytes(cluster, new) - idle_bytes
         snapshots = sum(status_of(cluster, name)["snapshots_sent"] for name in cluster.names)
         report(

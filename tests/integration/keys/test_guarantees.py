@@ -47,8 +47,8 @@ def test_a_full_node_refuses_writes_and_keeps_its_keys() -> None:
 def test_a_stopped_node_transfers_its_leaderships_before_it_exits() -> None:
     with LocalCluster(nodes=3, partitions=16) as cluster, cluster.connect(timeout=PATIENCE_S) as db:
         db.set("key", 1)
-        leader = cluster.owner_of("key")
+        leader = cluster.leader_of("key")
         cluster.stop(leader)
         assert "stops before all leaderships were transferred" not in cluster.logs(leader)
-        assert cluster.owner_of("key") != leader
+        assert cluster.leader_of("key") != leader
         assert db.get("key") == 1

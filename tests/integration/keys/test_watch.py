@@ -93,7 +93,7 @@ def test_a_write_is_seen_after_each_failure_of_the_leader(
             (cluster.stop, cluster.start),
             (cluster.pause, cluster.resume),
         ):
-            seen, leader = pool.submit(next, changes), cluster.owner_of("config")
+            seen, leader = pool.submit(next, changes), cluster.leader_of("config")
             wait_until(lambda: watches_waiting(cluster) == 1, "the watch waits")
             others = [address for name, address in cluster.addresses.items() if name != leader]
             with Client(others, timeout=PATIENCE_S) as writer:

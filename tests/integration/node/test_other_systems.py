@@ -20,7 +20,7 @@ with LocalCluster(nodes=3, partitions=16, data_dir=True, keys=True) as cluster, 
         assert len(news.get(timeout=60).payload) == 2_000_000
     jobs = db.queue("jobs")
     jobs.produce("job")
-    cluster.pause(cluster.owner_of("count"))
+    cluster.pause(cluster.leader_of("count"))
     assert db.incr("count") == 1
     cluster.kill(*cluster.names)
     for name in cluster.names:

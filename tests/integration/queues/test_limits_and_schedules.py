@@ -82,7 +82,7 @@ def test_max_in_flight_holds_while_the_leader_is_killed(cluster: LocalCluster, r
             queue.start_consumer(name, handlers, concurrency=4)
         queue.produce_many(range(200))
         wait_until(lambda: len(handlers.handled) >= 60, "some messages are handled")
-        cluster.kill(cluster.owner_of_queue("calls"))
+        cluster.kill(cluster.leader_of_queue("calls"))
         wait_until(lambda: len(handlers.handled) == 200, "all messages are handled")
     report(f"max_in_flight=3, 8 handlers, leader killed: 200 handled, at most {handlers.most} at a time")
     assert handlers.most == 3
@@ -94,7 +94,7 @@ def test_a_rate_holds_while_the_leader_is_killed(cluster: LocalCluster, report: 
     grants: list[tuple[float, float]] = []
     handled: set[int] = set()
     with cluster.connect(timeout=TIMEOUT_S) as db:
-        queue, leader = db.queue("calls", rate=20), cluster.owner_of_queue("calls")
+        queue, leader = db.queue("calls", rate=20), cluster.leader_of_queue("calls")
         queue.produce_many(range(120))
         while len(handled) < 120:
             asked_at = time.time()
@@ -120,7 +120,7 @@ def test_a_slow_rate_and_a_pause_outlive_a_failover_and_a_restart(cluster: Local
         hourly.ack_many(first := hourly.consume_many(2, timeout=TIMEOUT_S))
         assert len(first) == 1
         paused.pause()
-        leader = cluster.owner_of_queue(paused.name)
+        leader = cluster.leader_of_queue(paused.name)
 
         def check() -> None:
             assert (hourly.stats()["pending"], paused.stats()["paused"]) == (1, True)
@@ -166,7 +166,7 @@ def ticking(db: Client) -> Queue:
 def test_a_schedule_fires_without_a_client_while_its_leader_is_killed(cluster: LocalCluster, report: Report) -> None:
     with cluster.connect(timeout=TIMEOUT_S) as db:
         ticking(db)
-    leader = cluster.owner_of_queue("ticks")
+    leader = cluster.leader_of_queue("ticks")
     time.sleep(2.0)
     cluster.kill(leader)
     time.sleep(5.0)

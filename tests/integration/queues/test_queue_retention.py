@@ -121,7 +121,7 @@ def test_an_idle_queue_frees_its_messages(full: bool, report: Callable[[str], No
     with LocalCluster(3, partitions=16, max_memory="1gb") as cluster, cluster.connect(timeout=30.0) as db:
         queue = db.queue("events", retention=0.5)
         queue.read()
-        empty_bytes = fact(cluster, cluster.owner_of_queue("events"), "memory_bytes")
+        empty_bytes = fact(cluster, cluster.leader_of_queue("events"), "memory_bytes")
         queue.produce_many(range(5_000))
         began_s = time.monotonic()
         wait_until(
@@ -150,7 +150,7 @@ def test_a_late_group_gets_all_messages_in_order_through_a_failover_and_a_snapsh
         cluster.wait_healthy()
         found += take(queue, 700, "audit")
 
-        killed = cluster.owner_of_queue("events")
+        killed = cluster.leader_of_queue("events")
         cluster.kill(killed)
         queue.produce_many(range(5_000, 5_500))
         found += take(queue, 700, "audit")
@@ -160,9 +160,9 @@ def test_a_late_group_gets_all_messages_in_order_through_a_failover_and_a_snapsh
         cluster.wait_balanced()
         snapshots = sum(fact(cluster, name, "snapshots_sent") for name in cluster.pids)
         assert snapshots > 0
-        assert cluster.compare_copies(30.0).is_good, f"{added} has the retained messages and the cursor"
+        assert cluster.compare_replicas(30.0).is_good, f"{added} has the retained messages and the cursor"
 
-        cluster.kill(cluster.owner_of_queue("events"))
+        cluster.kill(cluster.leader_of_queue("events"))
         for first in range(5_500, 6_500, 100):
             queue.produce_many(range(first, first + 100))
             found += take(queue, 370, "audit")

@@ -258,7 +258,7 @@ def test_a_client_that_closes_while_it_waits_leaves_nobody_waiting(
     assert counts(queue) == (8, 0, 0, 0)
 
 
-def test_the_owner_of_a_queue_is_the_node_at_which_its_consumers_wait(
+def test_the_leader_of_a_queue_is_the_node_at_which_its_consumers_wait(
     gimmal_cluster: LocalCluster, db: gimmal.Client, gimmal_prefix: str
 ) -> None:
     for name, shards in ((f"{gimmal_prefix}tasks", 3), (f"{gimmal_prefix}{{tag}}", 1)):
@@ -266,10 +266,10 @@ def test_the_owner_of_a_queue_is_the_node_at_which_its_consumers_wait(
         for shard in range(shards):
             key = name if "{" in name else f"{{{name}/{shard}}}"
             partition = db._network_client.deliveries.partition_of(key.encode())
-            assert gimmal_cluster.owner_of_queue(name, shard) == db.cluster().partitions[partition].leader
+            assert gimmal_cluster.leader_of_queue(name, shard) == db.cluster().partitions[partition].leader
     for shard in (-1, 1):
         with pytest.raises(InvalidArgument, match="shard is from 0"):
-            gimmal_cluster.owner_of_queue("{tag}", shard)
+            gimmal_cluster.leader_of_queue("{tag}", shard)
 
 
 def test_messages_of_a_client_that_is_closed_go_to_others_at_once(
@@ -308,7 +308,7 @@ def test_a_consumer_survives_the_death_of_a_leader() -> None:
             maker.queue("tasks").produce_many(range(made, made + 20), timeout=30.0)
             made += 20
             if turn == 4:
-                cluster.kill(cluster.owner_of_queue("tasks"))
+                cluster.kill(cluster.leader_of_queue("tasks"))
         wait_until(lambda: len(seen) == made, "all were handled")
         wait_until(lambda: counts(queue)[:2] == (0, 0), "the counts are right")
         assert consumer.stop(10.0)
@@ -325,7 +325,7 @@ def test_a_wait_at_a_leader_that_dies_ends_soon_with_a_message() -> None:
         waiting.start()
         wait_until(lambda: bool(db._network_client.deliveries.partitions()), "a consume waits")
         time.sleep(0.2)
-        cluster.kill(cluster.owner_of_queue("tasks"))
+        cluster.kill(cluster.leader_of_queue("tasks"))
         maker.queue("tasks").produce("a", timeout=30.0)
         produced_at = time.monotonic()
         waiting.join()
@@ -341,7 +341,7 @@ def test_messages_stay_with_a_client_that_works_on_them_while_their_leader_dies(
         queue.produce("a")
         message = queue.consume()
         assert message is not None
-        cluster.kill(cluster.owner_of_queue("tasks"))
+        cluster.kill(cluster.leader_of_queue("tasks"))
         time.sleep(8.0)  # nobody else uses this client, so only its thread for keepalives can say that it is there
         with cluster.connect(timeout=30.0) as other:
             assert other.queue("tasks").stats()["in_progress"] == 1

@@ -44,7 +44,7 @@ class Load:
     """Clients that count and publish with one name at each node, and one client that is removed."""
 
     def __init__(self, cluster: LocalCluster) -> None:
-        self.names = list({cluster.owner_of(f"name:{number}"): f"name:{number}" for number in range(100)}.values())
+        self.names = list({cluster.leader_of(f"name:{number}"): f"name:{number}" for number in range(100)}.values())
         assert len(self.names) == len(cluster.names)
         self.counts: Counter[str] = Counter()
         self.is_over = False

@@ -193,7 +193,7 @@ def test_relayed_subscriptions_continue_at_the_next_leader() -> None:
         cluster.wait_balanced()
         with cluster.connect(key=key, timeout=PATIENCE_S) as web:
             channel, pattern = web.subscribe("news.eu"), web.subscribe("news.*", pattern=True)
-            cluster.kill(cluster.owner_of("news.eu"))
+            cluster.kill(cluster.leader_of("news.eu"))
             assert channel.get(PATIENCE_S) == Gap("news.eu", None)
             web.set("news.eu", "the client has the new leader")
             assert web.publish("news.eu", "after") == 2

@@ -76,7 +76,7 @@ def test_a_cluster_is_restored_into_one_of_another_size(
             assert "the cluster is not empty" in errors
             assert shell.json("restore", file, "--replace") == (0, {"keys": 501, "messages": 101, "skipped_keys": 0})
             assert_restored(after, before)
-            assert other.compare_copies().is_good
+            assert other.compare_replicas().is_good
 
 
 @pytest.mark.slow

@@ -35,7 +35,7 @@ def cluster(power: PowerLosses) -> Iterator[LocalCluster]:
     with LocalCluster(3, partitions=16, data_dir=True) as started:
         yield started
         wait_until(lambda: has_all_in_sync(started), "all replicas are in sync")
-        assert started.compare_copies().is_good
+        assert started.compare_replicas().is_good
 
 
 def fact(cluster: LocalCluster, name: str, which: str) -> int:

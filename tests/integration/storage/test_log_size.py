@@ -62,7 +62,7 @@ def test_a_restarted_node_receives_only_what_was_written_meanwhile(full: bool, r
             is_over.set()
             writer.join()
         status = ask_status(cluster.addresses["n1"], 5.0)
-        assert cluster.compare_copies().is_good
+        assert cluster.compare_replicas().is_good
     report(
         f"\n{keys:,} keys, {count / took_s:,.0f} writes per second for {took_s:.0f} s: {written_bytes / _MIB:.1f} MiB "
         f"written, {got_bytes / _MIB:.1f} MiB received by n1, {status['snapshots_taken']} snapshots"

@@ -55,7 +55,7 @@ def test_nodes_send_receive_and_load_a_long_queue_within_their_memory(report: Ca
         cluster.kill("n3")
         cluster.start("n3")
         peaks["restarted node"] = peak_when_in_sync()
-        assert cluster.compare_copies(30.0).is_good
+        assert cluster.compare_replicas(30.0).is_good
     report(f"\npeak memory in MiB with max_memory of {MAX_MEMORY_MIB} MiB: {peaks}")
     assert max(peaks.values()) < 1.5 * MAX_MEMORY_MIB
 

@@ -223,7 +223,7 @@ def test_a_node_with_a_flipped_bit_is_in_sync_again(
             if HEADER_BYTES <= position < len(content) - _EMPTY_FRAME_BYTES:  # the last frame only confirms the others
                 assert cluster.logs("n3").count("damaged") > found
             assert client.get_many(values) == values
-            assert cluster.compare_copies().is_good
+            assert cluster.compare_replicas().is_good
         report(f"\n{tries} flipped bits, {cluster.logs('n3').count(': damaged:')} in frames with data, 0 keys lost")
 
 

@@ -32,7 +32,7 @@ def test_all_nodes_have_a_lease_when_the_constructor_returns(pair: LocalCluster)
     assert [ask_status(address, 5.0)["has_lease"] for address in pair.addresses.values()] == [1, 1]
 
 
-def test_owner_of_is_the_node_that_leads_the_key(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
+def test_leader_of_is_the_node_that_leads_the_key(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
     def operations() -> Counter[str]:
         addresses = gimmal_cluster.addresses.items()
         return Counter({name: int(ask_status(address, 5.0)["operations"]) for name, address in addresses})
@@ -44,7 +44,7 @@ def test_owner_of_is_the_node_that_leads_the_key(gimmal_cluster: LocalCluster, g
         before = operations()
         for key in keys:
             db.get(key)
-        assert operations() - before == Counter(map(gimmal_cluster.owner_of, keys))
+        assert operations() - before == Counter(map(gimmal_cluster.leader_of, keys))
 
 
 def test_options_of_connect_are_passed_on(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
@@ -192,14 +192,14 @@ def test_restart_ends_a_node_that_runs_and_starts_one_that_does_not(pair: LocalC
 
 @pytest.mark.slow
 def test_a_node_that_is_added_joins_the_cluster(pair: LocalCluster) -> None:
-    before, owner = cluster_id(pair), pair.owner_of("key")
+    before, owner = cluster_id(pair), pair.leader_of("key")
     assert pair.add_node() == "n3"
     pair.wait_healthy()
     assert pair.names == ("n1", "n2", "n3")
     assert list(pair.pids) == ["n1", "n2", "n3"]
     assert list(lives(pair)) == ["n1", "n2", "n3"]
     assert cluster_id(pair) == before
-    assert pair.owner_of("key") == owner
+    assert pair.leader_of("key") == owner
     pair.restart("n3")
     pair.wait_healthy()
     assert cluster_id(pair) == before
@@ -241,11 +241,11 @@ def test_nodes_with_data_directories_are_the_same_cluster_when_all_of_them_come_
 
 
 @pytest.mark.slow
-def test_the_owner_of_a_key_is_asked_for_again_after_a_change(pair: LocalCluster) -> None:
-    key = next(f"key{number}" for number in itertools.count() if pair.owner_of(f"key{number}") == "n2")
+def test_the_leader_of_a_key_is_asked_for_again_after_a_change(pair: LocalCluster) -> None:
+    key = next(f"key{number}" for number in itertools.count() if pair.leader_of(f"key{number}") == "n2")
     pair.kill("n2")
     pair.wait_healthy()
-    wait_until(lambda: pair.owner_of(key) == "n1", "the other copy leads")
+    wait_until(lambda: pair.leader_of(key) == "n1", "the other copy leads")
 
 
 # --- starts that fail

@@ -75,4 +75,4 @@ def test_loading_the_plugin_loads_nothing_heavy() -> None:
 @pytest.mark.slow
 def test_prefixes_have_no_hash_tag(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
     assert "{" not in gimmal_prefix
-    assert len({gimmal_cluster.owner_of(f"{gimmal_prefix}{number}") for number in range(100)}) == 3
+    assert len({gimmal_cluster.leader_of(f"{gimmal_prefix}{number}") for number in range(100)}) == 3
