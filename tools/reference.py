@@ -33,7 +33,6 @@ _RESULTS = (cluster_info.Cluster, cluster_info.NodeInfo, cluster_info.PartitionI
 """Classes that calls return, and that `gimmal` does not export."""
 _CONSTRUCTED = ("LocalCluster", "CounterLedger", "LimitLedger", "ScheduleLedger", "RetentionLedger")
 """The classes that users construct with arguments."""
-_INTERNAL_METHODS = {"Consumer": "start", "Subscription": "begin"}
 
 
 def define_env(env: Any) -> None:
@@ -92,8 +91,6 @@ def _directive(entry: Entry) -> str:
     options["toc_label"] = options["heading"]
     if name == "Client" or name.startswith("Async"):  # their methods are other entries, or those of the twin
         options["members"] = options["inherited_members"] = False
-    elif name in _INTERNAL_METHODS:
-        options["filters"] = ["!^_", f"!^{_INTERNAL_METHODS[name]}$"]
     options["merge_init_into_class"] = name in _CONSTRUCTED
     options["show_bases"] = entry.name.startswith("errors.")
     return f"::: {entry.path}\n    options: {json.dumps(options)}\n"

@@ -381,7 +381,7 @@ QUEUE_SCENARIOS = [
     Scenario("Queue.dead_letters", lambda c: [letter.payload for letter in c.queue.dead_letters()], ["d"]),
     Scenario("Client.queues", lambda c: c.prefix in [queue.name for queue in c.db.queues()], True),
     Scenario(
-        "Queue.start_consumer, Consumer.start, Consumer.stop, Consumer.join",
+        "Queue.start_consumer, Consumer.stop, Consumer.join",
         handle_both,
         (True, True),
         groups=default(completed=2),
@@ -429,8 +429,6 @@ EXEMPT = {
     "Client.counters": "sends nothing",
     "Consumer.__enter__": "sends nothing",
     "Consumer.__exit__": "is `stop`",
-    "Subscription.begin": "is a step of `Client.subscribe`",
-    "Subscription.call": "is a step of `Client.subscribe`",
 }
 PROTOCOLS = ("enter", "exit", "iter", "next", "len", "contains", "getitem", "setitem", "delitem", "call")
 """Special methods that are public calls. Their forms for asyncio have the same scenarios."""

@@ -217,9 +217,9 @@ class AsyncClient(AsyncOperations, ProcessBound):
     ) -> AsyncSubscription:
         receiver = self._receiver_for(self._current_network_client())
         subscription = AsyncSubscription(self, inbox, self._values, on_gap)
-        await subscription.begin(receiver, topic, timeout)
+        await subscription._begin(receiver, topic, timeout)
         if callback is not None:
-            subscription.call(callback)
+            subscription._start_calling(callback)
         return subscription
 
     def _receiver_for(self, network_client: AsyncNetworkClient) -> Receiver:

@@ -73,8 +73,8 @@ class AsyncConsumer(ProcessBound):
         state = "stopped" if self._feed.is_stopped else "running"
         return f"<consumer of queue {self._queue!r}, {state}>"
 
-    def start(self) -> None:
-        """Start the tasks; `AsyncQueue.start_consumer` has done so."""
+    def _start(self) -> None:
+        """Start the tasks. `AsyncQueue.start_consumer` calls this."""
         self._client.consumers[self] = None
         loop = asyncio.get_running_loop()
         self._workers = {loop.create_task(self._work()) for _ in range(self._concurrency)}

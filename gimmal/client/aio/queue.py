@@ -381,7 +381,7 @@ class AsyncQueue(ProcessBound):
         options = ConsumerOptions(consumer_id, group, concurrency, lease, pass_message=pass_message, prefetch=prefetch)
         await self._client.run(create_group(self._shards, options), timeout)
         consumer = AsyncConsumer(self._client, self._shards, options, handler)
-        consumer.start()
+        consumer._start()
         return consumer
 
     # -- settling ---------------------------------------------------------------------------------------------

@@ -49,12 +49,12 @@ class AsyncSubscription(ProcessBound):
         self._caller: asyncio.Task[None] | None = None
         inbox.wake = self._wakeups.set
 
-    async def begin(self, receiver: "Receiver", topic: bytes, timeout: float) -> None:
+    async def _begin(self, receiver: "Receiver", topic: bytes, timeout: float) -> None:
         """Subscribe; return when every later message will arrive."""
         self._receiver = receiver
         self._state = await receiver.listen(topic, self._inbox, timeout)
 
-    def call(self, callback: Callable[[Any], Any]) -> None:
+    def _start_calling(self, callback: Callable[[Any], Any]) -> None:
         """Call `callback` with the payload of each message from now on, in a task; await it if necessary."""
         self._caller = asyncio.create_task(self._call(callback))
 

@@ -183,7 +183,7 @@ class Client(Operations, ProcessBound):
         self._current_network_client(timeout)  # after a fork, this replaces `_subscriptions`
         subscriptions = self._subscriptions
         subscription = Subscription(subscriptions, inbox, self._values, on_gap)
-        subscription.begin(topic, timeout)
+        subscription._begin(topic, timeout)
         if callback is not None:
             subscriptions.callbacks.serve(subscription, inbox, callback)
         return subscription

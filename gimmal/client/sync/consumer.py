@@ -47,8 +47,8 @@ class Consumer(ProcessBound):
         state = "stopped" if self._core.feed.is_stopped else "running"
         return f"<consumer of queue {self._queue!r}, {state}>"
 
-    def start(self) -> None:
-        """Start the threads; `Queue.start_consumer` has done so."""
+    def _start(self) -> None:
+        """Start the threads. `Queue.start_consumer` calls this."""
         self._client.consumers[self] = None
         try:
             for worker in self._workers:

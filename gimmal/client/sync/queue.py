@@ -380,7 +380,7 @@ class Queue(ProcessBound):
         options = ConsumerOptions(consumer_id, group, concurrency, lease, pass_message=pass_message, prefetch=prefetch)
         self._client.run(create_group(self._shards, options), timeout)
         consumer = Consumer(self._client, self._shards, options, handler)
-        consumer.start()
+        consumer._start()
         return consumer
 
     # -- settling ---------------------------------------------------------------------------------------------

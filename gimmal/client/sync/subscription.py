@@ -96,7 +96,7 @@ class Subscription(ProcessBound):
         self._wakeups: SimpleQueue[None] = SimpleQueue()  # a Condition could stay locked after a signal handler
         inbox.wake = partial(_wake, self._wakeups)  # without a reference to this subscription
 
-    def begin(self, topic: bytes, timeout: float) -> None:
+    def _begin(self, topic: bytes, timeout: float) -> None:
         """Subscribe; return when every later message will arrive."""
         self._receiver = self._owner.receiver
         self._state = self._receiver.listen(topic, self._inbox, timeout)

@@ -83,10 +83,6 @@ NEEDED: dict[str, Any] = {
 """Valid values of the parameters that have no default."""
 
 
-INTERNAL = frozenset(["begin"])
-"""Methods that only the client itself calls."""
-
-
 def numeric_parameters(call: Callable[..., Any]) -> list[str]:
     """Return the names of the parameters that are int or float, alone or with others."""
     hints = {name: parameter.annotation for name, parameter in inspect.signature(call).parameters.items()}
@@ -98,7 +94,7 @@ def numeric_parameters(call: Callable[..., Any]) -> list[str]:
 def calls_of(target: object) -> Iterator[tuple[Callable[..., Any], str, dict[str, Any]]]:
     """Yield (method, name of a numeric parameter, valid arguments for the others)."""
     for method_name, function in inspect.getmembers(type(target), inspect.isfunction):
-        if method_name.startswith("_") or method_name in INTERNAL:
+        if method_name.startswith("_"):
             continue
         method = partial(getattr(target, method_name), *MEMBERS.get(method_name, ()))
         needed = [

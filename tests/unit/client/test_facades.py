@@ -115,8 +115,7 @@ def test_the_public_names_are_loaded_when_they_are_used() -> None:
 
 
 def test_both_subscriptions_have_the_same_methods() -> None:
-    ours = {"begin", "call"}  # used by the clients only
-    assert methods(Subscription).keys() - ours == methods(AsyncSubscription).keys() - ours == {"get", "unsubscribe"}
+    assert methods(Subscription).keys() == methods(AsyncSubscription).keys() == {"get", "unsubscribe"}
     for name in ("get", "unsubscribe"):
         waiting, awaited = methods(Subscription)[name], methods(AsyncSubscription)[name]
         assert parameters(waiting) == parameters(awaited)
@@ -162,7 +161,7 @@ def test_a_method_is_the_same_in_both_queues(name: str) -> None:
         assert (timeout.kind, timeout.default) == (inspect.Parameter.KEYWORD_ONLY, None)
 
 
-@pytest.mark.parametrize("name", sorted(methods(AsyncConsumer).keys() - {"start"}))
+@pytest.mark.parametrize("name", sorted(methods(AsyncConsumer)))
 def test_a_method_is_the_same_in_both_consumers(name: str) -> None:
     waiting, awaited = methods(Consumer)[name], methods(AsyncConsumer)[name]
     assert parameters(waiting) == parameters(awaited)

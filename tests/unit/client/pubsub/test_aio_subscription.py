@@ -36,7 +36,7 @@ def test_a_callback_that_raises_cancelled_error_skips_one_message(caplog: pytest
         inbox = inbox_of(1, 2)
         inbox.end()
         subscription = subscription_with(inbox)
-        subscription.call(handle)
+        subscription._start_calling(handle)
         assert subscription._caller is not None
         await subscription._caller
 
@@ -48,7 +48,7 @@ def test_a_callback_that_raises_cancelled_error_skips_one_message(caplog: pytest
 def test_callbacks_end_when_their_task_is_cancelled() -> None:
     async def use() -> None:
         subscription = subscription_with(inbox_of(1))
-        subscription.call(lambda payload: asyncio.sleep(60))
+        subscription._start_calling(lambda payload: asyncio.sleep(60))
         await asyncio.sleep(0)
         assert subscription._caller is not None
         subscription._caller.cancel()
@@ -64,7 +64,7 @@ def test_callbacks_yield_to_other_tasks(monkeypatch: pytest.MonkeyPatch) -> None
 
     async def use() -> None:
         subscription = subscription_with(inbox_of(*range(100)))
-        subscription.call(received.append)
+        subscription._start_calling(received.append)
         for _ in range(5):
             await asyncio.sleep(0)
 

@@ -141,7 +141,7 @@ def test_a_subscription_ends_when_it_is_garbage_collected(node: PublishingNode) 
     async def use(receiver: Receiver) -> None:
         client: Any = None
         subscription = AsyncSubscription(client, Inbox("news", 10, "drop_oldest"), Values(None), None)
-        beginning = asyncio.ensure_future(subscription.begin(receiver, TOPIC, TIMEOUT_S))
+        beginning = asyncio.ensure_future(subscription._begin(receiver, TOPIC, TIMEOUT_S))
         await node.until(beginning.done, "the subscription is confirmed")
         assert node.broadcaster.receivers == 1
         del subscription, beginning
@@ -195,7 +195,7 @@ def test_a_receiver_can_be_closed_after_its_event_loop() -> None:
         receiver = Receiver(lambda: exchange)
         subscription = AsyncSubscription(exchange, Inbox("news", 10, "drop_oldest"), Values(None), None)
         waiting = (
-            asyncio.ensure_future(subscription.begin(receiver, TOPIC, TIMEOUT_S)),
+            asyncio.ensure_future(subscription._begin(receiver, TOPIC, TIMEOUT_S)),
             asyncio.ensure_future(subscription.get()),
         )
         await asyncio.sleep(0)

@@ -31,7 +31,7 @@ def subscribed(node: PublishingNode, exchange: Any) -> Subscription:
     """Return a subscription to NEWS; the node runs until it is confirmed."""
     inbox = Inbox("news", 10, "drop_oldest")
     subscription = Subscription(exchange, inbox, Values(None), None)
-    thread = threading.Thread(target=subscription.begin, args=(TOPIC, LONG_S), daemon=True)
+    thread = threading.Thread(target=subscription._begin, args=(TOPIC, LONG_S), daemon=True)
     thread.start()
     node.wait_until(lambda: not thread.is_alive(), "the subscription is confirmed")
     return subscription

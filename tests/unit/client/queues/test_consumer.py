@@ -139,7 +139,7 @@ def run_threads(script: Script, handler: Callable[[Any], Any], lease: float | No
     consumer = Consumer(
         client, queue_shards(), ConsumerOptions("me", "default", 1, lease, pass_message=False, prefetch=0), handler
     )
-    consumer.start()
+    consumer._start()
     assert client.consumers == {consumer: None}
     assert script.is_over.wait(PATIENCE_S)
     stop_all([consumer], PATIENCE_S)
@@ -153,7 +153,7 @@ def run_tasks(script: Script, handler: Callable[[Any], Any], lease: float | None
         consumer = AsyncConsumer(
             client, queue_shards(), ConsumerOptions("me", "default", 1, lease, pass_message=False, prefetch=0), handler
         )
-        consumer.start()
+        consumer._start()
         async with asyncio.timeout(PATIENCE_S):
             while not script.is_over.is_set():
                 await asyncio.sleep(0.01)
@@ -248,7 +248,7 @@ def test_a_consumer_logs_unsettled_messages_when_it_stops(caplog: pytest.LogCapt
     client: Any = FakeClient(script)
     work = ConsumerOptions("me", "default", 1, None, pass_message=False, prefetch=0)
     consumer = Consumer(client, queue_shards(), work, lambda _: consumer.stop())
-    consumer.start()
+    consumer._start()
     assert consumer.join(PATIENCE_S)
     assert script.settled_count == 2
     assert "consumer of queue 'q': ack of message 0-1 failed: b" in caplog.text
@@ -329,7 +329,7 @@ def test_a_closed_client_stops_its_consumers(error: GimmalError) -> None:
     consumer = Consumer(
         client, queue_shards(), ConsumerOptions("me", "default", 1, None, pass_message=False, prefetch=0), print
     )
-    consumer.start()
+    consumer._start()
     assert consumer.join(PATIENCE_S)
 
 
@@ -345,7 +345,7 @@ def test_a_consumer_does_not_start_if_a_thread_cannot_be_created(monkeypatch: py
 
     monkeypatch.setattr(threading.Thread, "start", start_some)
     with pytest.raises(RuntimeError, match="can't start"):
-        consumer.start()
+        consumer._start()
     stop_all([consumer], PATIENCE_S)
     assert consumer.join(0.0)
     assert client.consumers == {}
@@ -371,6 +371,6 @@ def test_a_message_that_arrives_when_the_consumer_stops_is_requeued() -> None:
             seen.append,
         )
     ]
-    consumers[0].start()
+    consumers[0]._start()
     assert consumers[0].join(PATIENCE_S)
     assert (seen, script.settled_count) == ([], 1)
