@@ -12,7 +12,7 @@ from gimmal.client.pubsub.inbox import Gap
 from gimmal.client.sync.client import Client
 from gimmal.client.sync.subscription import Subscription
 from gimmal.errors import GimmalError
-from gimmal.testing import ChannelLedger
+from tests.checkers.channel_ledger import ChannelLedger
 
 COUNTERS = [f"counter:{number}" for number in range(48)]
 CHANNELS = [f"news:{number}" for number in range(16)]

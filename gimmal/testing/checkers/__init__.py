@@ -1,1 +1,1 @@
-"""Consistency checkers for keys, queues and channels."""
+"""Consistency checkers for counters, sets, queues and transactions."""

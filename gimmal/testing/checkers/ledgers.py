@@ -1,7 +1,7 @@
 """Ledgers for a counter and a set of elements. They compare the final state with the acknowledged operations.
 
-Their cost grows linearly, so they check numbers of concurrent operations that are too large for
-`check_linearizability`. Use `leave_open` for operations whose outcome is unknown. Ledgers are thread-safe.
+Their cost grows linearly, so they can check any number of concurrent operations. Use `leave_open` for
+operations whose outcome is unknown. Ledgers are thread-safe.
 """
 
 from array import array

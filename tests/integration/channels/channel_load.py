@@ -9,7 +9,8 @@ from typing import Final
 
 import gimmal
 from gimmal.errors import OperationTimeout, Unavailable
-from gimmal.testing import ChannelLedger, LocalCluster
+from gimmal.testing import LocalCluster
+from tests.checkers.channel_ledger import ChannelLedger
 
 PATTERN: Final = "load:*"
 SUBSCRIBERS: Final = 2

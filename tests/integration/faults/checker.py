@@ -6,7 +6,10 @@ from typing import Final
 
 from gimmal.client.sync.client import Client
 from gimmal.errors import GimmalError
-from gimmal.testing import ConsistencyViolation, Operation, Undecided, check_linearizability
+from gimmal.testing import ConsistencyViolation
+from tests.checkers.history import Operation
+from tests.checkers.linearizability import check_linearizability
+from tests.checkers.search import Undecided
 from tests.integration.faults.cluster_control import ClusterControl
 from tests.integration.faults.record import Record, now
 

@@ -14,7 +14,8 @@ from typing import Any, Final, TypeVar
 
 import gimmal
 from gimmal.errors import OperationTimeout, StaleLease, Unavailable
-from gimmal.testing import ConsistencyViolation, LimitLedger, RetentionLedger, ScheduleLedger
+from gimmal.testing import ConsistencyViolation
+from tests.checkers.queue_rules import LimitLedger, RetentionLedger, ScheduleLedger
 from tests.integration.faults.cluster_control import ClusterControl
 
 LIMITED, SCHEDULED, RETAINED = RULE_QUEUES = "limited", "scheduled", "retained"

@@ -8,7 +8,8 @@ from typing import Any, Final
 
 from gimmal.errors import GimmalError, OperationTimeout, Unavailable
 from gimmal.hashing import key_slot, partition_of
-from gimmal.testing import CounterLedger, History, Operation, SetLedger
+from gimmal.testing import CounterLedger, SetLedger
+from tests.checkers.history import History, Operation
 from tests.integration.faults.gaps import Gaps
 
 KEYS_PER_GENERATION: Final = 300

@@ -9,7 +9,7 @@ from collections.abc import Generator
 from typing import Any, Final, NamedTuple
 
 from gimmal.errors import GimmalError
-from gimmal.testing import Operation
+from tests.checkers.history import Operation
 from tests.integration.faults.record import KEYS_PER_GENERATION, Record, key_of_partition, now
 
 PROBE_TIMEOUT_S: Final = 1.5

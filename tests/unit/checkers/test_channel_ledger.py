@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.testing import ChannelLedger, ChannelResult, ConsistencyViolation
+from gimmal.testing import ConsistencyViolation
+from tests.checkers.channel_ledger import ChannelLedger, ChannelResult
 
 GAP = None
 """A gap of unknown size; a number is one of that size, and text is a message."""

@@ -15,9 +15,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from gimmal.testing.checkers.history import History, Row
-from gimmal.testing.checkers.search import BUSY, START, Configuration, Search, Timeline
-from gimmal.testing.checkers.violation import ConsistencyViolation, Undecided
+from gimmal.testing import ConsistencyViolation
+from tests.checkers.history import History, Row
+from tests.checkers.search import BUSY, START, Configuration, Search, Timeline, Undecided
 
 STEPS_MAX: Final = 1_000_000
 _WINDOW_MAX: Final = 12

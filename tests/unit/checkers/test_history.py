@@ -6,8 +6,7 @@ from typing import Any
 import pytest
 
 from gimmal.errors import ClientClosed, DataLost, InvalidArgument, NoRoute, OperationTimeout, OutOfMemory
-from gimmal.testing import History, Operation
-from gimmal.testing.checkers.history import Ending, Row
+from tests.checkers.history import Ending, History, Operation, Row
 
 
 def test_a_row_contains_the_recorded_operation() -> None:

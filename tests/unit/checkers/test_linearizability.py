@@ -9,17 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.testing import (
-    ConsistencyViolation,
-    History,
-    Linearizability,
-    Operation,
-    Undecided,
-    check_linearizability,
-)
-from gimmal.testing.checkers.history import Ending, Kind, Row
+from gimmal.testing import ConsistencyViolation
+from tests.checkers.history import Ending, History, Kind, Operation, Row
+from tests.checkers.linearizability import Linearizability, check_linearizability
+from tests.checkers.search import Undecided
 from tests.slow import slow_after
-from tests.unit.testing.histories import Line, history_of, is_linearizable_by_brute_force, random_history, with_result
+from tests.unit.checkers.histories import Line, history_of, is_linearizable_by_brute_force, random_history, with_result
 
 GET = Operation.get("k")
 VERSIONED = Operation.get_versioned("k")

@@ -5,7 +5,7 @@ from collections.abc import Hashable, Sequence
 from itertools import permutations
 from typing import Any, TypeAlias
 
-from gimmal.testing.checkers.history import Ending, History, Kind, Operation, Row
+from tests.checkers.history import Ending, History, Kind, Operation, Row
 
 Line: TypeAlias = tuple[str, Operation, Any, float, float | None]
 """Client, operation, result, start time, end time (None: the result is unknown)."""

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.testing import ConsistencyViolation, LimitLedger, RetentionLedger, ScheduleLedger
+from gimmal.testing import ConsistencyViolation
+from tests.checkers.queue_rules import LimitLedger, RetentionLedger, ScheduleLedger
 
 
 def rate_ledger(calls: Iterable[tuple[float, float]]) -> LimitLedger:

@@ -29,14 +29,17 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from gimmal.testing.checkers.history import Ending, History, Kind
-from gimmal.testing.checkers.violation import Undecided
+from tests.checkers.history import Ending, History, Kind
 
 State: TypeAlias = tuple[Hashable, Hashable]
 Effect: TypeAlias = Callable[[State, Any, Any], State | None]
 
 UNKNOWN_VERSION: Final[frozenset[Hashable]] = frozenset()
 ABSENT: Final[State] = (None, 0)
+
+
+class Undecided(AssertionError):
+    """A check reached `max_steps` without a result. The test has neither passed nor found a violation."""
 
 
 class Step(NamedTuple):
