@@ -6,6 +6,9 @@
     db.set("greeting", "hello", ttl=60)
     db.get("greeting")
 
+The public API is what `gimmal`, `gimmal.errors` and `gimmal.testing` export, and the adapters in `gimmal.contrib`.
+All other modules are internal, and so is each name that begins with an underscore: they may change in any release.
+
 Errors are in `gimmal.errors` and here. A name is imported when it is first used, so `import gimmal` stays fast.
 """
 

@@ -3,6 +3,7 @@
 The rules for the pages are in `doc_pages.py`.
 """
 
+import ast
 import contextlib
 import importlib
 import re
@@ -12,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+import gimmal
+import gimmal.testing
 from gimmal.node.config import load_config
 from tests import doc_pages, doc_reader
 from tests.slow import slow_after
@@ -25,6 +28,10 @@ ARCHITECTURE = ROOT / "ARCHITECTURE.md"
 EXAMPLES = [path for path in PAGES if re.search(r"^ *(```|~~~)\s*(python|console)", path.read_text(), re.MULTILINE)]
 FIRST_PAGES = ("README.md", "docs/tutorial/first-cluster.md", "docs/tutorial/first-worker.md")
 """Only their examples run in `make test`."""
+EXPORTED = {
+    "gimmal.testing",
+    *(f"{package.__name__}.{name}" for package in (gimmal, gimmal.testing) for name in vars(package)["__all__"]),
+}
 
 
 @contextlib.contextmanager
@@ -33,7 +40,7 @@ def seeds_for(page: str) -> Iterator[str]:
     if not doc_pages.needs_a_cluster(page):
         yield "127.0.0.1:7700"
         return
-    with importlib.import_module("gimmal.testing").LocalCluster(nodes=3) as cluster:
+    with gimmal.testing.LocalCluster(nodes=3) as cluster:
         yield cluster.seeds
 
 
@@ -60,6 +67,28 @@ def test_the_examples_of_a_page_run(path: Path, tmp_path: Path) -> None:
         return
     with seeds_for(page) as seeds:
         doc_pages.run_page(page, seeds, tmp_path)
+
+
+@pytest.mark.parametrize("path", [*PAGES, *sorted((ROOT / "examples").rglob("*.py"))], ids=_name)
+def test_an_example_imports_only_what_is_public(path: Path) -> None:
+    text = path.read_text(encoding="utf-8")
+    sources = [text] if path.suffix == ".py" else [one.text for one in doc_pages.blocks_of(text) if one.tag == "python"]
+    assert [name for source in sources for name in imported_names(source) if is_internal(name)] == []
+
+
+def imported_names(source: str) -> Iterator[str]:
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+def is_internal(name: str) -> bool:
+    """Return whether a dotted name is in the package, but not public by the rule in `docs/reference/index.md`."""
+    if not name.startswith("gimmal.") or name in EXPORTED:
+        return False
+    return "._" in name or not name.startswith(("gimmal.errors.", "gimmal.contrib."))
 
 
 def test_an_example_that_fails_is_reported_with_its_line_in_the_page(tmp_path: Path) -> None:
