@@ -17,7 +17,10 @@ from gimmal.testing import LocalCluster
 from tests.contrib.gateway_process import gateway
 from tests.integration.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not shutil.which("redis-server"), reason="needs: apt-get install redis-server"),
+]
 
 # Each capital letter is an argument: a key, a member, a value, an integer, a score, or options.
 FORMS = (

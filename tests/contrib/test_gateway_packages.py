@@ -69,7 +69,7 @@ def test_an_earlier_version_works(package: str, version: str, port: int) -> None
 
 def test_concurrent_requests_of_php_take_turns_with_a_session(port: int) -> None:
     if not shutil.which("php") or subprocess.run(["php", "--ri", "redis"], capture_output=True, check=False).returncode:
-        pytest.skip("needs PHP with phpredis: apt install php-cli php-redis")
+        pytest.skip("needs PHP with phpredis: apt-get install php-cli php-redis")
     settings = {
         "display_errors": "1",
         "session.save_handler": "redis",

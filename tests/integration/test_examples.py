@@ -105,7 +105,7 @@ def test_each_payment_is_booked_once(environment: dict[str, str], tmp_path: Path
     assert output.endswith("each booked exactly once\n")
 
 
-@pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+@pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs: apt-get install redis-server")
 def test_the_guide_copies_the_keys_of_redis(tmp_path: Path) -> None:
     names: dict[str, Any] = {"gimmal": gimmal}
     exec(blocks_of((ROOT / "docs/how-to/from-redis.md").read_text(encoding="utf-8"))[-1].text, names)

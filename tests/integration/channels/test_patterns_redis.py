@@ -62,7 +62,7 @@ def redis(tmp_path: Path) -> Iterator[Redis]:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(REDIS is None, reason="redis-server is not installed")
+@pytest.mark.skipif(REDIS is None, reason="needs: apt-get install redis-server")
 def test_random_patterns_match_as_in_redis(redis: Redis) -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
