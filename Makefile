@@ -6,6 +6,8 @@ BIN := $(VENV)/bin
 PYTHON ?=
 ARGS ?=
 TESTS =
+# tests/tiers.py defines the tiers.
+TIER = quick
 
 # PART selects what `sim`, `faults` and `bench` run. $(call part,names) is that one of the names; by default the first.
 PART =
@@ -23,22 +25,6 @@ RUN := $(if $(COMPILED),PYTHONSAFEPATH=1 PYTHONPATH='$(CURDIR)/$(INSTALLED):$(CU
 
 # With PYTHONDONTWRITEBYTECODE, each of the many test processes would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
-
-# `make test` skips tests marked as slow; `make test-all` runs all.
-PURE_TESTS := tests/unit tests/transcripts tests/sim tests/fuzz tests/test_compiled.py
-# These tests start processes and mostly wait for them, so three run in parallel. The longest are first.
-PROCESS_TESTS := tests/test_docs.py tests/test_docstrings.py tests/integration tests/contrib
-# A node withstands this flood only while it has CPU time (docs/how-to/security.md), so no other test runs beside it.
-FLOOD_TEST := tests/integration/security/test_connections.py::test_a_stranger_takes_little_memory_and_keeps_no_client_out
-# `make test` has one of these, which runs beside the other processes.
-CONTAINER_TESTS := tests/docker/test_containers.py
-RULE_TESTS := tests/test_tidy.py tests/test_architecture.py tests/test_unasync.py
-
-# $(call group,name,tests and options) runs a group of tests and records its time. pytest exits with 5 if ARGS selects
-# none of them.
-group = started=$$(date +%s); echo; echo "$(1)"; \
-    $(RUN) -m pytest $(2) $(ARGS) || $(if $(ARGS),[ $$? -eq 5 ],false) || failed=1; \
-    times="$$times$$(printf '%6d s  %s' $$(($$(date +%s) - started)) '$(1)')\n"
 
 # Options of the simulators: number of schedules, first seed and duration, or the seed to replay.
 schedules = $(if $(SEED),--seed $(SEED),--first $(or $(FIRST),1) \
@@ -96,23 +82,24 @@ up: $(VENV)/.runtime ## start a cluster of three containers (compose/README.md; 
 down: ## stop that cluster, and remove its containers, volumes and network
 	@$(COMPOSE) down --volumes --remove-orphans
 
-test: SELECTED := -m "not slow" --hypothesis-profile=quick --source-image
 test: ## run the tests for every change, in five minutes (ARGS="-k queue" selects tests)
-test: PROCESS_TESTS := $(CONTAINER_TESTS) $(PROCESS_TESTS)
-test-all: LAST_TESTS := $(CONTAINER_TESTS)
-test-all: PURE_TESTS += $(RULE_TESTS)
-test-all: SERIAL_TESTS := $(FLOOD_TEST) tests/test_packages.py
-test-all: ## run all tests, in an hour (TESTS=tests/contrib runs only these, one by one; ARGS=--full at full size)
+test-all: ## run all tests, in 50 minutes (TESTS=tests/contrib runs only these, one by one; ARGS=--full at full size)
 test test-all: $(VENV)/.dev $(PACKAGE) $(if $(TESTS),,.base-image)
+
+test:
 ifdef TESTS
-	@$(RUN) -m pytest $(TESTS) $(SELECTED) --timeout 1800 -v $(ARGS)
+	@$(RUN) -m pytest $(TESTS) --tier $(TIER) --timeout 1800 -v $(ARGS)
 else
-	@trap 'exit 130' INT; failed=0; times=; \
-	$(call group,unit tests and schedules,$(PURE_TESTS) $(SELECTED) -n 2 --dist worksteal); \
-	$(call group,real processes,$(PROCESS_TESTS) $(SELECTED) --deselect $(FLOOD_TEST) -n 3 --dist worksteal); \
-	$(if $(SERIAL_TESTS),$(call group,a flood and the packages,$(SERIAL_TESTS));) \
-	$(if $(LAST_TESTS),$(call group,containers,$(LAST_TESTS));) \
-	printf "\n$$times"; exit $$failed
+	@$(RUN) -m tests.tiers $(TIER) $(ARGS)
+endif
+
+test-all:
+ifdef TESTS
+	@$(RUN) -m pytest $(TESTS) --timeout 1800 -v $(ARGS)
+else
+	@$(RUN) -m tests.tiers all $(ARGS)
+	@# Some tests run only on the compiled wheel. ARGS may select none of them, so ARGS leaves this step out.
+	@$(if $(COMPILED)$(ARGS),,$(MAKE) --no-print-directory test TIER=wheel COMPILED=1)
 endif
 
 # With a container engine, the tests need an image with Python.
@@ -124,7 +111,7 @@ check: $(VENV)/.dev ## check lint, format, types, architecture and house rules
 	@echo "ruff format --check" && $(BIN)/ruff format --check .
 	@echo "mypy --strict" && $(BIN)/mypy
 	@echo "lint-imports" && $(BIN)/lint-imports --no-logo
-	@$(BIN)/python -m pytest $(RULE_TESTS)
+	@$(BIN)/python -m tests.tiers rules
 
 simulate.cluster = $(RUN) -m tests.sim $(call schedules,100)
 simulate.replication = $(RUN) -m tests.sim.replication $(call schedules,10000)
@@ -214,6 +201,12 @@ $(VENV)/.dev: pyproject.toml $(VENV)/.created
 	@echo "Installing gimmal and the development tools into $(VENV) (about a minute, once) ..."
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	@touch $@ $(VENV)/.runtime $(VENV)/.bench
+
+# One test starts uWSGI, which has no wheels. It is not among the development tools, because these need no C compiler.
+$(BIN)/uwsgi: $(VENV)/.created
+	@$(needs_compiler)
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check uwsgi
+	@touch $@
 
 $(VENV)/.created:
 	@for python in $(or $(PYTHON),python3 python3.14 python3.13 python3.12 python3.11); do \

@@ -1,17 +1,18 @@
 """Options and fixtures of all tests.
 
-Hypothesis has three profiles (`--hypothesis-profile`): `quick` for `make test`, `default` for `make test-all`, and
-`thorough` with 5,000 examples. None has a deadline per example, because a shared machine can stall. All print the code
-that reproduces a failure.
+Hypothesis has three profiles (`--hypothesis-profile`): `quick` for `make test` and `.ci/run`, `default` for
+`make test-all`, and `thorough` with 5,000 examples. None has a deadline per example, because a shared machine can
+stall. All print the code that reproduces a failure.
 """
 
 import gc
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.compiled import is_compiled, skip_replacements
+from tests.tiers import SHARDS, TIERS
 
 settings.register_profile(
     "default",
@@ -29,6 +30,12 @@ _REPORTED = "reported"
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options of this project's tests."""
+    parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier (tests/tiers.py)")
+    parser.addoption("--stage", help="run only this stage of the tier")
+    parser.addoption("--shard", type=int, choices=SHARDS, help="run only this half of the tests that the tier halves")
+    parser.addoption(
+        "--require-programs", action="store_true", help="fail a test that needs a missing program, instead of a skip"
+    )
     parser.addoption("--tries", type=int, default=2, help="number of repetitions of measured tests")
     parser.addoption("--minutes", type=float, default=1.0, help="duration of random faults, in minutes")
     parser.addoption("--away", type=float, default=3.0, help="seconds for which a node is stopped before it catches up")
@@ -45,14 +52,46 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Apply the settings of the tier, and refuse a stage or a shard that it does not have."""
+    options = config.option
+    tier = TIERS.get(options.tier)
+    if options.stage is not None and not (tier and any(stage.name == options.stage for stage in tier.stages)):
+        raise pytest.UsageError(f"--stage={options.stage} needs a --tier that has this stage")
+    if options.shard is not None and not (tier and tier.halved):
+        raise pytest.UsageError("--shard needs a --tier that has halves")
+    if tier and tier.is_brief:
+        options.source_image = True
+        settings.load_profile(config.getoption("--hypothesis-profile") or "quick")
+
+
 def pytest_report_header() -> str:
     """Show which form of the package the tests use."""
     return f"gimmal: {'compiled' if is_compiled() else 'source'}"
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip the tests that cannot run on compiled modules."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect the tests of other tiers, and skip those that cannot run on compiled modules."""
+    options = config.option
+    if options.tier:
+        selected: list[pytest.Item] = []
+        others: list[pytest.Item] = []
+        for item in items:
+            is_slow = item.get_closest_marker("slow") is not None
+            runs = TIERS[options.tier].selects(item.nodeid, is_slow=is_slow, shard=options.shard, stage=options.stage)
+            (selected if runs else others).append(item)
+        config.hook.pytest_deselected(items=others)
+        items[:] = selected
     skip_replacements(items)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """With `--require-programs`, turn a skip into a failure if its reason names a package to install."""
+    report = yield
+    if report.skipped and item.config.option.require_programs and "apt-get install" in report.longreprtext:
+        report.outcome, report.longrepr = "failed", report.longreprtext
+    return report
 
 
 def pytest_collection_finish() -> None:

@@ -1,4 +1,4 @@
-"""Marks parameters of a test as slow: `make test` runs the first few, `make test-all` runs all."""
+"""Marks parameters of a test as slow, so that `make test` runs only the first few."""
 
 from collections.abc import Iterable
 from typing import Any

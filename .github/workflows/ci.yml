@@ -24,10 +24,14 @@ jobs:
           persist-credentials: false
       - uses: docker://rhysd/actionlint:1.7.12
 
-  # The job is not root, so .ci/run installs nothing. The runner has make, a compiler and Docker.
+  # The job is not root, so .ci/run installs nothing. The runner has make, a compiler, Docker, PHP and Chrome.
   tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [0, 1]
     steps:
       - uses: actions/checkout@v6
         with:
@@ -36,10 +40,16 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server prometheus php-redis
+      # One test builds a network of three machines in a user namespace, which Ubuntu forbids by default.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
-      - if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
+        env:
+          SHARD: ${{ matrix.shard }}
+      - if: matrix.shard == 0 && (github.ref_type == 'tag' || github.event_name == 'workflow_dispatch')
         run: make test-all
-      - uses: actions/upload-artifact@v6
+      - if: matrix.shard == 0
+        uses: actions/upload-artifact@v6
         with:
           name: sdist-and-pure-wheel
           path: |
