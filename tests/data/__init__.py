@@ -8,8 +8,6 @@
     formats.txt     `tests/formats.txt` of the release
 
 `python -m tests.data` adds the folder of a release. This module reads the folders, and `writer` writes them.
-
-`17d3f2d` is from a real node of that commit, which is no release. `tests/integration/test_upgrade.py` reads it.
 """
 
 from collections.abc import Iterator

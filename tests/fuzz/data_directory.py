@@ -85,14 +85,16 @@ def _changed_segment(segment: bytes, rng: Random, note: Callable[[str], None]) -
 
 
 def _changed_journal(journal: bytes, rng: Random, note: Callable[[str], None]) -> bytes:
-    """Return a journal with one changed record, and without those that have lengths, which would reveal the change."""
+    """Return a journal with one changed record, and mostly without the lengths that would reveal the change."""
     payloads, start = [], 0
     while start < len(journal):
         length, _ = _RECORD.unpack_from(journal, start)
         start += _RECORD.size + length
         payloads.append(journal[start - length : start])
     if rng.random() < 0.9:
-        payloads = [payload for payload in payloads if unpack_tree(payload)[0] not in (FORMAT, SYNCED)]
+        _, number, _ = unpack_tree(payloads[0])
+        others = [payload for payload in payloads[1:] if unpack_tree(payload)[0] != SYNCED]
+        payloads = [pack_tree((FORMAT, number, 0)), *others]
     (at,) = rng.choices(range(len(payloads)), [len(payload) for payload in payloads])
     payloads[at] = _changed(payloads[at], 0, rng, note)
     return b"".join(_RECORD.pack(len(payload), crc32(payload)) + payload for payload in payloads)

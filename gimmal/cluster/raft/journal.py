@@ -9,8 +9,7 @@ A record is `length u32, CRC-32 u32, payload`, big-endian. The payload is a msgp
     SNAPSHOT    index, term, configuration, state
     ENTRY       index, term, kind, payload      replaces the entry at this index and all later ones
 
-FORMAT and SYNCED distinguish an incomplete write from damage: `docs/explanation/consensus.md`. Files of format 1 have
-neither. SYNCED means the same wherever it is, so files in which it starts the next append have the same format.
+FORMAT and SYNCED distinguish an incomplete write from damage: `docs/explanation/consensus.md`.
 """
 
 import re
@@ -147,24 +146,23 @@ def read_journal(data: bytes) -> Journal:
         except (ValueError, TypeError, LookupError, RemoteProtocolError) as reason:
             raise JournalCorrupt(f"the journal is damaged: invalid record at byte {start}: {reason}") from None
         length = end
-    if length < reader.synced or (length < len(data) and _is_synced(data, length, reader.format)):
+    if length < reader.synced or (length < len(data) and _is_synced(data, length)):
         raise JournalCorrupt(
             f"the journal is damaged at byte {length}. These bytes had been synced, so this is not an incomplete write"
         )
     return reader.journal(length)
 
 
-def _is_synced(data: bytes, damaged_at: int, format_number: int) -> bool:
+def _is_synced(data: bytes, damaged_at: int) -> bool:
     """Return whether the invalid record at an offset had been synced, according to what follows it.
 
     SYNCED is written after a sync, so it proves that everything before it was synced. The other records prove nothing,
-    because the pages of an append reach the disk in any order. Files of format 1 have no SYNCED: there, each valid
-    record counts. A file gets its name after it was synced, so its first record is never an incomplete write.
+    because the pages of an append reach the disk in any order. A file gets its name after it was synced, so its first
+    record is never an incomplete write.
     """
     for match in _PAYLOAD_STARTS.finditer(data, damaged_at + _HEADER.size):
         start = match.start() - _HEADER.size
-        payload = _payload_at(data, start)
-        if payload is not None and (format_number == 1 or payload == pack_tree((SYNCED, start))):
+        if _payload_at(data, start) == pack_tree((SYNCED, start)):
             return True
     return damaged_at == 0
 
@@ -192,11 +190,10 @@ def _payload_at(data: bytes, start: int) -> bytes | None:
 class _Reader:
     """Rebuilds the state from records. `take` raises ValueError or TypeError for an invalid one.
 
-    `format` is that of the file. Its first `synced` bytes were synced before it got its name.
+    The first `synced` bytes of the file were synced before it got its name.
     """
 
     def __init__(self) -> None:
-        self.format = 1
         self.synced = 0
         self._start = self._end = 0
         self._identity: Identity | None = None
@@ -215,6 +212,8 @@ class _Reader:
         """Apply the next record, which has these offsets."""
         self._start, self._end = start, end
         kind, *fields = tree
+        if start == 0 and kind != FORMAT:
+            raise ValueError("the file does not start with its format")
         self._take[kind](*fields)
 
     def journal(self, length: int) -> Journal:
@@ -234,7 +233,7 @@ class _Reader:
         (length,) = fields
         if not NATURAL.accepts(length):
             raise ValueError("a format must have a length")
-        self.format, self.synced = number, self._end + length
+        self.synced = self._end + length
 
     def _take_synced(self, length: Any) -> None:
         if length != self._start:

@@ -64,9 +64,13 @@ def by_another_sync(recover: Any) -> Callable[[Storage, str], bytes]:
     return recover_journal
 
 
-def by_any_record(is_synced: Any) -> Callable[[bytes, int, int], bool]:
+def by_any_record(is_synced: Any) -> Callable[[bytes, int], bool]:
     """Take any valid record after an invalid one for a proof of damage."""
-    return lambda data, damaged_at, _: is_synced(data, damaged_at, 1)
+
+    def has_later_record(data: bytes, damaged_at: int) -> bool:
+        return any(journal._payload_at(data, start) is not None for start in range(damaged_at + 1, len(data)))
+
+    return lambda data, damaged_at: is_synced(data, damaged_at) or has_later_record(data, damaged_at)
 
 
 def without_vote(encode: Any) -> Callable[[HardState], bytes]:

@@ -112,22 +112,9 @@ def test_the_content_of_an_entry_is_no_sign_of_a_sync() -> None:
     assert read_journal(append(start, entry, first_index=1)[:-1]).length < len(start) + 20
 
 
-FORMAT_1 = bytes.fromhex(
-    "0000001cf77b91e69301c41030313233343536373839616263646566a76e312f3030666600000014588c315a950404019292a161a16291a1"
-    "6391a57374617465000000040f4ab6c9930201c000000005eda93be4930202a1620000000913921c9e950305010192a178010000000e561b"
-    "5fc495030602029292a161a16291a1630000000a9d31bb92950307020192c40179c0"
-)
-"""A journal without FORMAT and SYNCED, as written before they existed."""
-
-
-def test_a_journal_of_format_1_is_read() -> None:
-    snapshot = Snapshot(4, 1, ABC, ("state",))
-    assert read_journal(FORMAT_1) == (ME, Stored(2, "b", snapshot, ENTRIES), len(FORMAT_1))
-    assert read_journal(FORMAT_1[:-1]).stored == Stored(2, "b", snapshot, ENTRIES[:2])
-    damaged = bytearray(FORMAT_1)
-    damaged[-20] ^= 1
-    with pytest.raises(JournalCorrupt, match="damaged at byte"):
-        read_journal(bytes(damaged))
+def test_a_journal_that_does_not_start_with_its_format_is_refused() -> None:
+    with pytest.raises(JournalCorrupt, match="does not start with its format"):
+        read_journal(records.encode_identity(ME))
 
 
 def test_a_journal_of_a_later_format_is_refused() -> None:

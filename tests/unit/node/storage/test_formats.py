@@ -48,7 +48,7 @@ def later_journal(directory: Path) -> None:
 @pytest.mark.parametrize("storage", ["disk", "memory"])
 @pytest.mark.parametrize("file", ["segment", "journal"])
 def test_a_later_format_is_named_and_the_directory_stays_as_it_is(tmp_path: Path, file: str, storage: str) -> None:
-    directory = shutil.copytree(DIRECTORY / "17d3f2d" / "node", tmp_path / "node")
+    directory = shutil.copytree(DIRECTORY / "0.1.0", tmp_path / "node")
     (later_segment if file == "segment" else later_journal)(directory)
     (directory / "journal.new").write_bytes(b"of the later version")
 
