@@ -2,4 +2,4 @@
 
 from typing import Final
 
-PROGRAM_VERSION: Final = "0.1.0"
+PROGRAM_VERSION: Final = "0.2.0.dev0"

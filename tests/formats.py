@@ -3,7 +3,8 @@
 Shapes come from the tables of messages and commands. Where a function checks a tree, they come from the fields of its
 named tuple, or from the records that a node writes for the data of `tests.data.writer`.
 
-A format may change as long as no release in `tests/data` has its version.
+A format may change as long as no release in `tests/data` has its version. There is one exception: a command that the
+files of a release may contain keeps its shape in all later versions, because nodes apply it again at their start.
 """
 
 import struct
@@ -28,7 +29,7 @@ from tests.data.writer import write_data
 PATH = Path(__file__).with_suffix(".txt")
 
 Formats = dict[str, list[str]]
-"""The lines of each format, by its name and version, such as "protocol 3"."""
+"""The lines of each format, by its name and version, such as "protocol 4"."""
 
 
 def described(shape: schema.Shape) -> str:
@@ -126,12 +127,25 @@ def changed_without_a_version(before: Formats, after: Formats) -> list[str]:
     return [title for title, lines in after.items() if before.get(title, lines) != lines]
 
 
+def changed_commands(before: Formats, after: Formats) -> list[str]:
+    """Return the stored commands of `before` that `after` lacks, or has with another name or shape."""
+    return sorted(stored_commands(before) - stored_commands(after))
+
+
+def stored_commands(formats: Formats) -> set[str]:
+    """Return the lines of the commands that a log or a journal may contain."""
+    lines = [line for title, section in formats.items() if title.startswith(("log", "journal")) for line in section]
+    return {line for line in lines if line.startswith(("command", "meta command"))}
+
+
 def main() -> None:
     if sys.argv[1:]:
         sys.exit("usage: python -m tests.formats")
     formats = current()
     if changed := changed_without_a_version(released(), formats):
         sys.exit(f"changed since a release: {', '.join(changed)}. Raise the version, as CONTRIBUTING.md describes")
+    if changed := changed_commands(released(), formats):
+        sys.exit("\n".join(["the files of a release contain these commands. Keep them, and add new codes:", *changed]))
     PATH.write_text("\n\n".join("\n".join([f"[{title}]", *lines]) for title, lines in formats.items()) + "\n")
 
 

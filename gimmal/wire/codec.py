@@ -4,7 +4,8 @@ A frame has one byte for the protocol version, one for the kind of message, and 
 fields in the order of the dataclass. Messages have no maps and no extension types. Values of keys are msgpack inside a
 byte string: nodes do not decode them, except for INCR.
 
-`ErrorReply` has the same form in all versions, so that a node can refuse a client of the previous one.
+A process speaks one version of the protocol. It refuses another one with an `ErrorReply`, which has the same kind in
+all versions. The first byte of that reply shows the other side which version it has met.
 
 `decode` checks every field and raises only `RemoteProtocolError`. It first counts the items of large frames and values
 (`gimmal.wire.items`), as a few megabytes of empty arrays would otherwise take a gigabyte of memory.
@@ -20,9 +21,9 @@ from gimmal.compilation import mypyc_attr
 from gimmal.errors import LocalProtocolError, RemoteProtocolError, TooLarge
 from gimmal.wire import limits, peer_messages  # noqa: F401 - it adds its rows to KINDS
 from gimmal.wire.items import has_more_items
-from gimmal.wire.messages import KINDS, ErrorReply, Message, PreviousProblem, Wire, halves
+from gimmal.wire.messages import KINDS, ErrorReply, Message, Wire, halves
 
-VERSION: Final = 3
+VERSION: Final = 4
 _VERSION_BYTE: Final = bytes([VERSION])
 _STORED_BYTE: Final = b"\x03"
 """The first byte of a stored message. It is no version: the header of its segment has that (`gimmal.wire.segments`)."""
@@ -45,7 +46,6 @@ _LONG_STRING_MARKERS: Final = b"\xc5\xc6\xda\xdb"  # of bytes and texts, which h
 _ENCODERS: Final = {
     kind.message_class: (_VERSION_BYTE + bytes([number]), attrgetter(*kind.shapes)) for number, kind in KINDS.items()
 }
-_ENCODERS[PreviousProblem] = bytes([VERSION - 1]) + _ENCODERS[ErrorReply][0][1:], _ENCODERS[ErrorReply][1]
 
 _pack: Final[Callable[[Any], bytes]] = msgpack.Packer(use_bin_type=True).pack
 

@@ -425,11 +425,6 @@ class ErrorReply(Message):
 define(ErrorReply, 7, TO_CLIENTS, TO_SUBSCRIBERS, fault=NATURAL, text=TEXT)
 
 
-@dataclass(slots=True)
-class PreviousProblem(ErrorReply):
-    """An `ErrorReply` that a client of the previous protocol version can read."""
-
-
 def halves(message: Message) -> tuple[Message, Message] | None:
     """Split a Request or Reply in two that together are equivalent. Return None if it cannot be split."""
     if isinstance(message, Request):

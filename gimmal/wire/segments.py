@@ -29,8 +29,11 @@ from gimmal.errors import ConfigError
 
 MARK_BYTES: Final = 4
 
+FORMAT: Final = 2
+"""The format of new segments. A log may begin with segments of earlier formats."""
+
+_OLDEST_FORMAT: Final = 1  # of gimmal 0.1.0
 _MAGIC: Final = b"GIMMALOG"
-_FORMAT: Final = 1
 _HEADER: Final = struct.Struct(">8sH16sQQQ4s")
 _CRC: Final = struct.Struct(">I")
 _NUMBER_MAX: Final = 2**62  # no log has so many frames, and the numbers after it still fit into their fields
@@ -48,6 +51,7 @@ class Header(NamedTuple):
     synced: int
     oldest: int
     mark: bytes
+    format: int = FORMAT
 
 
 class Frame(NamedTuple):
@@ -80,7 +84,7 @@ class Tail(NamedTuple):
 
 def encode_header(header: Header) -> bytes:
     """Return the bytes with which a segment starts."""
-    data = _HEADER.pack(_MAGIC, _FORMAT, *header)
+    data = _HEADER.pack(_MAGIC, header.format, header.cluster, header.first, header.synced, header.oldest, header.mark)
     return data + _CRC.pack(crc32(data))
 
 
@@ -88,20 +92,19 @@ def read_header(segment: bytes) -> Header | None:
     """Return the header of a segment, or None if it is incomplete or damaged.
 
     Raises:
-        ConfigError: a later version has written the segment.
+        ConfigError: the segment has an unknown format, for example that of a later version.
     """
     if len(segment) < HEADER_BYTES or crc32(segment[: _HEADER.size]) != _CRC.unpack_from(segment, _HEADER.size)[0]:
         return None
-    magic, number, *fields = _HEADER.unpack_from(segment)
+    magic, number, cluster, first, synced, oldest, mark = _HEADER.unpack_from(segment)
     if magic != _MAGIC:
         return None
-    if number != _FORMAT:
+    if not _OLDEST_FORMAT <= number <= FORMAT:
         raise ConfigError(
-            f"cannot read the stored replicas: they have format {number}, and this version of gimmal reads format "
-            f"{_FORMAT}. Start the version that has written them"
+            f"cannot read the stored replicas: they have format {number}, and this version of gimmal reads formats "
+            f"{_OLDEST_FORMAT} to {FORMAT}. Start the version that has written them"
         )
-    header = Header(*fields)
-    return header if max(header.first, header.synced, header.oldest) <= _NUMBER_MAX else None
+    return Header(cluster, first, synced, oldest, mark, number) if max(first, synced, oldest) <= _NUMBER_MAX else None
 
 
 def encode_frame(mark: bytes, number: int, synced: int, payload: bytes) -> bytes:

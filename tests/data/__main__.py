@@ -1,5 +1,6 @@
 """Add the folder of the present version to `tests/data`. This is a step of a release."""
 
+import re
 import shutil
 import sys
 import tempfile
@@ -15,6 +16,8 @@ def main() -> None:
     folder = DIRECTORY / gimmal.__version__
     if folder.exists():
         sys.exit(f"{folder} exists, and the files of a release never change: raise the version of gimmal first")
+    if not re.fullmatch(r"\d+\.\d+\.\d+", gimmal.__version__):
+        sys.exit(f"{gimmal.__version__} is not the version of a release: set one with three numbers first")
     if formats.current() != formats.recorded():
         sys.exit("the formats have changed: run python -m tests.formats first")
     with tempfile.TemporaryDirectory() as written:  # an error leaves no incomplete release

@@ -25,7 +25,12 @@ from tests.integration.waiting import PATIENCE_S, wait_until
 
 _REPOSITORY = Path(__file__).parents[2]
 _ROUNDS_PER_STEP = 20
-_UPGRADE_FROM = "0cc8afbc"  # the release before this one; for 0.1.0, a commit shortly before it
+_UPGRADE_FROM = "HEAD"
+"""The tag of the release before this one.
+
+0.1.0 does not run in one cluster with later versions. So until 0.2.0 is released, the cluster starts with the last
+commit. The test then shows that the steps of an upgrade lose nothing, but not that two releases work together.
+"""
 
 
 class Code(NamedTuple):

@@ -47,7 +47,8 @@ from gimmal.wire.schema import BOOL, NATURAL, Int, Many, Row
 from gimmal.wire.segments import MARK_BYTES, encode_frame, frame_at
 
 _MAGIC: Final = b"GIMMALBK"
-_FORMAT: Final = 1
+_OLDEST_FORMAT: Final = 1  # of gimmal 0.1.0
+_FORMAT: Final = 2
 _HEADER: Final = struct.Struct(f">8sH16s{MARK_BYTES}s")
 _CRC: Final = struct.Struct(">I")
 _HEADER_BYTES: Final = _HEADER.size + _CRC.size
@@ -182,9 +183,9 @@ class Backup:
         if len(header) < _HEADER_BYTES or crc32(header[: _HEADER.size]) != _CRC.unpack_from(header, _HEADER.size)[0]:
             raise BackupError("it is incomplete or damaged: its header is not valid")
         _, number, self.cluster, self._mark = _HEADER.unpack_from(header)
-        if number != _FORMAT:
+        if not _OLDEST_FORMAT <= number <= _FORMAT:
             raise BackupError(
-                f"it has format {number}, and this version of gimmal reads format {_FORMAT}. "
+                f"it has format {number}, and this version of gimmal reads formats {_OLDEST_FORMAT} to {_FORMAT}. "
                 "Use the version that has written it"
             )
         self._data = data

@@ -34,7 +34,8 @@ SNAPSHOT: Final = 4
 FORMAT: Final = 5
 SYNCED: Final = 6
 
-_NEWEST_FORMAT: Final = 2
+_OLDEST_FORMAT: Final = 2  # of gimmal 0.1.0
+_NEWEST_FORMAT: Final = 3
 _HEADER: Final = struct.Struct(">II")
 _PAYLOAD_STARTS: Final = re.compile(rb"[\x92-\x95][\x01-\x06]")
 """The start of every payload: an array of two to five items, of which the first is a kind."""
@@ -135,7 +136,7 @@ def read_journal(data: bytes) -> Journal:
 
     Raises:
         JournalCorrupt: synced data is damaged, or a record contradicts an earlier one.
-        ConfigError: a later version has written the journal.
+        ConfigError: the journal has an unknown format, for example that of a later version.
     """
     reader = _Reader()
     length = 0
@@ -225,10 +226,10 @@ class _Reader:
     def _take_format(self, number: Any, *fields: Any) -> None:
         if self._start or not NATURAL.accepts(number):
             raise ValueError("a format must be a number at the start of the file")
-        if number > _NEWEST_FORMAT:
+        if not _OLDEST_FORMAT <= number <= _NEWEST_FORMAT:
             raise ConfigError(
-                f"cannot read the journal: it has format {number}, and this version of gimmal reads formats up to "
-                f"{_NEWEST_FORMAT}. Start the version that has written it, or a later one"
+                f"cannot read the journal: it has format {number}, and this version of gimmal reads formats "
+                f"{_OLDEST_FORMAT} to {_NEWEST_FORMAT}. Start the version that has written it"
             )
         (length,) = fields
         if not NATURAL.accepts(length):

@@ -39,7 +39,6 @@ from gimmal.store import keys as kv
 from gimmal.store.memory import MemoryUsage
 from gimmal.types import Incarnation, Instant
 from gimmal.wire import commands, limits
-from gimmal.wire.codec import VERSION, UnsupportedVersion
 from gimmal.wire.messages import (
     Digests,
     Disconnect,
@@ -51,7 +50,6 @@ from gimmal.wire.messages import (
     KeepAlive,
     LogEnds,
     Message,
-    PreviousProblem,
     Refusal,
     Request,
     TableRows,
@@ -258,20 +256,9 @@ class DataPlane:
             self._replies.refuse(peer, number, Refusal.FORBIDDEN, reason)
 
     def reject(self, peer: bytes, error: RemoteProtocolError, now: Instant) -> None:
-        """Count a malformed frame, and reply with the error.
-
-        A client of the previous protocol version shows the text if the error code is NOT_READY.
-        """
+        """Count a malformed frame or one of another protocol version, and reply with the error."""
         self._begin_work(now)
-        if isinstance(error, UnsupportedVersion) and error.version == VERSION - 1:
-            text = (
-                f"{self.name} supports protocol version {VERSION}, and this client uses version {error.version}. "
-                "Install the same version of gimmal on all nodes and clients"
-            )
-            self._on_protocol_error(peer, text)
-            self.send(peer, PreviousProblem(*self.header(), int(ErrorCode.NOT_READY), text))
-        else:
-            self._send_error(peer, ErrorCode.MALFORMED, str(error)[: limits.TEXT_BYTES_MAX])
+        self._send_error(peer, ErrorCode.MALFORMED, str(error)[: limits.TEXT_BYTES_MAX])
 
     def send(self, peer: bytes, message: Message) -> None:
         """Send a message to a client at the end of the turn, after its replies."""

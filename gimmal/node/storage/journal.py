@@ -10,7 +10,8 @@ The lock on the directory is a kernel lock: it ends with the process.
 
 A process reads the page cache, which may have data that is not on the disk: a process was killed before its sync, or a
 sync has failed. In the second case the pages count as written, and another sync of the same file does nothing. So
-`recover_journal` first writes and syncs a new file with everything that it has read.
+`recover_journal` first writes and syncs a new file with everything that it has read. That file has the newest format,
+so records are never appended to a journal of an earlier one.
 """
 
 import contextlib

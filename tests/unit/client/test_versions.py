@@ -11,31 +11,26 @@ from gimmal.client.net.transport import Transport
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.types import Instant
-from gimmal.wire.codec import VERSION, UnsupportedVersion, decode, encode, unpack_value
+from gimmal.wire.codec import VERSION, UnsupportedVersion, decode, encode
 from gimmal.wire.messages import ErrorCode, ErrorReply, FetchTable
 
 START = Instant(100.0, 1_000_000)
 NODE = "127.0.0.1:1"
 
 
-def reply_to_version(version: int) -> bytes:
-    """Return the frame with which a node answers a table request of another version."""
-    core = DataPlane("n1", MemoryLimits(), random.Random(1), START)
+@pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
+def test_a_node_refuses_a_client_of_another_version_and_logs_both_versions(version: int) -> None:
+    plane = DataPlane("n1", MemoryLimits(), random.Random(1), START)
     with pytest.raises(UnsupportedVersion) as caught:
         decode(bytes([version]) + encode(FetchTable(b"", 0, 0, 0))[1:])
-    core.reject(b"peer", caught.value, START)
-    ((_, problem),) = core.drain()
-    return encode(problem)
-
-
-def test_a_client_of_the_previous_version_gets_a_readable_reason() -> None:
-    """That version shows the text of a ErrorReply only if its fault is NOT_READY."""
-    frame = reply_to_version(VERSION - 1)
-    assert frame[:2] == bytes([VERSION - 1, 7])
-    *_, fault, text = unpack_value(frame[2:])
-    assert fault == ErrorCode.NOT_READY
-    assert f"supports protocol version {VERSION}, and this client uses version {VERSION - 1}" in text
-    assert "Install the same version" in text
+    plane.reject(b"peer", caught.value, START)
+    ((_, sent),) = plane.drain()
+    reply = decode(encode(sent))
+    assert isinstance(reply, ErrorReply)
+    both = f"unsupported protocol version {version}: this process supports version {VERSION}"
+    assert both in reply.text
+    ((_, line),) = plane.log_lines()
+    assert both in line
 
 
 def test_the_status_of_a_node_with_another_version_names_it(
@@ -47,12 +42,6 @@ def test_the_status_of_a_node_with_another_version_names_it(
     monkeypatch.setattr("gimmal.client.admin.requests.ask_status", ask)
     assert main(["status", "--seeds", NODE]) == 1
     assert f"{NODE}: unsupported protocol version {VERSION - 1}" in capsys.readouterr().out
-
-
-def test_any_other_version_gets_a_problem_reply_of_this_version() -> None:
-    problem = decode(reply_to_version(VERSION + 1))
-    assert isinstance(problem, ErrorReply)
-    assert f"unsupported protocol version {VERSION + 1}" in problem.text
 
 
 def test_the_error_of_a_client_names_the_version_of_the_nodes() -> None:

@@ -67,7 +67,7 @@ OPERATIONS = tuple((number, 5, 1, 0, 0, command) for number, command in enumerat
 GOLDEN: dict[str, tuple[Message, str]] = {
     "request": (
         Request(CLUSTER, 0, 2, 1, 77, 5_000, OPERATIONS),
-        "030197c410000102030405060708090a0b0c0d0e0f0002014dcd13889e9601050100009201c4036b65799602"
+        "040197c410000102030405060708090a0b0c0d0e0f0002014dcd13889e9601050100009201c4036b65799602"
         "05010000920292c4036b6579c4016c9603050100009203c4036b65799604050100009204c4036b6579960505"
         "0100009405c40007099606050100009610c4036b6579c402a176cd05dc01c09607050100009610c4036b6579"
         "c402a1760000cd012c960805010000931194c4036b6579c402a176c4016cc402a176009609050100009312c4"
@@ -77,65 +77,65 @@ GOLDEN: dict[str, tuple[Message, str]] = {
     ),
     "reply": (
         Reply(CLUSTER, 2, 0, 1, 2**47, (1, 2, 3), (b"\0" * 8 + V, (None, V), True), ((4, 1, "moved"),)),
-        "030298c410000102030405060708090a0b0c0d0e0f020001cf00008000000000009301020393c40a00000000"
+        "040298c410000102030405060708090a0b0c0d0e0f020001cf00008000000000009301020393c40a00000000"
         "00000000a17692c0c402a176c391930401a56d6f766564",
     ),
-    "fetch table": (FetchTable(b"", 0, 0, 0), "030394c400000000"),
+    "fetch table": (FetchTable(b"", 0, 0, 0), "040394c400000000"),
     "table": (
         TableRows(CLUSTER, 2, 0, 9, (CLUSTER, 9, 4, ("n1/a",), (), ((3, None, 1, 1, (), (), (), (), (), 7, 0),))),
-        "030495c410000102030405060708090a0b0c0d0e0f02000996c410000102030405060708090a0b0c0d0e0f09"
+        "040495c410000102030405060708090a0b0c0d0e0f02000996c410000102030405060708090a0b0c0d0e0f09"
         "0491a46e312f6190919b03c0010190909090900700",
     ),
     "no newer table": (
         TableRows(CLUSTER, 2, 0, 1, None),
-        "030495c410000102030405060708090a0b0c0d0e0f020001c0",
+        "040495c410000102030405060708090a0b0c0d0e0f020001c0",
     ),
-    "fetch status": (FetchStatus(CLUSTER, 0, 2, 1), "030594c410000102030405060708090a0b0c0d0e0f000201"),
+    "fetch status": (FetchStatus(CLUSTER, 0, 2, 1), "040594c410000102030405060708090a0b0c0d0e0f000201"),
     "status": (
         Status(CLUSTER, 2, 0, 1, (("name", "n1"), ("entries", 3))),
-        "030695c410000102030405060708090a0b0c0d0e0f0200019292a46e616d65a26e3192a7656e747269657303",
+        "040695c410000102030405060708090a0b0c0d0e0f0200019292a46e616d65a26e3192a7656e747269657303",
     ),
     "problem": (
         ErrorReply(b"", 2, 0, 1, 1, "a frame of 0 bytes"),
-        "030796c40002000101b261206672616d65206f662030206279746573",
+        "040796c40002000101b261206672616d65206f662030206279746573",
     ),
     "fetch digests": (
         FetchDigests(CLUSTER, 2, 0, 9, 512),
-        "030a95c410000102030405060708090a0b0c0d0e0f020009cd0200",
+        "040a95c410000102030405060708090a0b0c0d0e0f020009cd0200",
     ),
     "digests": (
         Digests(CLUSTER, 2, 0, 9, -1, ((3, 2, 40, b"12345678"),)),
-        "030b97c410000102030405060708090a0b0c0d0e0f020009ff9194030228c4083132333435363738 c2",
+        "040b97c410000102030405060708090a0b0c0d0e0f020009ff9194030228c4083132333435363738 c2",
     ),
-    "fetch log ends": (FetchLogEnds(CLUSTER, 2, 0, 9), "031494c410000102030405060708090a0b0c0d0e0f020009"),
+    "fetch log ends": (FetchLogEnds(CLUSTER, 2, 0, 9), "041494c410000102030405060708090a0b0c0d0e0f020009"),
     "log ends": (
         LogEnds(CLUSTER, 2, 0, 9, ((3, 2, 40),)),
-        "031595c410000102030405060708090a0b0c0d0e0f0200099193030228",
+        "041595c410000102030405060708090a0b0c0d0e0f0200099193030228",
     ),
     "keep alive": (
         KeepAlive(CLUSTER, 0, 2, 1, CLUSTER),
-        "030c95c410000102030405060708090a0b0c0d0e0f000201c410000102030405060708090a0b0c0d0e0f",
+        "040c95c410000102030405060708090a0b0c0d0e0f000201c410000102030405060708090a0b0c0d0e0f",
     ),
     "farewell": (
         Disconnect(CLUSTER, 0, 2, 1, CLUSTER),
-        "030d95c410000102030405060708090a0b0c0d0e0f000201c410000102030405060708090a0b0c0d0e0f",
+        "040d95c410000102030405060708090a0b0c0d0e0f000201c410000102030405060708090a0b0c0d0e0f",
     ),
     "publication": (
         Publication(CLUSTER, 2, 0, 9, 4, 17, 0, 1, ((3, 7, b"news", (V,)), (5, 8, b"", ())), ((5, 1, 6, 3),)),
-        "030e9ac410000102030405060708090a0b0c0d0e0f0200090411000192940307c4046e65777391c402a176940508c40090"
+        "040e9ac410000102030405060708090a0b0c0d0e0f0200090411000192940307c4046e65777391c402a176940508c40090"
         "919405010603",
     ),
     "subscribe": (
         Subscribe(b"", 0, 0, 0, (b"\1r12345678c\0\1a",)),
-        "030f95c40000000091c40e0172313233343536373863000161",
+        "040f95c40000000091c40e0172313233343536373863000161",
     ),
-    "subscribe_reply": (SubscribeReply(b"", 2, 0, 9, True), "031095c400020009c3"),
-    "mark": (Mark(b"", 0, 0, 0, 7), "031295c40000000007"),
-    "relayed": (Relayed(b"", 0, 0, 0, b"n", b"ab"), "031196c400000000c4016ec4026162"),
-    "operate": (AdminRequest(b"", 0, 0, 0, (8, 3, "n2")), "030895c400000000930803a26e32"),
+    "subscribe_reply": (SubscribeReply(b"", 2, 0, 9, True), "041095c400020009c3"),
+    "mark": (Mark(b"", 0, 0, 0, 7), "041295c40000000007"),
+    "relayed": (Relayed(b"", 0, 0, 0, b"n", b"ab"), "041196c400000000c4016ec4026162"),
+    "operate": (AdminRequest(b"", 0, 0, 0, (8, 3, "n2")), "040895c400000000930803a26e32"),
     "operated": (
         AdminReply(CLUSTER, 2, 0, 9, 1, 4, "n2 is not there"),
-        "030997c410000102030405060708090a0b0c0d0e0f0200090104af6e32206973206e6f74207468657265",
+        "040997c410000102030405060708090a0b0c0d0e0f0200090104af6e32206973206e6f74207468657265",
     ),
 }
 
@@ -233,13 +233,13 @@ def test_every_flip_of_a_byte_is_refused_or_another_message(name: str) -> None:
     [
         (b"", "0 bytes"),
         (b"\x01", "1 bytes"),
-        (b"\x01\x03", "version 1: this process supports version 3"),
+        (b"\x01\x03", "version 1: this process supports version 4"),
         (b"\x00\x03", "version 0"),
-        (b"\x03\x00", "unexpected kind of message: 0"),
-        (b"\x03\xff", "unexpected kind of message: 255"),
-        (b"\x03\x03", "malformed FetchTable"),
-        (b"\x03\x03\xc1", "malformed FetchTable"),
-        (b"\x03\x03\x94\xc4\x00\x00\x00\x00\x00", "malformed FetchTable"),  # trailing bytes
+        (b"\x04\x00", "unexpected kind of message: 0"),
+        (b"\x04\xff", "unexpected kind of message: 255"),
+        (b"\x04\x03", "malformed FetchTable"),
+        (b"\x04\x03\xc1", "malformed FetchTable"),
+        (b"\x04\x03\x94\xc4\x00\x00\x00\x00\x00", "malformed FetchTable"),  # trailing bytes
     ],
 )
 def test_a_frame_that_is_no_message_is_refused_with_a_reason(frame: bytes, said: str) -> None:
@@ -247,7 +247,7 @@ def test_a_frame_that_is_no_message_is_refused_with_a_reason(frame: bytes, said:
 
 
 def request_with(operations: Any) -> bytes:
-    return b"\x03\x01" + pack_value((b"", 0, 0, 0, 0, 0, operations))
+    return b"\x04\x01" + pack_value((b"", 0, 0, 0, 0, 0, operations))
 
 
 def request_of(command: Any) -> bytes:
@@ -401,10 +401,10 @@ def test_deep_nesting_is_refused(kind: int, levels: int) -> None:
 @pytest.mark.parametrize("length", [2**32 - 1, 2**31, 2**20])
 def test_a_huge_declared_length_is_refused(marker: bytes, length: int) -> None:
     declared = marker + struct.pack(">I", length)
-    assert peak_bytes_of_refusing(b"\x03\x04" + declared + b"x" * 100) < 1_000_000
-    refusal_of(b"\x03\x03\x94" + declared)
-    refusal_of(b"\x03\x01" + pack_value((b"", 0, 0, 0, 0, 0, ()))[:-1] + declared)
-    refusal_of(b"\x03\x04\x95" + declared + bytes(limits.PLAIN_FRAME_BYTES_MAX))
+    assert peak_bytes_of_refusing(b"\x04\x04" + declared + b"x" * 100) < 1_000_000
+    refusal_of(b"\x04\x03\x94" + declared)
+    refusal_of(b"\x04\x01" + pack_value((b"", 0, 0, 0, 0, 0, ()))[:-1] + declared)
+    refusal_of(b"\x04\x04\x95" + declared + bytes(limits.PLAIN_FRAME_BYTES_MAX))
 
 
 # -- memory ---------------------------------------------------------
@@ -413,7 +413,7 @@ def test_a_huge_declared_length_is_refused(marker: bytes, length: int) -> None:
 @pytest.mark.parametrize("unit", JUNK[:4], ids=bytes.hex)
 def test_a_long_malformed_frame_uses_no_memory(unit: bytes) -> None:
     count = (limits.MESSAGE_BYTES_MAX - 16) // len(unit)
-    frame = b"\x03\x02\x98" + b"\xdd" + struct.pack(">I", count) + unit * count
+    frame = b"\x04\x02\x98" + b"\xdd" + struct.pack(">I", count) + unit * count
     assert limits.PLAIN_FRAME_BYTES_MAX < len(frame) <= limits.MESSAGE_BYTES_MAX
     assert peak_bytes_of_refusing(frame) < 1_000_000
 
@@ -421,19 +421,19 @@ def test_a_long_malformed_frame_uses_no_memory(unit: bytes) -> None:
 @pytest.mark.parametrize("unit", JUNK, ids=bytes.hex)
 def test_a_malformed_frame_of_plain_items_uses_little_memory(unit: bytes) -> None:
     count = (limits.PLAIN_FRAME_BYTES_MAX - 16) // len(unit)
-    frame = b"\x03\x02\x98" + b"\xdd" + struct.pack(">I", count) + unit * count
+    frame = b"\x04\x02\x98" + b"\xdd" + struct.pack(">I", count) + unit * count
     assert len(frame) <= limits.PLAIN_FRAME_BYTES_MAX
     assert peak_bytes_of_refusing(frame) < 30_000_000
 
 
 def test_nested_arrays_with_large_declared_lengths_use_little_memory() -> None:
     declared = b"\xdd" + struct.pack(">I", limits.PLAIN_FRAME_BYTES_MAX - 10_000)
-    frame = (b"\x03\x02" + declared * 1_000).ljust(limits.PLAIN_FRAME_BYTES_MAX, b"\x80")
+    frame = (b"\x04\x02" + declared * 1_000).ljust(limits.PLAIN_FRAME_BYTES_MAX, b"\x80")
     assert peak_bytes_of_refusing(frame) < 30_000_000
 
 
 def test_a_frame_above_the_limit_is_refused() -> None:
-    assert "the limit is" in refusal_of(b"\x03\x02".ljust(limits.MESSAGE_BYTES_MAX + 1, b"\xc0"))
+    assert "the limit is" in refusal_of(b"\x04\x02".ljust(limits.MESSAGE_BYTES_MAX + 1, b"\xc0"))
 
 
 # -- bounds that are met exactly ---------------------------------------------------------

@@ -381,9 +381,9 @@ def test_the_command_line_checks_a_file(tmp_path: Path, capsys: pytest.CaptureFi
 
 def test_a_backup_of_a_later_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("gimmal.client.admin.backup._FORMAT", 2)
+        patch.setattr("gimmal.client.admin.backup._FORMAT", 3)
         data = small_backup()
-    with pytest.raises(BackupError, match=r"it has format 2, and this version of gimmal reads format 1\. Use"):
+    with pytest.raises(BackupError, match=r"it has format 3, and this version of gimmal reads formats 1 to 2\. Use"):
         Backup(data)
     with pytest.raises(BackupError, match="not a backup of gimmal"):
         Backup(b"PK\3\4 some other file")

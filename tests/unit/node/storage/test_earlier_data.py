@@ -1,4 +1,4 @@
-"""This version reads the data and the backups of all releases, and speaks the protocol of the release before it.
+"""This version reads the data and the backups of all releases, and from 0.2.0 on speaks the previous protocol.
 
 The files in `tests/data` never change. If a test fails, the code has broken the rule of `docs/how-to/upgrades.md`.
 """
@@ -12,7 +12,7 @@ from gimmal.client.admin.backup import Backup
 from gimmal.client.admin.restore import check_backup
 from gimmal.store import keys as kv
 from gimmal.store import snapshot
-from gimmal.wire.codec import decode, encode
+from gimmal.wire.codec import decode, decode_stored, encode, encode_stored
 from gimmal.wire.peer_messages import Append, SnapshotChunk
 from tests import data, formats
 from tests.data import __main__ as command_line
@@ -20,8 +20,11 @@ from tests.data.writer import TRANSFER, write_data, write_release
 from tests.unit.test_conformance import contents_of, restored_from
 
 ALL = pytest.mark.parametrize("release", data.releases(), ids=lambda release: release.name)
-LAST_TWO = data.releases()[-2:]
-"""The newest folder may be that of this version."""
+IN_ONE_CLUSTER = [release for release in data.releases()[-2:] if release.name != "0.1.0"]
+"""The releases whose nodes and clients work with this version. The newest folder may be that of this version.
+
+Of the other releases, only the messages and commands that a log may contain have to stay as they are.
+"""
 
 _PARTS = 6  # so that each takes less than a second
 
@@ -53,17 +56,30 @@ def test_a_restore_of_the_backup_gives_the_same_contents(release: Path) -> None:
     assert restored == {partition: contents_of(engine, now_ms) for partition, (_, engine) in states.items()}
 
 
-@pytest.mark.parametrize("release", LAST_TWO, ids=lambda release: release.name)
+def declared(shapes: formats.Formats, name: str, what: str) -> set[int]:
+    """Return the numbers of all items of a kind in a format, for example those of each "command" in the "log"."""
+    (lines,) = (lines for title, lines in shapes.items() if title.startswith(name))
+    return {int(line.removeprefix(what).split()[0].rstrip(":")) for line in lines if line.startswith(what)}
+
+
+@ALL
 def test_each_message_is_read_and_written_as_before(release: Path) -> None:
+    stored = declared(formats.recorded(release / "formats.txt"), "log", "message")
     for name, frame in data.recorded_frames(release):
-        assert encode(decode(frame)) == frame, name
+        if release in IN_ONE_CLUSTER:
+            assert encode(decode(frame)) == frame, name
+        elif frame[1] in stored:
+            assert encode_stored(decode_stored(frame))[1:] == frame[1:], name
 
 
 @pytest.mark.parametrize("part", range(_PARTS))
-@pytest.mark.parametrize("release", LAST_TWO, ids=lambda release: release.name)
+@ALL
 def test_each_command_has_the_same_reply_and_effect(release: Path, part: int) -> None:
-    """Replicas of two releases apply the same entries, and must have the same state afterwards."""
-    for recorded in data.recorded_exchanges(release)[part::_PARTS]:
+    """A node that applies the entries of an earlier release must reach the state that this release has confirmed."""
+    shapes = formats.recorded(release / "formats.txt")
+    codes = declared(shapes, "protocol" if release in IN_ONE_CLUSTER else "log", "command")
+    exchanges = [one for one in data.recorded_exchanges(release) if one.command[0] in codes]
+    for recorded in exchanges[part::_PARTS]:
         found = data.exchange(data.started(release), recorded.command)
         assert found.line() == recorded.line(), f"{found} was {recorded}"
 
@@ -75,17 +91,12 @@ def snapshot_kinds_in(directory: Path) -> set[int]:
 
 def check_complete(release: Path, shapes: formats.Formats) -> None:
     """Check that the files of a release have all that its formats declare."""
-
-    def declared(name: str, what: str) -> set[int]:
-        (lines,) = (lines for title, lines in shapes.items() if title.startswith(name))
-        return {int(line.removeprefix(what).split()[0].rstrip(":")) for line in lines if line.startswith(what)}
-
     stored = data.messages_in(data.segments_of(release))
     sections = [section for message in stored if isinstance(message, Append) for section in message.sections]
-    assert {entry[-1][0] for section in sections for entry in section[-1]} == declared("log", "command")
-    assert snapshot_kinds_in(release) == declared("log", "snapshot item")
-    assert {frame[1] for _, frame in data.recorded_frames(release)} == declared("protocol", "message")
-    assert {one.command[0] for one in data.recorded_exchanges(release)} == declared("protocol", "command")
+    assert {entry[-1][0] for section in sections for entry in section[-1]} == declared(shapes, "log", "command")
+    assert snapshot_kinds_in(release) == declared(shapes, "log", "snapshot item")
+    assert {frame[1] for _, frame in data.recorded_frames(release)} == declared(shapes, "protocol", "message")
+    assert {one.command[0] for one in data.recorded_exchanges(release)} == declared(shapes, "protocol", "command")
 
 
 @ALL
@@ -104,7 +115,8 @@ def test_the_files_of_the_next_release_are_complete(tmp_path: Path) -> None:
     check_complete(tmp_path, formats.current())
 
 
-def test_a_release_is_not_written_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gimmal, "__version__", "0.1.0")
-    with pytest.raises(SystemExit, match="the files of a release never change"):
+@pytest.mark.parametrize(("version", "reason"), [("0.1.0", "never change"), ("0.2.0.dev0", "three numbers")])
+def test_only_a_new_release_is_written(version: str, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gimmal, "__version__", version)
+    with pytest.raises(SystemExit, match=reason):
         command_line.main()

@@ -19,13 +19,20 @@ from tests.examples import KEYS
 
 
 def test_no_shape_has_changed_without_a_new_version() -> None:
-    assert formats.current() == formats.recorded(), "raise the version, then run python -m tests.formats"
+    assert formats.current() == formats.recorded(), "run python -m tests.formats, and review the diff"
     assert formats.changed_without_a_version(formats.released(), formats.recorded()) == []
+    assert formats.changed_commands(formats.released(), formats.recorded()) == []
 
 
 def test_a_changed_shape_needs_a_new_version() -> None:
     before = {"protocol 3": ["a"], "log 1": ["b"]}
     assert formats.changed_without_a_version(before, {"protocol 4": ["c"], "log 1": ["d"]}) == ["log 1"]
+
+
+def test_a_new_version_may_add_a_command_but_not_change_a_stored_one() -> None:
+    before = {"protocol 3": ["command 1 get: (Bytes)"], "log 1": ["command 2 a: (Int)", "command 3 b: (Int)"]}
+    after = {"protocol 4": [], "log 2": ["command 2 a: (Int)", "command 3 b: (Int, Int)", "command 4 c: (Int)"]}
+    assert formats.changed_commands(before, after) == ["command 3 b: (Int)"]
 
 
 def test_another_protocol_version_reads_the_stored_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -56,6 +63,6 @@ def test_a_later_format_is_named_and_the_directory_stays_as_it_is(tmp_path: Path
         return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
 
     before = content()
-    with pytest.raises(ConfigError, match=r"format 99, and this version of gimmal reads formats? (up to )?\d"):
+    with pytest.raises(ConfigError, match=r"format 99, and this version of gimmal reads formats \d to \d"):
         run_node(NodeConfig(name="n1", data_dir=directory, storage=storage))
     assert content() == before

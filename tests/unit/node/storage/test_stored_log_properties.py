@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.errors import ConfigError
-from gimmal.wire import segments as frames
 from gimmal.wire import segments as log_writer
 from gimmal.wire.segments import HEADER_BYTES, Header, LogReader, LogWriter, encode_frame, encode_header, read_header
 from tests.sim.cluster.disk import after_power_loss
@@ -154,10 +153,9 @@ def test_segments_of_two_clusters_do_not_fit() -> None:
         read({1: first, 2: second})
 
 
-def test_a_later_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(frames, "_FORMAT", 2)
-    header = encode_header(Header(CLUSTER, 1, 0, 1, b"mark"))
-    monkeypatch.undo()
+@pytest.mark.parametrize("number", [0, 3])
+def test_an_unknown_format_is_refused(number: int) -> None:
+    header = encode_header(Header(CLUSTER, 1, 0, 1, b"mark", number))
     assert len(header) == HEADER_BYTES
-    with pytest.raises(ConfigError, match="they have format 2, and this version of gimmal reads format 1"):
+    with pytest.raises(ConfigError, match=f"they have format {number}, and this version .* reads formats 1 to 2"):
         read({1: header})
