@@ -1,0 +1,97 @@
+"""Real nodes load the data directory and the backup of each release in `tests/data`, take writes, and restart."""
+
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gimmal import Client
+from gimmal.client.admin.backup import Backup, PartitionState, back_up
+from gimmal.client.admin.restore import restore_backup
+from gimmal.testing import LocalCluster
+from gimmal.wire.codec import unpack_value
+from tests import data
+from tests.data.writer import TRANSFER
+from tests.examples import KEYS, SHARD
+from tests.harness.cluster.stored_node import PARTITIONS
+from tests.integration.waiting import PATIENCE_S
+
+ALL = pytest.mark.parametrize("release", data.releases(), ids=lambda release: release.name)
+COUNTER, QUEUE = KEYS[0], "tasks"
+"""A key with the value 7, and the queue of `SHARD`."""
+
+
+def lasting_data(states: Iterable[PartitionState]) -> dict[bytes | int, Any]:
+    """Return the keys without a TTL, with their versions and members, and the messages of `QUEUE` by number."""
+    found: dict[bytes | int, Any] = {}
+    for state in states:
+        for key in state.frozen.records.keys() - state.frozen.expires_at_ms.keys() - {COUNTER}:
+            collection = state.frozen.collections.get(key)
+            found[key] = state.frozen.records[key], None if collection is None else list(collection.members.items())
+        if SHARD in state.queues.shards:
+            found |= {number: message.payload for number, message in state.queues.shards[SHARD].messages.items()}
+    return found
+
+
+def check_stored_data(db: Client, release: Path, file: Path) -> None:
+    """Check that the cluster has the data of a release. Backups are compared, as not all its payloads are msgpack."""
+    expected = lasting_data(Backup((release / "backup").read_bytes()).states())
+    assert {type(name) for name in expected} == {bytes, int}, "the release has keys and messages"
+    back_up(db, file, PATIENCE_S)
+    found = lasting_data(Backup(file.read_bytes()).states())
+    assert {name: found.get(name) for name in expected} == expected
+
+
+def check_writes(db: Client, count: int) -> None:
+    """Check that the cluster has the effects of `count` calls of `write`."""
+    assert db.get(COUNTER) == 7 + count
+    assert db.hgetall("new") == {f"field {number}": number for number in range(count)}
+    assert db.queue(QUEUE).stats(group="new")["pending"] == count
+
+
+def write(db: Client, number: int) -> None:
+    """Change a key and a queue of the release, and a new key."""
+    db.incr(COUNTER)
+    db.hset("new", f"field {number}", number)
+    db.queue(QUEUE).produce(number)
+
+
+def write_and_restart(cluster: LocalCluster, release: Path, tmp_path: Path) -> None:
+    """Write, and restart the node after a kill; then write again, and restart it after an orderly stop."""
+    with cluster.connect(timeout=PATIENCE_S) as db:
+        check_stored_data(db, release, tmp_path / "backup 0")
+        db.queue(QUEUE).create_group("new")
+    for number, is_killed in enumerate((True, False)):
+        with cluster.connect(timeout=PATIENCE_S) as db:
+            write(db, number)
+        if is_killed:
+            cluster.kill("n1")
+        else:
+            cluster.stop("n1")
+        cluster.start("n1")
+        cluster.wait_healthy()
+        with cluster.connect(timeout=PATIENCE_S) as db:
+            check_stored_data(db, release, tmp_path / f"backup {number + 1}")
+            check_writes(db, number + 1)
+    assert "damaged" not in cluster.logs("n1")
+
+
+@ALL
+def test_a_data_directory_loads_takes_writes_and_survives_two_restarts(release: Path, tmp_path: Path) -> None:
+    directory = tmp_path / "data" / "n1"
+    shutil.copytree(release / "log", directory / "log")
+    shutil.copy(release / "journal", directory)
+    with LocalCluster(1, partitions=PARTITIONS, data_dir=directory.parent) as cluster:
+        write_and_restart(cluster, release, tmp_path)
+        with cluster.connect(timeout=PATIENCE_S) as db:
+            assert db.get_many(TRANSFER) == {key: unpack_value(value) for key, value in TRANSFER.items()}
+
+
+@ALL
+def test_a_backup_loads_takes_writes_and_survives_two_restarts(release: Path, tmp_path: Path) -> None:
+    with LocalCluster(1, partitions=2 * PARTITIONS, data_dir=True) as cluster:
+        with cluster.connect(timeout=PATIENCE_S) as db:
+            restore_backup(db, release / "backup", PATIENCE_S)
+        write_and_restart(cluster, release, tmp_path)
