@@ -12,6 +12,7 @@ from dataclasses import replace
 from itertools import count, islice
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -23,7 +24,7 @@ from gimmal.replication.replica import Replica
 from gimmal.security.access import Access
 from gimmal.store import keys as kv
 from gimmal.store import members, snapshot
-from gimmal.store.collection import HASH, SORTED_SET, pack_score
+from gimmal.store.collection import HASH, SORTED_SET, kind_in, pack_score
 from gimmal.store.engine import READ_STATE, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
@@ -39,11 +40,11 @@ from gimmal.store.transactions.commands import PREPARE
 from gimmal.types import Command
 from gimmal.wire import rights
 from gimmal.wire.codec import decode, encode, pack_integer, pack_tree, unpack_tree
-from gimmal.wire.commands import Spec, is_entry, is_request
+from gimmal.wire.commands import CODES, COMMANDS, KEY, VALUE, Spec, Write, is_entry, is_request
 from gimmal.wire.limits import SESSION_REPLY_BYTES_MAX, TRANSACTION_HOLD_MS_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
 from gimmal.wire.messages import FROM_CLIENTS, Refusal, Request
 from gimmal.wire.queue_settings import given_of
-from tests.examples import CLIENT, GROUPS, KEYS, SHARD, command_of, name_of, specs
+from tests.examples import CLIENT, GROUPS, KEYS, SHARD, command_of, entry_of, name_of, specs
 from tests.harness.cluster.data_planes import CLUSTER, DataPlanes
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log, restore_log
 
@@ -53,6 +54,16 @@ NUMBER = 1_000
 
 TRANSACTION = b"prepared already"
 
+_COUNTER, _TEXT, _SHORT, _FIELDS, _BOARD, _ = KEYS
+KEY_WRITES: tuple[Command, ...] = (
+    (kv.SET, _COUNTER, pack_integer(7), 0, 0, None),
+    (kv.SET, _SHORT, b"\xa5short", 600_000, 0, None),
+    (members.PUT_MEMBERS, _FIELDS, HASH, (CLIENT, pack_integer(7), b"\xa4text", b"\xa4text"), 0, 0, None),
+    (members.PUT_MEMBERS, _BOARD, SORTED_SET, (CLIENT, pack_score(2.0)), 0, 0, None),
+    (kv.SET, _TEXT, b"\xa4text", 0, kv.VERSION, None),
+)
+"""Create a key of each kind. The last one returns its version."""
+
 _CANDIDATES = 200
 _EXAMPLES = 4
 _NO_LIMIT = 10**9
@@ -60,6 +71,7 @@ _NO_LIMIT = 10**9
 OF_CLIENTS = [spec for spec in specs() if not spec.is_internal]
 WRITES = [spec for spec in specs() if spec.is_write]
 OF_KEYS = [spec for spec in WRITES if spec.part is kv.PART or spec.has_steps]
+LOGGED_ON_KEYS = [spec for spec in specs() if spec.write and (spec.part is kv.PART or spec.has_steps)]
 IN_SESSIONS = [spec for spec in WRITES if spec.code != OPEN_SESSION]
 ARRIVALS = [
     pytest.param(spec, way, id=f"{spec.name}, {way}")
@@ -83,13 +95,8 @@ class Target:
 
     def prepare(self) -> None:
         self._numbers = count(1)
-        counter, text, short, fields, board, _ = KEYS
         default, audit, _ = GROUPS
-        self.send((kv.SET, counter, pack_integer(7), 0, 0, None))
-        self.send((kv.SET, short, b"\xa5short", 600_000, 0, None))
-        self.send((members.PUT_MEMBERS, fields, HASH, (CLIENT, pack_integer(7), b"\xa4text", b"\xa4text"), 0, 0, None))
-        self.send((members.PUT_MEMBERS, board, SORTED_SET, (CLIENT, pack_score(2.0)), 0, 0, None))
-        version = self.send((kv.SET, text, b"\xa4text", 0, kv.VERSION, None))
+        *_, version = [self.send(command) for command in KEY_WRITES]
         self.send((queue_commands.DECLARE, SHARD, (None,) * 9))
         for group in (default, audit):
             self.send((queue_commands.CREATE_GROUP, SHARD, group))
@@ -462,3 +469,106 @@ def test_a_client_needs_a_right_for_all_that_it_changes(spec: Spec) -> None:
             assert not may(command, everything, [other.decode() for other in KEYS if other.decode() != key])
 
     for_each_example(spec, check)
+
+
+# -- the rules for keys
+#
+# These tests call the handlers without a node. That is fast enough for hundreds of commands of each row, and no leader
+# removes an expired key before the handler meets it.
+
+_SEQ, _NOW_MS = 100, 1_000
+
+
+def with_keys() -> Engine:
+    """Return a partition with a key of each kind."""
+    engine = Engine(Footprint())
+    for seq, command in enumerate(KEY_WRITES, 1):
+        engine.apply(seq, (1, 0, 0, 0, 0, command))
+    return engine
+
+
+def apply_to(engine: Engine, command: Command) -> Any:
+    return engine.apply(_SEQ, (1, _NOW_MS, 0, 0, 0, command))
+
+
+def for_many_entries(spec: Spec, check: Callable[[Command], None]) -> None:
+    rng = Random(spec.code)
+    for command in dict.fromkeys(entry_of(spec, rng) for _ in range(_CANDIDATES)):
+        with naming(spec, command):
+            check(command)
+
+
+@pytest.mark.parametrize("spec", LOGGED_ON_KEYS, ids=name_of)
+def test_a_write_treats_an_expired_key_as_missing(spec: Spec) -> None:
+    def check(command: Command) -> None:
+        for key in sorted(with_keys().keys.records.keys() & spec.keys(command)):
+            expired, missing = with_keys(), with_keys()
+            expired.keys.set_expiry(key, _NOW_MS)
+            missing.keys.remove(key)
+            replies = apply_to(expired, command), apply_to(missing, command)
+            advice = f"{key!r} has expired: read it with `Keys.live`"
+            assert contents_of(expired, _NOW_MS) == contents_of(missing, _NOW_MS), advice
+            assert spec.is_internal or replies[0] == replies[1], advice  # a timer reports that it has removed the key
+
+    for_many_entries(spec, check)
+
+
+@pytest.mark.parametrize("spec", LOGGED_ON_KEYS, ids=name_of)
+def test_only_the_key_of_a_collection_has_members(spec: Spec) -> None:
+    def check(command: Command) -> None:
+        engine = with_keys()
+        apply_to(engine, command)
+        by_records = {key: kind_in(record) for key, record in engine.keys.records.items() if kind_in(record)}
+        by_members = {key: found.kind for key, found in engine.keys.collections.items()}
+        assert by_records == by_members, "refuse a collection with `wrong_kind`, or call `Keys.drop_members`"
+
+    for_many_entries(spec, check)
+
+
+@pytest.mark.parametrize("spec", LOGGED_ON_KEYS, ids=name_of)
+def test_a_changed_value_gets_the_version_of_its_entry(spec: Spec) -> None:
+    """`if_version`, watches and transactions notice a change only by the version."""
+
+    def values_of(engine: Engine) -> dict[bytes, Any]:
+        keys, _ = contents_of(engine, _NOW_MS)
+        return {key: (record[kv.VERSION_BYTES :], found) for key, (record, _, found) in keys.items()}
+
+    def check(command: Command) -> None:
+        engine = with_keys()
+        before = values_of(engine)
+        apply_to(engine, command)
+        for key, value in values_of(engine).items():
+            is_restored = key not in before and spec.code in (kv.LOAD, members.LOAD_COLLECTION)  # with its version
+            if value != before.get(key) and not is_restored:
+                assert kv.version_of(engine.keys.records[key]) == _SEQ, f"the record of {key!r} must start with `seq`"
+
+    for_many_entries(spec, check)
+
+
+def _forgets_expiry(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> bool:
+    return command[1] in keys.records
+
+
+def _leaves_members(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> None:
+    keys.put(command[1], keys.live(command[1], now_ms), seq.to_bytes(kv.VERSION_BYTES, "big") + command[2])
+
+
+def _keeps_version(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> None:
+    if old := keys.live(command[1], now_ms):
+        keys.put(command[1], old, old[: kv.VERSION_BYTES] + command[2])
+
+
+@pytest.mark.parametrize(
+    ("handler", "test"),
+    [
+        (_forgets_expiry, test_a_write_treats_an_expired_key_as_missing),
+        (_leaves_members, test_only_the_key_of_a_collection_has_members),
+        (_keeps_version, test_a_changed_value_gets_the_version_of_its_entry),
+    ],
+)
+def test_a_handler_that_breaks_a_rule_is_detected(handler: Write, test: Callable[[Spec], None]) -> None:
+    free_code = min(set(range(1, CODES)) - COMMANDS.keys())
+    with mock.patch.dict(COMMANDS):
+        kv.PART.write(free_code, "faulty", handler, KEY, VALUE, right=rights.WRITE)
+        with pytest.raises(AssertionError, match="command 'faulty'"):
+            test(COMMANDS[free_code])
