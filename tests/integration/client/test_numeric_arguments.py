@@ -1,6 +1,7 @@
 """Every number that a public call takes has a range, and everything outside of it is an `InvalidArgument`.
 
-The calls are found by their signatures. A new numeric parameter fails here until it has a line in `WRONG`.
+The calls are found by their signatures. A new numeric parameter fails here until it has a line in `WRONG`. The
+other parameters of such a call need a line in `NEEDED`, unless they have a default.
 """
 
 import asyncio
@@ -104,6 +105,9 @@ def calls_of(target: object) -> Iterator[tuple[Callable[..., Any], str, dict[str
             and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         ]
         for name in numeric_parameters(function):
+            assert name in WRONG, f"add the values that {method_name}() refuses for {name!r} to WRONG"
+            new = set(needed) - {name} - NEEDED.keys()
+            assert not new, f"add a valid value for {new} of {method_name}() to NEEDED"
             rule = {"every": 1} if method_name == "schedule" else {}
             yield method, name, rule | {other: NEEDED[other] for other in needed if other != name}
 

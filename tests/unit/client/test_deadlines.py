@@ -27,6 +27,8 @@ ARGUMENTS: dict[str, Any] = {
     "after": {"a": 0, "b": 0},
     "mapping": {"a": 1, "b": 2},
 }
+"""Valid values of the parameters that have no default."""
+
 WITHOUT_STEPS = {"close", "cluster", "subscribe", "scan", "watch", "cached", "lock", "publish", "publish_many"}
 WITHOUT_STEPS |= {"transaction"}
 
@@ -123,7 +125,9 @@ def test_each_method_ends_within_its_timeout(network: SlowNetwork, db: Any) -> N
             continue  # it would succeed in at most one step, and start a thread
         parameters = inspect.signature(getattr(target, name)).parameters.values()
         needed = [one for one in parameters if one.default is one.empty and one.kind != one.VAR_KEYWORD]
-        arguments = {one.name: known[one.name] for one in needed if one.kind != one.VAR_POSITIONAL}
+        names = [one.name for one in needed if one.kind != one.VAR_POSITIONAL]
+        assert not (new := set(names) - known.keys()), f"add a valid value for {new} of {name}() to ARGUMENTS"
+        arguments = {parameter: known[parameter] for parameter in names}
         arguments |= {"field": "a", "value": 1} if name == "hset" else {}
         positional = [arguments.pop("key"), "a"] if name in ("hdel", "sadd", "srem", "zrem") else []
         arguments |= {"max_retries": 1} if name == "update" else {}
