@@ -10,7 +10,7 @@ from gimmal.cluster.table import ALIVE
 from gimmal.errors import NotEnoughReplicas, OperationTimeout, Overloaded, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.sessions import OPEN_SESSION
-from gimmal.wire.messages import FetchTable, Refusal, Reply, Request, TableRows
+from gimmal.wire.messages import FetchTable, Message, Refusal, Reply, Request, TableRows
 from tests.harness.cluster.fake_network import CLUSTER, DROP, FakeClient, Outcome, only_towards
 from tests.harness.cluster.replicated_network import Trio, client_with_counters
 from tests.slow import slow_after
@@ -65,7 +65,7 @@ def test_reads_need_no_write_session(trio: Trio) -> None:
     assert client.operations(OPEN_SESSION) == []
 
 
-def test_a_session_request_is_retried_and_its_first_reply_counts(trio: Trio) -> None:
+def test_a_session_request_is_retried_with_the_same_number(trio: Trio) -> None:
     client = trio.connect()
     trio.fate = only_towards(Reply, DROP)
     outcome = client.incr("key")
@@ -74,19 +74,28 @@ def test_a_session_request_is_retried_and_its_first_reply_counts(trio: Trio) -> 
     trio.run(1.0)
     assert outcome.result() == 1
     assert len({operation[0] for _, operation in client.operations(OPEN_SESSION)}) == 1
+
+
+def test_the_first_of_several_late_replies_to_a_session_request_counts(trio: Trio) -> None:
+    replies: list[Reply] = []
+
+    def delay_replies(address: str, message: Message) -> float:
+        if isinstance(message, Reply):
+            replies.append(message)
+            return 2.0
+        return 0.001
+
     client = trio.connect()
-    trio.fate = only_towards(Reply, 2.0)
+    trio.fate = delay_replies
     outcome = client.incr("key")
     trio.run(10.0)
-    assert outcome.result() == 2
+    assert outcome.result() == 1
     assert outcome.ended_at == [pytest.approx(outcome.started_at + 4.0, abs=0.1)]
-    (sent,) = {operation[3] for _, operation in client.operations(kv.INCR)}  # from the first reply
-    assert sent == min(
-        trio.cores[trio.leader_address("key")]
-        .serving.replica_manager.replicas[trio.partition("key")]
-        .engine.sessions.write_sessions,
-        key=lambda session: (session != sent, session),
-    )
+    (number,) = {operation[0] for _, operation in client.operations(OPEN_SESSION)}
+    first, *later = [reply.results[0] for reply in replies if list(reply.numbers) == [number]]
+    assert later, "the request was sent again"
+    assert first not in later, "each attempt opens another session"
+    assert {operation[3] for _, operation in client.operations(kv.INCR)} == {first}
     assert client.core.counters["sessions_opened"] == 1
 
 
