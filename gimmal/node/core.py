@@ -192,9 +192,8 @@ class NodeCore:
         # What a fast disk stores here is acknowledged in this turn. Otherwise the core holds it until `on_written`.
         self._write(io, now, is_sent=False)
         io.reply(self.drain(), now)
-        is_full = self.data.has_work or self.control.has_work
         publications, messages = self.data.drain_for_subscribers(), self.drain_for_nodes()
-        io.send(publications, messages, self.log_lines() if is_full else [], now)
+        io.send(publications, messages, self.log_lines(), now)
         # A leader writes after sending, so that its followers write at the same time.
         if self._write(io, now, is_sent=True):
             io.request_turn()
@@ -234,7 +233,7 @@ class NodeCore:
         transfers = control.take_suggested_transfers() if control.has_work else None
         if transfers:
             data.transfer_leaderships(transfers, now)
-        return data.has_work or data.has_entries or control.has_work
+        return data.has_work or control.has_work
 
     def next_deadline(self) -> float:
         """Return when the next turn is due, by `Instant.seconds`; infinity if there is no deadline."""

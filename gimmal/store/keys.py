@@ -20,7 +20,7 @@ from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES,
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.codec import integer_of, pack_integer
-from gimmal.wire.commands import COMMANDS, ENTRY_BYTES, KEY, PREFIX, TTL_MS, VALUE, Part, Ttl, as_step
+from gimmal.wire.commands import ENTRY_BYTES, KEY, PREFIX, TTL_MS, VALUE, Part, Ttl, as_step
 from gimmal.wire.messages import Refusal
 from gimmal.wire.rights import ADMIN, READ, WRITE
 from gimmal.wire.schema import NATURAL, POSITIVE, Bytes, Int, Many, Maybe
@@ -398,12 +398,6 @@ _FOUND: Final = Many(KEY, low=0, high=limits.SCAN_EXAMINED_MAX)
 DELETE_FOUND: Final = PART.internal(
     80, "delete_prefix (leader)", _delete_found, _FOUND, Int(-1, limits.INTEGER_MAX), NATURAL
 )
-
-
-def is_plain_write(command: Command) -> bool:
-    """Return whether a command is a write that concerns only the keys that it names."""
-    spec = COMMANDS[command[0]]
-    return spec.part is PART and spec.is_write and spec.code != DELETE_PREFIX
 
 
 def _set_ttl(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:

@@ -125,8 +125,6 @@ class OperationHandler:
         self.lease_until_s = -math.inf
         self.is_leaving = False  # the node transfers all leaderships that another node can take
         self.is_open = False  # False while the node is not registered
-        self.needs_tick = False  # a write or a commit has left work, or a deadline, in another component than the log
-        self._due_ms = math.inf  # the last deadline by the wall clock, which can pass before its timer fires
         self.table: Table | None = None  # the last one that was applied
         self._slots_per_partition = SLOTS
 
@@ -370,31 +368,15 @@ class OperationHandler:
             return -math.inf
         if FREE_MEMORY in self._purgatory.waiting or GROUP_WORK in self._purgatory.waiting:
             due_s = min(due_s, self.now.seconds + _RETRY_WRITES_EVERY_S)
-        due_s = min(due_s, self.replication_deadline())
-        due_ms = self._due_ms = min(self._expiry.next_ms(), self.queue_dispatcher.next_ms())
+        if self.is_open:
+            if self.replica_manager.alter_queue.is_due:
+                return -math.inf
+            due_s = min(due_s, self.replica_manager.next_deadline())
+        due_ms = min(self._expiry.next_ms(), self.queue_dispatcher.next_ms())
         if due_ms == math.inf:
             return due_s
         seconds, now_ms = self.now
         return min(due_s, seconds + min(max(due_ms - now_ms, 0) / 1000, _CHECK_WALL_CLOCK_S))
-
-    def replication_deadline(self) -> float:
-        """Return the part of `next_deadline` that a short turn can change."""
-        if not self.is_open:
-            return math.inf
-        return -math.inf if self.replica_manager.alter_queue.is_due else self.replica_manager.next_deadline()
-
-    def needs_full_turn(self) -> bool:
-        """Return whether plain writes, Appends or acknowledgements have left work for `tick` in this turn."""
-        return (
-            self.needs_tick
-            or self._due_ms <= self.now.unix_ms
-            or self._expiry.next_ms() < self._due_ms
-            or self.watches.has_changes
-            or bool(self._purgatory.waiting)
-            or bool(self.replica_manager.freeing)
-            or self.replica_manager.alter_queue.is_due
-            or (self.memory.tracks_use and self.memory.has_victims)
-        )
 
     @property
     def is_unsettled(self) -> bool:
@@ -617,7 +599,6 @@ class OperationHandler:
             return
         if has_steps or command[0] in PORTIONED:
             logged = self._admission.portion_of(replica, caller, operation, self.now.seconds)
-            self.needs_tick = self.needs_tick or not self._group_work.has_room()  # a short turn makes no room
             if logged is None:
                 return
             if command[0] == transactions.PREPARE and not replica.engine.sessions.is_over(session, number):
@@ -706,12 +687,6 @@ class OperationHandler:
     def _on_committed(self, replica: Replica, ticket: Ticket, command: Command | None, result: Any) -> None:
         partition = replica.partition
         is_refused = type(result) is Refused
-        if command is not None and not kv.is_plain_write(command):
-            self.needs_tick = True
-        elif command is not None and type(ticket) is tuple and not is_refused and partition in self.served:
-            self._replies.add(ticket[0].peer, ticket[1], result)  # most commits: nothing below concerns them
-            self._on_applied(replica, ticket, command, result)
-            return
         spec = None if command is None else COMMANDS[command[0]]
         if spec is not None and spec.is_internal and result and not is_refused:
             self._counters[spec.name] += 1
@@ -723,13 +698,11 @@ class OperationHandler:
                 return
             command = None
         if type(ticket) is WaitingRead:
-            self.needs_tick = True
             self.on_operation(ticket.caller, ticket.operation)
         elif type(ticket) is tuple:
             caller, number = ticket
             self._reply(caller, number, result)
         if partition not in self.served:
-            self.needs_tick = True
             if self.serve(replica):
                 self._run_delayed(partition)
             return
@@ -746,9 +719,7 @@ class OperationHandler:
             proposals = self.queue_dispatcher.on_committed(partition, ticket, command, result, may_write=may_write)
             self._propose_all(proposals)
         if replica.engine.keys.expires_at_ms:
-            next_ms = self._expiry.next_ms()
             self._expiry.on_committed(partition, command)
-            self.needs_tick = self.needs_tick or self._expiry.next_ms() < next_ms
         if self.memory.tracks_use:
             self.memory.on_committed(partition, command)
             if ticket is not None:

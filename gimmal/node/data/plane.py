@@ -5,15 +5,8 @@ once or when they have committed. Results collect in `Replies` and leave with `d
 
 Replicas are bound to the incarnation of the node. After a restart the node begins with empty replicas.
 
-A turn asks only the components that its events can concern:
-
-    events of the turn                                flag          asked for messages and deadlines
-    reads that were answered                          none          none
-    plain writes, Append, AppendAck, stored writes    has_entries   the replica manager: a short turn
-    any other event, or a deadline                    has_work      all, after their `tick`: a full turn
-
-Operations and commits run the same code in each kind of turn, and their replies leave with it. A full turn follows each
-short one within `FULL_TURN_WITHIN_S`. So a component cannot miss a timer, also one that knows nothing of short turns.
+A turn that only answers reads asks no component for messages or deadlines, because such a read changes nothing. Every
+other event sets `has_work`, and so does a deadline. Then all components get their `tick` in this turn.
 """
 
 import math
@@ -33,7 +26,7 @@ from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer, has_left
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
-from gimmal.replication.replica_manager import COMMIT_AFTER_S, LOG_BYTES, ReplicaManager
+from gimmal.replication.replica_manager import LOG_BYTES, ReplicaManager
 from gimmal.replication.snapshot_transfer import COPY_RATE
 from gimmal.store import keys as kv
 from gimmal.store.memory import MemoryUsage
@@ -54,7 +47,7 @@ from gimmal.wire.messages import (
     Request,
     TableRows,
 )
-from gimmal.wire.peer_messages import Append, AppendAck, LogsCompared, PeerMessage
+from gimmal.wire.peer_messages import LogsCompared, PeerMessage
 
 if TYPE_CHECKING:
     from random import Random
@@ -67,9 +60,6 @@ _TABLE_ROW_BYTES: Final = 64
 
 _HOUSEKEEPING_EVERY_S: Final = 1.0
 """After this time the next turn runs `tick`, whatever it is about. No timer is set for it."""
-
-FULL_TURN_WITHIN_S: Final = COMMIT_AFTER_S
-"""A turn can be short for this long after a full one. A leader that has committed wakes up after this time anyway."""
 
 
 class DataPlane:
@@ -95,10 +85,8 @@ class DataPlane:
         self.broadcaster = Broadcaster()
         self.disk: DiskStream | None = None
         self.has_work = True
-        self.has_entries = False
-        self._wakes_at_s = -math.inf  # as of the end of the last turn with work or entries
+        self._wakes_at_s = -math.inf  # as of the end of the last turn with work
         self._ticks_at_s = -math.inf
-        self._short_until_s = -math.inf
         self._log_bytes = log_bytes
         self._copy_rate = copy_rate
         self._memory_limits = memory_limits
@@ -191,12 +179,6 @@ class DataPlane:
     def _begin_work(self, now: Instant) -> None:
         self.has_work = True
         self._read_clock(now)
-
-    def _on_entries(self) -> None:
-        """Process that entries were proposed, appended or acknowledged: without other effects, the turn is short."""
-        self.has_entries = True
-        if not self.has_work and (self._now.seconds >= self._short_until_s or self.serving.needs_full_turn()):
-            self.has_work = True
 
     def _read_clock(self, now: Instant) -> None:
         now = self.clock.read(now)
@@ -305,12 +287,9 @@ class DataPlane:
         Raises:
             RemoteProtocolError: the message is malformed.
         """
-        self._read_clock(now)
-        if not (self.incarnation and isinstance(message, (Append, AppendAck))):
-            self.has_work = True
+        self._begin_work(now)
         if self.incarnation:
             self.serving.receive(message)
-            self._on_entries()
             if type(message) is LogsCompared:
                 self._log_diverged(message.sender)
 
@@ -330,21 +309,14 @@ class DataPlane:
 
     def drain_for_nodes(self, now: Instant) -> list[tuple[Incarnation, PeerMessage]]:
         """Return and clear the messages to replicas on other nodes. This ends the turn."""
-        if not (self.has_work or self.has_entries):
+        if not self.has_work:
             return []
         outbox = self.serving.replica_manager.drain(now) if self.incarnation else []
         if self.serving.coordinator.outbox and self.table is not None:
             outbox += self.serving.coordinator.drain(self.table)
-        if self.has_work:
-            self._wakes_at_s = self._next_deadline()
-            self._ticks_at_s = min(self._wakes_at_s, now.seconds + _HOUSEKEEPING_EVERY_S)
-            self._short_until_s = now.seconds + FULL_TURN_WITHIN_S
-            self.serving.needs_tick = False
-            self.has_work = self.serving.is_unsettled or bool(self._table_responder.waiting)
-        else:
-            self._wakes_at_s = self.next_deadline()
-            self._ticks_at_s = min(self._ticks_at_s, self._wakes_at_s)
-        self.has_entries = False
+        self._wakes_at_s = self._next_deadline()
+        self._ticks_at_s = min(self._wakes_at_s, now.seconds + _HOUSEKEEPING_EVERY_S)
+        self.has_work = self.serving.is_unsettled or bool(self._table_responder.waiting)
         return outbox
 
     def take_write(self, *, is_sent: bool) -> DiskWrite | None:
@@ -355,8 +327,8 @@ class DataPlane:
         """Process that the disk has all messages up to a number. Return whether there is more to send."""
         self._read_clock(now)
         if self.serving.on_written(number):
-            self._on_entries()
-        return self.has_work or self.has_entries
+            self.has_work = True
+        return self.has_work
 
     def on_disk_space(self, free_bytes: int, disk_bytes: int, log_bytes: int, now: Instant) -> None:
         """Process the free space and the sizes of the disk and the log. Call it once a second."""
@@ -404,12 +376,7 @@ class DataPlane:
 
     def next_deadline(self) -> float:
         """Return when to call `tick` next, by `Instant.seconds`; infinity if there is no deadline."""
-        if self.has_work:
-            return self._next_deadline()
-        if self.has_entries:
-            full_at_s = min(self._wakes_at_s, self._short_until_s)
-            return min(full_at_s, self.serving.replication_deadline())
-        return self._wakes_at_s
+        return self._next_deadline() if self.has_work else self._wakes_at_s
 
     def _next_deadline(self) -> float:
         if self._table_responder.waiting and self.table is not None:
@@ -432,11 +399,8 @@ class DataPlane:
             if client.is_overloaded:
                 text = f"{self.name}: too many replies to this client are unread; read them, then retry"
                 self._replies.refuse(peer, operation[0], Refusal.OVERLOADED, text)
-            elif serving.on_operation(caller, operation) and not self.has_work:
-                if kv.is_plain_write(operation[5]):
-                    self._on_entries()
-                else:
-                    self.has_work = True
+            elif serving.on_operation(caller, operation):
+                self.has_work = True
 
     # -- replies --------------------------------------------------------------------------------------------------
 

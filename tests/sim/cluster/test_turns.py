@@ -1,7 +1,7 @@
 """A turn asks no component without work: a read is answered, and the turn ends. So such a component must have nothing.
 
 A message that is left behind would leave late or never. No other check would find it, because the next event in the
-same plane sends it. A short turn skips `tick`, so the same check follows it.
+same plane sends it.
 """
 
 import pytest
@@ -18,7 +18,7 @@ def left_behind(core: NodeCore) -> list[object]:
     """Ask the planes that report no work; return everything that they want to send, save or log."""
     found: list[object] = []
     data, control = core.data, core.control
-    if not (data.has_work or data.has_entries):
+    if not data.has_work:
         serving, replica_manager = data.serving, data.serving.replica_manager
         found += [data._outbox, data._log_lines, data._table_responder.waiting, data.broadcaster.drain(data.header)]
         if data._now.seconds < data.next_deadline():  # else the plane has asked for the next turn at once
@@ -58,8 +58,7 @@ def test_a_plane_without_work_has_nothing_to_send_and_a_read_leaves_no_work(
 ) -> None:
     receive, tick, drain, next_deadline = NodeCore.receive, NodeCore.tick, NodeCore.drain, NodeCore.next_deadline
     requested: set[NodeCore] = set()
-    shortened: set[NodeCore] = set()
-    idle_turns = short_turns = reads = 0
+    idle_turns = reads = 0
 
     def receive_and_note(core: NodeCore, peer: bytes, message: Message, now: Instant) -> None:
         receive(core, peer, message, now)
@@ -67,11 +66,8 @@ def test_a_plane_without_work_has_nothing_to_send_and_a_read_leaves_no_work(
             requested.add(core)
 
     def tick_and_count(core: NodeCore, now: Instant) -> bool:
-        nonlocal idle_turns, short_turns, reads
+        nonlocal idle_turns, reads
         has_work = tick(core, now)
-        if core.data.has_entries and not core.data.has_work:
-            shortened.add(core)
-            short_turns += 1
         idle_turns += not core.data.has_work
         reads += core in requested and not has_work
         requested.discard(core)
@@ -83,9 +79,6 @@ def test_a_plane_without_work_has_nothing_to_send_and_a_read_leaves_no_work(
 
     def next_deadline_and_check(core: NodeCore) -> float:
         assert not too_late(core)
-        if core in shortened:
-            shortened.remove(core)
-            assert not left_behind(core)
         return next_deadline(core)
 
     monkeypatch.setattr(NodeCore, "receive", receive_and_note)
@@ -94,7 +87,6 @@ def test_a_plane_without_work_has_nothing_to_send_and_a_read_leaves_no_work(
     monkeypatch.setattr(NodeCore, "next_deadline", next_deadline_and_check)
     assert not SCHEDULES.run_one(seed).violation
     assert idle_turns > 1_000
-    assert short_turns > 100
     assert reads > READS_BY_SEED[seed], "turns that only read end without work"
 
 
