@@ -30,6 +30,7 @@ CORE = (
     "gimmal.node.core",
     "gimmal.node.control",
     "gimmal.node.data",
+    "gimmal.node.leader",
     "gimmal.node.queues",
     "gimmal.node.pubsub",
     "gimmal.node.transactions",

@@ -216,7 +216,7 @@ def _shards_and_groups(core: NodeCore) -> Iterator[tuple[int, bytes, bytes | Non
 
 def _now_ms(core: NodeCore) -> int:
     """Return the time of the cluster, without advancing the clock of the core."""
-    last_turn = core.data.serving.now
+    last_turn = core.data.serving.leadership.now
     return last_turn.unix_ms + int((read_clocks().seconds - last_turn.seconds) * 1000)
 
 

@@ -43,10 +43,6 @@ class Caller:
         self.deadline_s = deadline_s
 
 
-WriteTicket: TypeAlias = tuple[Caller, int]
-"""Who gets the result of a proposed command: (caller, operation number). A plain tuple is the fastest to create."""
-
-
 class Usage:
     """The memory for one purpose, in bytes. `size_bytes` is that of all clients together."""
 

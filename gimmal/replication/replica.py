@@ -201,16 +201,14 @@ class Replica:
 
     # -- leading ----------------------------------------------------------------------------------------------------
 
-    def propose(self, ticket: Any, origin: Origin, command: Command, now_ms: int) -> Sequence[Committed]:
-        """Append a command with its origin (session, number, floor) and the leader's time; return what committed."""
-        leader_state, log = self.leader_state, self.log
-        assert leader_state is not None, "only a leader proposes"
+    def propose(self, ticket: Any, origin: Origin, command: Command, now_ms: int) -> None:
+        """Append a command with its origin (session, number, floor) and the leader's time. `advance` commits it."""
+        log = self.log
+        assert self.leader_state is not None, "only a leader proposes"
         session, number, floor = origin
         seq = log.append((self.epoch, max(now_ms, log.now_ms), session, number, floor, command))
         if ticket is not None:
             self._tickets[seq] = ticket
-        # If no follower has to acknowledge the entry, it may commit at once.
-        return () if leader_state.required_acks else self.advance()
 
     def advance(self) -> list[Committed]:
         """Commit and apply the entries that have enough acknowledgements; return their results."""

@@ -3,13 +3,13 @@
     propose           append a write to the log of its partition
     drain             at the end of the turn: one Append per follower node, with the new entries of all partitions
     receive           followers append and acknowledge; the leader commits and applies
-    take_committed    the results
+    take_committed    the results; also commits the entries that need no acknowledgement
 
 Followers learn the commit position with the next Append of the partition, or after `COMMIT_AFTER_S` without one. The
 control plane drops messages from or for another incarnation of a node; this package checks leader and epoch.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import count
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -206,6 +206,7 @@ class ReplicaManager:
         self._transfers = LeadershipTransfers(self.alter_queue)
         self._cut_off = CutOffLeaders()
         self._committed: list[Committed] = []
+        self._committing: dict[Replica, None] = {}  # leaders with new entries that need no acknowledgement
         self._newly_diverged: list[int] = []
         self._outbox: list[tuple[Incarnation, PeerMessage]] = []
         self._to_leaders: list[tuple[Incarnation, PeerMessage]] = []  # confirm what the replicas have stored
@@ -340,25 +341,16 @@ class ReplicaManager:
 
     # -- leading ----------------------------------------------------------------------------------------------------
 
-    def propose(
-        self, replica: Replica, ticket: Any, origin: Origin, command: Command, now_ms: int
-    ) -> "Iterable[Committed]":
-        """Append a command to the log of a leader; return what has committed at once, if there are no followers."""
+    def propose(self, replica: Replica, ticket: Any, origin: Origin, command: Command, now_ms: int) -> None:
+        """Append a command to the log of a leader. It is never applied during this call: see `take_committed`."""
         self._is_touched = True
         log_bytes = replica.log.size_bytes
-        committed = replica.propose(ticket, origin, command, now_ms)
+        replica.propose(ticket, origin, command, now_ms)
+        self.uncommitted_bytes += replica.log.size_bytes - log_bytes  # as the log counts it, and `_commit` subtracts it
         self._on_logged(replica)
-        if committed and replica.is_alone:
-            replica.compact_if_long()
-            return committed
-        if not committed:
-            self.uncommitted_bytes += (
-                replica.log.size_bytes - log_bytes
-            )  # as the log counts it, and `_advance` subtracts it
-        if not replica.is_dirty:
-            replica.is_dirty = True
-            self._dirty.append(replica)
-        return committed
+        self._touch(replica)
+        if replica.leader_state is not None and not replica.leader_state.required_acks and replica.may_advance:
+            self._committing[replica] = None
 
     def transfer_leadership(self, replica: Replica, target: str, *, is_cut_off: bool = False) -> None:
         """Stop serving a partition, and request `target` of its ISR as leader: see `LeadershipTransfers`."""
@@ -380,6 +372,7 @@ class ReplicaManager:
 
     def send(self, member: Incarnation, message: PeerMessage) -> None:
         """Send a message of another component to a node with replicas, after the messages queued before."""
+        self._is_touched = True
         message.destination = member.number
         self._outbox.append((member, message))
 
@@ -470,8 +463,18 @@ class ReplicaManager:
         self._is_touched = True
         self.leader_verifier.verify(replica, ticket)
 
+    @property
+    def has_committed(self) -> bool:
+        """Whether `take_committed` has work."""
+        return bool(self._committed) or bool(self._committing)
+
     def take_committed(self) -> list[Committed]:
-        """Return and clear the commands that have committed since the last call, except those `propose` returned."""
+        """Commit the entries that need no acknowledgement. Return and clear all commits since the last call."""
+        if self._committing:
+            for replica in self._committing:
+                self._commit(replica)
+                replica.compact_if_long()
+            self._committing.clear()
         committed, self._committed = self._committed, []
         return committed
 
@@ -507,17 +510,21 @@ class ReplicaManager:
         return has_work
 
     def _advance(self, replica: Replica, now: float) -> None:
-        """Commit the entries that have enough acknowledgements."""
+        """Commit the entries that have enough acknowledgements, and let the followers know that soon."""
+        if self._commit(replica) and replica.leader_state is not None and replica.leader_state.followers:
+            if not self._unsent_commits:
+                self._send_commits_at_s = now + COMMIT_AFTER_S
+            self._unsent_commits[replica] = None
+
+    def _commit(self, replica: Replica) -> bool:
+        """Apply the entries that have enough acknowledgements; return whether there were any."""
         before = replica.commit
         committed = replica.advance()
         if committed:
             self._count(replica)
             self._committed += committed
             self.uncommitted_bytes -= replica.log.bytes_between(before, replica.commit)
-            if replica.leader_state is not None and replica.leader_state.followers:
-                if not self._unsent_commits:
-                    self._send_commits_at_s = now + COMMIT_AFTER_S
-                self._unsent_commits[replica] = None
+        return bool(committed)
 
     def _on_progress(self, replica: Replica, progress: Progress, now: float) -> None:
         leader_state = replica.leader_state

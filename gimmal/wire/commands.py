@@ -161,6 +161,7 @@ class Spec:
         self._sized = [(index, shape) for index, shape in enumerate(shapes, 1) if not isinstance(shape, (Int, Name))]
         # Most commands have a single key as their first argument. Callers on the hot path then read it themselves.
         self.has_one_key = len(self._key_places) == 1 and isinstance(shapes[0], Key)
+        self.has_prefix = is_prefixed
         self.is_step = False  # whether a transaction may have the command; `as_step` sets it
         self.has_steps = bool(shapes) and isinstance(shapes[-1], StepList)
         self._lists = [(index, len(shape.shapes)) for index, shape in enumerate(shapes, 1) if isinstance(shape, Many)]
@@ -197,7 +198,7 @@ class Spec:
 
     def prefix(self, command: Command) -> bytes | None:
         """Return the prefix of all names that a command concerns; None if it concerns only its `names`."""
-        if self.shapes and isinstance(self.shapes[0], Prefix):
+        if self.has_prefix:
             prefix: bytes = command[1]
             return prefix
         return None if self._key_places or self.has_steps else b""
@@ -287,7 +288,7 @@ class Part:
         return code
 
     def on_leader(self, code: int, name: str, *shapes: Shape, right: Rights, steps: Steps | None = None) -> int:
-        """Add a command that a component of the leader executes. `gimmal.node.data.handler` passes it on."""
+        """Add a command that a component of the leader executes: see `gimmal.node.leader.component`."""
         Spec(self, Kind.ON_LEADER, code, name, shapes, right=right, rule=None).steps = steps
         return code
 

@@ -486,7 +486,7 @@ class Rows(PeerMessage):
 define(Rows, 97, FROM_NODES, items_max=limits.TABLE_ITEMS_MAX, table=Maybe(TREE))
 
 
-# -- leadership transfer: gimmal.node.data.handler ------------------------------------------------------------
+# -- leadership transfer: gimmal.node.queues and gimmal.node.pubsub ------------------------------------------
 
 
 @dataclass(slots=True)

@@ -181,8 +181,7 @@ class Stage:
     def on_answers(self, host: Host, peer: bytes, reply: Reply) -> None:
         if peer != b"stage":
             return
-        serving = host.core.data.serving
-        lease = "under its lease" if serving.now.seconds < serving.lease_until_s else "without a lease"
+        lease = "under its lease" if host.core.data.serving.leadership.is_leased else "without a lease"
         for number in reply.numbers:
             self.answers_seen.append(f"{self.when()}  {host.name} answers a {self.asked.pop(number)}, {lease}")
         for number, refusal, _ in reply.refusals:

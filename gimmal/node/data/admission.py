@@ -1,94 +1,139 @@
 """Holds back the writes that exceed the memory limits (`MemoryLimiter`) or the work of a turn (`GroupWork`)."""
 
-from collections.abc import Mapping
+import math
+from collections.abc import Iterator
 from typing import Final
 
 from gimmal.node.clients import Caller
-from gimmal.node.data.group_work import GroupWork
-from gimmal.node.data.memory import MemoryLimiter
-from gimmal.node.data.refusals import Refusals
-from gimmal.node.purgatory import FREE_MEMORY, GROUP_WORK, DelayedOperation, Purgatory
+from gimmal.node.data.group_work import PORTIONED, GroupWork
+from gimmal.node.data.memory import MemoryLimiter, Objection
+from gimmal.node.leader.component import Component, Write
+from gimmal.node.leader.leadership import Leadership, Resumed
+from gimmal.node.leader.purgatory import FREE_MEMORY, GROUP_WORK
 from gimmal.replication.replica import Replica
-from gimmal.store.members import removal_work
-from gimmal.types import Command, Instant, Operation
+from gimmal.store.members import REMOVE_RANGE, removal_work
+from gimmal.store.queues.commands import CREATE_GROUP
+from gimmal.store.queues.replay import CREATE_GROUP_SINCE
+from gimmal.types import Command, Operation
 from gimmal.wire.messages import Refusal
+
+_RETRY_EVERY_S: Final = 0.01
+"""Interval at which writes that wait for free memory, or for other writes, are checked."""
+
+_CREATING_A_GROUP: Final = frozenset([CREATE_GROUP, CREATE_GROUP_SINCE])
 
 _TOO_MANY_FOR_MEMORY: Final = "too many writes wait for free memory; retry"
 _TOO_MUCH_WORK: Final = "too many writes wait to change consumer groups or large collections; retry"
 
 
-class Admission:
-    """Decides about the writes for the partitions in `served`."""
+class Admission(Component):
+    """Delays or refuses writes for which there is no room, and resumes them when there is."""
 
-    def __init__(
-        self,
-        memory: MemoryLimiter,
-        group_work: GroupWork,
-        served: Mapping[int, Replica],
-        purgatory: Purgatory,
-        refuse: Refusals,
-    ) -> None:
+    def __init__(self, leadership: Leadership, memory: MemoryLimiter) -> None:
+        super().__init__(leadership)
+        self.prepares = [*PORTIONED, *_CREATING_A_GROUP, REMOVE_RANGE]
         self._memory = memory
-        self._group_work = group_work
-        self._served = served
-        self._purgatory = purgatory
-        self._refuse = refuse
+        self._group_work = GroupWork()
+        self._purgatory = leadership.purgatory
 
-    def admits(self, replica: Replica, caller: Caller, operation: Operation, now: Instant, waited_s: float) -> bool:
+    # -- memory ---------------------------------------------------------------------------------------------------
+
+    def admits(self, replica: Replica, caller: Caller, operation: Operation, waited_s: float) -> bool:
         """Return whether a write fits into the memory limits. If not, it is delayed or refused."""
         number, _, _, session, _, command = operation
-        engine = replica.engine
-        objection = self._memory.objection_to(engine.keys, engine.queues, command, now.unix_ms, waited_s)
-        if objection is None or engine.sessions.is_over(session, number):  # a retry needs only its reply
+        objection = self._objection_to(replica, command, waited_s)
+        if objection is None or replica.engine.sessions.is_over(session, number):  # a retry needs only its reply
             return True
         if not objection.may_wait:
-            self._refuse.at_limit(caller, number, Refusal.OUT_OF_MEMORY, objection.reason)
-        elif not self._purgatory.add(FREE_MEMORY, caller, operation, now.seconds):
-            self._refuse.overloaded(caller, number, _TOO_MANY_FOR_MEMORY)
+            self.leadership.refuse.at_limit(caller, number, Refusal.OUT_OF_MEMORY, objection.reason)
+        elif not self._purgatory.add(FREE_MEMORY, caller, operation, self.leadership.now.seconds):
+            self.leadership.refuse.overloaded(caller, number, _TOO_MANY_FOR_MEMORY)
         return False
 
-    def portion_of(self, replica: Replica, caller: Caller, operation: Operation, now_s: float) -> Command | None:
-        """Return what is proposed next of a write, as `GroupWork.portion_of`. None if it was delayed or refused."""
-        command = operation[-1]
-        logged, work = self._group_work.portion_of(replica, command)
-        if not work:
-            return command
-        if self._delays_work(caller, operation, now_s):
-            return None
-        self._group_work.add(replica, work)
-        return logged
-
-    def admits_removal(self, replica: Replica, caller: Caller, operation: Operation, now: Instant) -> bool:
-        """Return whether a REMOVE_RANGE is proposed next. If not, it is delayed or refused."""
-        if self._delays_work(caller, operation, now.seconds):  # first: the estimate takes time too
+    def has_room_for(self, partition: int, command: Command) -> bool:
+        """Return whether memory and disk have room for a command of the leader, which cannot wait for that."""
+        disk = self.leadership.replica_manager.disk
+        if disk is not None and disk.refusal:
             return False
-        self._group_work.add(replica, removal_work(replica.engine.keys, operation[-1]))
-        return True
+        return self._objection_to(self.leadership.served[partition], command, math.inf) is None
 
-    def _delays_work(self, caller: Caller, operation: Operation, now_s: float) -> bool:
-        """Return whether a write has to wait for room in `GroupWork`. If so, it is delayed or refused."""
-        number = operation[0]
-        is_next = self._purgatory.is_next(GROUP_WORK, caller.peer, number)
-        if is_next and self._group_work.has_room():  # messages keep their order
-            return False
-        if not self._purgatory.add(GROUP_WORK, caller, operation, now_s):
-            self._refuse.overloaded(caller, number, _TOO_MUCH_WORK)
-        return True
+    def _objection_to(self, replica: Replica, command: Command, waited_s: float) -> Objection | None:
+        engine = replica.engine
+        return self._memory.objection_to(engine.keys, engine.queues, command, self.leadership.now.unix_ms, waited_s)
 
-    def next_ready(self, now: Instant) -> DelayedOperation | None:
-        """Remove and return the first write that waits for memory, if `admits` would not delay it again."""
-        now_s, now_ms = now
+    def _ready_for_memory(self) -> Iterator[Resumed]:
+        """Remove and yield the writes that wait for memory, up to the first one that `admits` would delay again."""
+        now_s = self.leadership.now.seconds
         while FREE_MEMORY in self._purgatory.waiting:
             caller, operation, since_s = self._purgatory.first(FREE_MEMORY)
             _, partition, _, _, _, command = operation
-            replica = self._served.get(partition)
+            replica = self.leadership.served.get(partition)
             is_awaited = now_s < caller.deadline_s
             if replica is not None and is_awaited:
-                engine = replica.engine
-                objection = self._memory.objection_to(engine.keys, engine.queues, command, now_ms, now_s - since_s)
+                objection = self._objection_to(replica, command, now_s - since_s)
                 if objection is not None and objection.may_wait:
-                    return None
-            delayed = self._purgatory.pop(FREE_MEMORY)
+                    return
+            self._purgatory.pop(FREE_MEMORY)
             if is_awaited:
-                return delayed
-        return None
+                yield Resumed(caller, operation, now_s - since_s)
+
+    # -- work -----------------------------------------------------------------------------------------------------
+
+    def prepare(self, write: Write) -> bool:
+        """Count the work of a write, or delay it. Of a large PRODUCE, only the first messages are proposed."""
+        replica, command = write.replica, write.command
+        if command[0] in _CREATING_A_GROUP:
+            self._group_work.add_creation(replica, command)
+        elif command[0] == REMOVE_RANGE:
+            if self._delays_work(write):  # first, because the estimate takes time too
+                return False
+            self._group_work.add(replica, removal_work(replica.engine.keys, command))
+        else:
+            portion, work = self._group_work.portion_of(replica, command)
+            if work:
+                if self._delays_work(write):
+                    return False
+                self._group_work.add(replica, work)
+                write.command = portion
+        return True
+
+    def admits_work(self, partition: int, work: int) -> bool:
+        """Return whether this turn has room for a command of the leader. If so, count it: it is proposed next."""
+        return self._group_work.admit(self.leadership.served[partition], work)
+
+    def _delays_work(self, write: Write) -> bool:
+        """Return whether a write has to wait for room in `GroupWork`. If so, it is delayed or refused."""
+        is_next = self._purgatory.is_next(GROUP_WORK, write.caller.peer, write.number)
+        if is_next and self._group_work.has_room():  # messages keep their order
+            return False
+        if not self._purgatory.add(GROUP_WORK, write.caller, write.operation, self.leadership.now.seconds):
+            self.leadership.refuse.overloaded(write.caller, write.number, _TOO_MUCH_WORK)
+        return True
+
+    def _ready_for_work(self) -> Iterator[Resumed]:
+        """Yield the writes that wait for room in `GroupWork`, while there is some."""
+        while GROUP_WORK in self._purgatory.waiting and self._group_work.has_room():
+            caller, operation, _ = self._purgatory.first(GROUP_WORK)
+            if self.leadership.now.seconds < caller.deadline_s:
+                yield Resumed(caller, operation)
+            self._purgatory.pop(GROUP_WORK)  # only now, so that `_delays_work` has found it at the head of the queue
+
+    # -- time -----------------------------------------------------------------------------------------------------
+
+    def next_deadline(self) -> float:
+        waiting = self._purgatory.waiting
+        if not waiting:
+            return math.inf
+        if GROUP_WORK in waiting and self._group_work.has_room():
+            return -math.inf
+        if GROUP_WORK in waiting or FREE_MEMORY in waiting:
+            return self.leadership.now.seconds + _RETRY_EVERY_S
+        return math.inf
+
+    def tick(self) -> None:
+        if self._purgatory.waiting:
+            self.leadership.resume(self._ready_for_work())
+            self.leadership.resume(self._ready_for_memory())
+
+    def end_turn(self) -> None:
+        self._group_work.end_turn(self.leadership)

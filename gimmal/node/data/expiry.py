@@ -6,22 +6,28 @@ when it is due. The heap is rebuilt when such items outnumber the others, so its
 
 import heapq
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any, Final
 
+from gimmal.node.leader.component import Component, codes_of
+from gimmal.node.leader.leadership import Leadership
 from gimmal.store import keys as kv
 from gimmal.store.keys import Keys, version_of
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS
 
 _REBUILD_ABOVE: Final = 1_024
+_EXPIRIES_PER_TICK: Final = 512
 
 
-class Expiry:
-    """Proposes EXPIRE for expired keys. `led` maps each partition that this node leads to its keys."""
+class Expiry(Component):
+    """Proposes EXPIRE for expired keys."""
 
-    def __init__(self, led: Mapping[int, Keys]) -> None:
-        self._led = led
+    def __init__(self, leadership: Leadership) -> None:
+        super().__init__(leadership)
+        self.follows = codes_of(kv.PART)
+        self._led = leadership.keys
+        # Not `Timers`: the keys have their times already, and an index of them would double the memory of a TTL.
         self._heap: list[tuple[Any, int, bytes]] = []
         self._live_at_rebuild = 0
 
@@ -33,14 +39,15 @@ class Expiry:
         for key, at_ms in _times_of(self._led[partition]).items():
             heapq.heappush(self._heap, (at_ms, partition, key))
 
-    def on_committed(self, partition: int, command: Command) -> None:
+    def on_committed(self, partition: int, command: Command, result: Any) -> None:
         """Add the expiry times that a committed write has set, and that of a key which an EXPIRE has left.
 
         A write that was under way at the expiry time gives the key another version, and may keep the time.
         """
-        spec = COMMANDS[command[0]]
-        if spec.part is kv.PART and (spec.code == kv.EXPIRE or spec.may_set_expiry(command)):
-            self._add(partition, spec.keys(command))
+        if self._led[partition].expires_at_ms:
+            spec = COMMANDS[command[0]]
+            if spec.code == kv.EXPIRE or spec.may_set_expiry(command):
+                self._add(partition, spec.keys(command))
 
     def on_unlocked(self, partition: int, step: Command) -> None:
         """Add the expiry time of a key that a transaction had locked: an EXPIRE may have been refused meanwhile."""
@@ -56,6 +63,15 @@ class Expiry:
                 heapq.heappush(self._heap, (at_ms, partition, key))
         if len(self._heap) > 2 * self._live_at_rebuild + _REBUILD_ABOVE:
             self._rebuild()
+
+    def next_deadline(self) -> float:
+        return self.leadership.deadline_at(self.next_ms())
+
+    def tick(self) -> None:
+        now_ms = self.leadership.now.unix_ms
+        if self.next_ms() <= now_ms:
+            for partition, command in self.due(now_ms, _EXPIRIES_PER_TICK):
+                self.leadership.propose(partition, command)
 
     def next_ms(self) -> float:
         """Return the next expiry time in Unix milliseconds; infinity if there is none."""

@@ -8,18 +8,19 @@ Every replica does this work when the command has committed, and many commands m
 counts from its proposal until the end of the turn in which it commits.
 """
 
-from collections.abc import Callable
 from typing import Final
 
+from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
 from gimmal.store.members import PUT_MEMBERS, REMOVE_MEMBERS, change_work, trial_work
 from gimmal.store.queues.commands import PRODUCE
+from gimmal.store.transactions.commands import COMMIT, PREPARE
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, keys_of
 
-PORTIONED: Final = frozenset([PRODUCE, PUT_MEMBERS, REMOVE_MEMBERS])
-"""The commands for `GroupWork.portion_of`, besides transactions."""
+PORTIONED: Final = frozenset([PRODUCE, PUT_MEMBERS, REMOVE_MEMBERS, PREPARE, COMMIT])
+"""The commands for `GroupWork.portion_of`."""
 
 
 class GroupWork:
@@ -42,7 +43,7 @@ class GroupWork:
         return count if creating is None else max(count, len(creating[1]))
 
     def portion_of(self, replica: Replica, command: Command) -> tuple[Command, int]:
-        """Return what is proposed of a `PORTIONED` command or a transaction, and its work; 0 if that is little.
+        """Return what is proposed of a `PORTIONED` command, and its work; 0 if that is little.
 
         Of a PRODUCE, that is as many of its first messages as fit into one turn. The client sends the others again.
         """
@@ -81,18 +82,24 @@ class GroupWork:
             self.add(replica, work)
         return has_room
 
-    def end_turn(self, may_commit: Callable[[Replica], bool]) -> None:
+    def end_turn(self, leadership: Leadership) -> None:
         """Stop counting committed commands, and those of partitions that are stuck: they must not block the others."""
         if self._under_way:
             self._under_way = [
                 (replica, seq, work)
                 for replica, seq, work in self._under_way
-                if replica.commit < seq and may_commit(replica)
+                if _is_under_way(leadership, replica, seq)
             ]
             self._total = sum(work for _, _, work in self._under_way)
         if self._creating:
             self._creating = {
                 (replica, key): (seq, names)
                 for (replica, key), (seq, names) in self._creating.items()
-                if replica.commit < seq and may_commit(replica)
+                if _is_under_way(leadership, replica, seq)
             }
+
+
+def _is_under_way(leadership: Leadership, replica: Replica, seq: int) -> bool:
+    """Return whether an entry has not committed yet, and can be expected to."""
+    is_served = leadership.served.get(replica.partition) is replica
+    return replica.commit < seq and is_served and leadership.may_write(replica)

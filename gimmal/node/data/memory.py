@@ -18,8 +18,10 @@ from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from gimmal.node.leader.component import Component, codes_of
+from gimmal.node.leader.leadership import Leadership
 from gimmal.store import keys as kv
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Keys, version_of
@@ -100,20 +102,19 @@ class Objection(NamedTuple):
     may_wait: bool
 
 
-class MemoryLimiter:
-    """Refuses writes and evicts keys on node `me`. `led` maps each partition that it leads to its keys.
+class MemoryLimiter(Component):
+    """Decides whether writes fit, and evicts keys. The order of use is tracked only with policy `lru` and a limit."""
 
-    The order of use is tracked only with policy `lru` and a limit.
-    """
-
-    def __init__(self, limits: MemoryLimits, memory_usage: MemoryUsage, led: Mapping[int, Keys], me: str) -> None:
+    def __init__(self, leadership: Leadership, limits: MemoryLimits, memory_usage: MemoryUsage) -> None:
+        super().__init__(leadership)
         self._limits = limits
         self._memory_usage = memory_usage
-        self._led = led
-        self._me = me
+        self._led = leadership.keys
+        self._me = leadership.me.name
         self.is_limited = limits.is_limited
         self._evicts = limits.policy == "lru"
         self.tracks_use = self.is_limited and self._evicts
+        self.follows = codes_of(kv.PART) if self.tracks_use else []
         self._partition_by_use: OrderedDict[bytes, int] = OrderedDict()  # least recently used key first
 
     @property
@@ -217,7 +218,7 @@ class MemoryLimiter:
             for key in sorted(records, key=lambda key: version_of(records[key])):
                 self._partition_by_use[key] = partition
 
-    def on_committed(self, partition: int, command: Command) -> None:
+    def on_committed(self, partition: int, command: Command, result: Any) -> None:
         """Update the order of use after a committed write."""
         order, records = self._partition_by_use, self._led[partition].records
         for key in _keys_of(command):
@@ -229,17 +230,25 @@ class MemoryLimiter:
 
     # -- eviction -------------------------------------------------------------------------------------------------
 
-    @property
-    def has_victims(self) -> bool:
-        """Whether `victims` has a key to examine."""
-        return bool(self._partition_by_use) and self._exceeds_share()
+    def after_commits(self) -> None:
+        """Evict at once, before a transaction that has waited locks the least recently used keys again."""
+        self._evict()
+
+    def tick(self) -> None:
+        """Evict also without a commit here: the writes of other leaders fill this node too."""
+        self._evict()
+
+    def _evict(self) -> None:
+        if self.tracks_use:
+            for partition, command in self.victims():
+                self.leadership.propose(partition, command)
 
     def victims(self) -> Iterator[tuple[int, Command]]:
         """Yield (partition, EVICT command) for the least recently used keys, while they exceed this leader's share.
 
         The caller proposes each command before it takes the next. A key counts as evicted from then on.
         """
-        while self.has_victims:
+        while self._partition_by_use and self._exceeds_share():
             key, partition = self._partition_by_use.popitem(last=False)
             keys = self._led.get(partition)  # None if this node does not lead it any more
             record = keys.records.get(key) if keys is not None else None

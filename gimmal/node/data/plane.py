@@ -18,10 +18,12 @@ from gimmal.cluster.table import Table
 from gimmal.errors import DIVERGED_ADVICE, RemoteProtocolError
 from gimmal.node.clients import Caller, Clients, Replies
 from gimmal.node.cluster_clock import HybridClock
+from gimmal.node.data.components import Components
 from gimmal.node.data.handler import OperationHandler
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.scans import TableResponder, row_count
 from gimmal.node.event_log import Level, RateLimit, named_partitions
+from gimmal.node.leader.leadership import Leadership
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer, has_left
@@ -105,7 +107,7 @@ class DataPlane:
             FetchDigests: self._on_fetch_digests,
             FetchLogEnds: self._on_fetch_log_ends,
             KeepAlive: self._on_keepalive,
-            Disconnect: lambda peer, message, now: self.serving.queue_dispatcher.on_disconnect(message.client),
+            Disconnect: self._on_disconnect,
         }
         self.serving = self._new_handler(0)
 
@@ -115,26 +117,20 @@ class DataPlane:
         replica_manager = ReplicaManager(me, self._log_bytes, memory_usage, self._copy_rate)
         replica_manager.disk = self.disk
         replica_manager.max_memory_bytes = self._memory_limits.max_memory_bytes
-        return OperationHandler(
-            replica_manager,
-            memory_limits=self._memory_limits,
-            replies=self._replies,
-            counters=self.counters,
-            clock=self.clock,
-            broadcaster=self.broadcaster,
-            rng=self._rng,
-        )
+        leadership = Leadership(replica_manager, self._replies, self.counters)
+        components = Components(leadership, self._memory_limits, self.broadcaster, self._rng)
+        return OperationHandler(leadership, components, self.clock)
 
     # -- from the control plane -----------------------------------------------------------------------------------
 
     def adopt(self, table: Table | None, incarnation: int, now: Instant) -> None:
         """Apply a newer table as `incarnation`; 0 while the node is not registered: then it serves no partition."""
         self._begin_work(now)
-        applied = self.serving.table
+        applied = self.serving.leadership.table
         is_same_cluster = applied is None or table is None or _shape(applied) == _shape(table)
         # With incarnation 0 the replicas stay valid: the registration may be confirmed again.
-        if not is_same_cluster or incarnation not in (0, self.serving.me.number):
-            lease_until_s = self.serving.lease_until_s
+        if not is_same_cluster or incarnation not in (0, self.serving.leadership.me.number):
+            lease_until_s = self.serving.leadership.lease_until_s
             if is_same_cluster and self.disk is not None:
                 # The meta group may have forgotten the registration. Then these may be the only complete replicas.
                 for replica in self.serving.replica_manager.replicas.values():
@@ -143,7 +139,7 @@ class DataPlane:
             freeing = self.serving.replica_manager.freeing
             self.serving = self._new_handler(incarnation)
             self.serving.replica_manager.freeing = freeing
-            self.serving.lease_until_s = lease_until_s
+            self.serving.leadership.lease_until_s = lease_until_s
             self._read_clock(now)
         self.incarnation = incarnation
         self.table = table
@@ -156,7 +152,7 @@ class DataPlane:
     def on_lease(self, until_s: float) -> None:
         """Set the end of the node's lease, by `Instant.seconds`."""
         self.has_work = True  # subscribers may wait for the lease
-        self.serving.lease_until_s = until_s
+        self.serving.leadership.lease_until_s = until_s
 
     @property
     def leads_any(self) -> bool:
@@ -174,15 +170,14 @@ class DataPlane:
         if self.serving.replica_manager.is_cut_off:
             return 0
         count = len(self.serving.replica_manager.replicas) - self._filling_count
-        return self.serving.memory.replicas_max(count)
+        return self.serving.components.memory.replicas_max(count)
 
     def _begin_work(self, now: Instant) -> None:
         self.has_work = True
         self._read_clock(now)
 
     def _read_clock(self, now: Instant) -> None:
-        now = self.clock.read(now)
-        self._now = self.serving.now = self.serving.queue_dispatcher.now = now
+        self._now = self.serving.leadership.now = self.clock.read(now)
 
     # -- clients --------------------------------------------------------------------------------------------------
 
@@ -214,12 +209,15 @@ class DataPlane:
         """Process the end of a client's connection."""
         self._begin_work(now)
         self._clients.remove(peer)
-        self.serving.queue_dispatcher.on_connection_ended(peer)
-        self.serving.watches.on_connection_ended(peer)
+        self.serving.on_connection_ended(peer)
 
     def _on_keepalive(self, peer: bytes, message: KeepAlive, now: Instant) -> None:
         if self._replies.can_reach(peer):  # else it was sent before the connection ended
-            self.serving.queue_dispatcher.on_keepalive(message.client, peer if self._knows_connections else b"")
+            connection = peer if self._knows_connections else b""
+            self.serving.components.queue_dispatcher.on_keepalive(message.client, connection)
+
+    def _on_disconnect(self, peer: bytes, message: Disconnect, now: Instant) -> None:
+        self.serving.components.queue_dispatcher.on_disconnect(message.client)
 
     def refuse(self, peer: bytes, request: Request, reason: str, now: Instant) -> None:
         """Refuse a request because this node serves no partition."""
@@ -268,12 +266,10 @@ class DataPlane:
 
     def drain(self) -> list[tuple[bytes, Message]]:
         """Return and clear the (client, message) pairs to be sent."""
-        if self.serving.watches.has_changes:
-            self.serving.watches.answer_changed()
         if not self.has_work:
             return [*self._replies.drain()]
-        self.serving.reset_turn_limits()
-        self._log_lines += self.serving.queue_dispatcher.scheduler.event_log.drain()
+        self.serving.end_turn()
+        self._log_lines += self.serving.leadership.event_log.drain()
         if self._table_responder.waiting and self.table is not None:
             self._send_tables(self.table)
         outbox, self._outbox = self._outbox, []
@@ -312,8 +308,6 @@ class DataPlane:
         if not self.has_work:
             return []
         outbox = self.serving.replica_manager.drain(now) if self.incarnation else []
-        if self.serving.coordinator.outbox and self.table is not None:
-            outbox += self.serving.coordinator.drain(self.table)
         self._wakes_at_s = self._next_deadline()
         self._ticks_at_s = min(self._wakes_at_s, now.seconds + _HOUSEKEEPING_EVERY_S)
         self.has_work = self.serving.is_unsettled or bool(self._table_responder.waiting)
@@ -372,7 +366,6 @@ class DataPlane:
             self._begin_work(now)
             self.serving.tick()
             self._clients.tick(now)
-            self.broadcaster.tick(now.seconds, is_leased=now.seconds < self.serving.lease_until_s)
 
     def next_deadline(self) -> float:
         """Return when to call `tick` next, by `Instant.seconds`; infinity if there is no deadline."""
@@ -381,7 +374,7 @@ class DataPlane:
     def _next_deadline(self) -> float:
         if self._table_responder.waiting and self.table is not None:
             return -math.inf
-        return min(self.serving.next_deadline(), self.broadcaster.next_deadline())
+        return self.serving.next_deadline()
 
     # -- requests -------------------------------------------------------------------------------------------------
 
@@ -464,7 +457,8 @@ class DataPlane:
     def _on_fetch_digests(self, peer: bytes, message: FetchDigests, now: Instant) -> None:
         client = self._clients.seen(peer, now)
         if not client.is_overloaded:
-            upcoming, digests, is_working = self.serving.digest_responder.digests(message.first, now.seconds)
+            responder = self.serving.components.digest_responder
+            upcoming, digests, is_working = responder.digests(message.first, now.seconds)
             client.on_sent(_DIGEST_BYTES * len(digests))
             self.send(peer, Digests(*self.header(), upcoming, digests, is_working))
 
@@ -505,9 +499,7 @@ class DataPlane:
             **{name: self.counters[name] for name in ("reads_confirmed", "protocol_errors")},
             "hits": self._replies.hits,
             "misses": self._replies.misses,
-            "consumes_waiting": self.serving.queue_dispatcher.waiting_count,
-            "watches_waiting": len(self.serving.watches),
-            **self.serving.coordinator.status(self._now.unix_ms),
+            **self.serving.status(),
             "subscriptions": self.broadcaster.receivers,
             "slow_subscribers": self.counters["slow_subscribers"],
             "expired": self.counters[commands.COMMANDS[kv.EXPIRE].name],

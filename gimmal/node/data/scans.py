@@ -8,19 +8,23 @@ A node that computes for seconds without a heartbeat would be fenced.
 - `TableResponder` sends the table, and `DigestResponder` the digests of replicas.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from gimmal.cluster.table import Table
 from gimmal.hashing import prefix_slot
+from gimmal.node.clients import Caller
+from gimmal.node.leader.component import Component, Runs, Write
+from gimmal.node.leader.leadership import Leadership
+from gimmal.node.leader.refusals import TOO_MANY_SCANS
 from gimmal.replication.replica import Replica
-from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.store import keys as kv
-from gimmal.store.engine import Digest, backup_chunks, highest_number
+from gimmal.store.engine import READ_STATE, Digest, backup_chunks, highest_number
 from gimmal.store.keys import Refused
-from gimmal.types import Command
+from gimmal.types import Command, Operation
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
+from gimmal.wire.commands import Kind, Spec
 from gimmal.wire.messages import Refusal, Wire
 
 _PARTITION_STEPS: Final = 8
@@ -35,17 +39,23 @@ _ITEMS_MAX: Final = 8_192
 """Items of a result after which no further page is added. With the last page it is below `LARGE_FRAME_ITEMS_MAX`."""
 
 
-class Scanner:
-    """The scans of one turn. `served` maps each partition that this node leads to its replica."""
+class Scanner(Component):
+    """The scans of one turn."""
 
-    def __init__(self, served: Mapping[int, Replica]) -> None:
-        self._served = served
+    def __init__(self, leadership: Leadership) -> None:
+        super().__init__(leadership)
+        self.prepares = [kv.DELETE_PREFIX]
+        self._served = leadership.served
         self._steps_left = limits.SCAN_TURN_MAX
 
-    def reset_turn_limits(self) -> None:
+    def end_turn(self) -> None:
         self._steps_left = limits.SCAN_TURN_MAX
 
-    def may_read(self, replica: Replica, command: Command) -> bool:
+    def admits(self, replica: Replica, spec: Spec, command: Command) -> bool:
+        """Return whether this turn has time for a command that is not logged. `pages` counts a `PAGED` one itself."""
+        return spec.steps is None or spec.kind is Kind.PAGED or self._may_read(replica, command)
+
+    def _may_read(self, replica: Replica, command: Command) -> bool:
         """Return whether the limit of this turn admits a read, and count its steps."""
         return self._steps_left > 0 and self.may_examine(replica.engine.steps_of(command))
 
@@ -98,13 +108,15 @@ class Scanner:
     def _after(self, partition: int) -> list[Replica]:
         return [self._served[number] for number in sorted(self._served) if number > partition]
 
-    def found(self, replica: Replica, command: Command, now_ms: int) -> Command | None:
-        """Return a DELETE_PREFIX as it is logged, with its keys; None if the limit of this turn is reached."""
-        if not self.may_read(replica, command):
-            return None
-        position, removals, keys = replica.read((kv.SCAN, *command[1:]), now_ms)
+    def prepare(self, write: Write) -> bool:
+        """Replace a DELETE_PREFIX by a command with the keys that it finds, so that followers need not scan."""
+        if not self._may_read(write.replica, write.command):
+            self.leadership.refuse.overloaded(write.caller, write.number, TOO_MANY_SCANS)
+            return False
+        position, removals, keys = write.replica.read((kv.SCAN, *write.command[1:]), self.leadership.now.unix_ms)
         self._steps_left -= _REMOVAL_STEPS * len(keys)
-        return kv.DELETE_FOUND, keys, position, removals
+        write.command = kv.DELETE_FOUND, keys, position, removals
+        return True
 
 
 CHUNK_BYTES = 128 * 1024
@@ -141,7 +153,7 @@ class _FrozenState:
         self.result = None if chunk is None else (self._number, self._upcoming is None, pack_tree(chunk))
 
 
-class StateReaders:
+class StateReaders(Component):
     """The states that clients read from this node with READ_STATE, by reader.
 
     A reader is a number that the client chooses. Chunk 0 of a partition freezes its state, as for a follower, and the
@@ -156,8 +168,14 @@ class StateReaders:
     Those that were read to their end make room for a new reader: their backup may have ended.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, leadership: Leadership) -> None:
+        super().__init__(leadership)
+        self.executes = {READ_STATE: Runs.AS_READ}
         self._states: dict[int, _FrozenState] = {}
+
+    def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        number, _, _, _, _, command = operation
+        self.leadership.reply(caller, number, self.read(replica, command, self.leadership.now.seconds))
 
     def read(self, replica: Replica, command: Command, now_s: float) -> Any:
         """Return the result of a READ_STATE."""
@@ -176,8 +194,11 @@ class StateReaders:
             state.advance()
         return state.result
 
-    def tick(self, now_s: float) -> None:
+    def tick(self) -> None:
         """Free the states that were not read for `KEPT_S`."""
+        if not self._states:
+            return
+        now_s = self.leadership.now.seconds
         for reader in [reader for reader, state in self._states.items() if state.read_at_s + KEPT_S <= now_s]:
             del self._states[reader]
 
@@ -243,7 +264,7 @@ class _UnfinishedDigest(NamedTuple):
     asked_at_s: float
 
 
-class DigestResponder:
+class DigestResponder(Component):
     """Computes digests of the replicas of one incarnation, with a limited number of steps per turn.
 
     A large replica takes several requests, each of which continues its digest. At most `DIGESTS_MAX` are unfinished,
@@ -252,16 +273,20 @@ class DigestResponder:
     A replica that is not assigned to the node any more has none: it gets no entries, and differs from the others.
     """
 
-    def __init__(self, replica_manager: ReplicaManager) -> None:
-        self._replica_manager = replica_manager
+    def __init__(self, leadership: Leadership) -> None:
+        super().__init__(leadership)
+        self._replica_manager = leadership.replica_manager
         self._budget = limits.DIGEST_TURN_MAX
         self._unfinished: dict[int, _UnfinishedDigest] = {}  # by partition
 
-    def reset_turn_limits(self) -> None:
+    def end_turn(self) -> None:
         self._budget = limits.DIGEST_TURN_MAX
 
-    def tick(self, now_s: float) -> None:
+    def tick(self) -> None:
         """Free the digests that no client waits for."""
+        if not self._unfinished:
+            return
+        now_s = self.leadership.now.seconds
         for partition in [key for key, one in self._unfinished.items() if one.asked_at_s + DIGEST_KEPT_S <= now_s]:
             del self._unfinished[partition]
 

@@ -10,11 +10,11 @@ remain silent, their messages are redelivered without a failure, as the failover
 planned leadership transfer, the silence that the old leader has observed counts (`silences`, `on_last_seen`).
 """
 
-import heapq
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
+from gimmal.node.leader.timers import Timers
 from gimmal.store.queues import Queues
 from gimmal.wire import limits
 
@@ -71,8 +71,7 @@ class ConsumerLiveness:
         self._client_by_connection: dict[bytes, bytes] = {}
         self._disconnected: dict[bytes, float] = {}  # by client: when it is lost unless it reconnects, in this order
         self._last_seen: dict[int, _LastSeen] = {}  # by partition
-        self._checks: list[tuple[float, bytes]] = []  # a heap of (time, client)
-        self._check_at_s: dict[bytes, float] = {}  # by client: the time of its valid item in the heap
+        self._checks: Timers[bytes] = Timers()  # by client
         self._checked_at_s = -math.inf
         self._grace_checks = 0
         self._sweep_at_s = -math.inf
@@ -125,7 +124,7 @@ class ConsumerLiveness:
         """Expire a client that has closed. Its messages count no failure. Later keepalives of it are ignored."""
         if client in self._watches:
             self._ended[client] = None
-            self._schedule_check(client, now_s)
+            self._checks.set_by(client, now_s)
 
     def on_consumer(self, client: bytes, partition: int, shard: bytes, now_s: float) -> None:
         """Watch a client that may receive messages of a shard from now on."""
@@ -139,9 +138,8 @@ class ConsumerLiveness:
 
     def _watch(self, client: bytes, place: tuple[int, bytes], watch: _Watch) -> None:
         self._watches.setdefault(client, {})[place] = watch
-        self._schedule_check(
-            client, max(watch.since_s, self._heard_at_s.get(client, -math.inf)) + limits.CLIENT_SILENCE_S
-        )
+        silent_since_s = max(watch.since_s, self._heard_at_s.get(client, -math.inf))
+        self._checks.set_by(client, silent_since_s + limits.CLIENT_SILENCE_S)
 
     # -- leaders --------------------------------------------------------------------------------------------------
 
@@ -180,30 +178,24 @@ class ConsumerLiveness:
 
     # -- time -----------------------------------------------------------------------------------------------------
 
-    def next_check_s(self) -> float:
+    def next_deadline(self) -> float:
         """Return the time of the next check; infinity if no client is watched."""
         if not self._checks:
             return math.inf
         if self._grace_checks:
             return self._checked_at_s + _GRACE_INTERVAL_S
         lost_at_s = next(iter(self._disconnected.values()), math.inf)
-        return min(self._checks[0][0], self._checked_at_s + _CHECK_INTERVAL_S, lost_at_s)
+        return min(self._checks.next_at, self._checked_at_s + _CHECK_INTERVAL_S, lost_at_s)
 
     def _start_checks(self, now_s: float) -> None:
         if not self._checks:
             self._checked_at_s = now_s
 
-    def _schedule_check(self, client: bytes, at_s: float) -> None:
-        """Schedule a check of a client, unless an earlier one is scheduled."""
-        if at_s < self._check_at_s.get(client, math.inf):
-            self._check_at_s[client] = at_s
-            heapq.heappush(self._checks, (at_s, client))
-
     def take_expired(self, now_s: float) -> list[tuple[bytes, bool, list[tuple[int, bytes]]]]:
         """Remove and return the lost clients: (client, whether this is a failure, its (partition, shard) pairs)."""
-        if now_s < self.next_check_s():
+        if now_s < self.next_deadline():
             return []
-        if now_s > self.next_check_s() + _INTERRUPTION_S:
+        if now_s > self.next_deadline() + _INTERRUPTION_S:
             self._grace_checks = _GRACE_CHECKS
         elif self._grace_checks:
             self._grace_checks -= 1
@@ -211,16 +203,12 @@ class ConsumerLiveness:
         if self._grace_checks:
             return []
         silent = [client for client, lost_at_s in self._disconnected.items() if lost_at_s <= now_s]
-        while self._checks and self._checks[0][0] <= now_s + _LOOK_AHEAD_S:
-            at_s, client = heapq.heappop(self._checks)
-            if self._check_at_s.get(client) != at_s:
-                continue  # replaced by an earlier check
-            del self._check_at_s[client]
+        for client, at_s in self._checks.take_due(now_s + _LOOK_AHEAD_S):
             if client not in self._watches:
                 continue  # it was lost with its connection
             alive_until_s = self._last_heard_s(client, now_s) + limits.CLIENT_SILENCE_S
             if alive_until_s > at_s and client not in self._ended:
-                self._schedule_check(client, alive_until_s)
+                self._checks.set_by(client, alive_until_s)
             else:
                 silent.append(client)
         return [lost for client in dict.fromkeys(silent) for lost in self._remove_lost(client, now_s)]

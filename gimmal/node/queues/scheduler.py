@@ -7,19 +7,20 @@ FIRE sets the next timer. A timer names the version of its schedule, and is drop
 The planned times are replicated, so a new leader evaluates no rule before it is due.
 """
 
-import heapq
-import math
-from collections.abc import Callable, Iterator, Mapping
-from typing import Final, TypeAlias
+from collections.abc import Callable
+from itertools import islice
+from typing import Any, Final, NamedTuple
 
 from gimmal.errors import InvalidArgument
-from gimmal.node.event_log import EventLog
-from gimmal.store.queues import Queues
+from gimmal.node.leader.component import Component
+from gimmal.node.leader.leadership import Leadership
+from gimmal.node.leader.timers import Timers
+from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import queue_of
 from gimmal.store.queues.message import Schedule
-from gimmal.store.queues.schedules import FIRE, PLANNING, Fired
+from gimmal.store.queues.schedules import FIRE, PLANNING, Fired, without_message
 from gimmal.timing.recurrence import Recurrence
-from gimmal.types import Command, Instant
+from gimmal.types import Command
 from gimmal.wire import limits
 
 _TIMERS_PER_TURN: Final = 16
@@ -27,85 +28,91 @@ _TIMERS_PER_TURN: Final = 16
 
 _RETRY_AFTER_MS: Final = 50
 _RETRY_RULE_AFTER_MS: Final = 60_000
-_SWEEP_FROM = 10_000
 
 _SKIPPED_BECAUSE: Final = {
     int(Fired.QUEUE_FULL): "the queue has reached max_length",
     int(Fired.NODE_FULL): "the node is out of memory or disk",
 }
 
-_Timer: TypeAlias = tuple[int, int, bytes, bytes, int]
-"""(time in Unix milliseconds, partition, shard, name of the schedule, its version)."""
+
+class _Planned(NamedTuple):
+    """One version of the schedule `name` of the shard `key`."""
+
+    partition: int
+    key: bytes
+    name: bytes
+    version: int
 
 
-class Scheduler:
-    """Proposes FIRE. `led` maps each partition that this node leads to its queues.
+class Scheduler(Component):
+    """Proposes FIRE.
 
-    `admit(partition, count)` returns whether this turn has time to add a message to so many groups. If so, a FIRE
-    must follow: the work counts until the next entry of the partition has committed.
+    - `admit(partition, count)` returns whether this turn has time to add a message to so many groups. If so, a FIRE
+      must follow: the work counts until the next entry of the partition has committed.
+    - `has_room_for(partition, command)` returns whether memory and disk have room. If not, the FIRE skips its time.
     """
 
-    def __init__(self, led: Mapping[int, Queues], admit: Callable[[int, int], bool]) -> None:
-        self.event_log = EventLog()
-        self._led = led
+    def __init__(
+        self, leadership: Leadership, admit: Callable[[int, int], bool], has_room_for: Callable[[int, Command], bool]
+    ) -> None:
+        super().__init__(leadership)
+        self.follows = PLANNING
+        self._led = leadership.queues
         self._admit = admit
-        self._timers: list[_Timer] = []
-        self._sweep_at = _SWEEP_FROM
+        self._has_room_for = has_room_for
+        self._timers: Timers[_Planned] = Timers(self._is_current)  # in Unix milliseconds
 
     def on_led(self, partition: int) -> None:
-        """Set the timers of a partition that this node leads from now on."""
         for key, shard in self._led[partition].shards.items():
             for name, schedule in shard.schedules.items():
-                self._push((schedule.next_ms, partition, key, name, schedule.version))
+                self._timers.set(_Planned(partition, key, name, schedule.version), schedule.next_ms)
 
-    def on_committed(self, partition: int, command: Command, result: object, now: Instant) -> None:
+    def on_committed(self, partition: int, command: Command, result: Any) -> None:
         """Set the next timer of a schedule that a committed command has changed."""
-        if command[0] not in PLANNING or not result:
+        if not result or type(result) is Refused:
             return
         key, name = command[1:3]
         schedule = self._find(partition, key, name)
         if schedule is not None:
-            self._push((schedule.next_ms, partition, key, name, schedule.version))
+            self._timers.set(_Planned(partition, key, name, schedule.version), schedule.next_ms)
         if type(result) is int and result in _SKIPPED_BECAUSE:
             text = f"skipped a time of {_title(key, name)}: {_SKIPPED_BECAUSE[result]}"
-            self.event_log.log_limited("warning", f"skipped {key!r}", text, now.seconds)
+            self.leadership.event_log.log_limited("warning", f"skipped {key!r}", text, self.leadership.now.seconds)
 
-    def next_ms(self) -> float:
-        """Return when to call `due` next, in Unix milliseconds; infinity without a timer."""
-        return self._timers[0][0] if self._timers else math.inf
+    def next_deadline(self) -> float:
+        return self.leadership.deadline_at(self._timers.next_at)
 
-    def due(self, now: Instant, writable: Mapping[int, bool]) -> Iterator[tuple[int, Command]]:
-        """Yield (partition, FIRE command) for some schedules that are due or not planned. Others follow next turn."""
-        now_ms = now.unix_ms
-        for _ in range(_TIMERS_PER_TURN):
-            if self.next_ms() > now_ms:
-                return
-            _, partition, key, name, version = heapq.heappop(self._timers)
-            schedule = self._find(partition, key, name)
-            if schedule is None or schedule.version != version:
-                continue
-            try:
-                next_ms = Recurrence(*schedule.rule).next_ms(now_ms if schedule.next_ms else schedule.last_ms)
-            except InvalidArgument as error:
-                text = f"cannot fire {_title(key, name)}: {error}"
-                self.event_log.log_limited("error", f"rule {key!r}", text, now.seconds)
-                self._push((now_ms + _RETRY_RULE_AFTER_MS, partition, key, name, version))
-                continue
-            if writable[partition] and self._admit(partition, self._led[partition].receiver_count(key)):
-                yield partition, (FIRE, key, name, version, min(next_ms, limits.INTEGER_MAX), False)
-            else:
-                self._push((now_ms + _RETRY_AFTER_MS, partition, key, name, version))
+    def tick(self) -> None:
+        """Fire some schedules that are due or not planned. The others follow in the next turn."""
+        now_ms = self.leadership.now.unix_ms
+        if self._timers.next_at <= now_ms:
+            for planned, _ in islice(self._timers.take_due(now_ms), _TIMERS_PER_TURN):
+                self._fire(planned)
 
-    def _push(self, timer: _Timer) -> None:
-        heapq.heappush(self._timers, timer)
-        if len(self._timers) >= self._sweep_at:  # remove timers of changed schedules, and of earlier leaderships
-            self._timers = sorted({each for each in self._timers if self._is_current(each)})
-            self._sweep_at = max(_SWEEP_FROM, 2 * len(self._timers))
-
-    def _is_current(self, timer: _Timer) -> bool:
-        _, partition, key, name, version = timer
+    def _fire(self, planned: _Planned) -> None:
+        leadership = self.leadership
+        now_s, now_ms = leadership.now
+        partition, key, name, version = planned
         schedule = self._find(partition, key, name)
-        return schedule is not None and schedule.version == version
+        if schedule is None or schedule.version != version:
+            return
+        try:
+            next_ms = Recurrence(*schedule.rule).next_ms(now_ms if schedule.next_ms else schedule.last_ms)
+        except InvalidArgument as error:
+            leadership.event_log.log_limited(
+                "error", f"rule {key!r}", f"cannot fire {_title(key, name)}: {error}", now_s
+            )
+            self._timers.set(planned, now_ms + _RETRY_RULE_AFTER_MS)
+            return
+        if leadership.is_writable(partition) and self._admit(partition, self._led[partition].receiver_count(key)):
+            fire: Command = FIRE, key, name, version, min(next_ms, limits.INTEGER_MAX), False
+            leadership.propose(partition, fire if self._has_room_for(partition, fire) else without_message(fire))
+        else:
+            self._timers.set(planned, now_ms + _RETRY_AFTER_MS)
+
+    def _is_current(self, planned: _Planned) -> bool:
+        schedule = self._find(planned.partition, planned.key, planned.name)
+        return schedule is not None and schedule.version == planned.version
 
     def _find(self, partition: int, key: bytes, name: bytes) -> Schedule | None:
         queues = self._led.get(partition)

@@ -1,4 +1,4 @@
-"""The timers of the queues that a node leads: leases of messages in flight, `idle_ttl`, and retention.
+"""The timers of the queues that a node leads: leases of messages in flight, and `idle_ttl`.
 
 Deadlines are not replicated: a new leader restarts all leases at full length. The replicated state has, for each
 delivery, the sequence number of the GRANT or EXTEND that started its lease. Deadlines and LEASE_EXPIRED commands name
@@ -9,24 +9,26 @@ restarts its idle time. That time is not replicated either: a new leader starts 
 the last message number, and does nothing if messages were produced since.
 """
 
-import heapq
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import count
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple
 
+from gimmal.node.leader.timers import Timers
 from gimmal.node.queues.wait_queue import GroupRef
-from gimmal.store.queues import Queues, replay
+from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.shard import Shard
 from gimmal.types import Command
 from gimmal.wire import limits
 
-_SWEEP_FROM = 10_000
 
-_Deadline: TypeAlias = tuple[float, int, GroupRef, int, tuple[int, ...]]
-"""(time, tie-breaker, group, sequence number of the entry that started the leases, message numbers)."""
+class _Leases(NamedTuple):
+    """Messages of one group whose leases end together. `lease` is the sequence number of their GRANT or EXTEND."""
+
+    group_ref: GroupRef
+    term: int
+    lease: int
+    numbers: tuple[int, ...]
 
 
 class MessageLeases:
@@ -37,13 +39,11 @@ class MessageLeases:
 
     def __init__(self, led: Mapping[int, Queues]) -> None:
         self._led = led
-        self._heap: list[_Deadline] = []
-        self._led_since: dict[int, int] = {}  # by partition: tie-breakers below are from an earlier leadership
-        self._order = count().__next__
-        self._sweep_at = _SWEEP_FROM
+        self._ends: Timers[_Leases] = Timers(self._is_needed)  # most leases end early, without a call of `cancel`
+        self._terms: dict[int, int] = {}  # by partition: how often it was led here. Timers of earlier terms are void.
 
     def __len__(self) -> int:
-        return len(self._heap)
+        return len(self._ends)
 
     def start(self, group_ref: GroupRef, numbers: Iterable[int], now_s: float) -> None:
         """Start the leases of messages that were granted or extended."""
@@ -62,25 +62,25 @@ class MessageLeases:
 
     def on_led(self, partition: int, now_s: float) -> None:
         """Start the leases of all messages in flight in a partition that this node leads from now on."""
-        self._led_since[partition] = self._order()
+        self._terms[partition] = self._terms.get(partition, 0) + 1
         for key, shard in self._led[partition].shards.items():
             for name, group in shard.groups.items():
                 self.start(GroupRef(partition, key, name), group.held, now_s)
 
-    def next_end_s(self) -> float:
+    def next_deadline(self) -> float:
         """Return the next deadline; infinity if there is none."""
-        return self._heap[0][0] if self._heap else math.inf
+        return self._ends.next_at
 
     def due(self, now_s: float) -> Iterator[tuple[int, Command]]:
         """Yield (partition, LEASE_EXPIRED command) for expired leases, about 1,000 messages per call."""
         ended: dict[GroupRef, list[tuple[int, int]]] = {}
         taken = 0
-        while self._heap and self._heap[0][0] <= now_s and taken < limits.DELIVERIES_MAX:
-            deadline = heapq.heappop(self._heap)
-            _, _, group_ref, lease, numbers = deadline
-            taken += len(numbers)
-            if running := self._running(deadline):
-                ended.setdefault(group_ref, []).extend((number, lease) for number in running)
+        for leases, _ in self._ends.take_due(now_s):
+            if running := self._running(leases):
+                ended.setdefault(leases.group_ref, []).extend([(number, leases.lease) for number in running])
+            taken += len(leases.numbers)
+            if taken >= limits.DELIVERIES_MAX:
+                break
         for group_ref, deliveries in ended.items():
             for first in range(0, len(deliveries), limits.DELIVERIES_MAX):
                 portion = tuple(deliveries[first : first + limits.DELIVERIES_MAX])
@@ -92,22 +92,21 @@ class MessageLeases:
         for number, lease in deliveries:
             self._push(until_s, GroupRef(partition, shard, group), lease, (number,))
 
-    def _running(self, deadline: _Deadline) -> list[int]:
-        """Return the messages whose present lease a deadline belongs to."""
-        _, order, group_ref, lease, numbers = deadline
+    def _is_needed(self, leases: _Leases) -> bool:
+        return bool(self._running(leases))
+
+    def _running(self, leases: _Leases) -> list[int]:
+        """Return the messages whose present lease a timer belongs to."""
+        group_ref, term, lease, numbers = leases
         found = self._find(group_ref)
-        if found is None or order < self._led_since.get(group_ref.partition, 0):
+        if found is None or term != self._terms.get(group_ref.partition, 0):
             return []
         _, group = found
         held = group.held
         return [number for number in numbers if number in held and held[number].lease == lease]
 
     def _push(self, at_s: float, group_ref: GroupRef, lease: int, numbers: tuple[int, ...]) -> None:
-        heapq.heappush(self._heap, (at_s, self._order(), group_ref, lease, numbers))
-        if len(self._heap) >= self._sweep_at:  # remove deadlines of settled and extended messages
-            self._heap = [deadline for deadline in self._heap if self._running(deadline)]
-            heapq.heapify(self._heap)
-            self._sweep_at = max(_SWEEP_FROM, 2 * len(self._heap))
+        self._ends.set_by(_Leases(group_ref, self._terms.get(group_ref.partition, 0), lease, numbers), at_s)
 
     def _find(self, group_ref: GroupRef) -> tuple[Shard, Group] | None:
         queues = self._led.get(group_ref.partition)
@@ -129,8 +128,7 @@ class IdleQueues:
         self._led = led
         self._is_waited_for = is_waited_for
         self._used_at_s: dict[tuple[int, bytes], float] = {}
-        self._check_at_s: dict[tuple[int, bytes], float] = {}
-        self._checks: list[tuple[float, tuple[int, bytes]]] = []  # a heap; an item is valid if `_check_at_s` has it
+        self._checks: Timers[tuple[int, bytes]] = Timers()  # by (partition, shard), as `_used_at_s`
 
     def on_led(self, partition: int, now_s: float) -> None:
         """Watch the queues of a partition that this node leads from now on."""
@@ -141,25 +139,15 @@ class IdleQueues:
         """Restart the time of a queue, if it has an `idle_ttl`."""
         if shard.settings.idle_ttl_ms:
             self._used_at_s[partition, key] = now_s
-            self._schedule((partition, key), now_s + shard.settings.idle_ttl_ms / 1000)
+            self._checks.set_by((partition, key), now_s + shard.settings.idle_ttl_ms / 1000)
 
-    def _schedule(self, place: tuple[int, bytes], at_s: float) -> None:
-        """Schedule a check of a queue, unless an earlier one is scheduled."""
-        if at_s < self._check_at_s.get(place, math.inf):
-            self._check_at_s[place] = at_s
-            heapq.heappush(self._checks, (at_s, place))
-
-    def next_check_s(self) -> float:
+    def next_deadline(self) -> float:
         """Return the time of the next check; infinity if there is none."""
-        return self._checks[0][0] if self._checks else math.inf
+        return self._checks.next_at
 
     def due(self, now_s: float) -> Iterator[tuple[int, Command]]:
         """Yield (partition, DELETE_IDLE command) for queues that were not used for their `idle_ttl`."""
-        while self._checks and self._checks[0][0] <= now_s:
-            at_s, place = heapq.heappop(self._checks)
-            if self._check_at_s.get(place) != at_s:
-                continue  # replaced by an earlier check
-            del self._check_at_s[place]
+        for place, _ in self._checks.take_due(now_s):
             used_at_s = self._used_at_s.pop(place)
             partition, key = place
             queues = self._led.get(partition)
@@ -171,54 +159,6 @@ class IdleQueues:
                 used_at_s = now_s
             self._used_at_s[place] = used_at_s
             ends_at_s = used_at_s + shard.settings.idle_ttl_ms / 1000
-            self._schedule(place, ends_at_s if ends_at_s > now_s else now_s + _RETRY_AFTER_S)
+            self._checks.set_by(place, ends_at_s if ends_at_s > now_s else now_s + _RETRY_AFTER_S)
             if ends_at_s <= now_s:
                 yield partition, (queue_commands.DELETE_IDLE, key, shard.last)
-
-
-_TRIM_AFTER_MS: Final = 250
-"""Delay of TRIM, so that one entry covers many messages. In a busy queue, PRODUCE drops them before."""
-
-
-class RetentionEnds:
-    """Proposes TRIM. `led` maps each partition that this node leads to its queues. Times are Unix milliseconds."""
-
-    def __init__(self, led: Mapping[int, Queues]) -> None:
-        self._led = led
-        self._check_at_ms: dict[tuple[int, bytes], int] = {}
-        self._checks: list[tuple[int, tuple[int, bytes]]] = []  # a heap; an item is valid if `_check_at_ms` has it
-
-    def watch(self, partition: int, key: bytes, shard: Shard) -> None:
-        """Schedule a check for the oldest retained message of a shard, unless an earlier one is scheduled."""
-        until_ms = shard.retained_until_ms()
-        if until_ms is not None:
-            self._schedule((partition, key), until_ms + _TRIM_AFTER_MS)
-
-    def _schedule(self, place: tuple[int, bytes], at_ms: int) -> None:
-        if place not in self._check_at_ms or at_ms < self._check_at_ms[place]:
-            self._check_at_ms[place] = at_ms
-            heapq.heappush(self._checks, (at_ms, place))
-
-    def next_ms(self) -> float:
-        """Return the time of the next check; infinity if there is none."""
-        return float(self._checks[0][0]) if self._checks else math.inf
-
-    def due(self, now_ms: int) -> Iterator[tuple[int, Command, int]]:
-        """Yield (partition, TRIM command, most messages that it drops). Call `watch` when one has committed.
-
-        A command that is not proposed is yielded again later.
-        """
-        places = []  # first: a TRIM that commits at once schedules the next one, which is for the next turn
-        while self._checks and self._checks[0][0] <= now_ms:
-            at_ms, place = heapq.heappop(self._checks)
-            if self._check_at_ms.get(place) == at_ms:
-                del self._check_at_ms[place]
-                places.append(place)
-        for partition, key in places:
-            queues = self._led.get(partition)
-            shard = queues.shards.get(key) if queues is not None else None
-            until_ms = shard.retained_until_ms() if shard is not None else None
-            if shard is not None and until_ms is not None:
-                self._schedule((partition, key), max(until_ms, now_ms) + _TRIM_AFTER_MS)
-                if until_ms <= now_ms:
-                    yield partition, (replay.TRIM, key), min(shard.retained_count, limits.TRIMMED_MAX)

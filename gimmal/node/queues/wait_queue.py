@@ -7,7 +7,6 @@ A request is identified by its client and the client's number, so a retry is the
 before the request, over another connection: the latest `CANCELLED_MAX` cancellations are remembered.
 """
 
-import heapq
 import math
 from collections import Counter, OrderedDict
 from collections.abc import Set
@@ -15,10 +14,9 @@ from itertools import count, takewhile
 from typing import Final, NamedTuple
 
 from gimmal.node.clients import CONSUME_BYTES, Caller, Usage
+from gimmal.node.leader.timers import Timers
 
 CANCELLED_MAX = 10_000
-
-_SWEEP_FROM = 10_000
 
 
 class GroupRef(NamedTuple):
@@ -87,9 +85,8 @@ class WaitQueue:
         self._by_request: dict[tuple[GroupRef, bytes, int], WaitingRequest] = {}
         self._by_shard: dict[tuple[int, bytes], dict[WaitingRequest, None]] = {}
         self._cancelled: OrderedDict[tuple[GroupRef, bytes, int], None] = OrderedDict()
-        self._ends: list[tuple[float, int, WaitingRequest]] = []
+        self._ends: Timers[WaitingRequest] = Timers()
         self._order = count().__next__
-        self._sweep_at = _SWEEP_FROM
 
     def __len__(self) -> int:
         return len(self._by_request)
@@ -112,19 +109,12 @@ class WaitQueue:
 
     def watch(self, waiter: WaitingRequest) -> None:
         """Schedule the timeout of a request that has to wait."""
-        heapq.heappush(self._ends, (waiter.until_s, self._order(), waiter))
-        if len(self._ends) >= self._sweep_at:  # remove the timeouts of requests that have a reply
-            self._ends = [
-                (at_s, order, other)
-                for at_s, order, other in self._ends
-                if self._is_known(other) and at_s == other.until_s
-            ]
-            heapq.heapify(self._ends)
-            self._sweep_at = max(_SWEEP_FROM, 2 * len(self._ends))
+        self._ends.set(waiter, waiter.until_s)
 
     def remove(self, waiter: WaitingRequest) -> None:
         """Remove a request that has its reply or was cancelled."""
         self.unreserve(waiter)
+        self._ends.cancel(waiter)
         if self._by_request.pop((waiter.group_ref, waiter.client, waiter.request_number), None) is not None:
             self._memory.subtract(waiter.counted_for, CONSUME_BYTES)
         of_shard = self._by_shard.get(waiter.group_ref[:2])
@@ -209,15 +199,14 @@ class WaitQueue:
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
-    def next_end_s(self) -> float:
+    def next_deadline(self) -> float:
         """Return the time of the next timeout in seconds; infinity if there is none."""
-        return self._ends[0][0] if self._ends else math.inf
+        return self._ends.next_at
 
     def take_ended(self, now_s: float) -> list[WaitingRequest]:
         """Remove and return the requests that have timed out, except those with a GRANT under way."""
         ended: list[WaitingRequest] = []
-        while self._ends and self._ends[0][0] <= now_s:
-            _, _, waiter = heapq.heappop(self._ends)
+        for waiter, _ in self._ends.take_due(now_s):
             if self._is_known(waiter) and not waiter.share and waiter.until_s <= now_s:
                 self.remove(waiter)
                 ended.append(waiter)

@@ -11,15 +11,13 @@ The reply to a COMMIT waits until all participants have finished, for 0.2 s at m
 """
 
 import math
-from collections import deque
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
-from gimmal.node.clients import Replies, WriteTicket
-from gimmal.replication.replica import Replica
+from gimmal.node.leader.leadership import Leadership, WriteTicket
+from gimmal.store.keys import Refused
 from gimmal.store.transactions.commands import ABORT, COMMIT, FINISH, FORGET, PREPARE, RESOLVE
 from gimmal.store.transactions.state import Prepared
 from gimmal.store.transactions.steps import Steps
@@ -51,19 +49,13 @@ class _Decided:
 
 
 class Coordinator:
-    """The transactions of the partitions in `served`, on the node `name`.
+    """The transactions of the served partitions."""
 
-    The caller proposes the (partition, command) pairs in `proposals`. It drops one if its partition accepts no writes,
-    or if `admits` returns False.
-    """
-
-    def __init__(self, name: str, served: Mapping[int, Replica], replies: Replies) -> None:
-        self.proposals: Final[deque[tuple[int, Command]]] = deque()
+    def __init__(self, leadership: Leadership) -> None:
         self.outbox: Final[list[tuple[int, Command]]] = []  # for partitions with other leaders
         self.check_at_s = math.inf  # when to call `tick`
-        self._name = name
-        self._served = served
-        self._replies = replies
+        self._leadership = leadership
+        self._served = leadership.served
         # By (partition, id). They follow the reported commits, and a replica may have applied later entries already.
         self._waiting: dict[tuple[int, bytes], _Waiting] = {}
         self._decided: dict[tuple[int, bytes], _Decided] = {}
@@ -92,13 +84,13 @@ class Coordinator:
 
     # -- commits --------------------------------------------------------------------------------------------------
 
-    def admits(self, replica: Replica, command: Command) -> bool:
-        """Return False if the same command waits in the log of a replica for its commit. Else it is proposed next."""
-        proposal = replica.partition, command
-        if replica.commit < self._seq_by_proposal.get(proposal, 0):
-            return False
-        self._seq_by_proposal[proposal] = replica.log.last + 1
-        return True
+    def _propose(self, partition: int, command: Command) -> None:
+        """Log a command, unless it waits for its commit already or the partition accepts no writes. It is repeated."""
+        replica = self._served[partition]
+        is_under_way = replica.commit < self._seq_by_proposal.get((partition, command), 0)
+        if not is_under_way and self._leadership.may_write(replica):
+            self._leadership.propose(partition, command)
+            self._seq_by_proposal[partition, command] = replica.log.last
 
     def on_committed(self, partition: int, command: Command, result: Any, now_s: float) -> Steps:
         """Send what follows from a committed command. Return the steps that it has applied, or dropped (ABORT)."""
@@ -107,9 +99,12 @@ class Coordinator:
         self.check_at_s = min(self.check_at_s, now_s + _CHECK_EVERY_S)
         if code in _BETWEEN_LEADERS:
             self._seq_by_proposal.pop((partition, command), None)
-        if code == PREPARE and not result[0]:
+        if code == PREPARE:
             home, hold_ms, _, steps = arguments
-            self._waiting[place] = _Waiting(Prepared(home, result[1] - hold_ms, result[1], steps))
+            refusal, deadline_ms, _ = result
+            if not refusal:
+                prepared = Prepared(home, at_ms=deadline_ms - hold_ms, deadline_ms=deadline_ms, steps=steps)
+                self._waiting[place] = _Waiting(prepared)
         elif code == COMMIT and not result[0]:
             _, participants, steps = arguments
             if participants:
@@ -126,19 +121,19 @@ class Coordinator:
             return self._waiting.pop(place).prepared.steps
         return ()
 
-    def reply(self, partition: int, ticket: WriteTicket, command: Command, result: Any) -> None:
-        """Reply to a command after `on_committed`; to a COMMIT when its steps are in place in all partitions."""
-        decided = self._decided.get((partition, command[1])) if command[0] == COMMIT and not result[0] else None
-        if decided is None:
-            self._replies.add(ticket[0].peer, ticket[1], result)
-        else:
+    def delays_reply(self, partition: int, ticket: WriteTicket, commit: Command, result: Any) -> bool:
+        """Return whether the reply to an executed COMMIT is sent later, when all partitions have finished."""
+        has_failed = type(result) is Refused or bool(result[0])
+        decided = None if has_failed else self._decided.get((partition, commit[1]))
+        if decided is not None:
             decided.reply = ticket, result
+        return decided is not None
 
     def _reply(self, decided: _Decided) -> None:
         if decided.reply is not None:
-            (caller, number), result = decided.reply
+            ticket, result = decided.reply
             decided.reply = None
-            self._replies.add(caller.peer, number, result)
+            self._leadership.reply(ticket.caller, ticket.number, result)
 
     # -- between leaders ------------------------------------------------------------------------------------------
 
@@ -165,7 +160,7 @@ class Coordinator:
     def on_command(self, partition: int, command: Command) -> None:
         """Log a command of another leader, also one that seems to change nothing: only its commit has an answer."""
         if command[0] != FORGET:
-            self.proposals.append((partition, command))
+            self._propose(partition, command)
             return
         _, transaction, finished = command
         decided = self._decided.get((partition, transaction))
@@ -173,7 +168,7 @@ class Coordinator:
             decided.unfinished = [one for one in decided.unfinished if one not in finished]
             if not decided.unfinished:
                 self._reply(decided)
-                self.proposals.append((partition, (FORGET, transaction, decided.participants)))
+                self._propose(partition, (FORGET, transaction, decided.participants))
 
     def drain(self, table: Table) -> list[tuple[Incarnation, PeerMessage]]:
         """Return and clear the messages for other leaders. A command for a partition without one is dropped."""
@@ -181,15 +176,14 @@ class Coordinator:
         for partition, command in self.outbox:
             for row in table.partitions[partition : partition + 1]:
                 for member in row.in_sync:
-                    if member.name == row.leader != self._name:
+                    if member.name == row.leader != self._leadership.me.name:
                         by_leader.setdefault(member, []).append((partition, command))
         self.outbox.clear()
         messages: list[tuple[Incarnation, PeerMessage]] = []
         for leader, commands in by_leader.items():
             for start in range(0, len(commands), limits.TRANSACTION_COMMANDS_MAX):
-                message = TransactionCommands(*BLANK, tuple(commands[start : start + limits.TRANSACTION_COMMANDS_MAX]))
-                message.destination = leader.number
-                messages.append((leader, message))
+                portion = tuple(commands[start : start + limits.TRANSACTION_COMMANDS_MAX])
+                messages.append((leader, TransactionCommands(*BLANK, portion)))
         return messages
 
     # -- time -----------------------------------------------------------------------------------------------------
@@ -208,7 +202,7 @@ class Coordinator:
                 self._reply(decided)
                 self._send_finish(place, decided)
                 if not decided.unfinished:
-                    self.proposals.append((place[0], (FORGET, place[1], decided.participants)))
+                    self._propose(place[0], (FORGET, place[1], decided.participants))
         self.check_at_s = now_s + _CHECK_EVERY_S if self._waiting or self._decided else math.inf
 
     def status(self, now_ms: int) -> dict[str, int]:

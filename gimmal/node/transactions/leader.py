@@ -1,86 +1,124 @@
-"""What the leader of a partition does for transactions. `OperationHandler` calls it, and executes what it returns."""
+"""What the leader of a partition does for transactions: it joins `Coordinator` and `LockWaits` into one component."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
-from gimmal.node.clients import Caller, Replies
-from gimmal.node.purgatory import DelayedOperation, Purgatory
+from gimmal.hashing import SLOTS
+from gimmal.node.leader.component import Component, Write, codes_of
+from gimmal.node.leader.leadership import Leadership, WriteTicket
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.node.transactions.lock_waits import LockWaits
-from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
+from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import ACK, Outcome
-from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE, named_partitions, vote_against
+from gimmal.store.transactions.commands import ABORT, COMMIT, PART, PREPARE, named_partitions, vote_against
 from gimmal.store.transactions.state import locks_of
 from gimmal.store.transactions.steps import Steps, outdated_check
-from gimmal.types import Command, Instant, Operation
+from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
+from gimmal.wire.peer_messages import TransactionCommands
 
 
-class TransactionLeader:
-    """The transactions of the partitions in `served`, on the node `name`.
+class _CommitTicket(WriteTicket):
+    """Answers a COMMIT when its steps are in place in all partitions, so that the client finds their keys unlocked."""
 
-    `watch_expiry(partition, step)` starts the timer of the key of a step.
-    """
+    def __init__(self, write: Write, coordinator: Coordinator) -> None:
+        super().__init__(write.caller, write.number)
+        self._coordinator = coordinator
 
-    def __init__(
-        self,
-        name: str,
-        served: Mapping[int, Replica],
-        purgatory: Purgatory,
-        replies: Replies,
-        watch_expiry: Callable[[int, Command], None],
-    ) -> None:
-        self.coordinator = Coordinator(name, served, replies)
-        self.lock_waits = LockWaits(served, purgatory, replies)
+    def on_committed(self, leadership: Leadership, partition: int, command: Command | None, result: Any) -> None:
+        if command is None or not self._coordinator.delays_reply(partition, self, command, result):
+            super().on_committed(leadership, partition, command, result)
+
+
+class TransactionLeader(Component):
+    """The transactions of the served partitions. `watch_expiry(partition, step)` starts the timer of a step's key."""
+
+    def __init__(self, leadership: Leadership, watch_expiry: Callable[[int, Command], None]) -> None:
+        super().__init__(leadership)
+        self.prepares = [PREPARE, COMMIT]
+        self.follows = codes_of(PART)
+        self.receives = [TransactionCommands]
+        self.lock_waits = LockWaits(leadership)
+        self._coordinator = Coordinator(leadership)
         self._watch_expiry = watch_expiry
-        self._served = served
-        self._replies = replies
 
-    def on_not_led(self, partition: int) -> list[DelayedOperation]:
-        """Stop working for a partition; return the operations that have waited for its locks."""
-        self.coordinator.on_not_led(partition)
-        return self.lock_waits.on_not_led(partition)
+    def on_led(self, partition: int) -> None:
+        self._coordinator.on_led(partition)
 
-    def accepts(self, caller: Caller, operation: Operation, partition_count: int) -> bool:
+    def on_not_led(self, partition: int) -> None:
+        self._coordinator.on_not_led(partition)
+        self.lock_waits.on_not_led(partition)
+
+    def receive(self, message: Any) -> None:
+        self._coordinator.receive(message)
+
+    def prepare(self, write: Write) -> bool:
         """Return whether a PREPARE or COMMIT may be proposed. If not, it was answered.
 
         A PREPARE that cannot succeed is not logged. On a busy key, each would make all others wait for its commit.
         """
-        number, partition, _, session, _, command = operation
-        engine = self._served[partition].engine
-        if command[0] == PREPARE and not engine.sessions.is_over(session, number):
-            failure = outdated_check(engine.keys, command[-1])
+        replies, peer, command = self.leadership.replies, write.caller.peer, write.command
+        if command[0] == PREPARE and not write.is_retry:
+            failure = outdated_check(write.replica.engine.keys, command[-1])
             if failure is not None:
-                self._replies.add(caller.peer, number, vote_against(*failure))
+                replies.add(peer, write.number, vote_against(*failure))
                 return False
-        if not names_real_partitions(command, partition_count):
-            self._replies.refuse(caller.peer, number, Refusal.INVALID, "the transaction names an unknown partition")
+        if not names_real_partitions(command, SLOTS // self.leadership.slots_per_partition):
+            replies.refuse(peer, write.number, Refusal.INVALID, "the transaction names an unknown partition")
             return False
+        if command[0] == COMMIT:
+            write.ticket = _CommitTicket(write, self._coordinator)
         return True
 
-    def on_committed(
-        self, partition: int, ticket: object, command: Command, result: Any, now: Instant
-    ) -> list[tuple[Command, Any]]:
-        """Process a command of a transaction, and reply to it. Return (step, result) for the other components.
+    def on_proposed(self, write: Write) -> None:
+        if write.command[0] == PREPARE and not write.is_retry:  # a retry takes no lock, so nothing waits for it
+            self.lock_waits.claim(write.replica, write.command)
 
-        These are the applied steps. After an ABORT they are the steps on keys: an EVICT may have been refused.
+    def on_committed(self, partition: int, command: Command, result: Any) -> None:
+        """Continue a transaction, and report the steps that it has applied to the other components.
+
+        After an ABORT, its steps on keys are reported all the same, because an EVICT may have been refused.
         """
-        steps = self.coordinator.on_committed(partition, command, result, now.seconds)
-        if type(ticket) is tuple:
-            self.coordinator.reply(partition, ticket, command, result)
+        if type(result) is Refused:
+            return
+        steps = self._coordinator.on_committed(partition, command, result, self.leadership.now.seconds)
         if command[0] != COMMIT:
             self.lock_waits.on_released(partition, locks_of(steps))
             self.restart_expiry(partition, steps)
         if command[0] == ABORT:
-            return [(step, None) for step in steps if COMMANDS[step[0]].part is kv.PART]
-        return [(step, (int(Outcome.DONE),) * len(step[4]) if step[0] == ACK else ()) for step in steps]
+            steps = tuple([step for step in steps if COMMANDS[step[0]].part is kv.PART])
+        self.leadership.report_steps(partition, [(step, _result_of(step)) for step in steps])
+
+    def after_commits(self) -> None:
+        self.lock_waits.after_commits()
 
     def restart_expiry(self, partition: int, steps: Steps) -> None:
         """Watch the expiry times of keys that were locked: their EXPIRE may have been refused."""
         for step in steps:
             self._watch_expiry(partition, step)
+
+    def next_deadline(self) -> float:
+        return self._coordinator.check_at_s
+
+    def tick(self) -> None:
+        if self._coordinator.check_at_s <= self.leadership.now.seconds:
+            self._coordinator.tick(self.leadership.now)
+
+    def end_turn(self) -> None:
+        table = self.leadership.table
+        if self._coordinator.outbox and table is not None:
+            for leader, message in self._coordinator.drain(table):
+                self.leadership.replica_manager.send(leader, message)
+
+    def status(self) -> dict[str, int]:
+        return self._coordinator.status(self.leadership.now.unix_ms)
+
+
+def _result_of(step: Command) -> tuple[int, ...]:
+    """Return the result of an applied step, as far as components need it: all its acknowledgements have succeeded."""
+    return (int(Outcome.DONE),) * len(step[4]) if step[0] == ACK else ()
 
 
 def names_real_partitions(command: Command, partition_count: int) -> bool:

@@ -23,7 +23,7 @@ from gimmal.cluster.table import PartitionRow
 from gimmal.node.data.partition_states import partition_state
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.leader_state import PartitionState
-from gimmal.replication.replica import Committed, Replica
+from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import LOG_BYTES, ReplicaManager
 from gimmal.store import keys as kv
 from gimmal.store.sessions import OPEN_SESSION
@@ -236,8 +236,8 @@ class ReplicaGroup:
         replica = self.replica(name, partition)
         if command == (OPEN_SESSION,):
             command = (OPEN_SESSION, replica.log.last + 1)  # unique, as the random ids of a node
-        found = self.replica_manager[name].propose(replica, ticket, (0, 0, 0), command, self.instant().unix_ms)
-        self._note(list(found))
+        self.replica_manager[name].propose(replica, ticket, (0, 0, 0), command, self.instant().unix_ms)
+        self._collect(name)
 
     def write(self, name: str, *keys: str, partition: int = 0) -> None:
         """Propose SET for each key; the key is its ticket."""
@@ -249,11 +249,9 @@ class ReplicaGroup:
         for number in range(count):
             self.propose(name, None, (kv.INCR, b"%d" % number, 1, 0, 0), partition)
 
-    def _note(self, found: list[Committed]) -> None:
-        self.results |= {ticket: result for _, ticket, _, result in found if ticket is not None}
-
     def _collect(self, name: str) -> None:
-        self._note(self.replica_manager[name].take_committed())
+        found = self.replica_manager[name].take_committed()
+        self.results |= {ticket: result for _, ticket, _, result in found if ticket is not None}
 
     # -- the network
 

@@ -160,15 +160,14 @@ def _keeps_reading(original: Any) -> Any:
 
 
 def _serves_while_leaving(original: Any) -> Any:
-    def serve(handler: OperationHandler, replica: Replica) -> bool:
+    def serve(handler: OperationHandler, replica: Replica) -> None:
         leader_state = replica.leader_state
         transferee = leader_state.transferee if leader_state is not None else ""
         if leader_state is not None:
             leader_state.transferee = ""
-        is_new: bool = original(handler, replica)
+        original(handler, replica)
         if leader_state is not None:
             leader_state.transferee = transferee
-        return is_new
 
     return serve
 
@@ -182,13 +181,15 @@ def _resumes(original: Any) -> Any:
 
     def tick(serving: OperationHandler) -> None:
         original(serving)
+        now_s = serving.leadership.now.seconds
         for replica in serving.replica_manager.replicas.values():
             leader_state = replica.leader_state
             if leader_state is None or not leader_state.transferee:
                 asked_at.pop(replica, None)
-            elif serving.now.seconds > asked_at.setdefault(replica, serving.now.seconds) + _PATIENCE_S:
+            elif now_s > asked_at.setdefault(replica, now_s) + _PATIENCE_S:
                 leader_state.transferee = ""
                 serving.serve(replica)
+                serving._run_ready()
 
     return tick
 

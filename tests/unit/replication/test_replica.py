@@ -5,14 +5,14 @@ from typing import Any
 import pytest
 
 from gimmal.replication.leader_state import PartitionState
-from gimmal.replication.replica import Replica
+from gimmal.replication.replica import Committed, Replica
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused, version_of
 from gimmal.store.numbers import NOOP, SKIP_NUMBERS
 from gimmal.store.queues import commands as queue_commands
-from gimmal.types import Entry, Incarnation
+from gimmal.types import Command, Entry, Incarnation
 from gimmal.wire.codec import pack_value
 
 ONE = pack_value(1)
@@ -40,6 +40,12 @@ def alone() -> Replica:
     see(replica, view(7, 1, N1, (N1,), (N1,)))
     assert [fact[2] for fact in replica.advance()] == [(NOOP,)]
     return replica
+
+
+def commit(replica: Replica, command: Command, now_ms: int, ticket: object = None) -> list[Committed]:
+    """Propose a command to a replica without followers, and return what has committed."""
+    replica.propose(ticket, NOBODY, command, now_ms)
+    return replica.advance()
 
 
 def follower_of(epochs: str = "", commit: int = 0, epoch: int = 5) -> Replica:
@@ -72,8 +78,8 @@ def set_(key: bytes, value: bytes = ONE, ttl_ms: int = 0) -> tuple[Any, ...]:
 def test_a_committed_proposal_has_its_ticket_and_result() -> None:
     replica = alone()
     ticket, incr = object(), (kv.INCR, b"k", 5, 0, 0)
-    assert list(replica.propose(ticket, NOBODY, incr, 1_000)) == [(replica, ticket, incr, 5)]
-    ((_, no_ticket, _, result),) = replica.propose(None, NOBODY, (kv.INCR, b"k", 2**63 - 1, 0, 0), 1_000)
+    assert commit(replica, incr, 1_000, ticket) == [(replica, ticket, incr, 5)]
+    ((_, no_ticket, _, result),) = commit(replica, (kv.INCR, b"k", 2**63 - 1, 0, 0), 1_000)
     assert no_ticket is None
     assert isinstance(result, Refused)
     assert (replica.partition, replica.epoch) == (3, 7)
@@ -83,9 +89,9 @@ def test_every_entry_has_its_own_index_even_if_its_command_is_refused() -> None:
     replica = alone()
     versions = []
     for value in (ONE, pack_value("text"), ONE):
-        replica.propose(None, NOBODY, set_(b"k", value), 1_000)
+        commit(replica, set_(b"k", value), 1_000)
         versions.append(version_of(replica.read((kv.GET, b"k"), 1_000)))
-        replica.propose(None, NOBODY, (kv.INCR, b"k", 2**63 - 1, 0, 0), 1_000)
+        commit(replica, (kv.INCR, b"k", 2**63 - 1, 0, 0), 1_000)
     assert versions == [2, 4, 6]
     assert (replica.commit, replica.log.last) == (7, 7)
 
@@ -98,26 +104,26 @@ def test_an_entry_contains_its_write_session() -> None:
 
 def test_the_time_of_a_log_does_not_go_back() -> None:
     replica = alone()
-    replica.propose(None, NOBODY, set_(b"k", ONE, 100), 1_000)
-    replica.propose(None, NOBODY, set_(b"other"), 400)
+    commit(replica, set_(b"k", ONE, 100), 1_000)
+    commit(replica, set_(b"other"), 400)
     assert replica.log.now_ms == 1_000
-    replica.propose(None, NOBODY, set_(b"late", ONE, 100), 999)
+    commit(replica, set_(b"late", ONE, 100), 999)
     assert replica.engine.keys.expires_at_ms == {b"k": 1_100, b"late": 1_100}
-    ((_, _, _, expired),) = replica.propose(None, NOBODY, (kv.EXPIRE, b"k", 2), 1_100)
+    ((_, _, _, expired),) = commit(replica, (kv.EXPIRE, b"k", 2), 1_100)
     assert expired is True
     assert replica.log.now_ms == 1_100
 
 
 def test_the_no_op_of_a_later_epoch_does_not_go_back_in_time_either() -> None:
     replica = alone()
-    replica.propose(None, NOBODY, set_(b"k"), 5_000)
+    commit(replica, set_(b"k"), 5_000)
     see(replica, view(8, 2, N1, (N1,), (N1,)), now_ms=4_000)
     assert replica.log.entries[-1][:2] == (8, 5_000)
 
 
 def test_a_read_is_not_earlier_than_the_log() -> None:
     replica = alone()
-    replica.propose(None, NOBODY, set_(b"k", ONE, 100), 1_000)
+    commit(replica, set_(b"k", ONE, 100), 1_000)
     assert replica.read((kv.TTL, b"k"), 400) == 100
     assert replica.read((kv.TTL, b"k"), 1_040) == 60
     assert replica.log.now_ms == 1_000, "a read does not change the log"
@@ -126,7 +132,7 @@ def test_a_read_is_not_earlier_than_the_log() -> None:
 def test_a_command_is_not_applied_before_it_commits() -> None:
     replica = Replica(3, N1, Engine(Footprint()))
     see(replica, view(5, 1))
-    assert list(replica.propose("ticket", NOBODY, set_(b"k"), 1_000)) == []
+    replica.propose("ticket", NOBODY, set_(b"k"), 1_000)
     assert replica.read((kv.GET, b"k"), 1_000) is None
     assert not replica.is_ready
     assert replica.advance() == []
@@ -303,7 +309,7 @@ def test_a_snapshot_replaces_the_state_of_a_replica() -> None:
 def test_a_replica_is_emptied_when_its_partition_is_reset(leader: Incarnation) -> None:
     """All in-sync replicas are lost, and this replica was not in sync."""
     replica = alone()
-    replica.propose(None, NOBODY, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
+    commit(replica, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
     lost = view(9, 9, leader)._replace(reset_epoch=9)
     see(replica, lost)
     assert replica.engine.keys.records == {}
@@ -316,7 +322,7 @@ def test_a_replica_is_emptied_when_its_partition_is_reset(leader: Incarnation) -
 
 def test_an_unclean_leader_keeps_its_data() -> None:
     replica = alone()
-    replica.propose(None, NOBODY, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
+    commit(replica, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
     see(replica, view(9, 9)._replace(reset_epoch=9, survivor="n1"))
     assert list(replica.engine.keys.records) == [b"k"]
     see(replica, view(10, 10, N2)._replace(reset_epoch=9, survivor="n2"))
@@ -325,29 +331,29 @@ def test_an_unclean_leader_keeps_its_data() -> None:
 
 def test_an_unclean_leader_reuses_no_message_number() -> None:
     replica = alone()
-    replica.propose(None, NOBODY, (queue_commands.DECLARE, b"q", (None,) * 9), 1_000)
+    commit(replica, (queue_commands.DECLARE, b"q", (None,) * 9), 1_000)
     produce = queue_commands.PRODUCE, b"q", (0, 0, 0), ((b"x", b"", b""),)
-    ((*_, before),) = replica.propose(None, NOBODY, produce, 1_000)
+    ((*_, before),) = commit(replica, produce, 1_000)
     see(replica, view(9, 9, N1, (N1,), (N1,))._replace(reset_epoch=9, survivor="n1"))
     replica.advance()
-    ((*_, after),) = replica.propose(None, NOBODY, produce, 1_000)
+    ((*_, after),) = commit(replica, produce, 1_000)
     assert before[0] < 9 * 2**40 < after[0]
 
 
 def test_an_unclean_leader_reuses_no_number_of_a_loaded_backup() -> None:
     replica = alone()
-    replica.propose(None, NOBODY, (SKIP_NUMBERS, 2**50), 1_000)
-    replica.propose(None, NOBODY, (queue_commands.DECLARE, b"q", (None,) * 9), 1_000)
+    commit(replica, (SKIP_NUMBERS, 2**50), 1_000)
+    commit(replica, (queue_commands.DECLARE, b"q", (None,) * 9), 1_000)
     see(replica, view(9, 9, N1, (N1,), (N1,))._replace(reset_epoch=9, survivor="n1"))
     replica.advance()
     produce = queue_commands.PRODUCE, b"q", (0, 0, 0), ((b"x", b"", b""),)
-    ((*_, (number,)),) = replica.propose(None, NOBODY, produce, 1_000)
+    ((*_, (number,)),) = commit(replica, produce, 1_000)
     assert number > 2**50 + 9 * 2**40 - 10
 
 
 def test_other_replicas_keep_their_data_until_they_have_that_of_an_unclean_leader() -> None:
     replica = alone()
-    replica.propose(None, NOBODY, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
+    commit(replica, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
     unclean = view(9, 9, N2)._replace(reset_epoch=9, survivor="n2")
     see(replica, unclean)
     assert list(replica.engine.keys.records) == [b"k"], "the unclean leader may fail before it has sent its data"

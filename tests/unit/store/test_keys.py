@@ -14,6 +14,7 @@ from gimmal.store.keys import VERSION_BYTES, Keys, Refused, record_bytes, versio
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
+from tests.harness.cluster.leaderships import leadership_of
 
 NX, XX, KEEP_TTL = kv.NX, kv.XX, kv.KEEP_TTL
 ONE, TEXT = pack_value(1), pack_value("text")
@@ -379,7 +380,7 @@ def test_the_footprint_of_expiry_times_is_close_to_the_allocated_memory() -> Non
     """50,000 keys with a time, with the leader's heap: also within 15 %."""
     count = 50_000
     partition = Partition()
-    expiry = Expiry({0: partition.keys})
+    expiry = Expiry(leadership_of({0: partition.keys}))
     names = [b"%016d" % number for number in range(count)]
     for name in names:
         partition.set(name)
@@ -391,7 +392,7 @@ def test_the_footprint_of_expiry_times_is_close_to_the_allocated_memory() -> Non
         for number, name in enumerate(names):
             command = (kv.SET_TTL, name, 100_000 + number, None)
             partition.write(*command)
-            expiry.on_committed(0, command)
+            expiry.on_committed(0, command, True)
         after, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

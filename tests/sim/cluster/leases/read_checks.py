@@ -87,8 +87,7 @@ class ReadChecks:
         if read is None:
             return
         self.counts["replies"] += 1
-        serving = host.core.data.serving
-        self.counts["replies under a lease"] += serving.now.seconds < serving.lease_until_s
+        self.counts["replies under a lease"] += host.core.data.serving.leadership.is_leased
         epoch, ready_at = self._ready[read.partition]
         if read.epoch < epoch and read.sent_at > ready_at:
             raise Violation(

@@ -37,6 +37,7 @@ from gimmal.store.snapshot import HEAD, RECORD
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.fake_network import CLUSTER, FakeClient, World, three_nodes
+from tests.harness.cluster.leaderships import component_of
 
 T = TypeVar("T")
 MARK = b"mark"
@@ -180,7 +181,7 @@ def test_a_state_that_is_not_kept_any_more_is_read_again(
         for turn in range(10_000):
             if turn in (4, 5, 9, 20, 35):  # as after a change of leaders
                 for node in source.world.cores.values():
-                    node.serving._state_readers = scans.StateReaders()
+                    component_of(node, scans.StateReaders)._states.clear()
             assert isinstance(call, Call)
             results = run(source, call)
             began_again += results.count(None)

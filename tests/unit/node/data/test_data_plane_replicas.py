@@ -3,7 +3,7 @@
 import pytest
 
 from gimmal.node.data.memory import MemoryLimits
-from gimmal.node.purgatory import OPERATION_BYTES_MIN
+from gimmal.node.leader.purgatory import OPERATION_BYTES_MIN
 from gimmal.store import keys as kv
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.wire import commands, limits
@@ -369,8 +369,8 @@ def test_an_unassigned_leader_refuses_its_requests() -> None:
 def test_the_digests_omit_unassigned_followers() -> None:
     planes = DataPlanes()
     planes.run(0.1)
-    assert len(planes["n3"].serving.digest_responder.digests(0, 0.0)[1]) == PARTITIONS
+    assert len(planes["n3"].serving.components.digest_responder.digests(0, 0.0)[1]) == PARTITIONS
     planes.change(replicas=("n1", "n2"), in_sync=planes.in_sync("n1", "n2"))
     planes.adopt()
-    assert planes["n3"].serving.digest_responder.digests(0, 0.0) == (-1, (), False)
+    assert planes["n3"].serving.components.digest_responder.digests(0, 0.0) == (-1, (), False)
     assert planes["n3"].status()["partitions_held"] == 0

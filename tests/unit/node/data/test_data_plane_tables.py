@@ -90,7 +90,7 @@ def test_keys_of_a_partition_that_is_led_again_can_be_evicted() -> None:
 def test_eviction_skips_keys_of_partitions_without_a_leader() -> None:
     plane = new_core(MemoryLimits(max_entries=1, policy="lru"))
     execute(plane, set_(b"k"))
-    (home,) = [partition for partition, keys in plane.serving._keys.items() if keys.records]
+    (home,) = [partition for partition, keys in plane.serving.leadership.keys.items() if keys.records]
     one_lost = list(TABLE.partitions)
     one_lost[home] = FENCED_TABLE.partitions[home]
     plane.adopt(Table(TABLE.cluster, 2, TABLE.voters, TABLE.nodes, tuple(one_lost)), 1, START)
@@ -135,6 +135,6 @@ def test_a_client_of_another_cluster_or_none_gets_the_full_table(version: int) -
 
 def test_a_new_incarnation_has_no_lease() -> None:
     plane = DataPlane("n1", MemoryLimits(), random.Random(1), later(0))
-    assert plane.serving.lease_until_s == -inf
+    assert plane.serving.leadership.lease_until_s == -inf
     plane.adopt(TABLE, 1, START)
-    assert plane.serving.lease_until_s == -inf, "a new incarnation starts without a lease"
+    assert plane.serving.leadership.lease_until_s == -inf, "a new incarnation starts without a lease"

@@ -12,6 +12,7 @@ from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import version_of
+from tests.harness.cluster.leaderships import leadership_of
 
 ONE = b"\x01"
 
@@ -21,13 +22,13 @@ class Leader:
 
     def __init__(self, partitions: int = 2) -> None:
         self.engines = {number: Engine(Footprint()) for number in range(partitions)}
-        self.expiry = Expiry({number: engine.keys for number, engine in self.engines.items()})
+        self.expiry = Expiry(leadership_of({number: engine.keys for number, engine in self.engines.items()}))
         self.seq = count(1)
         self.now_ms = 1_000
 
     def write(self, partition: int, *command: Any) -> Any:
         result = self.engines[partition].apply(next(self.seq), (1, self.now_ms, 0, 0, 0, command))
-        self.expiry.on_committed(partition, command)
+        self.expiry.on_committed(partition, command, result)
         return result
 
     def set(self, key: bytes, ttl: int, partition: int = 0, flags: int = 0) -> None:
@@ -144,12 +145,11 @@ def test_a_key_that_is_rewritten_often_takes_bounded_memory() -> None:
 
 def test_a_partition_with_another_leader_is_skipped() -> None:
     engine = Engine(Footprint())
-    led = {0: engine.keys}
-    expiry = Expiry(led)
+    expiry = Expiry(leadership_of({0: engine.keys}))
     command = (kv.SET, b"k", ONE, 10, 0, None)
     engine.apply(1, (1, 0, 0, 0, 0, command))
-    expiry.on_committed(0, command)
-    del led[0]
+    expiry.on_committed(0, command, True)
+    del expiry.leadership.keys[0]
     assert list(expiry.due(10_000, 10)) == []
     assert len(expiry) == 0
 

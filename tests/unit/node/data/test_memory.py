@@ -18,6 +18,7 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, dedup_bytes, message_bytes
 from gimmal.wire import commands
 from gimmal.wire.codec import pack_integer
+from tests.harness.cluster.leaderships import leadership_of
 
 ONE = b"\x01"
 EACH = record_bytes(b"k", b"\0" * 8 + ONE)  # a key of one byte with a value of one byte
@@ -31,7 +32,7 @@ class Leader:
         self.footprint = self.memory_usage.total
         self.engines = {number: Engine(Footprint()) for number in range(partitions)}
         led = {number: engine.keys for number, engine in self.engines.items()}
-        self.memory = MemoryLimiter(limits, self.memory_usage, led, "n1")
+        self.memory = MemoryLimiter(leadership_of(led), limits, self.memory_usage)
         self.seq = 0
         self.evicted: list[bytes] = []
 
@@ -57,8 +58,8 @@ class Leader:
         result = self.engines[partition].apply(self.seq, (1, 1_000, 0, 0, 0, command))
         self.engines[partition].deleted.free()
         self.memory_usage.count(partition, "n1", self.engines[partition].keys.footprint)
-        if self.memory.tracks_use:
-            self.memory.on_committed(partition, command)
+        if command[0] in self.memory.follows:
+            self.memory.on_committed(partition, command, result)
         return result
 
     def set(self, key: bytes, value: bytes = ONE, ttl: int = 0) -> Any:

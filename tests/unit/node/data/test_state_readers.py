@@ -11,9 +11,10 @@ from gimmal.store import keys as kv
 from gimmal.store.engine import READ_STATE, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
-from gimmal.types import Incarnation
+from gimmal.types import Incarnation, Instant
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.data_planes import DataPlanes
+from tests.harness.cluster.leaderships import leadership_of
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +35,7 @@ def read(readers: StateReaders, replica: Replica, index: int, reader: int = 1, n
 
 
 def test_a_state_is_read_as_it_was_at_the_first_chunk() -> None:
-    readers, replica = StateReaders(), replica_of(2)
+    readers, replica = StateReaders(leadership_of({})), replica_of(2)
     first = read(readers, replica, 0)
     replica.engine.apply(3, (1, 5, 0, 0, 0, (kv.DELETE, b"1", None)))
     replica.commit = 3
@@ -49,7 +50,7 @@ def test_a_state_is_read_as_it_was_at_the_first_chunk() -> None:
 
 
 def test_a_client_begins_again_where_its_state_is_not_known() -> None:
-    readers, replica, other = StateReaders(), replica_of(3), replica_of(3)
+    readers, replica, other = StateReaders(leadership_of({})), replica_of(3), replica_of(3)
     assert read(readers, replica, 1) is None
     assert read(readers, replica, 0)
     assert read(readers, replica, 2) is None, "a chunk was left out"
@@ -59,21 +60,22 @@ def test_a_client_begins_again_where_its_state_is_not_known() -> None:
 
 
 def test_states_are_limited_and_expire() -> None:
-    readers, replica = StateReaders(), replica_of(3)
+    readers, replica = StateReaders(leadership_of({})), replica_of(3)
     for reader in range(1, READERS_MAX + 1):
         assert read(readers, replica, 0, reader)
     refused = read(readers, replica, 0, READERS_MAX + 1)
     assert isinstance(refused, Refused)
     assert refused.refusal == Refusal.OVERLOADED
     assert read(readers, replica, 1, reader=1, now_s=KEPT_S / 2)
-    readers.tick(KEPT_S)
+    readers.leadership.now = Instant(KEPT_S, 0)
+    readers.tick()
     assert read(readers, replica, 2, reader=1, now_s=KEPT_S), "it is in use"
     assert read(readers, replica, 0, READERS_MAX + 1)
     assert read(readers, replica, 1, reader=2) is None
 
 
 def test_backups_that_have_ended_do_not_count() -> None:
-    readers, replica = StateReaders(), replica_of(0)
+    readers, replica = StateReaders(leadership_of({})), replica_of(0)
     for reader in range(1, 2 * READERS_MAX):
         _, is_last, _ = read(readers, replica, 0, reader)
         assert is_last

@@ -16,7 +16,8 @@ INCR = (kv.INCR, b"hits", 1, 0, 0)
 
 def increment_in_session(group: ReplicaGroup, name: str, ticket: str, session: int, number: int = 1) -> None:
     replica = group.replica(name)
-    group._note(list(group[name].propose(replica, ticket, (session, number, number), INCR, 1)))
+    group[name].propose(replica, ticket, (session, number, number), INCR, 1)
+    group._collect(name)
 
 
 def group_with_n3_behind() -> ReplicaGroup:

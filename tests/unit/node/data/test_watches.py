@@ -6,12 +6,13 @@ from typing import Any
 import pytest
 
 from gimmal.node.data.memory import MemoryLimits
-from gimmal.node.data.watches import WATCHES_PER_TURN
+from gimmal.node.data.watches import WATCHES_PER_TURN, Watches
 from gimmal.store import keys as kv
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.data_planes import ONE, DataPlanes, get, incr, set_
+from tests.harness.cluster.leaderships import component_of
 
 KEY = b"k"
 _watchers = count(1)
@@ -157,7 +158,7 @@ def test_watches_have_a_limit_and_end_with_their_connection() -> None:
     assert planes.replies[numbers[-1]] == Refusal.OVERLOADED
     planes["n1"].on_connection_ended(b"peer", planes.instant())
     assert (waiting(planes), planes["n1"].status()["consume_bytes"]) == (0, 0)
-    assert planes["n1"].serving.watches._ends == []
+    assert len(component_of(planes["n1"], Watches)._ends) == 0
 
 
 def test_a_client_that_does_not_read_gets_a_limited_number_of_values() -> None:

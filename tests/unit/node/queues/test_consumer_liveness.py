@@ -42,7 +42,7 @@ def test_a_client_without_keepalives_to_one_leader_has_failed(led: dict[int, Any
     liveness.on_consumer(BEN, 2, b"s", 0.0)
     liveness.on_keepalive(BEN, 3.0)
     assert lost_consumers(liveness, until_s=9.0) == [(5.0, ANNA, True, [1]), (8.0, BEN, True, [2])]
-    assert liveness.next_check_s() == float("inf")
+    assert liveness.next_deadline() == float("inf")
 
 
 def test_a_client_that_never_contacts_a_new_leader_is_lost_but_has_not_failed(led: dict[int, Any]) -> None:
@@ -187,8 +187,8 @@ def test_many_live_clients_share_the_deadlines_of_their_node() -> None:
     looks, now_s = 0, 1.0
     for second in range(1, 21):
         for number, client in enumerate(clients):
-            while liveness.next_check_s() <= second + number / 1_000:
-                now_s = liveness.next_check_s()
+            while liveness.next_deadline() <= second + number / 1_000:
+                now_s = liveness.next_deadline()
                 assert liveness.take_expired(now_s) == []
                 looks += 1
             liveness.on_keepalive(client, second + number / 1_000)
@@ -239,7 +239,7 @@ def test_a_client_is_alive_while_its_connection_is_open(led: dict[int, Any]) -> 
     assert liveness.take_expired(30.0 + RECONNECT_S - 0.01) == []
     assert liveness.take_expired(30.0 + RECONNECT_S) == [(ANNA, True, [(1, b"s")])]
     assert lost_consumers(liveness, until_s=60.0) == []
-    assert liveness.next_check_s() == float("inf")
+    assert liveness.next_deadline() == float("inf")
 
 
 def test_a_client_that_reconnects_keeps_its_messages(led: dict[int, Any]) -> None:

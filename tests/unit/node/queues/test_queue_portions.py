@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from gimmal.client.queues import admin
-from gimmal.node.queues import timers, wait_queue
+from gimmal.node.leader import timers
 from gimmal.store.queues import commands as q
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -97,17 +97,16 @@ def test_many_leases_expire_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     queue.produce(*[b"x"] * 10)
     for _ in range(10):
         queue.consume()
-    desk = queue.planes[queue.leader].serving.queue_dispatcher
+    desk = queue.planes[queue.leader].serving.components.queue_dispatcher
     assert len(list(desk._leases.due(queue.planes.now + 2.0))) == 1
     queue.wait(2.0, ANNA)
     assert queue.stats()["pending"] == 7
 
 
 def test_settled_and_delivered_messages_leave_the_timers_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timers, "_SWEEP_FROM", 8)
-    monkeypatch.setattr(wait_queue, "_SWEEP_FROM", 8)
+    monkeypatch.setattr(timers, "SWEEP_FROM", 8)
     queue = ReplicatedQueue(lease_ms=limits.LEASE_MS_MAX)
-    desk = queue.planes[queue.leader].serving.queue_dispatcher
+    desk = queue.planes[queue.leader].serving.components.queue_dispatcher
     for _ in range(50):
         number = queue.consume()
         queue.produce(b"x")
@@ -137,7 +136,7 @@ def test_a_later_due_time_is_scheduled_once() -> None:
         queue.produce(b"soon", delay_ms=100)
         queue.wait(0.2, ANNA)
         assert queue.got(wait_queue) == [b"soon"]
-    assert len(queue.planes[queue.leader].serving.queue_dispatcher._due) == 1
+    assert len(queue.planes[queue.leader].serving.components.queue_dispatcher._due) == 1
 
 
 class Unwalkable(dict[Any, Any]):

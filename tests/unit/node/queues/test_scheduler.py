@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 
 from gimmal.node.data.memory import MemoryLimits
-from gimmal.node.queues import scheduler
+from gimmal.node.leader import timers
+from gimmal.node.queues.scheduler import Scheduler
 from gimmal.store.queues import Shard
 from gimmal.store.queues import commands as q
 from gimmal.store.queues.schedules import FIRE, LIST_SCHEDULES, SCHEDULE, UNSCHEDULE, Fired
@@ -15,6 +16,7 @@ from gimmal.wire.commands import is_request
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.data_planes import DataPlanes
+from tests.harness.cluster.leaderships import component_of
 from tests.harness.cluster.replicated_queue import SHARD, ReplicatedQueue
 from tests.unit.store.queues.queue_partition import QUEUE, QueuePartition, refusal_of
 
@@ -180,7 +182,7 @@ def test_a_rule_that_the_leader_cannot_evaluate_counts_as_no_work(monkeypatch: p
 
 
 def test_many_schedules_fire_in_portions_and_old_timers_are_removed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scheduler, "_SWEEP_FROM", 10)
+    monkeypatch.setattr(timers, "SWEEP_FROM", 10)
     queue = ticking()
     for name in range(39):
         queue.call(SCHEDULE, b"%d" % name, EACH_SECOND, TICK)
@@ -189,4 +191,4 @@ def test_many_schedules_fire_in_portions_and_old_timers_are_removed(monkeypatch:
         queue.wait(0.001)
     queue.wait(1.0)
     assert len(shard_of(queue).messages) == 40
-    assert len(queue.planes[queue.leader].serving.queue_dispatcher.scheduler._timers) < 100
+    assert len(component_of(queue.planes[queue.leader], Scheduler)._timers) < 100

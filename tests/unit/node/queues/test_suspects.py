@@ -81,4 +81,4 @@ def test_the_messages_of_a_deleted_queue_are_forgotten() -> None:
     queue = queue_with(3)
     take_and_vanish(queue)
     queue.call(q.DELETE_QUEUE)
-    assert not queue.planes[queue.leader].serving.queue_dispatcher._suspects._heaps
+    assert not queue.planes[queue.leader].serving.components.queue_dispatcher._suspects._heaps

@@ -134,7 +134,7 @@ def test_no_write_waits_for_the_retry_of_a_prepare(world: QueueWorld, client: Qu
     leader = world.cores[address]
     leader.receive(client.identity, request, world.instant())
     assert leader.serving.served[0].tail_bytes, "it is logged"
-    assert not leader.serving._claims
+    assert not leader.serving.components.transactions.lock_waits.claims
 
 
 def test_a_message_commits_one_transaction(world: QueueWorld, client: QueueClient) -> None:

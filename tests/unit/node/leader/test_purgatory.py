@@ -1,7 +1,7 @@
 """Delayed operations: their order, timeouts and limits."""
 
 from gimmal.node.clients import Caller, PeerMemory
-from gimmal.node.purgatory import _CHECK_EVERY_S, FREE_MEMORY, NEXT_TURN, OPERATION_BYTES_MIN, Purgatory
+from gimmal.node.leader.purgatory import _CHECK_EVERY_S, FREE_MEMORY, NEXT_TURN, OPERATION_BYTES_MIN, Purgatory
 from gimmal.store import keys as kv
 from gimmal.types import Operation
 from gimmal.wire import limits

@@ -8,7 +8,8 @@
     NEXT_TURN            PUBLISH, once the limit of a turn is used up       a later turn has time for them
 
 Operations with the same condition leave in the order of their arrival. All count towards one memory limit of their
-client. `OperationHandler` decides when a condition is met. Consume requests wait elsewhere (`WaitQueue`).
+client. The component that has delayed an operation decides when its condition is met, and the handler does so for a
+partition. Consume requests wait elsewhere (`WaitQueue`).
 """
 
 from collections import deque

@@ -1,12 +1,18 @@
 """The refusals of operations that this node cannot execute now, with their texts."""
 
 from collections import Counter
+from collections.abc import Iterable
+from typing import Final
 
 from gimmal.cluster.table import Table
 from gimmal.errors import with_way_out
 from gimmal.node.clients import Caller, Replies
+from gimmal.node.leader.purgatory import DelayedOperation
 from gimmal.replication.replica import Replica
 from gimmal.wire.messages import Refusal
+
+TOO_MANY_SCANS: Final = "the limit of scans in one turn is reached; retry"
+TOO_MANY_WRITES: Final = "too many writes wait for followers or the disk; retry"
 
 
 class Refusals:
@@ -28,6 +34,12 @@ class Refusals:
         self._counters["moved"] += 1
         text = f"{self._name} is not the leader of partition {partition}"
         self._replies.refuse(caller.peer, number, Refusal.MOVED, text)
+
+    def all_moved(self, operations: Iterable[DelayedOperation]) -> None:
+        """Refuse operations that have waited, as `moved` does."""
+        for caller, operation, _ in operations:
+            number, partition, _, _, _, _ = operation
+            self.moved(caller, number, partition)
 
     def undecided(self, caller: Caller, number: int, partition: int) -> None:
         text = f"{self._name} was replaced as the leader of partition {partition} before the write committed"

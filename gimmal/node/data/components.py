@@ -1,0 +1,87 @@
+"""The list of a leader's components, and the tables that lead from a command or a message to them.
+
+`gimmal.node.leader.component` describes what a component is, and how to write one.
+"""
+
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from gimmal.node.data.admission import Admission
+from gimmal.node.data.expiry import Expiry
+from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
+from gimmal.node.data.scans import DigestResponder, Scanner, StateReaders
+from gimmal.node.data.sessions import SessionKeeper
+from gimmal.node.data.watches import Watches
+from gimmal.node.leader.component import Component
+from gimmal.node.leader.leadership import Leadership
+from gimmal.node.pubsub.broadcaster import Broadcaster
+from gimmal.node.pubsub.publisher import Publisher
+from gimmal.node.queues.dispatcher import QueueDispatcher
+from gimmal.node.queues.retention import Retention
+from gimmal.node.queues.scheduler import Scheduler
+from gimmal.node.transactions.leader import TransactionLeader
+from gimmal.store.memory import MemoryUsage
+from gimmal.wire.commands import COMMANDS, Kind
+from gimmal.wire.peer_messages import PeerMessage
+
+if TYPE_CHECKING:
+    from random import Random
+
+_C = TypeVar("_C", bound=Component)
+
+
+class Components:
+    """The components of one incarnation. They are called in the order in which they were added.
+
+    A component has a name here only if a part of the data plane needs more of it than the common interface.
+    """
+
+    def __init__(
+        self, leadership: Leadership, memory_limits: MemoryLimits, broadcaster: Broadcaster, rng: "Random"
+    ) -> None:
+        self.all: Final[list[Component]] = []
+        self.executors: Final[dict[int, Component]] = {}  # these three by the code of a command
+        self.preparers: Final[dict[int, list[Component]]] = {}
+        self.followers: Final[dict[int, list[Component]]] = {}
+        self.receivers: Final[dict[type[PeerMessage], Component]] = {}
+
+        memory_usage = leadership.replica_manager.memory_usage or MemoryUsage()
+        expiry = self.add(Expiry(leadership))
+        self.add(SessionKeeper(leadership, rng))
+        self.memory = self.add(MemoryLimiter(leadership, memory_limits, memory_usage))
+        # Transactions come before the admission, so that one which cannot succeed does not count as work.
+        self.transactions = self.add(TransactionLeader(leadership, expiry.on_unlocked))
+        self.admission = self.add(Admission(leadership, self.memory))
+        self.add(Scheduler(leadership, self.admission.admits_work, self.admission.has_room_for))
+        self.add(Retention(leadership, self.admission.admits_work))
+        self.queue_dispatcher = self.add(QueueDispatcher(leadership, self.admission.admits_work))
+        self.add(Watches(leadership))
+        self.scanner = self.add(Scanner(leadership))
+        self.add(StateReaders(leadership))
+        self.digest_responder = self.add(DigestResponder(leadership))
+        self.add(Publisher(leadership, broadcaster))
+        self._check_that_complete()
+
+    def add(self, component: _C) -> _C:
+        """Append a component to the list, and return it."""
+        self.all.append(component)
+        for code in component.executes:
+            assert COMMANDS[code].kind is Kind.ON_LEADER, f"{COMMANDS[code].name!r} is not for a component to execute"
+            assert code not in self.executors, f"two components execute {COMMANDS[code].name!r}"
+            self.executors[code] = component
+        for code in component.prepares:
+            assert COMMANDS[code].is_write, f"{COMMANDS[code].name!r} is not a write of clients"
+            self.preparers.setdefault(code, []).append(component)
+        for code in component.follows:
+            self.followers.setdefault(code, []).append(component)
+        for kind in component.receives:
+            assert kind not in self.receivers, f"two components receive {kind.__name__}"
+            self.receivers[kind] = component
+        return component
+
+    def _check_that_complete(self) -> None:
+        """Assert that each command has the component that its row relies on."""
+        for code, spec in COMMANDS.items():
+            if spec.kind is Kind.ON_LEADER:
+                assert code in self.executors, f"no component executes {spec.name!r}"
+            elif spec.is_write and (spec.write is None or spec.added):
+                assert code in self.preparers, f"no component prepares {spec.name!r} for the log"

@@ -1,0 +1,178 @@
+"""Answers the operations that are not logged, when this node may do so.
+
+- A read is answered from committed state: at once under a lease, else when the followers have confirmed the leader.
+- It waits while a transaction has locked one of its keys, and until the EXPIRE of an expired key has committed.
+- A read under leader epoch 0 accepts stale data. It needs no confirmation, and a follower may answer it.
+
+The commands that a component executes take the same way, as far as their `Runs` asks for it.
+"""
+
+from typing import Any, Final
+
+from gimmal.node.clients import Caller
+from gimmal.node.data.components import Components
+from gimmal.node.data.expiry import expire_if_due
+from gimmal.node.leader.component import Runs
+from gimmal.node.leader.leadership import Leadership, Resumed, Ticket
+from gimmal.node.leader.refusals import TOO_MANY_SCANS, TOO_MANY_WRITES
+from gimmal.replication.replica import Replica
+from gimmal.types import Command, Operation
+from gimmal.wire.commands import COMMANDS, Kind, Spec, keys_of
+
+
+class WaitingRead(Ticket):
+    """A read that waits for an EXPIRE to commit, or for the followers to confirm the leader."""
+
+    def __init__(self, caller: Caller, operation: Operation) -> None:
+        self.caller = caller
+        self.operation = operation
+
+    def on_committed(self, leadership: Leadership, partition: int, command: Command | None, result: Any) -> None:
+        leadership.resume([Resumed(self.caller, self.operation)])
+
+    def on_abandoned(self, leadership: Leadership, partition: int) -> None:
+        leadership.refuse.moved(self.caller, self.operation[0], partition)
+
+
+class Reads:
+    """The reads of one incarnation. The caller has checked that the keys of each belong to its partition."""
+
+    def __init__(self, leadership: Leadership, components: Components) -> None:
+        self._leadership: Final = leadership
+        self._executors: Final = components.executors
+        self._lock_waits: Final = components.transactions.lock_waits
+        self._memory: Final = components.memory
+        self._scanner: Final = components.scanner
+
+    def runs(self, spec: Spec) -> Runs:
+        """Return when a command may run that is not logged."""
+        return self._executors[spec.code].executes[spec.code] if spec.kind is Kind.ON_LEADER else Runs.AS_READ
+
+    def on_operation(self, replica: Replica, caller: Caller, operation: Operation, spec: Spec) -> bool:
+        """Answer an operation for a served partition, now or later. Return whether it left work besides its reply."""
+        number, _, epoch, _, _, command = operation
+        is_leased = self._leadership.is_leased
+        if spec.is_point_read and (is_leased or not epoch):  # most reads
+            return self._read(replica, caller, operation)
+        runs = self.runs(spec)
+        if not self._scanner.admits(replica, spec, command):
+            self._leadership.refuse.overloaded(caller, number, TOO_MANY_SCANS)
+        elif is_leased or runs is Runs.AT_ONCE or (runs is Runs.AS_READ and not epoch):
+            self._answer(replica, caller, operation)
+        else:
+            self._confirm(replica, caller, operation)
+        return True
+
+    def on_stale_read(self, replica: Replica, caller: Caller, operation: Operation, spec: Spec) -> None:
+        """Answer a read on a follower."""
+        number, _, _, _, _, command = operation
+        if not self._scanner.admits(replica, spec, command):
+            self._leadership.refuse.overloaded(caller, number, TOO_MANY_SCANS)
+        elif spec.kind is Kind.PAGED:
+            self._scan(replica, caller, operation)
+        else:
+            self._reply(replica, caller, number, command)
+
+    # -- without a lease ------------------------------------------------------------------------------------------
+
+    def _confirm(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        """Ask the followers whether this node still leads. `answer_verified` continues with the operation."""
+        leader_state = replica.leader_state
+        assert leader_state is not None, "a served partition is led"
+        if leader_state.can_commit and leader_state.required_acks:
+            self._leadership.replica_manager.confirm(replica, WaitingRead(caller, operation))
+        else:  # without followers there is no confirmation, and the meta group may have replaced this node
+            self._leadership.refuse_not_enough(replica, caller, operation[0])
+
+    def answer_verified(self) -> bool:
+        """Answer or refuse the operations about which the followers have decided. Return whether there were any."""
+        confirmed, refused = self._leadership.replica_manager.leader_verifier.take()
+        for read in confirmed:
+            self._on_confirmed(read)
+        for read in refused:
+            self._on_not_confirmed(read)
+        return bool(confirmed) or bool(refused)
+
+    def _on_confirmed(self, read: WaitingRead) -> None:
+        leadership = self._leadership
+        number, partition, _, _, _, _ = read.operation
+        replica = leadership.served.get(partition)
+        if replica is None:
+            leadership.refuse.moved(read.caller, number, partition)
+        else:
+            leadership.counters["reads_confirmed"] += 1
+            self._answer(replica, read.caller, read.operation)
+
+    def _on_not_confirmed(self, read: WaitingRead) -> None:
+        leadership = self._leadership
+        number, partition, _, _, _, _ = read.operation
+        replica = leadership.replica_manager.replicas.get(partition)
+        if replica is None or replica.leader_state is None:
+            leadership.refuse.moved(read.caller, number, partition)
+        else:
+            leadership.refuse_not_enough(replica, read.caller, number)
+
+    # -- answers --------------------------------------------------------------------------------------------------
+
+    def _answer(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        """Answer an operation that needs no further confirmation of the leader."""
+        spec = COMMANDS[operation[5][0]]
+        if spec.kind is Kind.PAGED:
+            self._scan(replica, caller, operation)
+        elif spec.kind is not Kind.ON_LEADER:
+            self._read(replica, caller, operation)
+        elif self.runs(spec) is not Runs.AS_READ or not self._waits_for_keys(replica, caller, operation):
+            self._executors[spec.code].execute(replica, caller, operation)
+
+    def _read(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
+        """Answer a read from committed state. Return whether it waits for its keys instead."""
+        number, _, _, _, _, command = operation
+        if self._waits_for_keys(replica, caller, operation):
+            return True
+        if self._memory.tracks_use:
+            self._memory.on_read(command)
+        self._reply(replica, caller, number, command)
+        return False
+
+    def _reply(self, replica: Replica, caller: Caller, number: int, command: Command) -> None:
+        result = replica.read(command, self._leadership.now.unix_ms)
+        self._leadership.replies.add_read(caller.peer, number, command[0], result)
+
+    def _scan(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        """Answer a `PAGED` read. Without a lease, this node is only known to lead the partition of the operation."""
+        leadership = self._leadership
+        number, _, _, _, _, command = operation
+        is_leased = leadership.is_leased and replica.leader_state is not None
+        pages = self._scanner.pages(replica, command, leadership.now.unix_ms, is_leased=is_leased)
+        if pages is None:
+            leadership.refuse.overloaded(caller, number, TOO_MANY_SCANS)
+        else:
+            leadership.replies.add(caller.peer, number, pages, is_read=True)
+
+    def _waits_for_keys(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
+        """Return whether a read is answered later, or was refused, because one of its keys is locked or has expired."""
+        if replica.engine.locks and self._lock_waits.delays_read(replica, caller, operation):
+            return True
+        return bool(replica.engine.keys.expires_at_ms) and self._waits_for_expiry(replica, caller, operation)
+
+    def _waits_for_expiry(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
+        """Propose EXPIRE for the expired keys of a read. Return whether the read is answered later, or was refused."""
+        leadership = self._leadership
+        number, partition, epoch, _, _, read = operation
+        now_ms = max(leadership.now.unix_ms, replica.log.now_ms)  # a key that has expired by the log stays expired
+        found = [expire_if_due(replica.engine.keys, key, now_ms) for key in keys_of(read)]
+        expiries = [command for command in found if command and command[1] not in replica.engine.locks]
+        if not expiries:
+            return False
+        may_write = leadership.may_write(replica)
+        if may_write and not leadership.is_congested:  # else the log would fill with commands that cannot commit
+            for command in expiries[:-1]:
+                leadership.propose(partition, command)
+            leadership.propose(partition, expiries[-1], WaitingRead(caller, operation))
+        elif not epoch:
+            return False  # the client accepts stale data
+        elif may_write:
+            leadership.refuse.overloaded(caller, number, TOO_MANY_WRITES)
+        else:
+            leadership.refuse_not_enough(replica, caller, number)
+        return True

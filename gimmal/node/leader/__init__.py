@@ -1,0 +1,1 @@
+"""What the components of a leader have in common: their interface, their shared state, and ways to wait."""

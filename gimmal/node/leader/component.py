@@ -1,0 +1,154 @@
+"""The interface of everything that a leader does besides logging writes and answering reads.
+
+Expiry, eviction, watches, queues, channels and transactions are such components. Each one overrides the methods that it
+needs, and names the commands and messages that concern it. `gimmal.node.data.components` has the list of all of them.
+
+A component with a timer looks like this. It becomes part of the leader with one more line in that list:
+
+    class Reminder(Component):
+        def __init__(self, leadership: Leadership) -> None:
+            super().__init__(leadership)
+            self._timers: Timers[int] = Timers()
+
+        def on_led(self, partition: int) -> None:
+            self._timers.set(partition, self.leadership.now.seconds + 60)
+
+        def on_not_led(self, partition: int) -> None:
+            self._timers.cancel(partition)
+
+        def next_deadline(self) -> float:
+            return self._timers.next_at
+
+        def tick(self) -> None:
+            for partition, _ in self._timers.take_due(self.leadership.now.seconds):
+                self.leadership.propose(partition, (NOOP,))
+"""
+
+import math
+from collections.abc import Collection, Mapping
+from enum import Enum
+from typing import Any
+
+from gimmal.compilation import mypyc_attr
+from gimmal.node.clients import Caller
+from gimmal.node.leader.leadership import Leadership, Ticket, WriteTicket
+from gimmal.replication.controlled_shutdown import LeadershipTransfer
+from gimmal.replication.replica import Replica
+from gimmal.types import Command, Operation
+from gimmal.wire.commands import COMMANDS, Part
+from gimmal.wire.peer_messages import PeerMessage
+
+
+class Runs(Enum):
+    """When a component may execute a command. A node that serves a partition may have been replaced unknowingly."""
+
+    AT_ONCE = "at once"
+    """Without a check, because the reply follows from a commit. That proves the leadership."""
+
+    AS_READ = "as read"
+    """When the node could answer a GET: it is known to lead, and no key of the command is locked or has expired."""
+
+    AS_LEADER = "as leader"
+    """When the node is known to lead, even if the client accepts stale data. Clients do not repeat such a command by
+    themselves, so a node that transfers its leadership refuses it instead of letting it wait."""
+
+
+class Write:
+    """A write of a client on its way into the log. `Component.prepare` may replace its `command` and its `ticket`."""
+
+    def __init__(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        number, _, _, session, _, command = operation
+        self.replica = replica
+        self.caller = caller
+        self.operation = operation  # as the client has sent it
+        self.number = number
+        self.command = command
+        self.ticket: Ticket = WriteTicket(caller, number)
+        self._session = session
+
+    @property
+    def is_retry(self) -> bool:
+        """Whether the write session has seen the operation before. It is not applied then, and only needs its reply."""
+        return self.replica.engine.sessions.is_over(self._session, self.number)
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class Component:
+    """One job of a leader. All methods do nothing by default, and read the time from `leadership.now`.
+
+    The constructor of a subclass says what concerns it:
+
+    - `executes`: the codes of commands that are not logged, for `execute`. Each code has only one component.
+    - `prepares`: the codes of writes, for `prepare` and `on_proposed`.
+    - `follows`: the codes of commands, for `on_committed`.
+    - `receives`: the types of messages from other nodes, for `receive`. Each type has only one component.
+    """
+
+    def __init__(self, leadership: Leadership) -> None:
+        self.leadership = leadership
+        self.executes: Mapping[int, Runs] = {}
+        self.prepares: Collection[int] = ()
+        self.follows: Collection[int] = ()
+        self.receives: Collection[type[PeerMessage]] = ()
+
+    # -- partitions -----------------------------------------------------------------------------------------------
+
+    def on_led(self, partition: int) -> None:
+        """Start to work for a partition. Its state may include commands for which `on_committed` is still to come."""
+
+    def on_transfer(self, transfer: LeadershipTransfer) -> PeerMessage | None:
+        """Return a message for the next leader of a partition, if it needs one. `on_not_led` follows."""
+        return None
+
+    def on_not_led(self, partition: int) -> None:
+        """Stop working for a partition, and refuse the operations that wait for it here. It still counts as served."""
+
+    # -- operations of clients, and messages of nodes -------------------------------------------------------------
+
+    def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        """Answer an operation for a served partition, now or later."""
+
+    def prepare(self, write: Write) -> bool:
+        """Return whether a write may be proposed. If not, this method has answered, refused or delayed it."""
+        return True
+
+    def on_proposed(self, write: Write) -> None:
+        """Process that a prepared write is in the log, and has not committed yet."""
+
+    def on_connection_ended(self, peer: bytes) -> None:
+        """Process the end of a client's connection."""
+
+    def receive(self, message: Any) -> None:
+        """Process a message of another node. Raises RemoteProtocolError if it is malformed."""
+
+    # -- commits --------------------------------------------------------------------------------------------------
+
+    def on_committed(self, partition: int, command: Command, result: Any) -> None:
+        """Process a command, or a step of a transaction, that a served partition has applied.
+
+        The result may be a `Refused`. Several commands can commit together, so the state may include later ones.
+        """
+
+    def after_commits(self) -> None:
+        """Act on the state, now that `on_committed` was called for everything in it."""
+
+    # -- time -----------------------------------------------------------------------------------------------------
+
+    def next_deadline(self) -> float:
+        """Return when `tick` is needed next, by `Instant.seconds`. `Leadership.deadline_at` converts other times."""
+        return math.inf
+
+    def tick(self) -> None:
+        """Run what is due. It is called in each turn that does more than answer reads, so also before the deadline."""
+
+    def end_turn(self) -> None:
+        """Add the last replies and messages of a turn with a `tick`, and renew the limits on the work of one turn."""
+
+    def status(self) -> dict[str, int]:
+        """Return the figures of this component for the status of the node."""
+        return {}
+
+
+def codes_of(part: Part) -> list[int]:
+    """Return the codes of all commands on one part of a partition's state, such as its keys."""
+    return [code for code, spec in COMMANDS.items() if spec.part is part]

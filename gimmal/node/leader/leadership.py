@@ -1,0 +1,188 @@
+"""The state that all components of a leader share, and the ways in which they cause further work.
+
+A component never calls the handler, and `propose` never calls back. It only appends to a log, also in a partition
+without followers. Commits and resumed operations wait in queues, and `OperationHandler` empties these when the
+component has returned. So the state of a partition does not change while a component runs, and no component is entered
+twice. etcd's raft hands out its commits in the same way, with `Ready`.
+"""
+
+import math
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, NamedTuple
+
+from gimmal.cluster.lease import LEASE_S
+from gimmal.cluster.table import Table
+from gimmal.compilation import mypyc_attr
+from gimmal.hashing import SLOTS
+from gimmal.node.clients import Caller, Replies
+from gimmal.node.event_log import EventLog
+from gimmal.node.leader.purgatory import Purgatory
+from gimmal.node.leader.refusals import Refusals
+from gimmal.replication.replica import Committed, Replica
+from gimmal.replication.replica_manager import ReplicaManager
+from gimmal.store.keys import Keys, Refused
+from gimmal.store.queues import Queues
+from gimmal.types import Command, Incarnation, Instant, Operation
+from gimmal.wire import limits
+from gimmal.wire.peer_messages import PeerMessage
+
+_NO_ORIGIN: Final = (0, 0, 0)
+"""The session, number and floor of a command that no client has sent."""
+
+_CHECK_LOG_TIME_S: Final = 1.0
+"""The time of the logs runs a little faster or slower than the timers do. So no timer waits longer than this for it."""
+
+
+class Resumed(NamedTuple):
+    """An operation that has waited, and is executed again. `memory_wait_s` is how long it has waited for memory."""
+
+    caller: Caller
+    operation: Operation
+    memory_wait_s: float = 0.0
+
+
+class Leadership:
+    """The partitions that one incarnation serves as their leader. Results for clients leave through `replies`."""
+
+    def __init__(self, replica_manager: ReplicaManager, replies: Replies, counters: Counter[str]) -> None:
+        self.me: Final = replica_manager.me
+        self.replica_manager: Final = replica_manager
+        self.replies: Final = replies
+        self.refuse: Final = Refusals(self.me.name, replies, counters)
+        self.purgatory: Final = Purgatory(replies.memory.delayed)
+        self.counters: Final = counters
+        self.event_log: Final = EventLog()
+
+        self.now = Instant(0.0, 0)  # `DataPlane` sets it before each call
+        self.lease_until_s = -math.inf
+        self.table: Table | None = None  # the last one that was applied
+        self.slots_per_partition = SLOTS
+
+        # These three have the same partitions, because only `add` and `remove` change them. A partition keeps its
+        # epoch and its engine for as long as it is served.
+        self.served: Final[dict[int, Replica]] = {}
+        self.keys: Final[dict[int, Keys]] = {}
+        self.queues: Final[dict[int, Queues]] = {}
+
+        # Both are empty whenever the handler returns to the data plane.
+        self.commits: Final[deque[Committed]] = deque()  # applied, and not yet reported to the components
+        self.resumed: Final[deque[Iterator[Resumed]]] = deque()
+
+    # -- partitions -----------------------------------------------------------------------------------------------
+
+    def on_table(self, table: Table) -> None:
+        """Use a newer table."""
+        self.table = self.refuse.table = table
+        self.slots_per_partition = SLOTS // len(table.partitions)
+
+    def add(self, replica: Replica) -> None:
+        """Count the partition of a replica as served."""
+        partition = replica.partition
+        assert replica.is_ready, "a leader serves only when it knows what is committed"
+        assert partition not in self.served, "each component hears once that a partition is led"
+        self.served[partition] = replica
+        self.keys[partition] = replica.engine.keys
+        self.queues[partition] = replica.engine.queues
+
+    def remove(self, partition: int) -> None:
+        """Stop counting a partition as served."""
+        del self.served[partition], self.keys[partition], self.queues[partition]
+
+    def is_from_leader(self, message: PeerMessage, partition: int, epoch: int) -> bool:
+        """Return whether the sender of a message leads a partition in this epoch, and this node follows it."""
+        replica = self.replica_manager.replicas.get(partition)
+        return replica is not None and replica.follows(Incarnation(message.sender, message.source), epoch)
+
+    # -- what a leader may do now ---------------------------------------------------------------------------------
+
+    @property
+    def is_leased(self) -> bool:
+        """Whether the meta group has promised not to replace this node yet."""
+        return self.now.seconds < self.lease_until_s
+
+    def may_write(self, replica: Replica) -> bool:
+        """Return whether enough replicas are in sync and this node has a lease, or had contact with all followers."""
+        leader_state = replica.leader_state
+        if leader_state is None or not leader_state.can_commit:
+            return False
+        return self.is_leased or self.replica_manager.heard_at_s(replica) > self.now.seconds - LEASE_S
+
+    def is_writable(self, partition: int) -> bool:
+        """Return `may_write` for a served partition."""
+        return self.may_write(self.served[partition])
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether so many entries wait for followers or the disk that clients must not add more."""
+        return self.replica_manager.uncommitted_bytes > limits.UNCOMMITTED_BYTES_MAX
+
+    def deadline_at(self, unix_ms: float) -> float:
+        """Return the deadline, by `Instant.seconds`, for a time of the logs. Infinity stays infinity."""
+        if unix_ms == math.inf:
+            return math.inf
+        now_s, now_ms = self.now
+        left_s = max(unix_ms - now_ms, 0.0) / 1000
+        return now_s + min(left_s, _CHECK_LOG_TIME_S)
+
+    # -- replies --------------------------------------------------------------------------------------------------
+
+    def reply(self, caller: Caller, number: int, result: Any) -> None:
+        """Answer an operation with the result of a command, which may be a `Refused`."""
+        if type(result) is Refused:
+            self.replies.refuse(caller.peer, number, result.refusal, result.text)
+        else:
+            self.replies.add(caller.peer, number, result)
+
+    def refuse_not_enough(self, replica: Replica, caller: Caller, number: int) -> None:
+        """Refuse an operation because its partition has too few in-sync replicas, or does not reach them."""
+        self.refuse.not_enough(replica, caller, number, is_leased=self.is_leased)
+
+    # -- further work ---------------------------------------------------------------------------------------------
+
+    def propose(self, partition: int, command: Command, ticket: "Ticket | None" = None) -> None:
+        """Append a command of the leader to the log of a served partition. It is applied after the caller returns."""
+        self.replica_manager.propose(self.served[partition], ticket, _NO_ORIGIN, command, self.now.unix_ms)
+
+    def report_steps(self, partition: int, steps: list[tuple[Command, Any]]) -> None:
+        """Report the (command, result) pairs that were applied as parts of the current commit, before the next one."""
+        replica = self.served[partition]
+        for command, result in reversed(steps):
+            self.commits.appendleft((replica, None, command, result))
+
+    def resume(self, operations: Iterable[Resumed]) -> None:
+        """Execute operations again, after the caller returns.
+
+        The handler takes the next one only when it has executed the one before. So a generator sees the effects of
+        each operation, for example that it has taken the lock for which the others wait.
+        """
+        self.resumed.append(iter(operations))
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class Ticket:
+    """Waits for the outcome of one proposal. Exactly one of its methods is called, once."""
+
+    def on_committed(self, leadership: Leadership, partition: int, command: Command | None, result: Any) -> None:
+        """Process the result, after the components have seen it. The partition may not be served any more.
+
+        `command` is None if the write session had seen the operation before. `result` is the stored reply then.
+        """
+
+    def on_abandoned(self, leadership: Leadership, partition: int) -> None:
+        """Process that the leader was replaced before the commit. The command may still commit under the next one."""
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class WriteTicket(Ticket):
+    """Sends the result of a proposal to a client, as the reply to its operation `number`."""
+
+    def __init__(self, caller: Caller, number: int) -> None:
+        self.caller = caller
+        self.number = number
+
+    def on_committed(self, leadership: Leadership, partition: int, command: Command | None, result: Any) -> None:
+        leadership.reply(self.caller, self.number, result)
+
+    def on_abandoned(self, leadership: Leadership, partition: int) -> None:
+        leadership.refuse.undecided(self.caller, self.number, partition)

@@ -1,0 +1,91 @@
+"""Connects the `Broadcaster`, which outlives incarnations, to the partitions that one incarnation serves.
+
+A PUBLISH is executed in this turn if the broadcaster has time left, and else in a later one. Messages keep their order.
+"""
+
+import math
+from typing import Any, Final
+
+from gimmal.node.clients import Caller
+from gimmal.node.leader.component import Component, Runs
+from gimmal.node.leader.leadership import Leadership
+from gimmal.node.leader.purgatory import NEXT_TURN
+from gimmal.node.pubsub.broadcaster import Broadcaster
+from gimmal.replication.controlled_shutdown import LeadershipTransfer
+from gimmal.replication.replica import Replica
+from gimmal.store.channels import PUBLISH
+from gimmal.types import Operation
+from gimmal.wire.peer_messages import ChannelsLastSent, PeerMessage
+
+_TOO_MANY: Final = "too many messages wait to be compared with patterns; retry"
+
+
+class Publisher(Component):
+    """Publishes on the channels of the served partitions."""
+
+    def __init__(self, leadership: Leadership, broadcaster: Broadcaster) -> None:
+        super().__init__(leadership)
+        self.executes = {PUBLISH: Runs.AS_LEADER}
+        self.receives = [ChannelsLastSent]
+        self._broadcaster = broadcaster
+        self._purgatory = leadership.purgatory
+
+    # -- partitions -----------------------------------------------------------------------------------------------
+
+    def on_led(self, partition: int) -> None:
+        replica = self.leadership.served[partition]
+        assert replica.leader_state is not None, "a served partition is led"
+        self._broadcaster.slots_per_partition = self.leadership.slots_per_partition
+        self._broadcaster.lead(partition, replica.epoch, replica.leader_state.first_version)
+
+    def on_transfer(self, transfer: LeadershipTransfer) -> PeerMessage | None:
+        last_sent = self._broadcaster.last_sent(transfer.partition, transfer.version)
+        return last_sent if last_sent.streams else None
+
+    def receive(self, message: Any) -> None:
+        """Store the last numbers that the leader of a partition reports to the next one. Ignore other senders."""
+        if self.leadership.is_from_leader(message, message.partition, message.epoch):
+            self._broadcaster.on_last_sent(message)
+
+    def on_not_led(self, partition: int) -> None:
+        self._broadcaster.stop_leading(partition)
+
+    # -- publishing -----------------------------------------------------------------------------------------------
+
+    def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        """Publish now, unless this turn has no time left or earlier messages wait."""
+        if self._broadcaster.may_publish and NEXT_TURN not in self._purgatory.waiting:
+            self._broadcast(caller, operation)
+        elif not self._purgatory.add(NEXT_TURN, caller, operation, self.leadership.now.seconds):
+            self.leadership.refuse.overloaded(caller, operation[0], _TOO_MANY)
+
+    def _publish_delayed(self) -> None:
+        """Publish what earlier turns had no time for, unless this node may have been replaced as the leader."""
+        leadership = self.leadership
+        while NEXT_TURN in self._purgatory.waiting and self._broadcaster.may_publish:
+            caller, operation, _ = self._purgatory.pop(NEXT_TURN)
+            number, partition, _, _, _, _ = operation
+            replica = leadership.served.get(partition)
+            if replica is None:
+                leadership.refuse.moved(caller, number, partition)
+            elif leadership.is_leased:
+                self._broadcast(caller, operation)
+            else:
+                leadership.refuse_not_enough(replica, caller, number)
+
+    def _broadcast(self, caller: Caller, operation: Operation) -> None:
+        number, partition, _, _, _, command = operation
+        _, channel, payloads = command
+        self.leadership.replies.add(caller.peer, number, self._broadcaster.publish(partition, channel, payloads))
+
+    # -- time -----------------------------------------------------------------------------------------------------
+
+    def next_deadline(self) -> float:
+        return -math.inf if NEXT_TURN in self._purgatory.waiting else self._broadcaster.next_deadline()
+
+    def tick(self) -> None:
+        self._publish_delayed()
+        self._broadcaster.tick(self.leadership.now.seconds, is_leased=self.leadership.is_leased)
+
+    def end_turn(self) -> None:
+        self._broadcaster.reset_turn_limits()
