@@ -193,9 +193,8 @@ class Replicated(Target):
     """Replicas on n1 and n2. n3 has none yet."""
 
     def __init__(self) -> None:
-        self.planes = DataPlanes(memory=MemoryLimits(max_entries=_NO_LIMIT, max_memory_bytes=_NO_LIMIT))
-        self.planes.change(replicas=("n1", "n2"), in_sync=self.planes.in_sync("n1", "n2"))
-        self.planes.adopt()
+        memory = MemoryLimits(max_entries=_NO_LIMIT, max_memory_bytes=_NO_LIMIT)
+        self.planes = DataPlanes(memory=memory, replicas=("n1", "n2"))
         self.planes.settle()
         self.plane = self.planes["n1"]
         self.prepare()

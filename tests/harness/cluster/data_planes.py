@@ -11,7 +11,6 @@ execute(new_core(), get(b"k"))          a single node, which replies at once
 import random
 from collections.abc import Sequence
 from dataclasses import replace
-from math import inf
 from typing import Any
 
 from gimmal.cluster.table import ALIVE, FENCED, PartitionRow, Table
@@ -22,7 +21,7 @@ from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
 from gimmal.types import Command, Incarnation, Instant
 from gimmal.wire import commands
-from gimmal.wire.codec import decode, encode, pack_value
+from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import (
     FetchTable,
     Message,
@@ -30,7 +29,8 @@ from gimmal.wire.messages import (
     Reply,
     Request,
 )
-from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
+from gimmal.wire.peer_messages import PeerMessage
+from tests.harness.cluster.plane_turns import end_turn, new_plane, peer_message
 from tests.harness.cluster.tables import StaticNode, static_nodes, static_table
 
 CLUSTER = bytes(range(16))
@@ -43,10 +43,14 @@ NEW = b"\0" * 7 + b"\2"  # version 2: the first entry is the no-op of the epoch
 
 
 class DataPlanes:
-    """Data planes by name. `replies` has results or Refusals by the number of the operation."""
+    """Data planes by name. `replies` has results or Refusals by the number of the operation.
 
-    def __init__(self, *names: str, memory: MemoryLimits | None = None) -> None:
+    The nodes in `replicas`, by default all, begin with a replica of each partition.
+    """
+
+    def __init__(self, *names: str, memory: MemoryLimits | None = None, replicas: tuple[str, ...] = ()) -> None:
         names = names or ("n1", "n2", "n3")
+        replicas = replicas or names
         self.now = START.seconds
         self.sent = 0
         self.replies: dict[int, Any] = {}
@@ -54,13 +58,9 @@ class DataPlanes:
         self.cuts: set[str] = set()
         table = static_table(CLUSTER, static_nodes(*names), PARTITIONS)
         self.incarnations = {row.name: Incarnation(row.name, row.incarnation) for row in table.nodes}
-        row = PartitionRow(names[0], 1, 1, names, tuple(self.incarnations.values()))
+        row = PartitionRow(replicas[0], 1, 1, replicas, self.in_sync(*replicas))
         self.table = replace(table, partitions=(row,) * PARTITIONS)
-        self.planes = {
-            name: DataPlane(name, memory or MemoryLimits(), random.Random(1), self.instant()) for name in names
-        }
-        for plane in self.planes.values():
-            plane.on_lease(inf)  # tests of leases set another one
+        self.planes = {name: new_plane(name, memory, random.Random(1), self.instant()) for name in names}
         self.adopt()
 
     def __getitem__(self, name: str) -> DataPlane:
@@ -106,7 +106,7 @@ class DataPlanes:
         """Apply the newest table on some nodes, by default on all."""
         for name in names or tuple(self.planes):
             self.planes[name].adopt(self.table, self.incarnations[name].number, self.instant())
-            self._collect(name)
+            self.end_turn(name)
 
     # -- clients
 
@@ -118,7 +118,7 @@ class DataPlanes:
             (number, home(command), epoch, 0, 0, command) for number, command in zip(numbers, wanted, strict=True)
         )
         self.planes[name].receive(b"peer", Request(CLUSTER, 0, 0, 1, 0, milliseconds_left, operations), self.instant())
-        self._collect(name)
+        self.end_turn(name)
         return list(numbers)
 
     def call(self, name: str, *wanted: Command, epoch: int = 0) -> list[Any]:
@@ -127,40 +127,40 @@ class DataPlanes:
         self.settle()
         return [self.replies.get(number, "nothing") for number in numbers]
 
-    def _collect(self, name: str) -> None:
-        for _, reply in self.planes[name].drain():
-            self.replies |= results_of(reply)
+    # -- turns
 
-    # -- between nodes
+    def end_turn(self, name: str) -> None:
+        """End the turn of a node. Its replies arrive at once, and its messages for other nodes are then in flight."""
+        outgoing = end_turn(self.planes[name], self.instant())
+        for _, reply in outgoing.for_clients:
+            self.replies |= results_of(reply)
+        for member, frame in outgoing.for_nodes:
+            if not {name, member.name} & self.cuts:
+                self.in_flight.append((member.name, peer_message(frame)))
 
     def flush(self) -> None:
-        for name, plane in self.planes.items():
-            for member, message in plane.drain_for_nodes(self.instant()):
-                message.cluster, message.source, message.sender = CLUSTER, self.incarnations[name].number, name
-                received = decode(encode(message), FROM_NODES)
-                assert isinstance(received, PeerMessage)
-                if not {name, member.name} & self.cuts:
-                    self.in_flight.append((member.name, received))
+        """End the turn of each node."""
+        for name in self.planes:
+            self.end_turn(name)
+
+    def deliver(self) -> None:
+        """Deliver the messages that are in flight. The answers to them are in flight afterwards."""
+        packets, self.in_flight = self.in_flight, []
+        for name, message in packets:
+            self.planes[name].receive_from_node(message, self.instant())
+        self.flush()
 
     def settle(self) -> None:
         """Deliver messages until none is in flight."""
-        while True:
-            self.flush()
-            packets, self.in_flight = self.in_flight, []
-            if not packets:
-                return
-            for name, message in packets:
-                self.planes[name].receive_from_node(message, self.instant())
-                self._collect(name)
+        self.flush()
+        while self.in_flight:
+            self.deliver()
 
     def run(self, seconds: float) -> None:
         """Advance the time in steps of 50 ms; messages arrive at once."""
         end = self.now + seconds
         while self.now < end:
             self.now = min(self.now + 0.05, end)
-            for name, plane in self.planes.items():
-                plane.tick(self.instant())
-                self._collect(name)
             self.settle()
 
 
@@ -184,8 +184,7 @@ def later(seconds: float) -> Instant:
 
 
 def new_core(memory_limits: MemoryLimits | None = None, table: Table = TABLE, name: str = "n1") -> DataPlane:
-    core = DataPlane(name, memory_limits or MemoryLimits(), random.Random(1), START)
-    core.on_lease(inf)
+    core = new_plane(name, memory_limits, random.Random(1), START)
     row = table.node(name)
     core.adopt(table, row.incarnation if row else 0, START)
     return core

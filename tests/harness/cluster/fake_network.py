@@ -19,11 +19,11 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.client.values import Values
 from gimmal.cluster.table import Table
 from gimmal.errors import GimmalError, RemoteProtocolError
-from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
-from gimmal.types import Instant, Operation
+from gimmal.types import Incarnation, Instant, Operation
 from gimmal.wire.codec import decode, frames
 from gimmal.wire.messages import TO_CLIENTS, Message, Refusal, Reply, Request
+from tests.harness.cluster.plane_turns import end_turn, new_plane, peer_message
 from tests.harness.cluster.tables import StaticNode, static_table
 
 T = TypeVar("T")
@@ -32,6 +32,7 @@ CLUSTER = bytes(range(16))
 PARTITIONS = 64
 STEPS_MAX = 200_000
 DROP = None
+PEER_DELAY_S = 0.0005
 EPOCH_MS = 1_700_000_000_000
 
 Fate = Callable[[str, Message], "float | None"]
@@ -153,6 +154,7 @@ class World:
         self.commands = Commands(len(self.table.partitions), Values())
         self.clients: list[FakeClient] = []
         self.disconnected: set[str] = set()
+        self.cut: set[str] = set()  # addresses of nodes without connections to other nodes
         self.held: list[Callable[[], None]] | None = None
         self.answered: Counter[tuple[bytes, int]] = Counter()
         self.received: Counter[tuple[bytes, int]] = Counter()
@@ -168,8 +170,7 @@ class World:
         self.table = table
         for row in table.nodes:
             if names is None or row.name in names:
-                core = DataPlane(row.name, MemoryLimits(), self.rng, self.instant())
-                core.on_lease(inf)
+                core = new_plane(row.name, None, self.rng, self.instant())
                 core.adopt(table, row.incarnation, self.instant())
                 self.cores[row.networks[0][1].client] = core
 
@@ -249,20 +250,28 @@ class World:
         self.settle(address, core)
 
     def settle(self, address: str, core: DataPlane) -> None:
-        """Send the outgoing replies of a node."""
-        for identity, reply in core.drain():
+        """End the turn of a node, and send its messages."""
+        outgoing = end_turn(core, self.instant())
+        core.take_request()  # there is no meta group
+        for identity, reply in outgoing.for_clients:
             if isinstance(reply, Reply):
                 self.answered.update((identity, number) for number in reply.numbers)
             client = next(client for client in self.clients if client.identity == identity)
             for _, part in frames(reply):
                 self.send(address, client, part, is_to_node=False)
+        for member, frame in outgoing.for_nodes:
+            self._send_to_node(address, member, frame)
 
-    def node_deadline(self) -> float:
-        """Return the next deadline of a node. Nodes without followers have none."""
-        return float("inf")
+    def _send_to_node(self, address: str, member: Incarnation, frame: bytes) -> None:
+        to = next(row.networks[0][1].client for row in self.table.nodes if row.name == member.name)
 
-    def tick_nodes(self) -> None:
-        """Tick the nodes whose deadline has passed."""
+        def deliver() -> None:
+            core = self.cores.get(to)
+            if core is not None and not self.cut & {address, to}:
+                core.receive_from_node(peer_message(frame), self.instant())
+                self.settle(to, core)
+
+        self.post(PEER_DELAY_S, deliver)
 
     def _refuse_some(self, core: DataPlane, address: str, client: FakeClient, request: Request) -> Request:
         """Refuse operations for which `refuse` returns an error, and return the rest of the request."""
@@ -285,7 +294,7 @@ class World:
             due = [(max(self.now, client.core.next_deadline()), index) for index, client in enumerate(self.clients)]
             tick_at, index = min(due, default=(float("inf"), 0))
             arrives_at = self._in_flight[0][0] if self._in_flight else float("inf")
-            at = min(tick_at, arrives_at, self.node_deadline())
+            at = min(tick_at, arrives_at, self._node_deadline())
             if at > until:
                 self.now = until
                 return
@@ -293,9 +302,17 @@ class World:
             if arrives_at <= at:
                 heapq.heappop(self._in_flight)[2]()
             elif tick_at > at:
-                self.tick_nodes()
+                self._tick_nodes()
             else:
                 client = self.clients[index]
                 client.finished(client.core.tick(self.now))
                 client.flush()
         raise AssertionError(f"{STEPS_MAX} steps in {seconds} simulated seconds: a deadline does not advance")
+
+    def _node_deadline(self) -> float:
+        return max(self.now, min((core.next_deadline() for core in self.cores.values()), default=inf))
+
+    def _tick_nodes(self) -> None:
+        for address, core in list(self.cores.items()):
+            if core.next_deadline() <= self.now:
+                self.settle(address, core)

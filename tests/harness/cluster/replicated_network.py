@@ -5,20 +5,16 @@ group: `with_leaders` and `without` return new tables, and `become` applies one.
 """
 
 from dataclasses import replace
-from math import inf
 
 from gimmal.cluster.table import FENCED, Table
 from gimmal.node.data.memory import MemoryLimits
-from gimmal.node.data.plane import DataPlane
 from gimmal.store.keys import VERSION_BYTES
 from gimmal.store.sessions import CLOSE_SESSION
 from gimmal.types import Incarnation
 from gimmal.wire import limits
-from gimmal.wire.codec import decode, encode, integer_of
-from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.codec import integer_of
 from tests.harness.cluster.fake_network import PARTITIONS, FakeClient, World, three_nodes
-
-PEER_DELAY_S = 0.0005
+from tests.harness.cluster.plane_turns import new_plane
 
 
 def three_replicas(partitions: int = PARTITIONS) -> Table:
@@ -36,7 +32,6 @@ class Trio(World):
         self, seed: int = 1, table: Table | None = None, memory: dict[str, MemoryLimits] | None = None
     ) -> None:
         self.memory = memory or {}  # by the name of the node
-        self.cut: set[str] = set()  # addresses of nodes without connections to other nodes
         super().__init__(seed, table or three_replicas())
         self.run(0.1)  # every leader's no-op commits
 
@@ -49,10 +44,8 @@ class Trio(World):
             if names is None or row.name in names:
                 core = self.cores.get(address)
                 if core is None:
-                    core = self.cores[address] = DataPlane(
-                        row.name, self.memory.get(row.name, MemoryLimits()), self.rng, self.instant()
-                    )
-                    core.on_lease(inf)  # tests of `verify_leader` cover reads without a lease
+                    memory = self.memory.get(row.name)
+                    core = self.cores[address] = new_plane(row.name, memory, self.rng, self.instant())
                 if core.table is None or core.table.version < table.version:
                     core.adopt(table, row.incarnation, self.instant())
                     self.settle(address, core)
@@ -104,37 +97,6 @@ class Trio(World):
                 command = (CLOSE_SESSION, session, number)
                 core.serving.replica_manager.propose(replica, None, (0, 0, 0), command, self.instant().unix_ms)
             self.settle(self.leader_address(key), core)
-
-    # -- between nodes ------------------------------------------------------------------------------------
-
-    def settle(self, address: str, core: DataPlane) -> None:
-        super().settle(address, core)
-        core.take_request()  # there is no meta group
-        for member, message in core.drain_for_nodes(self.instant()):
-            message.cluster, message.source, message.sender = self.table.cluster, core.incarnation, core.name
-            self._send_to_node(address, member, encode(message))
-
-    def _send_to_node(self, address: str, member: Incarnation, frame: bytes) -> None:
-        to = next(row.networks[0][1].client for row in self.table.nodes if row.name == member.name)
-
-        def deliver() -> None:
-            core = self.cores.get(to)
-            if core is not None and not self.cut & {address, to}:
-                message = decode(frame)
-                assert isinstance(message, PeerMessage)
-                core.receive_from_node(message, self.instant())
-                self.settle(to, core)
-
-        self.post(PEER_DELAY_S, deliver)
-
-    def node_deadline(self) -> float:
-        return max(self.now, min((core.next_deadline() for core in self.cores.values()), default=float("inf")))
-
-    def tick_nodes(self) -> None:
-        for address, core in list(self.cores.items()):
-            if core.next_deadline() <= self.now:
-                core.tick(self.instant())
-                self.settle(address, core)
 
     # -- state --------------------------------------------------------------------------------------------
 

@@ -26,14 +26,6 @@ def put(key: str, number: int) -> Command:
     return writes.put(key, HASH, [(str(number), VALUE)], None)
 
 
-def deliver(planes: DataPlanes) -> None:
-    """Deliver the messages that the nodes have now, but not their answers."""
-    planes.flush()
-    packets, planes.in_flight = planes.in_flight, []
-    for name, message in packets:
-        planes[name].receive_from_node(message, planes.instant())
-
-
 @pytest.mark.parametrize(
     ("first", "second"),
     [
@@ -47,7 +39,6 @@ def test_a_key_expires_although_a_write_was_under_way_at_its_time(first: Command
     planes.call("n1", first)
     planes.send("n1", second)
     planes.now += 0.2
-    planes["n1"].tick(planes.instant())
     planes.run(0.2)
     assert planes["n1"].status()["entries"] == 0
 
@@ -56,8 +47,7 @@ def test_a_collection_is_evicted_although_a_write_is_always_under_way() -> None:
     planes = DataPlanes(memory=LIMITED)
     for number in range(100):
         planes.send("n1", put("k", number))
-        planes["n1"].tick(planes.instant())
-        deliver(planes)
+        planes.deliver()
         assert int(planes["n1"].status()["memory_bytes"]) < 150_000
 
 

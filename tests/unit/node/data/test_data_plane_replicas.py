@@ -92,6 +92,7 @@ def test_a_leader_that_is_elected_again_reports_earlier_writes_as_unknown(planes
     planes.adopt()
     assert [planes.replies[number] for number in written] == [Refusal.UNDECIDED]
     planes.cuts = set()
+    planes.run(1.0)  # the leader sends the lost messages again
     assert planes.call("n1", get(b"k")) == [TWO + b"\x01"], "the write was committed"
 
 
@@ -99,7 +100,7 @@ def test_a_new_incarnation_reports_earlier_writes_as_unknown(planes: DataPlanes)
     planes.cuts = {"n1"}
     (number,) = planes.send("n1", incr(b"k"))
     planes["n1"].adopt(planes.table, 77, planes.instant())
-    planes._collect("n1")
+    planes.end_turn("n1")
     assert planes.replies == {number: Refusal.UNDECIDED}
 
 
@@ -142,7 +143,7 @@ def test_reads_of_expired_keys_do_not_fill_the_log_of_an_isolated_leader(planes:
     planes.fence("n3")
     planes.change(in_sync=planes.in_sync("n1"))
     planes.adopt()
-    planes.now += 1
+    planes.run(1.0)
     last = planes.replica("n1", b"k").log.last
     assert planes.call("n1", *[get(b"k")] * 5, epoch=1) == [Refusal.NOT_ENOUGH_REPLICAS] * 5
     planes.call("n1", get(b"k"))  # a read from any replica
@@ -161,7 +162,7 @@ def test_reads_of_expired_keys_do_not_fill_the_log_while_a_replica_hangs(
     results = planes.call("n1", *[get(b"k")] * 100, epoch=1)
     assert results == ["nothing"] * 11 + [Refusal.OVERLOADED] * 89
     assert planes.call("n1", get(b"k")) != ["nothing"], "a read from any replica"
-    assert planes.replica("n1", b"k").log.last == last + 11
+    assert planes.replica("n1", b"k").log.last == last + 11 + 1, "the reads that wait, and the timer of expiry"
 
 
 # -- expiry and eviction
@@ -238,7 +239,7 @@ def test_a_replica_refuses_keys_of_other_partitions(planes: DataPlanes) -> None:
     for name in ("n1", "n2"):
         operations = ((1, elsewhere, 0, 0, 0, get(b"k")), (2, elsewhere, 0, 0, 0, (kv.GET_MANY, (b"k",))))
         planes[name].receive(b"peer", Request(CLUSTER, 0, 0, 1, 0, 5_000, operations), planes.instant())
-        planes._collect(name)
+        planes.end_turn(name)
         assert planes.replies == dict.fromkeys((1, 2), Refusal.INVALID)
         planes.replies.clear()
 

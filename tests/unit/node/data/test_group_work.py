@@ -41,9 +41,7 @@ def changes(planes: DataPlanes, rounds: int) -> Iterator[int]:
         before = {name: entries(planes, name) for name in planes.planes}
         for _ in range(5 if len(before) > 1 else 0):
             planes.now += 0.01
-            planes["n1"].tick(planes.instant())
             planes.send("n1")
-            planes.flush()
         planes.run(0.05)
         yield from (abs(entries(planes, name) - count) for name, count in before.items())
 

@@ -8,7 +8,7 @@ from gimmal.client.commands import Commands
 from gimmal.errors import OutOfMemory
 from gimmal.node.data.memory import MemoryLimits, Policy
 from gimmal.node.data.plane import DataPlane
-from tests.harness.cluster import replicated_network
+from tests.harness.cluster import fake_network
 from tests.harness.cluster.fake_network import FakeClient, Outcome
 from tests.harness.cluster.replicated_network import Trio
 from tests.slow import slow_after
@@ -18,7 +18,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class LimitedTrio(Trio):
-    """Three nodes with limits. Each ends its turns with a tick, like a real node."""
+    """Three nodes with limits. `most` is the largest number of keys that a node had at the end of a turn."""
 
     def __init__(self, *memory: MemoryLimits, seed: int = 1) -> None:
         self.most = 0
@@ -26,7 +26,6 @@ class LimitedTrio(Trio):
         super().__init__(seed, memory=dict(zip(NAMES, limits, strict=True)))
 
     def settle(self, address: str, core: DataPlane) -> None:
-        core.tick(self.instant())
         super().settle(address, core)
         self.most = max(self.most, self.entries(core))
 
@@ -176,7 +175,7 @@ def test_refuse_holds_while_messages_between_nodes_are_slow(monkeypatch: pytest.
     """The delay is longer than the longest wait for deletions."""
     trio = LimitedTrio(MemoryLimits(max_entries=300))
     client = trio.writer(SEEDS)
-    monkeypatch.setattr(replicated_network, "PEER_DELAY_S", 0.6)
+    monkeypatch.setattr(fake_network, "PEER_DELAY_S", 0.6)
     outcomes = trio.set_all(client, [f"key{number}" for number in range(1_500)])
     trio.run(20.0)
     assert all(outcome.is_done for outcome in outcomes)

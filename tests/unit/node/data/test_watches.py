@@ -164,7 +164,7 @@ def test_watches_have_a_limit_and_end_with_their_connection() -> None:
 def test_a_client_that_does_not_read_gets_a_limited_number_of_values() -> None:
     planes = ready("n1")
     numbers = planes.send("n1", *(watch(0) for _ in range(2_000)))
-    planes.call("n1", set_(KEY, bytes(60_000)))
+    planes.send("n1", set_(KEY, bytes(60_000)))
     assert waiting(planes) > 1_900
     planes.run(2.0)
     assert planes.replies[numbers[-1]] == Refusal.OVERLOADED

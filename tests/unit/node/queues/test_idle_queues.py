@@ -79,10 +79,9 @@ def test_deleted_messages_are_freed_over_several_turns(code: int) -> None:
     manager = queue.planes["n1"].serving.replica_manager
     full = manager.footprint.size_bytes
     queue.planes.send("n1", (code, SHARD) if code == q.DELETE_QUEUE else (code, SHARD, b"default"))
-    sizes = [full]
+    sizes = [full, manager.footprint.size_bytes]
     while manager.freeing:
-        queue.planes["n1"].tick(queue.planes.instant())
-        queue.planes["n1"].drain_for_nodes(queue.planes.instant())
+        queue.planes.end_turn("n1")
         sizes.append(manager.footprint.size_bytes)
     assert len(sizes) > 6
     assert all(0 <= before - after <= footprint.FREED_PER_TURN * 400 for before, after in itertools.pairwise(sizes))

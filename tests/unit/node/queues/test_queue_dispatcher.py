@@ -107,12 +107,14 @@ def test_a_cancellation_at_an_isolated_leader_leaves_no_entry_in_its_log(
     planes = queue.planes
     queue.produce(b"one")
     queue.consume(request=7)
+    planes.cuts.add("n1")
     planes["n1"].on_lease(planes.now - 5.0)
     planes.now += 5.0
     last = planes.replica("n1", SHARD).log.last
     for request, expected in ((6, 0), (7, Refusal.OVERLOADED)):
         assert queue.call(q.CANCEL, b"default", ANNA, request) == expected
     assert planes.replica("n1", SHARD).log.last == last
+    planes.cuts.clear()
     planes["n1"].on_lease(planes.now + 5.0)
     assert queue.call(q.CANCEL, b"default", ANNA, 7) == 1
 
