@@ -202,12 +202,6 @@ $(VENV)/.dev: pyproject.toml $(VENV)/.created
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	@touch $@ $(VENV)/.runtime $(VENV)/.bench
 
-# One test starts uWSGI, which has no wheels. It is not among the development tools, because these need no C compiler.
-$(BIN)/uwsgi: $(VENV)/.created
-	@$(needs_compiler)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check uwsgi
-	@touch $@
-
 $(VENV)/.created:
 	@for python in $(or $(PYTHON),python3 python3.14 python3.13 python3.12 python3.11); do \
 	    if "$$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then \

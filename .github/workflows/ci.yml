@@ -41,6 +41,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server prometheus php-redis
+      - run: make .venv/.dev && .venv/bin/pip install uwsgi
       # One test builds a network of three machines in a user namespace, which Ubuntu forbids by default.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
