@@ -33,9 +33,13 @@ class Kind(Enum):
     CONTAINERS = ("tests/docker",)
     PROCESSES = ("tests/test_docs.py", "tests/test_docstrings.py", "tests/integration", "tests/contrib")
     PACKAGES = ("tests/test_packages.py",)
-    # A node withstands this flood only while it has CPU time (docs/how-to/security.md), so no test runs beside it.
+    # No test runs beside these, because they hold only while the nodes get CPU time. One floods a node
+    # (docs/how-to/security.md). The others check that no node is taken for failed, as a node that stalls would be.
     ALONE = (
         "tests/integration/security/test_connections.py::test_a_stranger_takes_little_memory_and_keeps_no_client_out",
+        "tests/integration/channels/test_channels_failover.py::test_a_node_that_stops_and_returns_causes_no_gap",
+        "tests/integration/queues/test_queue_retention.py::test_many_retained_messages_fence_no_node_and_are_restored",
+        "tests/integration/storage/test_disks.py::test_slow_disks_of_all_nodes_delay_only_writes",
     )
     # No tier has the long runs with containers, or the suites of other projects. They run if `TESTS` names them.
     ON_REQUEST = (

@@ -173,7 +173,7 @@ def test_a_late_group_gets_all_messages_in_order_through_a_failover_and_a_snapsh
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_many_retained_messages_fence_no_node_and_outlive_a_restore(
+def test_many_retained_messages_fence_no_node_and_are_restored(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], full: bool, report: Callable[[str], None]
 ) -> None:
     count = 1_000_000 if full else 20_000
