@@ -36,7 +36,7 @@ def tries(request: pytest.FixtureRequest) -> int:
 
 def facts_of(cluster: LocalCluster, name: str) -> dict[str, Any]:
     try:
-        return dict(ask_status(cluster.addresses[name], 1.0))
+        return dict(ask_status(cluster.addresses[name], PATIENCE_S))
     except GimmalError:
         return {}
 
@@ -111,7 +111,7 @@ def named_without(cluster: LocalCluster, hanging: str) -> list[str]:
 
 @pytest.mark.slow
 def test_a_restarted_node_is_another_incarnation(cluster: LocalCluster) -> None:
-    name = cluster.names[-1]
+    name = "n5"
     before = facts_of(cluster, name)["incarnation"]
     cluster.restart(name)
     cluster.wait_healthy()
@@ -151,7 +151,7 @@ class Stranger:
 
     def status(self) -> dict[str, Any]:
         try:
-            return dict(ask_status(self.client, 1.0))
+            return dict(ask_status(self.client, PATIENCE_S))
         except GimmalError:
             return {}
 

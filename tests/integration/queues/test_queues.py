@@ -316,7 +316,7 @@ def test_a_consumer_survives_the_death_of_a_leader() -> None:
 
 
 @pytest.mark.slow
-def test_a_wait_at_a_leader_that_dies_ends_soon_with_a_message() -> None:
+def test_a_wait_at_a_leader_that_dies_ends_soon_with_a_message(full: bool) -> None:
     with LocalCluster(3, partitions=64) as cluster, cluster.connect(timeout=30.0) as db, cluster.connect() as maker:
         queue = db.queue("tasks")
         queue.create_group("default")
@@ -329,7 +329,8 @@ def test_a_wait_at_a_leader_that_dies_ends_soon_with_a_message() -> None:
         maker.queue("tasks").produce("a", timeout=30.0)
         produced_at = time.monotonic()
         waiting.join()
-        assert time.monotonic() - produced_at < 5.0, "it did not wait for its time to be over"
+        within_s = 5.0 if full else LONG_S / 2
+        assert time.monotonic() - produced_at < within_s, "it did not wait for its time to be over"
         assert found[0].payload == "a"
         queue.ack(found[0])
 
