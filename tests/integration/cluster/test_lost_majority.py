@@ -27,7 +27,8 @@ def test_each_error_points_to_the_way_out(capsys: pytest.CaptureFixture[str], tm
             for call, arguments in ((db.get, ()), (db.set, (2,))):
                 with pytest.raises(GimmalError) as caught:
                     call(key, *arguments, timeout=1)
-                assert (str(caught.value).endswith(WAY_OUT), str(caught.value).count(WAY_OUT)) == (True, 1)
+                text = str(caught.value)
+                assert (text.endswith(WAY_OUT), text.count(WAY_OUT)) == (True, 1), text
         for words in (("backup", str(tmp_path / "backup")), ("count",), ("drain", "n1"), ("rebalance", "--pause")):
             status, _, error = gimmal(*words, *seeds)
             assert (status, WAY_OUT in error) == (1, True), error
