@@ -147,7 +147,7 @@ class Leadership:
     def report_steps(self, partition: int, steps: list[tuple[Command, Any]]) -> None:
         """Report the (command, result) pairs that were applied as parts of the current commit, before the next one."""
         replica = self.served[partition]
-        for command, result in reversed(steps):
+        for command, result in steps[::-1]:  # mypyc cannot compile a loop over `reversed` of these tuples
             self.commits.appendleft((replica, None, command, result))
 
     def resume(self, operations: Iterable[Resumed]) -> None:
