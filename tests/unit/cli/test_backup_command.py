@@ -17,6 +17,7 @@ from gimmal.hashing import key_slot, partition_of
 from gimmal.node.storage import stopped_node
 from gimmal.node.storage.journal import JournalFile
 from gimmal.node.storage.salvage import Doubt, Salvage, Survey, choose_replicas
+from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.store import keys as kv
 from gimmal.store.transactions.commands import COMMIT, PREPARE
 from gimmal.wire.codec import pack_integer
@@ -100,7 +101,7 @@ def test_a_node_that_may_have_stopped_before_the_others_gives_no_success(
 
 def stop_during_transactions(monkeypatch: pytest.MonkeyPatch) -> tuple[int, list[bytes]]:
     """Create `prepared`, with a committed and an open transaction. Return their home, and their keys beside it."""
-    monkeypatch.setattr("gimmal.node.transactions.coordinator.Coordinator.send", lambda *_: None)
+    monkeypatch.setattr(Coordinator, "send", lambda *_: None)
     node, partitions = StoredNode(), {key: partition_of(key_slot(key), PARTITIONS) for key in KEYS}
     home, others = partitions[KEYS[0]], [key for key in KEYS if partitions[key] != partitions[KEYS[0]]][:2]
     for transaction, key in zip((b"c" * 16, b"o" * 16), others, strict=True):
