@@ -13,6 +13,7 @@ from gimmal.client.sync.client import Client
 from gimmal.client.sync.subscription import Subscription
 from gimmal.errors import GimmalError
 from tests.checkers.channel_ledger import ChannelLedger
+from tests.integration.waiting import wait_until
 
 COUNTERS = [f"counter:{number}" for number in range(48)]
 CHANNELS = [f"news:{number}" for number in range(16)]
@@ -56,6 +57,14 @@ class Writes:
         assert sorted(self.handled) == self.produced
         for ledger in self._heard.values():
             ledger.check().raise_if_wrong()
+
+    def wait_for_progress(self) -> None:
+        """Wait until the writers continue, so that one call does not meet several faults in a row and time out."""
+        increments, produced = self._increments(), len(self.produced)
+        wait_until(lambda: self._increments() > increments and len(self.produced) > produced, "the writers continue")
+
+    def _increments(self) -> int:
+        return sum([self.acknowledged[key] for key in COUNTERS])
 
     def missed(self) -> int:
         """Return how many messages of channels were reported as missed. A gap of unknown size counts as one."""

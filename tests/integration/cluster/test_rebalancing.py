@@ -213,7 +213,7 @@ def test_nodes_fail_at_each_step_of_a_move(size: Size) -> None:
     with (
         # Two of three voters may fail: they need their votes again, but not their replicas.
         filled_cluster(size, 5, lost_after_s=5, data_dir=True, storage="memory") as (cluster, client),
-        Writes(cluster.connect).running(),
+        Writes(cluster.connect).running() as writes,
     ):
         for _ in range(size.moves):
             moved = rng.choice(cluster.names)
@@ -227,6 +227,7 @@ def test_nodes_fail_at_each_step_of_a_move(size: Size) -> None:
             cluster.wait_healthy()  # a drained node that failed is removed, and registers again
             ask(cluster, commands.SET_WEIGHT, moved, -1, False)
             wait_until(lambda: is_whole(client), 90)
+            writes.wait_for_progress()
 
 
 def test_a_node_that_is_needed_is_not_drained(size: Size, report: Report) -> None:
