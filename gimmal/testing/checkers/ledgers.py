@@ -59,7 +59,7 @@ class CounterResult:
 class CounterLedger:
     """The increments of one counter, each by 1 or more, from the value `start`.
 
-    Times are in seconds of one monotonic clock, as in `History`.
+    Times are in seconds of one monotonic clock.
 
     Example:
         ```python

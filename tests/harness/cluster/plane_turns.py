@@ -1,7 +1,8 @@
 """Runs a data plane without the rest of its node. `data_planes` and `fake_network` put a network around it.
 
-A test gives events to the plane, and then calls `end_turn`. That has the order of `NodeCore.end_turn`, without a control
-plane and a disk. Requests to the meta group and messages for subscribers stay in the plane until a test takes them.
+A test gives events to the plane, and then calls `end_turn`. That has the order of `NodeCore.end_turn`, without a
+control plane and a disk. Requests to the meta group and messages for subscribers stay in the plane until a test takes
+them.
 """
 
 from math import inf

@@ -9,7 +9,7 @@ that appear only without it. The phases of a schedule:
 
 Some schedules have a half-healed phase before: one machine can only send or only receive, and the others must keep
 their leader. Some have a phase with broken links after it. A schedule with a disaster ends with the way out instead:
-`tests/sim/cluster/disasters.py`.
+`tests/sim/cluster/recovery/disasters.py`.
 """
 
 from dataclasses import dataclass, field, replace
