@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.compiled import is_compiled, skip_replacements
-from tests.tiers import SHARDS, TIERS
+from tests.tiers import SHARDS, TIERS, Kind, kind_of
 
 settings.register_profile(
     "default",
@@ -87,9 +87,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """With `--require-programs`, turn a skip into a failure if its reason names a package to install."""
+    """With `--require-programs`, turn a skip into a failure if its reason names a package to install.
+
+    A container engine stays optional. `tests/docker/conftest.py` fails if there is one, but no image.
+    """
     report = yield
-    if report.skipped and item.config.option.require_programs and "apt-get install" in report.longreprtext:
+    is_required = item.config.option.require_programs and kind_of(item.nodeid) is not Kind.CONTAINERS
+    if report.skipped and is_required and "apt-get install" in report.longreprtext:
         report.outcome, report.longrepr = "failed", report.longreprtext
     return report
 

@@ -24,7 +24,7 @@ def images(pytestconfig: pytest.Config) -> Images:
     try:
         return build_images(compiled=not pytestconfig.getoption("--source-image"))
     except NoImagesError as reason:
-        if "CI" in os.environ and _has_engine():
+        if ("CI" in os.environ or pytestconfig.option.require_programs) and _has_engine():
             pytest.fail(f"there is a container engine, but no image: {reason}")
         pytest.skip(f"{_SKIPPED}: {reason}")
 
