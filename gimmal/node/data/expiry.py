@@ -83,7 +83,10 @@ class Expiry(Component):
         for _ in range(count_max):
             if not heap or heap[0][0] > now_ms:
                 return
-            _, partition, key = heapq.heappop(heap)
+            item = heapq.heappop(heap)
+            if heap and heap[0] == item:
+                continue  # several writes have set the same time, and the last of their items stands for all
+            _, partition, key = item
             keys = self._led.get(partition)
             command = keys and expire_if_due(keys, key, now_ms)
             if command:

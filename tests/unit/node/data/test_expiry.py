@@ -92,6 +92,14 @@ def test_an_outdated_time_is_dropped() -> None:
     assert sorted(leader.engines[0].keys.records) == [b"persisted", b"rewritten"]
 
 
+def test_writes_that_set_the_same_time_cause_one_proposal() -> None:
+    """A proposal is not applied before the next one is made, so the state does not show that it is under way."""
+    leader = Leader()
+    for _ in range(50):
+        leader.set(b"k", 10)
+    assert len(list(leader.expiry.due(2_000, 1_000))) == 1
+
+
 def test_a_shorter_time_applies_at_once() -> None:
     leader = Leader()
     leader.set(b"k", 10_000)
