@@ -43,7 +43,7 @@ class Runs(Enum):
     """When a component may execute a command. A node that serves a partition may have been replaced unknowingly."""
 
     AT_ONCE = "at once"
-    """Without a check, because the reply follows from a commit. That proves the leadership."""
+    """Without a check, because a replaced leader can do no harm. For example, only a commit grants a message."""
 
     AS_READ = "as read"
     """When the node could answer a GET: it is known to lead, and no key of the command is locked or has expired."""

@@ -39,7 +39,7 @@ _RETRY_AFTER_S: Final = 0.2
 
 
 class _GrantTicket(Ticket):
-    """Continues a consume request when its GRANT has committed. If the leader stops before, it refuses the request."""
+    """Continues a consume request when its GRANT has committed. If the leader stops before, `on_not_led` refuses it."""
 
     def __init__(self, dispatcher: "QueueDispatcher", waiter: WaitingRequest) -> None:
         self._dispatcher = dispatcher
