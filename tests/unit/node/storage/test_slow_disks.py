@@ -34,6 +34,38 @@ class StoredLeader(ReplicaGroup):
         self._collect("n1")
 
 
+class StoredFollower(ReplicaGroup):
+    """Two nodes. n1 leads, and only n2 has a disk, which stores its log when the test calls `store`."""
+
+    def __init__(self) -> None:
+        super().__init__("n1", "n2")
+        self.store()
+
+    def _new(self, name: str) -> ReplicaManager:
+        manager = super()._new(name)
+        manager.disk = DiskStream({}) if name == "n2" else None
+        return manager
+
+    def store(self) -> None:
+        self.settle()
+        write = self["n2"].take_write(self.now, is_sent=True)
+        assert write is not None
+        self["n2"].on_written(write.number, self.instant())
+        self._collect("n2")
+        self.settle()
+
+
+def test_a_follower_acknowledges_an_entry_only_when_its_disk_has_it() -> None:
+    group = StoredFollower()
+    committed = group.replica("n1").commit
+    group.write("n1", "a")
+    group.settle()
+    assert group.replica("n2").log.last == committed + 1
+    assert group.replica("n1").commit == committed
+    group.store()
+    assert group.replica("n1").commit == committed + 1
+
+
 def test_a_follower_stays_in_sync_while_the_disk_of_the_leader_is_slower() -> None:
     group = StoredLeader()
     group.cuts.add("n3")
