@@ -64,8 +64,7 @@ _REDRIVE_RATE: Final = 0.03
 _FEED_RATE: Final = 0.15
 
 ACK, NACK, RELEASE, EXTEND, LATE, FORGET = "ack", "nack", "release", "extend", "late", "forget"
-_SETTLEMENTS: Final = (ACK, NACK, RELEASE, EXTEND, LATE, FORGET)
-_WEIGHTS: Final = (10, 4, 1, 1, 2, 2)
+_WEIGHTS: Final = {ACK: 10, NACK: 4, RELEASE: 1, EXTEND: 1, LATE: 2, FORGET: 2}
 
 
 class QueueWorkload:
@@ -303,7 +302,7 @@ class QueueWorkload:
     def _handle(self, machine: "ClientMachine", shard: bytes, delivery: tuple[int, int], element: bytes) -> None:
         """Choose how a message is settled, and schedule that."""
         rng = self._rng
-        settlement = ACK if self._is_draining else rng.choices(_SETTLEMENTS, _WEIGHTS)[0]
+        settlement = ACK if self._is_draining else rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]
         after_s = rng.uniform(3.0, 9.0) if settlement == LATE else 0.0 if self._is_draining else rng.uniform(0.0, 0.3)
         if settlement != FORGET:
             client = self._id(machine)

@@ -69,6 +69,7 @@ class World:
         self.may_crash: Callable[[Host], bool] = lambda host: True
         self.on_crash: Callable[[Host], None] = lambda host: None
         self.on_stopped: Callable[[Host], None] = lambda host: None
+        self.before_send: Callable[[Host, list[tuple[str, PeerMessage]]], None] | None = None
         self.on_replies: Callable[[Host, list[tuple[bytes, Message]], float], None] = lambda host, replies, at: None
         self.on_publications: Callable[[Host, list[tuple[bytes, Message]], float], None] | None = None
         self._start = start
@@ -391,6 +392,8 @@ class _TurnIo:
         """Check the host, then pass the output of its turn to the network."""
         world, host, time = self._world, self._host, self.time
         world.checks.on_turn(host, self._inbox, messages)
+        if world.before_send is not None:
+            world.before_send(host, messages)
         if self._has_saved and messages and host.crash_point == WHILE_SENDING and world.may_crash(host):
             world._send(host, messages[: world.rng.randrange(len(messages))], time)
             world._crashes_at(host, WHILE_SENDING)

@@ -82,7 +82,6 @@ CHANNELS: Final = (
     Mutant(
         "leader without a lease confirms subscriptions",
         ((Broadcaster, "tick", _without_lease),),
-        seeds=[3],
         detected_by=("only the current leader confirms subscriptions",),
         workload=_subscriber_faults,
         has_recovery=False,
@@ -90,14 +89,12 @@ CHANNELS: Final = (
     Mutant(
         "last sequence number sent only once",
         ((Broadcaster, "_on_timer", _without_repetition),),
-        seeds=[8],
         detected_by=_UNREPORTED_LOSS,
         workload=_slow_subscribers,
     ),
     Mutant(
         "leader change not reported as a gap",
         ((Feed, "receive", _without_gap),),
-        seeds=[1],
         detected_by=(*_UNREPORTED_LOSS, "gaps are exact"),
         workload=_subscriber_faults,
         has_recovery=False,

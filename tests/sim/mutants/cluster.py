@@ -21,7 +21,9 @@ from gimmal.node.control import meta_member
 from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.replica import Replica
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.plan import Plan
+from tests.sim.mutants import aimed_faults
 from tests.sim.mutants.mutant import Mutant, always
 
 
@@ -81,10 +83,10 @@ def _short_faults(plan: Plan, count: int, weights: dict[str, float], *, is_durab
     )
 
 
-def _crashing_voters(plan: Plan) -> Plan:
-    """Crash voters right after they vote, and restart them while the election is still open."""
-    plan = _slow_network(_short_faults(plan, 3, {kinds.CRASH: 3.0, kinds.PARTITION: 1.0, kinds.CRASH_IN_WRITE: 3.0}))
-    return replace(plan, restart_after_s=0.05, fault_every_s=0.2, fault_lasts_s=0.5)
+def _frequent_elections(plan: Plan) -> Plan:
+    """Crash voters on a good network, so that each election has several voters that can become candidates."""
+    plan = replace(_short_faults(plan, 3, {kinds.CRASH: 1.0}), fault_every_s=1.5)
+    return replace(plan, conditions=NetworkConditions())
 
 
 def _diverging_logs(plan: Plan) -> Plan:
@@ -96,13 +98,8 @@ def _slow_network(plan: Plan) -> Plan:
     return replace(plan, conditions=replace(plan.conditions, delay_least_s=0.04, delay_mean_s=0.04, loss=0.05))
 
 
-def _isolated_leaders(plan: Plan) -> Plan:
-    """Also isolate candidates and new leaders, and make the other faults less frequent."""
-    return replace(plan, kinds=(*plan.kinds, kinds.ISOLATE_LEADER), fault_every_s=2.0, fault_lasts_s=1.5)
-
-
 def _meta_leader_changes(plan: Plan) -> Plan:
-    return _isolated_leaders(_slow_network(_short_faults(plan, 3, {kinds.PARTITION: 2.0, kinds.CRASH: 1.0})))
+    return replace(_slow_network(_short_faults(plan, 3, {kinds.CRASH: 1.0})), fault_every_s=3.0)
 
 
 def _one_way_partition(plan: Plan) -> Plan:
@@ -118,9 +115,8 @@ def _restarts_without_disk(plan: Plan) -> Plan:
     return _short_faults(plan, 4, {kinds.CRASH: 2.0, kinds.PARTITION: 1.0, kinds.PAUSE: 1.0}, is_durable=False)
 
 
-def _partitioned_bootstrap(plan: Plan) -> Plan:
-    plan = _short_faults(plan, 4, {kinds.PARTITION: 3.0, kinds.CLOG: 1.0, kinds.ONE_WAY: 1.0})
-    return replace(plan, faults_after_s=0.0, fault_lasts_s=4.0, fault_every_s=0.5)
+def _bootstrap(plan: Plan) -> Plan:
+    return replace(_short_faults(plan, 4, {}), heal_at=6.0, ends_at=6.0)
 
 
 def _expiring_leases(plan: Plan) -> Plan:
@@ -187,6 +183,21 @@ def _replica_faults(plan: Plan) -> Plan:
     )
 
 
+def _late_decisions(plan: Plan) -> Plan:
+    """Pause nodes, so that they leave and join in-sync sets. Clients write while the slow meta group decides that."""
+    plan = _short_faults(plan, 4, {kinds.PAUSE: 1.0})
+    conditions = replace(plan.conditions, loss=0.0, delay_least_s=0.02, delay_mean_s=0.02)
+    plan = replace(plan, conditions=conditions, fault_every_s=2.0, fault_lasts_s=2.0, may_lose=False)
+    return replace(plan, batches=400, has_queues=False, has_channels=False, heal_at=20.0)
+
+
+def _lone_leaders(plan: Plan) -> Plan:
+    """Stop several of five nodes for longer than a lease lasts, so that leaders remain alone in their in-sync sets."""
+    plan = _short_faults(plan, 5, {kinds.PAUSE: 2.0, kinds.CRASH: 1.0})
+    plan = replace(plan, fault_every_s=1.0, fault_lasts_s=4.0, restart_after_s=2.0, may_lose=False)
+    return replace(plan, batches=150, has_queues=False, has_channels=False, heal_at=20.0, ends_at=20.0)
+
+
 _LOST_WRITES: Final = ("no committed entry is missing", "committed logs are equal", "no error in a node")
 """Properties that are violated when acknowledged writes are lost."""
 
@@ -203,14 +214,14 @@ CLUSTER: Final = (
     Mutant(
         "vote not durable",
         ((journal, "encode_hard_state", _without_vote),),
-        seeds=[101],
         detected_by=("one vote per term", "election safety"),
-        workload=_crashing_voters,
+        workload=_frequent_elections,
+        aim=aimed_faults.restart_candidates,
+        has_recovery=False,
     ),
     Mutant(
         "no log up-to-date check in votes",
         ((Raft, "_is_up_to_date", always(True)),),
-        seeds=[2],
         detected_by=_LOST_COMMITS,
         workload=_diverging_logs,
         is_quick=True,
@@ -218,79 +229,75 @@ CLUSTER: Final = (
     Mutant(
         "entry of an older term committed by counting replicas",
         ((Leadership, "_may_commit", always(True)),),
-        seeds=[120],
         detected_by=_LOST_COMMITS,
         workload=_meta_leader_changes,
+        aim=aimed_faults.isolate_new_meta_leaders,
         setup=((meta_member, "RaftParameters", _one_entry_per_append),),
         has_recovery=False,
     ),
     Mutant(
         "PreVote off under a one-way partition",
         ((Raft, "_needs_pre_vote", always(False)),),
-        seeds=[1],
         detected_by=("leader stability",),
         workload=_one_way_partition,
     ),
     Mutant(
         "incarnation not raised on re-registration",
         ((meta_commands.COMMANDS[meta_commands.REGISTER], "handler", _with_old_incarnation),),
-        seeds=[1],
         detected_by=("one incarnation per name",),
         workload=_restarts_without_disk,
     ),
     Mutant(
         "bootstrap with fewer nodes than expected",
         ((Bootstrapper, "_has_enough", _with_half_the_nodes),),
-        seeds=[69],
         detected_by=("one cluster per bootstrap",),
-        workload=_partitioned_bootstrap,
+        workload=_bootstrap,
+        aim=aimed_faults.split_bootstrap,
     ),
     Mutant(
         "commit without the acks of a replica that is joining the in-sync set",
         ((LeaderState, "_update_required_acks", _without_pending_isr),),
-        seeds=[48],
         detected_by=_LOST_WRITES,
-        workload=_replica_faults,
+        workload=_late_decisions,
+        aim=aimed_faults.pause_joining_replicas,
+        has_recovery=False,
     ),
     Mutant(
         "commit with fewer in-sync replicas than required",
         ((LeaderState, "_update_required_acks", _without_min_in_sync),),
-        seeds=[15],
         detected_by=_LOST_WRITES,
-        workload=_replica_faults,
+        workload=_lone_leaders,
+        has_recovery=False,
     ),
     Mutant(
         "replica joins the in-sync set without all committed entries",
         ((LeaderState, "may_join", _joins_isr_early),),
-        seeds=[122],
         detected_by=_LOST_WRITES,
-        workload=_replica_faults,
+        workload=_late_decisions,
+        aim=aimed_faults.pause_joining_replicas,
+        has_recovery=False,
     ),
     Mutant(
         "replicas stay eligible after they fall behind",
         ((rows, "settled", lambda original: lambda row: row),),
-        seeds=[2],
         detected_by=_LOST_WRITES,
         workload=_replica_faults,
     ),
     Mutant(
         "restarted replica stays eligible",
         ((rows, "with_restarted", _unchanged),),
-        seeds=[11],
         detected_by=(*_LOST_WRITES, "recovery"),
         workload=_replica_faults,
     ),
     Mutant(
         "follower accepts entries of another epoch",
         ((Replica, "follows", _of_any_epoch),),
-        seeds=[4],
         detected_by=(*_LOST_WRITES, "partitions are available", "acknowledged writes last", "commit is final"),
         workload=_replica_faults,
     ),
     Mutant(
         "node fenced before its lease expires",
         ((Fencing, "_may_be_fenced", always(True)),),
-        seeds=[1],
         detected_by=_LEASES,
         workload=_expiring_leases,
         setup=_EARLY_FENCING,

@@ -1,11 +1,12 @@
 """Mutation testing: a mutant is the product with one necessary rule disabled, and the tests must detect it."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 from tests.changes import Change
 from tests.sim.cluster.plan import Plan
+from tests.sim.cluster.simulation import Simulation
 from tests.sim.violation import RECOVERY
 
 
@@ -18,22 +19,29 @@ class Mutant:
     transcript: str = ""
     """The file in `tests/transcripts` that has another output without the rule."""
     _: KW_ONLY
-    seeds: Sequence[int] = ()
-    """At least one of these schedules detects the mutant. `python -m tests.sim.mutants NAME` finds a seed."""
+    is_rare: bool = False
+    """Whether too few schedules detect the mutant for a search to find one. Its transcript has to detect it then."""
     detected_by: tuple[str, ...] = ()
     """The checks that must detect it. By default, any check of safety counts."""
     test: Callable[[], None] | None = None
-    """A directed test that fails without the rule."""
+    """A directed test that fails without the rule. A mutant with such a test needs no schedule."""
     is_quick: bool = False
-    """Whether `make test` runs the schedules. `make test-all` runs those of all mutants."""
+    """Whether `make test` runs its schedule. `make test-all` runs those of all mutants."""
 
     # Only the cluster simulator reads the following fields.
     workload: Callable[[Plan], Plan] | None = None
     """A mix of faults in which the rule matters often. The checks are those of all schedules."""
+    aim: Callable[[Simulation], None] | None = None
+    """Adds faults at the moments at which the rule matters, if random faults rarely hit them: `aimed_faults.py`."""
     setup: tuple[Change, ...] = ()
     """Changes of the product that apply with and without the mutation."""
     has_recovery: bool = True
-    """False if `setup` prevents recovery. Only the phase with faults runs then."""
+    """Whether the cluster also has to recover. If not, only the phase with faults runs, which takes less time."""
+
+    @property
+    def needs_schedule(self) -> bool:
+        """Whether a schedule has to detect the mutant."""
+        return not self.is_rare and self.test is None
 
     def is_detected_by(self, check: str) -> bool:
         return check in self.detected_by if self.detected_by else check not in ("", RECOVERY)
@@ -42,7 +50,3 @@ class Mutant:
 def always(result: object) -> Callable[[Any], Any]:
     """Return a change that lets a function return `result` for all arguments."""
     return lambda original: lambda *_: result
-
-
-def up_to(last_seed: int) -> range:
-    return range(1, last_seed + 1)

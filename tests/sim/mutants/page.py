@@ -1,62 +1,54 @@
-"""Write the page of the mutation tests: `make sim PART=mutants ARGS=--write`."""
+"""Writes the page of the mutation tests from the list of mutants and their stored seeds."""
 
-from collections.abc import Iterable
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from tests.sim.mutants.mutant import Mutant
 from tests.sim.mutants.registry import GROUPS
-from tests.sim.mutants.search import Found
-from tests.sim.violation import RECOVERY
+from tests.sim.mutants.stored_seeds import STORE_COMMAND, Detection
 
 PAGE: Final = Path(__file__).parents[3] / "docs" / "explanation" / "mutants.md"
-_TEXT_MAX: Final = 100
 _HEAD: Final = """# Mutation tests
 
-Each rule that replication needs can be removed from the product, one at a time, while the tests run. A rule without
-which no test fails would be unnecessary or untested. `make sim PART=mutants ARGS=--write` writes this page.
-For each rule, it runs schedules with the seeds from {first} on until one of them fails.
-It gives up after {within_s:g} CPU seconds,
-but not before the seeds that are stored with the mutant.
+Mutation tests show that the other tests can find errors. A mutant is the product with one necessary rule removed. If no
+test failed without that rule, the rule would be unnecessary or untested. `make test-all` requires that each mutant on
+this page is detected, in at least one of three ways:
 
-A schedule of replication has a few hundred steps. It runs the product's state machines with a network that loses,
-duplicates and reorders messages, with nodes that fail and restart, and with checks that do not depend on the rules.
+- A schedule of a simulator violates a check with the mutant, and passes without it. A schedule runs the product's state
+  machines with a network that loses, duplicates and reorders messages, and with nodes that fail and restart.
+- A transcript has another output. Transcripts also cover the rules that random schedules rarely need.
+- A directed test fails. It sets up the one situation in which the rule matters.
 
 | column | meaning |
 |---|---|
-| removed rule | the rule that was removed |
-| detected as | the violated check and its message; *no progress*: an operation never ends |
-| transcript | the file in `tests/transcripts` that differs without the rule |
-| schedules | number of schedules until the violation |
+| removed rule | the name of the mutant |
+| violated check | the check of the simulator that detects the mutant |
+| seed | the schedule that violates this check |
+| other test | the file in `tests/transcripts` that differs without the rule, or a directed test |
 
-`tests/sim/mutants/test_mutants.py` checks the transcripts in every run. They cover the rules that no schedule
-detects. A rule without a transcript has stored seeds or a unit test.
+A change of the product can make a seed stale, so that its schedule no longer detects the mutant. The test then searches
+for another seed, and fails if it finds none. `{command}` stores the new seeds and writes
+this page.
 
-To replay a schedule: `.venv/bin/python -m tests.sim.replication --without "{example}" --seed {seed}`.
+To replay a schedule of replication: `.venv/bin/python -m tests.sim.replication --without "{example}" --seed {seed}`.
 """
-_TABLE: Final = "| removed rule | detected as | transcript | schedules |\n|---|---|---|---|"
+_TABLE: Final = "| removed rule | violated check | seed | other test |\n|---|---|---:|---|"
 
 
-def page(found: Iterable[Found], first: int, within_s: float) -> str:
-    """Return the page for the results of a run."""
-    found_by_name = {row.name: row for row in found}
-    example = next(row for row in found_by_name.values() if row.place)
-    parts = [_HEAD.format(first=first, within_s=within_s, example=example.name, seed=example.seed)]
+def page(detections: Mapping[str, Detection]) -> str:
+    """Return the text of the page."""
+    example = GROUPS[0].mutants[0].name
+    parts = [_HEAD.format(command=STORE_COMMAND, example=example, seed=detections[example].seed)]
     for group in GROUPS:
-        rows = [_row(mutant, found_by_name[mutant.name]) for mutant in group.mutants if mutant.name in found_by_name]
-        if rows:
-            parts.append("\n".join([f"## {group.title}\n", _TABLE, *rows, ""]))
+        rows = [_row(mutant, detections.get(mutant.name)) for mutant in group.mutants]
+        parts.append("\n".join([f"## {group.title}\n", _TABLE, *rows, ""]))
     return "\n".join(parts)
 
 
-def _row(mutant: Mutant, found: Found) -> str:
-    transcript = f"`{mutant.transcript}`" if mutant.transcript else "none"
+def _row(mutant: Mutant, detection: Detection | None) -> str:
+    others = [f"`{mutant.transcript}`"] if mutant.transcript else []
     if mutant.test is not None:
-        return f"| {mutant.name} | a directed test fails | {transcript} | none |"
-    if not found.place:
-        return f"| {mutant.name} | not detected | {transcript} | {found.schedules:,} |"
-    text = " ".join(found.text.split()).replace("|", "/")
-    short = text if len(text) <= _TEXT_MAX else text[: _TEXT_MAX - 1] + "…"
-    if found.is_stuck:
-        short = "no progress: " + short.removeprefix(f"{RECOVERY}: ")
-    return f"| {mutant.name} | {short} | {transcript} | {found.place:,} |"
+        others.append("directed test")
+    seed, check = detection or ("", "")
+    return f"| {mutant.name} | {check} | {seed} | {', '.join(others)} |"

@@ -10,11 +10,15 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.group import Group
 from gimmal.store.sessions import Sessions
 from gimmal.types import Entry
+from tests.changes import Change
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster import queue_workload
 from tests.sim.cluster.plan import Plan
 from tests.sim.mutants.mutant import Mutant
 
 _LEDGER: Final = ("queue messages are neither lost nor duplicated",)
+_MOSTLY_LATE: Final[Change] = (queue_workload, "_WEIGHTS", lambda usual: {**usual, queue_workload.LATE: 100})
+"""Most acknowledgements come late, often while the next consumer still holds the message."""
 
 
 def _without_fencing(original: Any) -> Any:
@@ -80,21 +84,19 @@ QUEUES: Final = (
     Mutant(
         "ack with a stale token accepted",
         ((Group, "ack", _without_fencing),),
-        seeds=[26],
         detected_by=_LEDGER,
         workload=_consumer_faults,
+        setup=(_MOSTLY_LATE,),
     ),
     Mutant(
         "deliveries forgotten when the leader changes",
         ((Engine, "apply", _without_memory),),
-        seeds=[3],
         detected_by=("deliveries are exclusive",),
         workload=_consumer_faults,
     ),
     Mutant(
         "retried produce executed twice",
         ((Sessions, "apply", _without_dedup),),
-        seeds=[3],
         detected_by=_LEDGER,
         workload=_consumer_faults,
     ),

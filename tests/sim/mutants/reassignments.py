@@ -10,7 +10,7 @@ from gimmal.replication import replica_manager
 from gimmal.replication.replica_manager import AbandonedProposals, ReplicaManager
 from gimmal.types import Incarnation, Instant
 from tests.harness.replicas import replica_group_with_meta
-from tests.sim.mutants.mutant import Mutant, up_to
+from tests.sim.mutants.mutant import Mutant
 from tests.sim.replication import node, row_checks
 
 
@@ -80,37 +80,39 @@ REASSIGNMENTS: Final = (
         "reassignment completed without a quorum",
         ((rows, "_may_complete", _completes_with(lambda row, count: count > 0)),),
         "replication_move_quorum",
-        seeds=up_to(100),
         is_quick=True,
     ),
     Mutant(
         "reassignment completed with fewer in-sync replicas",
         ((rows, "_may_complete", _completes_with(_least_of_target)),),
         "replication_move_fewer",
-        seeds=up_to(100),
         is_quick=True,
     ),
     Mutant(
         "reassignment removes the leader",
         ((rows, "_may_complete", _whoever_leads),),
         "replication_move",
-        seeds=up_to(60),
         is_quick=True,
     ),
     Mutant(
         "replica returns in the same epoch",
         ((rows, "reassigned", _without_departed), (row_checks, "check_returning", lambda _: lambda *_: None)),
         "replication_move_return",
-        seeds=up_to(600),
     ),
     Mutant("ELR kept after a reassignment", ((rows, "completed", _not_settled),), "replication_move_settled"),
     Mutant(
         "replica deleted before it is replaced",
         ((node, "partition_states", _dropped_early), (replica_group_with_meta, "partition_states", _dropped_early)),
         "replication_move",
-        seeds=up_to(60),
         is_quick=True,
     ),
-    Mutant("needed replica dropped", ((rows, "_may_drop", lambda _: lambda *_: True),), "replication_move_needed"),
-    Mutant("removed leader keeps its replica", ((ReplicaManager, "unassign", _kept),), "replication_move"),
+    Mutant(
+        "needed replica dropped",
+        ((rows, "_may_drop", lambda _: lambda *_: True),),
+        "replication_move_needed",
+        is_rare=True,
+    ),
+    Mutant(
+        "removed leader keeps its replica", ((ReplicaManager, "unassign", _kept),), "replication_move", is_rare=True
+    ),
 )

@@ -1,7 +1,7 @@
 """The list of all mutants, in groups. Each group names the simulator whose schedules detect its mutants."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from tests.changes import changed
@@ -24,13 +24,15 @@ from tests.sim.replication import runner as replication
 from tests.sim.schedules import Outcome
 from tests.sim.violation import Violation
 
+Run = Callable[[Mutant, int], Outcome]
+
 
 class Group(NamedTuple):
     """Related mutants. `run` runs the schedule of a seed with one of them."""
 
     title: str
     mutants: tuple[Mutant, ...]
-    run: Callable[[Mutant, int], Outcome]
+    run: Run
 
 
 def run_replication(mutant: Mutant, seed: int) -> Outcome:
@@ -44,6 +46,8 @@ def run_leases(mutant: Mutant, seed: int) -> Outcome:
 def run_cluster(mutant: Mutant, seed: int) -> Outcome:
     assert mutant.workload is not None
     simulation = Simulation(mutant.workload(draw_common_plan(seed)), start_node)
+    if mutant.aim is not None:
+        mutant.aim(simulation)
     with changed((*mutant.setup, *mutant.changes)):
         try:
             if mutant.has_recovery:
@@ -54,6 +58,9 @@ def run_cluster(mutant: Mutant, seed: int) -> Outcome:
             return Outcome(seed, Counter(), 0.0, violation.check, str(violation))
     return Outcome(seed, Counter(), 0.0)
 
+
+SEARCH_SCHEDULES: Final[dict[Run, int]] = {run_replication: 8_000, run_leases: 600, run_cluster: 60}
+"""The number of schedules after which a search gives up. In each simulator, they take about two minutes."""
 
 GROUPS: Final = (
     Group("Replication", REPLICATION, run_replication),
@@ -72,9 +79,3 @@ GROUPS: Final = (
 MUTANTS: Final = {mutant.name: mutant for group in GROUPS for mutant in group.mutants}
 GROUP_OF: Final = {mutant.name: group for group in GROUPS for mutant in group.mutants}
 assert len(MUTANTS) == sum(len(group.mutants) for group in GROUPS), "two mutants have one name"
-
-
-def first_detection(mutant: Mutant, seeds: Iterable[int]) -> Outcome | None:
-    """Return the outcome of the first schedule that detects a mutant."""
-    outcomes = (GROUP_OF[mutant.name].run(mutant, seed) for seed in seeds)
-    return next((outcome for outcome in outcomes if mutant.is_detected_by(outcome.check)), None)

@@ -31,8 +31,10 @@ from gimmal.replication.snapshot_transfer import IncomingSnapshot, SnapshotSende
 from gimmal.replication.verify_leader import LeaderVerifier
 from gimmal.types import Incarnation
 from tests.changes import Change
-from tests.sim.mutants.mutant import Mutant, always, up_to
+from tests.sim.mutants.mutant import Mutant, always
 from tests.sim.violation import RECOVERY
+from tests.unit.replication import test_replica_manager_catch_up as catch_up
+from tests.unit.replication import test_replication_rules, test_snapshot_transfer
 
 # -- commit ---------------------------------------------------------------------------------------------------------
 
@@ -265,34 +267,29 @@ REPLICATION: Final = (
         "commit below minISR",
         ((LeaderState, "_update_required_acks", _count_below_least),),
         "replication_commit_below_least",
-        seeds=up_to(60),
         is_quick=True,
     ),
     Mutant(
         "restarted replica kept in the ELR",
         _reborn_in("eligible"),
         "replication_amnesia_eligible",
-        seeds=up_to(60),
         is_quick=True,
     ),
     Mutant(
         "restarted replica kept in the ISR",
         _reborn_in("in_sync"),
         "replication_amnesia",
-        seeds=up_to(60),
         is_quick=True,
     ),
     Mutant(
         "read before the no-op has committed",
         ((Replica, "is_ready", _ready),),
         "replication_read_before_noop",
-        seeds=up_to(300),
     ),
     Mutant(
         "pending ISR members not counted",
         ((LeaderState, "_update_required_acks", _count_in_sync_only),),
         "replication_max_isr",
-        seeds=up_to(300),
     ),
     Mutant(
         "pending ISR dropped after any refusal",
@@ -301,76 +298,77 @@ REPLICATION: Final = (
             (LeaderState, "on_refused", _refused_whatever_the_row),
         ),
         "replication_max_isr_refused",
-        seeds=up_to(1_000),
     ),
     Mutant(
         "ELR never emptied",
         ((rows, "settled", _never_emptied),),
         "replication_eligible_emptied",
-        seeds=up_to(60),
         is_quick=True,
     ),
     Mutant(
         "no epoch fence on append",
         ((Replica, "follows", _follows_any_epoch),),
         "replication_epoch_fence",
-        seeds=up_to(60),
         is_quick=True,
     ),
     Mutant(
         "read without a lease not confirmed",
         ((LeaderVerifier, "verify", _confirmed_at_once),),
         "replication_zombie_read",
-        seeds=up_to(1_000),
     ),
     Mutant(
         "ISR joined before the epoch start offset",
         ((LeaderState, "may_join", _may_join_without_noop),),
         "replication_join_before_leso",
-        seeds=up_to(3_000),
     ),
     Mutant(
         "match index kept in a new epoch",
         ((Replica, "apply_partition_state", _matches_kept),),
         "replication_match_over_epochs",
+        detected_by=(RECOVERY,),
     ),
     Mutant(
         "read confirmed by half of the ISR",
         ((LeaderVerifier, "on_confirmed", _confirmed_by_one),),
         "replication_confirm_by_half",
+        is_rare=True,
     ),
     Mutant(
         "no incarnation check on ISR expansion",
         ((MetaState, "is_alive", _alive_in_any_life),),
         "replication_join_of_last_life",
+        is_rare=True,
     ),
     Mutant(
         "no deduplication of ISR requests",
         ((meta_commands.COMMANDS[meta_commands.ALTER_ISR], "handler", _numbers_forgotten),),
         "replication_request_again",
+        is_rare=True,
     ),
 )
 
 SNAPSHOTS: Final = (
     Mutant(
-        "append accepted by an unlisted replica", ((Replica, "follows", _follows_unlisted),), "replication_not_listed"
+        "append accepted by an unlisted replica",
+        ((Replica, "follows", _follows_unlisted),),
+        "replication_not_listed",
+        is_rare=True,
     ),
     Mutant(
         "log base without its epoch",
         ((Log, "last_common", _base_without_epoch), (Replica, "align", _align_any_base)),
         "replication_base_epoch",
-        seeds=up_to(200),
     ),
     Mutant(
         "mixed snapshot chunks",
         ((IncomingSnapshot, "is_of", always(True)), (IncomingSnapshot, "is_before", always(False))),
         "replication_mixed_chunks",
-        seeds=up_to(600),
     ),
     Mutant(
         "snapshot before the no-op has committed",
         ((snapshot_transfer, "_may_send_state", always(True)),),
         "replication_snapshot_before_noop",
+        is_rare=True,
     ),
 )
 
@@ -378,20 +376,33 @@ MISSING_ONCE: Final = (
     Mutant(
         "logs aligned below the last common entry",
         ((Log, "last_common", _one_less),),
-        seeds=up_to(100),
         detected_by=(RECOVERY,),  # a follower refuses to truncate committed entries
     ),
-    Mutant("append numbers reused", ((ReplicaManager, "_pipeline_to", _numbered_anew),)),
+    Mutant(
+        "append numbers reused",
+        ((ReplicaManager, "_pipeline_to", _numbered_anew),),
+        test=catch_up.test_an_acknowledgement_from_before_a_follower_was_fenced_is_ignored,
+    ),
     Mutant(
         "no snapshot from a leader without followers",
         ((snapshot_transfer, "_may_send_state", _copied_when_ready),),
         "replication_snapshot_of_the_lonely",
+        detected_by=(RECOVERY,),
     ),
-    Mutant("late chunks restart a snapshot", ((IncomingSnapshot, "is_before", _any_other),)),
-    Mutant("late alignment discards snapshot chunks", ((FollowerHandler, "_align", _chunks_lost_by_a_guess),)),
-    Mutant("lagging follower sends no reply", ((Replica, "align", _aligned_is_enough),)),
+    Mutant(
+        "late chunks restart a snapshot",
+        ((IncomingSnapshot, "is_before", _any_other),),
+        test=test_snapshot_transfer.test_a_late_chunk_of_an_earlier_snapshot_is_recognized,
+    ),
+    Mutant(
+        "late alignment discards snapshot chunks",
+        ((FollowerHandler, "_align", _chunks_lost_by_a_guess),),
+        test=catch_up.test_a_late_alignment_append_does_not_restart_a_snapshot,
+    ),
+    Mutant("lagging follower sends no reply", ((Replica, "align", _aligned_is_enough),), detected_by=(RECOVERY,)),
     Mutant(
         "abandoned snapshot retried one turn later",
         ((SnapshotSender, "messages", _ended_when_sent), (SnapshotSender, "_cancel_useless", always(None))),
+        test=test_replication_rules.test_a_snapshot_older_than_the_log_is_restarted_in_the_same_turn,
     ),
 )

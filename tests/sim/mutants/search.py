@@ -1,65 +1,85 @@
-"""Searches for the first schedule that detects a mutant."""
+"""Searches for a schedule that detects a mutant.
 
-import multiprocessing
+A seed becomes stale when the product sends other messages, or sends them in another order: the same faults then meet
+another state. So a search begins with the stored seed, and continues with the seeds from 1 on if that one is stale.
+Its limit is a number of schedules, so that it has the same result on every machine.
+"""
+
 import time
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from math import inf
 
-from tests.sim.mutants.registry import GROUP_OF, MUTANTS
-from tests.sim.violation import RECOVERY
+from tests.sim.mutants.mutant import Mutant
+from tests.sim.mutants.registry import GROUP_OF, MUTANTS, SEARCH_SCHEDULES
+from tests.sim.mutants.stored_seeds import read_detections
+from tests.sim.schedules import Outcome
 
 
 @dataclass
 class Found:
-    """The result of a search: the first schedule that detected the mutant, its seed and its violation.
-
-    A loss of liveness (`is_stuck`) counts only if no schedule violated safety. `place` is the number of the schedule,
-    from 1; `schedules` and `cpu_s` are the totals of the search.
-    """
+    """The result of a search."""
 
     name: str
+    detection: Outcome | None = None
+    """A schedule that violates a check with the mutant, and none without it."""
+    defect: Outcome | None = None
+    """A schedule that violates a check also without the mutant. It ends the search."""
+    is_new: bool = False
+    """Whether the seed of `detection` is not the stored one."""
     schedules: int = 0
-    cpu_s: float = 0.0
-    place: int = 0
-    seed: int = 0
-    text: str = ""
-    is_stuck: bool = False
+    searched_s: float = 0.0
+    """The CPU time of the schedules after the stored one."""
 
-    def line(self) -> str:
-        """Return the result as a line of text."""
-        where = f"by schedule {self.place:6,}, seed {self.seed}: {self.text}"
-        if MUTANTS[self.name].test is not None:
-            return f"{self.name:52} has a directed test"
-        if not self.place:
-            return f"{self.name:52} not detected by {self.schedules:,} schedules"
-        if self.is_stuck:
-            return f"{self.name:52} not detected by {self.schedules:,} schedules; liveness lost {where}"
-        return f"{self.name:52} detected {where}"
+    def text(self) -> str:
+        if self.defect is not None:
+            return f"{self.name}: seed {self.defect.seed} fails without the mutation: {self.defect.violation}"
+        if self.detection is None:
+            return (
+                f"{self.name}: not detected by {self.schedules:,} schedules; to search longer: "
+                f"python -m tests.sim.mutants {self.name!r} --schedules 100000 --write"
+            )
+        age = "new" if self.is_new else "stored"
+        return f"{self.name}: the {age} seed {self.detection.seed} violates '{self.detection.check}'"
 
 
-def search_schedules(name: str, first: int, within_s: float) -> Found:
-    """Run schedules until one detects a mutant. The limit of CPU seconds applies only behind the stored seeds."""
-    mutant, run = MUTANTS[name], GROUP_OF[name].run
+def search(mutant: Mutant, *, schedules: int | None = None, within_s: float = inf) -> Found:
+    """Run the stored seed of a mutant, and then others, until one detects it.
+
+    The others are at most `schedules`, by default the number for the mutant's simulator. None of them starts after
+    `within_s` seconds of CPU time.
+    """
+    found = Found(mutant.name)
+    stored = read_detections().get(mutant.name)
+    if stored is not None and _ends_search(mutant, stored.seed, found):
+        return found
+    if schedules is None:
+        schedules = SEARCH_SCHEDULES[GROUP_OF[mutant.name].run]
     started_s = time.process_time()
-    found, seed = Found(name), first
-    if mutant.test is not None:
-        return found  # the schedules have no workload for it
-    while found.cpu_s < within_s or seed <= max(mutant.seeds, default=0):
-        outcome = run(mutant, seed)
-        found.schedules += 1
-        found.cpu_s = time.process_time() - started_s
-        is_detected = mutant.is_detected_by(outcome.check)
-        if is_detected or (outcome.check == RECOVERY and not found.place):
-            found.place, found.seed, found.text = found.schedules, seed, outcome.violation
-            found.is_stuck = not is_detected
-        if is_detected:
+    for seed in range(1, schedules + 1):
+        if stored is not None and seed == stored.seed:
+            continue
+        if time.process_time() - started_s >= within_s or _ends_search(mutant, seed, found):
             break
-        seed += 1
+    found.is_new = found.detection is not None
+    found.searched_s = time.process_time() - started_s
     return found
 
 
-def search_all(names: Iterable[str], first: int, within_s: float) -> Iterator[Found]:
-    """Search for some mutants on all cores. Results are in the order of the names."""
-    with multiprocessing.get_context("spawn").Pool() as pool:
-        yield from pool.imap(partial(search_schedules, first=first, within_s=within_s), names)
+def search_by_name(name: str, schedules: int | None) -> Found:
+    """Search in a worker process. It gets the name, because the functions of a mutant cannot be pickled."""
+    return search(MUTANTS[name], schedules=schedules)
+
+
+def _ends_search(mutant: Mutant, seed: int, found: Found) -> bool:
+    """Run one schedule, record its result in `found`, and return whether it has a detection or a defect."""
+    run = GROUP_OF[mutant.name].run
+    found.schedules += 1
+    mutated = run(mutant, seed)
+    if not mutant.is_detected_by(mutated.check):
+        return False
+    original = run(replace(mutant, changes=()), seed)
+    if original.check:
+        found.defect = original
+    else:
+        found.detection = mutated
+    return True

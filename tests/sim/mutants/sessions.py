@@ -8,7 +8,7 @@ from gimmal.replication.replica import Replica
 from gimmal.store.engine import Engine
 from gimmal.store.sessions import OPEN_SESSION, Sessions, Window, window_of
 from tests.changes import Change
-from tests.sim.mutants.mutant import Mutant, up_to
+from tests.sim.mutants.mutant import Mutant
 from tests.sim.replication import request_hooks
 from tests.sim.replication.clients import Client, Request
 from tests.sim.replication.request_hooks import Attempt, Memory
@@ -117,31 +117,28 @@ SESSIONS: Final = (
         "deduplication only at receipt",
         (_NO_DEDUP, (request_hooks, "known_reply", _window_asked)),
         "replication_retry",
-        seeds=up_to(60),
         is_quick=True,
     ),
     Mutant(
         "deduplication only in the leader's memory",
         (_NO_DEDUP, (request_hooks, "known_reply", _memory_asked), (request_hooks, "on_result", _memory_kept)),
         "replication_retry_elsewhere",
-        seeds=up_to(1_100),
     ),
     Mutant(
         "snapshot without session replies",
         ((Engine, "freeze", _without_windows),),
         "replication_retry_after_snapshot",
-        seeds=up_to(100),
         is_quick=True,
     ),
     Mutant(
         "floor not enforced",
         ((Sessions, "apply", _apply_without(dedup=True, floor=True)),),
         "replication_retry_too_late",
-        seeds=up_to(600),
     ),
     Mutant(
         "client-chosen session id",
         ((Engine, "apply", _called_as_chosen), (Client, "attempt", _chooses), (Client, "on_reply", _numbers_go_on)),
         "replication_session_again",
+        is_rare=True,
     ),
 )

@@ -9,6 +9,8 @@ from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.replica import Replica
 from tests.sim.mutants.mutant import Mutant
+from tests.unit.cluster.meta import test_returned_replicas as returned
+from tests.unit.node.storage import test_slow_disks, test_stored_node
 
 
 def _replies_at_once(original: Any) -> Any:
@@ -77,13 +79,41 @@ def _stays_returned(original: Any) -> Any:
 
 
 STORAGE: Final = (
-    Mutant("reply before the disk has the entries", ((DiskStream, "delay", _replies_at_once),)),
-    Mutant("commit without the leader's disk", ((LeaderState, "committed", _commits_without_disk),)),
+    Mutant(
+        "reply before the disk has the entries",
+        ((DiskStream, "delay", _replies_at_once),),
+        test=test_slow_disks.test_a_follower_acknowledges_an_entry_only_when_its_disk_has_it,
+    ),
+    Mutant(
+        "commit without the leader's disk",
+        ((LeaderState, "committed", _commits_without_disk),),
+        test=test_stored_node.test_nothing_is_confirmed_or_read_before_it_is_on_the_disk,
+    ),
     Mutant("new replica continues an earlier one on the disk", ((DiskStream, "open", _continues_unknown_replica),)),
     Mutant("truncated entries stay on the disk", ((Replica, "_store_after", _keeps_truncated),)),
-    Mutant("longest restored log leads", ((rows, "most_complete", _elects(lambda replica: replica.last)),)),
-    Mutant("first restored replica leads", ((rows, "most_complete", _elects(lambda replica: -replica.number)),)),
-    Mutant("one restored replica is enough", ((rows, "_with_returned_leader", _one_is_enough),)),
-    Mutant("restored replica stays eligible", ((rows, "with_restarted", _keeps_its_place),)),
-    Mutant("restored replica counts after later commits", ((rows, "settled", _stays_returned),)),
+    Mutant(
+        "longest restored log leads",
+        ((rows, "most_complete", _elects(lambda replica: replica.last)),),
+        test=returned.test_a_later_epoch_counts_more_than_more_entries,
+    ),
+    Mutant(
+        "first restored replica leads",
+        ((rows, "most_complete", _elects(lambda replica: -replica.number)),),
+        test=returned.test_the_replica_with_the_greatest_end_leads_after_a_restart_of_all_nodes,
+    ),
+    Mutant(
+        "one restored replica is enough",
+        ((rows, "_with_returned_leader", _one_is_enough),),
+        test=returned.test_the_replica_with_the_greatest_end_leads_after_a_restart_of_all_nodes,
+    ),
+    Mutant(
+        "restored replica stays eligible",
+        ((rows, "with_restarted", _keeps_its_place),),
+        test=returned.test_the_wait_for_the_last_replica_ends_without_a_loss,
+    ),
+    Mutant(
+        "restored replica counts after later commits",
+        ((rows, "settled", _stays_returned),),
+        test=returned.test_returned_replicas_do_not_count_when_writes_commit_without_them,
+    ),
 )

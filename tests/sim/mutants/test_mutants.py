@@ -1,20 +1,35 @@
-"""Every mutant is detected: by the schedules of its seeds, and by its transcript."""
+"""Every mutant is detected: by a schedule, by its transcript, or by a directed test."""
 
-from dataclasses import replace
-from typing import Any
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
 
 import pytest
 
 from gimmal.errors import GimmalError
 from tests.changes import changed
-from tests.sim.mutants.mutant import Mutant, up_to
-from tests.sim.mutants.page import page
-from tests.sim.mutants.registry import GROUP_OF, GROUPS, MUTANTS, first_detection, run_leases
-from tests.sim.mutants.search import Found, search_schedules
+from tests.sim.mutants.mutant import Mutant
+from tests.sim.mutants.page import PAGE, page
+from tests.sim.mutants.registry import GROUP_OF, GROUPS, MUTANTS, run_leases
+from tests.sim.mutants.search import search
+from tests.sim.mutants.stored_seeds import STORE_COMMAND, read_detections
 from tests.sim.violation import Violation
 from tests.transcripts.test_transcripts import HERE, performed, without_output
 
-PASSING_SEEDS = 3
+SEARCHES_S: Final = 360.0
+"""The CPU time that all searches of one process may take together. After that, a stale seed fails at once."""
+
+
+@dataclass
+class SearchTime:
+    """The CPU time that is left for searches."""
+
+    left_s: float = SEARCHES_S
+
+
+@pytest.fixture(scope="session")
+def search_time() -> SearchTime:
+    return SearchTime()
 
 
 def with_marks(mutant: Mutant) -> Any:
@@ -24,19 +39,14 @@ def with_marks(mutant: Mutant) -> Any:
     return pytest.param(mutant, marks=marks, id=mutant.name)
 
 
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("mutant", [with_marks(mutant) for mutant in MUTANTS.values() if mutant.seeds])
-def test_a_schedule_detects_the_mutant(mutant: Mutant) -> None:
-    search = f"python -m tests.sim.mutants {mutant.name!r}"
-    assert first_detection(mutant, mutant.seeds) is not None, f"search another seed: {search}"
-
-
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("mutant", [with_marks(mutant) for mutant in MUTANTS.values() if mutant.workload])
-def test_the_workload_passes_without_the_mutation(mutant: Mutant) -> None:
-    run, original = GROUP_OF[mutant.name].run, replace(mutant, changes=())
-    outcomes = [run(original, seed) for seed in sorted({*mutant.seeds, *up_to(PASSING_SEEDS)})]
-    assert [f"seed {outcome.seed}: {outcome.violation}" for outcome in outcomes if outcome.check] == []
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("mutant", [with_marks(mutant) for mutant in MUTANTS.values() if mutant.needs_schedule])
+def test_a_schedule_detects_the_mutant(mutant: Mutant, search_time: SearchTime, report: Callable[[str], None]) -> None:
+    found = search(mutant, within_s=search_time.left_s)
+    search_time.left_s -= found.searched_s
+    assert found.detection is not None, found.text()
+    if found.is_new:
+        report(f"{found.text()}\n  store it with: {STORE_COMMAND}")
 
 
 @pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if mutant.transcript])
@@ -72,15 +82,10 @@ def test_every_rule_has_a_transcript(title: str) -> None:
     assert [mutant.name for mutant in group.mutants if not mutant.transcript] == []
 
 
-@pytest.mark.source_only
-def test_the_page_shows_how_each_mutant_is_detected() -> None:
-    caught, stuck = (
-        search_schedules("deduplication only at receipt", 1, 60.0),
-        Found("no deduplication of ISR requests", 9, 1.0, 3, 3, "a|b", True),
-    )
-    text = page([caught, stuck, Found("pending ISR members not counted", 1_000)], 1, 60.0)
-    assert f"| deduplication only at receipt | {caught.text} | `replication_retry` | {caught.place} |" in text
-    assert "| no deduplication of ISR requests | no progress: a/b | `replication_request_again` | 3 |" in text
-    assert "| pending ISR members not counted | not detected | `replication_max_isr` | 1,000 |" in text
-    assert caught.line().split()[-1] in caught.text
-    assert "## Snapshots" not in text
+def test_every_mutant_has_a_test_that_must_detect_it() -> None:
+    untested = [name for name, mutant in MUTANTS.items() if mutant.is_rare and not (mutant.transcript or mutant.test)]
+    assert untested == []
+
+
+def test_the_page_lists_the_mutants_and_their_stored_seeds() -> None:
+    assert PAGE.read_text(encoding="utf-8") == page(read_detections()), f"write it again: {STORE_COMMAND}"

@@ -124,9 +124,9 @@ def _at_the_present_time(original: Any) -> Any:
     return lambda *arguments, tried_ms, now_ms: original(*arguments, tried_ms=now_ms, now_ms=now_ms)
 
 
-def _of_schedules(name: str, change: Change, seed: int, checks: tuple[str, ...] = _SAFETY) -> Mutant:
+def _of_schedules(name: str, change: Change, checks: tuple[str, ...] = _SAFETY) -> Mutant:
     setup = _Skew().changes
-    return Mutant(name, (change,), seeds=[seed], detected_by=checks, workload=_transaction_faults, setup=setup)
+    return Mutant(name, (change,), detected_by=checks, workload=_transaction_faults, setup=setup)
 
 
 def _of_test(name: str, change: Change, test: Callable[..., None], **parameters: object) -> Mutant:
@@ -139,13 +139,13 @@ def _of_test(name: str, change: Change, test: Callable[..., None], **parameters:
 
 
 TRANSACTIONS: Final = (
-    _of_schedules("COMMIT ignores the deadline", (commands, "may_commit", always(True)), 1),
-    _of_schedules("RESOLVE ignores the deadline", (commands, "may_abort", always(True)), 1),
-    _of_schedules("deadline of the latest PREPARE", (commit, "deadline_of", _latest_deadline), 1),
-    _of_schedules("FORGET without the log", (Coordinator, "on_command", _forgetting_at_once), 4, (*_SAFETY, UNLOCKED)),
-    _of_schedules("ABORT without the log", (Coordinator, "on_command", _aborting_from_the_state), 1),
-    _of_schedules("reads ignore locks", (LockWaits, "delays_read", always(False)), 1),
-    _of_schedules("new leader forgets transactions", (Coordinator, "on_led", always(None)), 1, (UNLOCKED,)),
+    _of_schedules("COMMIT ignores the deadline", (commands, "may_commit", always(True))),
+    _of_schedules("RESOLVE ignores the deadline", (commands, "may_abort", always(True))),
+    _of_schedules("deadline of the latest PREPARE", (commit, "deadline_of", _latest_deadline)),
+    _of_schedules("FORGET without the log", (Coordinator, "on_command", _forgetting_at_once), (*_SAFETY, UNLOCKED)),
+    _of_schedules("ABORT without the log", (Coordinator, "on_command", _aborting_from_the_state)),
+    _of_schedules("reads ignore locks", (LockWaits, "delays_read", always(False))),
+    _of_schedules("new leader forgets transactions", (Coordinator, "on_led", always(None)), (UNLOCKED,)),
     _of_test(
         "abort after an error of COMMIT",
         (commit, "has_aborted", _aborting_on_errors),

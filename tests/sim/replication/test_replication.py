@@ -5,7 +5,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.sim.mutants.registry import MUTANTS, first_detection
+from tests.sim.mutants.registry import MUTANTS
+from tests.sim.mutants.search import search
 from tests.sim.replication.runner import FOUND_SEEDS, SCHEDULES
 from tests.sim.schedules import Outcome, read_seeds
 from tests.slow import slow_after
@@ -45,7 +46,7 @@ def test_a_seed_gives_the_same_trace_for_any_hash_seed() -> None:
 def test_a_report_has_the_command_that_replays_the_schedule() -> None:
     rule = "deduplication only at receipt"
     mutant = MUTANTS[rule]
-    detected = first_detection(mutant, mutant.seeds)
+    detected = search(mutant).detection
     assert detected is not None
     text = SCHEDULES.report(detected, mutant.changes, rule)
     assert detected.violation in text
