@@ -1,0 +1,156 @@
+"""The events that schedules must produce, and a few seeds that produce all of them together.
+
+A fault that is never injected, or a call that is never made, fails no check. So a test runs the stored seeds, and
+looks for each event in their counters. After a change of the product, a seed may no longer produce a rare event. The
+test then searches for one that does. `python -m tests.sim.cluster.events` does the same, and stores the seeds.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANTING, LEASE_EXPIRED
+from gimmal.wire.commands import COMMANDS
+from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.runner import SCHEDULES
+from tests.sim.schedules import read_seeds
+
+COVERING_SEEDS: Final = Path(__file__).with_name("covering_seeds.txt")
+STORE_COMMAND: Final = "python -m tests.sim.cluster.events"
+_SEARCH_SCHEDULES: Final = 80
+_CANDIDATES: Final = range(1, 501)
+
+_ANY, _QUEUES, _CHANNELS, _TRANSACTIONS = "any", "queues", "channels", "transactions"
+_HALF_HEAL, _MAY_LOSE, _DAMAGED_LOGS = "half heal", "may lose", "damaged logs"
+
+_EVENTS_BY_FEATURE: Final = {
+    _ANY: (
+        *("elections", "leader_changes", "candidates", "pre_votes", "snapshots_installed", "voter_changes"),
+        *("bootstraps", "table_changes", "in_sync_changes", "joins", "registrations", "fences", "unfences"),
+        *("partition_leader_changes", "truncations", "shrinks", "expands", "replica_snapshots_installed", "audits"),
+        *("connections", "connections_broken", "sends_blocked", "client_redirects", "client_resent_reads"),
+        *("refused_NotEnoughReplicas", "operations_done", "operations_refused", "operations_unknown"),
+        *("lease_waits", "reads_confirmed", "duplicates", "client_resent_writes", "replicas_deleted"),
+        *("suspicions", "deaths", "refutations", "messages_cut", "messages_for_other_incarnations"),
+    ),
+    _QUEUES: (
+        *("queue_produced", "queue_delivered", "queue_settled", "queue_stale", "queue_dead", "queue_redriven"),
+        *("queue_redelivered_by_new_leader", "clients_lost", "queue_fired", "queue_prefetched", "queue_returned"),
+        *(COMMANDS[code].name for code in (*sorted(GRANTING), CANCEL_GRANT, LEASE_EXPIRED, CONSUMER_LOST)),
+    ),
+    _CHANNELS: (
+        *("channel_published", "channel_received", "channel_gaps_exact", "channel_gaps_unknown"),
+        *("subscriptions_confirmed", "subscriber_connections", "subscriber_connections_broken", "publications_dropped"),
+    ),
+    _TRANSACTIONS: (
+        *("transactions_done", "transactions_refused", "transactions_unknown", "transaction_clients_ended"),
+        *("transaction_audits", "transaction_payments", "transactions_watched"),
+    ),
+    _HALF_HEAL: ("half_heals",),
+    _MAY_LOSE: ("partitions_lost",),
+    _DAMAGED_LOGS: ("logs_flipped", "logs_cut", "logs_older", "logs_deleted", "losses_accepted"),
+    kinds.LOSS: ("messages_lost",),
+    kinds.DUPLICATION: ("messages_duplicated",),
+    kinds.REORDER: ("messages_reordered",),
+    kinds.CLOG: ("clogs",),
+    kinds.PARTITION: ("partitions",),
+    kinds.ONE_WAY: ("one_way_partitions",),
+    kinds.PAUSE: ("pauses",),
+    kinds.CRASH: ("crashes", "restarts", "power_losses"),
+    kinds.CRASH_IN_WRITE: ("torn_writes", "crashes_between_write_and_sync", "crashes_between_sync_and_sending"),
+    kinds.CLOCKS: ("clock_changes",),
+    kinds.ISOLATE_LEADER: ("leader_isolations", "new_leader_faults"),
+    kinds.IMPOSTOR: ("impostors", "registrations_refused"),
+    kinds.FOREIGNER: ("foreigners", "foreign_messages_rejected"),
+    kinds.DRAIN: ("drains",),
+    kinds.LOSE: ("machines_lost",),
+    kinds.FACTOR: ("replication_factors",),
+    kinds.PARTIAL: ("partial_partitions",),
+    kinds.BROKEN_LINKS: ("broken_link_phases",),
+    kinds.NEW_ADDRESS: ("some_addresses_changed", "all_addresses_changed"),
+    kinds.DAMAGE: (
+        *("journals_flipped", "journals_cut", "journals_older", "directories_older", "directories_emptied"),
+        "damaged_journals_refused",
+    ),
+    kinds.LONE_FIRST: ("first_nodes_emptied", "second_clusters_stopped"),
+    kinds.DISKS_LOST: (f"disasters_{kinds.DISKS_LOST}", "ways_out"),
+    kinds.JOURNALS_DAMAGED: (f"disasters_{kinds.JOURNALS_DAMAGED}",),
+    kinds.OLD_VOTER: (f"disasters_{kinds.OLD_VOTER}", "losses_reported"),
+}
+"""The events, by the feature of a plan that makes them likely. A search prefers the plans that it needs."""
+
+MUST_HAPPEN: Final = frozenset(event for events in _EVENTS_BY_FEATURE.values() for event in events)
+
+
+def missing_events(counts: Iterable[Counter[str]]) -> frozenset[str]:
+    """Return the events that none of some schedules has produced."""
+    return MUST_HAPPEN.difference(+sum(counts, Counter[str]()))
+
+
+def cover_events(stored: Iterable[int]) -> dict[int, Counter[str]]:
+    """Run the stored seeds, and then others while events are missing. Return the counters of each schedule.
+
+    Raises:
+        AssertionError: a schedule has violated a check, or the search has ended with missing events.
+    """
+    counts_by_seed = {seed: _run(seed) for seed in stored}
+    candidates = {seed: _likely_events(seed) for seed in _CANDIDATES if seed not in counts_by_seed}
+    for _ in range(_SEARCH_SCHEDULES):
+        missing = missing_events(counts_by_seed.values())
+        if not missing:
+            break
+        chances = {seed: len(likely & missing) for seed, likely in candidates.items()}
+        best = max(chances, key=chances.__getitem__)
+        del candidates[best]
+        counts_by_seed[best] = _run(best)
+    missing = missing_events(counts_by_seed.values())
+    assert not missing, f"never occurred in {len(counts_by_seed)} schedules: {', '.join(sorted(missing))}"
+    return counts_by_seed
+
+
+def _run(seed: int) -> Counter[str]:
+    outcome = SCHEDULES.run_one(seed)
+    assert not outcome.check, SCHEDULES.report(outcome)
+    return outcome.counts
+
+
+def _likely_events(seed: int) -> frozenset[str]:
+    """Return the events for which the plan of a seed has the feature. A plan costs far less than its schedule."""
+    plan = kinds.draw_plan(seed)
+    has_feature = dict.fromkeys((_ANY, *plan.kinds), True) | {
+        _QUEUES: plan.has_queues,
+        _CHANNELS: plan.has_channels,
+        _TRANSACTIONS: plan.has_transactions,
+        _HALF_HEAL: plan.half_heal_s > 0,
+        _MAY_LOSE: plan.may_lose and kinds.CRASH in plan.kinds,
+        _DAMAGED_LOGS: kinds.DAMAGE in plan.kinds and all(machine.stores_replicas for machine in plan.machines),
+    }
+    return frozenset(event for name, events in _EVENTS_BY_FEATURE.items() if has_feature.get(name) for event in events)
+
+
+def _necessary(counts_by_seed: Mapping[int, Counter[str]]) -> dict[int, frozenset[str]]:
+    """Drop the seeds that add no event, the longest schedules first. Return the events that only each other one has."""
+    kept = dict(counts_by_seed)
+
+    def only_in(seed: int) -> frozenset[str]:
+        return missing_events(counts for other, counts in kept.items() if other != seed)
+
+    for seed in sorted(kept, key=lambda seed: -kept[seed]["turns"]):
+        if not only_in(seed):
+            del kept[seed]
+    return {seed: only_in(seed) for seed in sorted(kept)}
+
+
+def main() -> None:
+    """Store seeds that produce all events."""
+    counts_by_seed = cover_events(read_seeds(COVERING_SEEDS))
+    events_by_seed = _necessary(counts_by_seed)
+    lines = [f"# Written by `{STORE_COMMAND}`. Each seed, and the events that no other one produces."]
+    lines += [f"{seed:<5} # {', '.join(sorted(events))}" for seed, events in events_by_seed.items()]
+    COVERING_SEEDS.write_text("\n".join(lines) + "\n", encoding="utf-8")
+    print(f"stored {len(events_by_seed)} of {len(counts_by_seed)} seeds; they produce all {len(MUST_HAPPEN)} events")
+
+
+if __name__ == "__main__":
+    main()
