@@ -375,10 +375,15 @@ class Broadcaster:
 
     # -- time -----------------------------------------------------------------------------------------------------
 
+    @property
+    def has_announcements(self) -> bool:
+        """Whether subscribers wait to hear that this node leads. The next `tick` with a lease tells them."""
+        return bool(self._unconfirmed) or (bool(self._newly_led) and self.receivers > 0)
+
     def next_deadline(self) -> float:
         """Return the time of the next `tick` in seconds; infinity if there is none."""
         due_s = self._due[0][0] if self._due else math.inf
-        if self._unconfirmed or (self._newly_led and self.receivers):
+        if self.has_announcements:
             due_s = min(due_s, self.now_s + _LEASE_CHECK_INTERVAL_S)
         return min(due_s, self._heartbeat_at_s)
 

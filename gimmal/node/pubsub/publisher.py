@@ -81,7 +81,11 @@ class Publisher(Component):
     # -- time -----------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
-        return -math.inf if NEXT_TURN in self._purgatory.waiting else self._broadcaster.next_deadline()
+        # A partition can become ready after the `tick` of a turn, when the disk has stored its first entry.
+        may_announce = self._broadcaster.has_announcements and self.leadership.is_leased
+        if may_announce or NEXT_TURN in self._purgatory.waiting:
+            return -math.inf
+        return self._broadcaster.next_deadline()
 
     def tick(self) -> None:
         self._publish_delayed()
