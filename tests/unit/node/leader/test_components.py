@@ -2,12 +2,10 @@
 
 import ast
 from math import inf
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from gimmal.node.data import handler
 from gimmal.node.data.watches import Watches
 from gimmal.node.leader.component import Component, Write
 from gimmal.node.leader.leadership import Leadership, Ticket
@@ -16,6 +14,7 @@ from gimmal.store import keys as kv
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS, Kind
 from gimmal.wire.messages import Refusal
+from tests.compiled import ROOT
 from tests.harness.cluster.data_planes import DataPlanes, home, set_
 
 HOME = home(set_(b"k"))
@@ -162,7 +161,7 @@ def test_a_node_does_not_start_if_no_component_executes_a_command(monkeypatch: p
 
 def test_the_handler_names_no_command() -> None:
     """It gets each code from the registration of a component. So it needs nothing of the store but one type."""
-    source = Path(handler.__file__).with_name("handler.py").read_text()
+    source = (ROOT / "gimmal/node/data/handler.py").read_text(encoding="utf-8")
     imports = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.ImportFrom)]
     from_store = [alias.name for node in imports if str(node.module).startswith("gimmal.store") for alias in node.names]
     assert from_store == ["Refused"]
