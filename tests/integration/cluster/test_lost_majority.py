@@ -23,10 +23,13 @@ def test_each_error_points_to_the_way_out(capsys: pytest.CaptureFixture[str], tm
         assert [fetch(url, path)[0] for path in ("/readyz", "/healthz")] == [503, 200]
         wait_until(lambda: metric(url, "serving") == metric(url, "ready") == 0, "the metrics show the outage")
         wait_until(lambda: "no majority: 1 of 3 voters" in fetch(url, "/api/cluster")[1], "the page shows the outage")
+        # A client notices that a node is down when it asks that node for the table. It asks one node after the other.
+        timeout_s = 5.0
         for key in keys:
             for call, arguments in ((db.get, ()), (db.set, (2,))):
                 with pytest.raises(GimmalError) as caught:
-                    call(key, *arguments, timeout=1)
+                    call(key, *arguments, timeout=timeout_s)
+                timeout_s = 1.0
                 text = str(caught.value)
                 assert (text.endswith(WAY_OUT), text.count(WAY_OUT)) == (True, 1), text
         for words in (("backup", str(tmp_path / "backup")), ("count",), ("drain", "n1"), ("rebalance", "--pause")):
