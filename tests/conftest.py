@@ -32,7 +32,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options of this project's tests."""
     parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier (tests/tiers.py)")
     parser.addoption("--stage", help="run only this stage of the tier")
-    parser.addoption("--shard", type=int, choices=SHARDS, help="run only this half of the tests that the tier halves")
+    parser.addoption("--shard", type=int, choices=SHARDS, help="run only this part of the tests that the tier divides")
     parser.addoption(
         "--require-programs", action="store_true", help="fail a test that needs a missing program, instead of a skip"
     )
@@ -58,8 +58,8 @@ def pytest_configure(config: pytest.Config) -> None:
     tier = TIERS.get(options.tier)
     if options.stage is not None and not (tier and any(stage.name == options.stage for stage in tier.stages)):
         raise pytest.UsageError(f"--stage={options.stage} needs a --tier that has this stage")
-    if options.shard is not None and not (tier and tier.halved):
-        raise pytest.UsageError("--shard needs a --tier that has halves")
+    if options.shard is not None and not (tier and tier.sharded):
+        raise pytest.UsageError("--shard needs a --tier that has shards")
     if tier and tier.is_brief:
         options.source_image = True
         settings.load_profile(config.getoption("--hypothesis-profile") or "quick")

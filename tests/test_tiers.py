@@ -59,26 +59,29 @@ def test_make_test_all_runs_each_test_once_and_then_the_wheel(is_slow: bool) -> 
     assert last == "wheel"
 
 
-def test_two_runs_of_ci_have_each_test_except_the_slow_mutants() -> None:
+def test_the_shards_of_ci_have_each_test_except_the_slow_mutants() -> None:
     commands = re.findall(r"^make .*", (ROOT / ".ci/run").read_text(encoding="utf-8"), re.MULTILINE)
     tiers = tiers_run_by(*commands)
     assert "wheel" in tiers
     on_source = [name for name in tiers if name != "wheel"]
+    in_each, in_one = [1] * len(SHARDS), [0] * (len(SHARDS) - 1) + [1]
     for test in IN_A_TIER:
-        assert [runs_of(test, on_source, is_slow=False, shard=shard) for shard in SHARDS] == [1, 1], test
+        assert [runs_of(test, on_source, is_slow=False, shard=shard) for shard in SHARDS] == in_each, test
         runs = sorted(runs_of(test, on_source, is_slow=True, shard=shard) for shard in SHARDS)
         if kind_of(test) is Kind.COMPILED:
-            assert runs_of(test, ["wheel"], is_slow=True) == 1, test
+            assert sorted(runs_of(test, ["wheel"], is_slow=True, shard=shard) for shard in SHARDS) == in_one, test
         elif kind_of(test) in (Kind.PURE, Kind.RULES):
-            assert runs == [1, 1], test
+            assert runs == in_each, test
         elif kind_of(test) is not Kind.MUTANTS:
-            assert runs == [0, 1], test
+            assert runs == in_one, test
 
 
 def test_pytest_divides_the_slow_tests_of_a_file_between_the_shards() -> None:
     def collected(*options: str) -> list[str]:
         command = sys.executable, "-m", "pytest", "--collect-only", "-q", "tests/test_packages.py", *options
-        return re.findall(r"^tests/.*", subprocess.check_output(command, cwd=ROOT, text=True), re.MULTILINE)
+        done = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
+        assert done.returncode in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED), done.stdout + done.stderr
+        return re.findall(r"^tests/.*", done.stdout, re.MULTILINE)
 
-    first, second = (collected("--tier=ci", f"--shard={shard}") for shard in SHARDS)
-    assert sorted(first + second) == sorted(collected())
+    in_shards = [test for shard in SHARDS for test in collected("--tier=ci", f"--shard={shard}")]
+    assert sorted(in_shards) == sorted(collected())

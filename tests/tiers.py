@@ -20,7 +20,8 @@ from typing import Final, NamedTuple
 import pytest
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-SHARDS: Final = (0, 1)
+SHARDS: Final = (0, 1, 2, 3)
+"""The parts into which CI divides the slow tests with processes. One half would not fit into its 35 minutes."""
 
 
 class Kind(Enum):
@@ -64,7 +65,7 @@ def kind_of(test: str) -> Kind | None:
 
 
 def shard_of(test: str) -> int:
-    """Return the half that a test belongs to. It depends only on the test's id, so other tests do not move it."""
+    """Return the shard that a test belongs to. It depends only on the test's id, so other tests do not move it."""
     return zlib.crc32(test.encode()) % len(SHARDS)
 
 
@@ -90,13 +91,13 @@ class Stage(NamedTuple):
 class Tier(NamedTuple):
     """The tests of one command: those of its stages that are not slow, and some of the slow ones.
 
-    It has all slow tests of the kinds in `slow`, and one half of those in `halved`. If it `is_brief`, Hypothesis tries
-    fewer examples, and containers get an image without compiled modules.
+    It has all slow tests of the kinds in `slow`, and one shard of those in `sharded`. If it `is_brief`, Hypothesis
+    tries fewer examples, and containers get an image without compiled modules.
     """
 
     stages: tuple[Stage, ...]
     slow: tuple[Kind, ...] = ()
-    halved: tuple[Kind, ...] = ()
+    sharded: tuple[Kind, ...] = ()
     is_brief: bool = True
 
     def selects(self, test: str, *, is_slow: bool, shard: int | None, stage: str | None = None) -> bool:
@@ -104,7 +105,7 @@ class Tier(NamedTuple):
         if not any(one.has(test) for one in self.stages if stage in (None, one.name)):
             return False
         kind = kind_of(test)
-        return not is_slow or kind in self.slow or (kind in self.halved and shard in (None, shard_of(test)))
+        return not is_slow or kind in self.slow or (kind in self.sharded and shard in (None, shard_of(test)))
 
 
 _ON_EACH_CORE: Final = ("-n", "2", "--dist", "worksteal")
@@ -133,9 +134,9 @@ TIERS: Final = {
     "ci": Tier(
         (_PURE, _PROCESSES, Stage("alone", (Kind.ALONE, Kind.PACKAGES))),
         slow=(Kind.PURE,),
-        halved=(Kind.PROCESSES, Kind.CONTAINERS, Kind.PACKAGES, Kind.ALONE),
+        sharded=(Kind.PROCESSES, Kind.CONTAINERS, Kind.PACKAGES, Kind.ALONE),
     ),
-    "wheel": Tier((_ON_THE_WHEEL,), slow=(Kind.COMPILED,)),
+    "wheel": Tier((_ON_THE_WHEEL,), sharded=(Kind.COMPILED,)),
     "all": Tier(
         (
             _PURE._replace(kinds=(*_PURE.kinds, Kind.RULES)),
