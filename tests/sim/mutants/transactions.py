@@ -69,10 +69,16 @@ class _Skew:
     def _reading(self, original: Any) -> Any:
         self._is_healed = False  # a schedule begins
         offsets_ms: dict[HybridClock, int] = {}
+        latest_ms = 0
 
         def read(clock: HybridClock, now: Instant) -> Instant:
+            nonlocal latest_ms
+            if self._is_healed:
+                # Equal offsets are not enough: each new leader has raised its clock to the skewed time of a log.
+                clock.raise_to(latest_ms)
             offset_ms = offsets_ms.setdefault(clock, (len(offsets_ms) % 3 - 1) * _SKEW_MS)
             seconds, unix_ms = original(clock, now)
+            latest_ms = max(latest_ms, unix_ms)
             return Instant(seconds, unix_ms + (_SKEW_MS if self._is_healed else offset_ms))
 
         return read
