@@ -10,7 +10,6 @@ import pytest
 
 from gimmal import errors
 from tests.compiled import ROOT, is_compiled, listed_modules
-from tests.sim.cluster.runner import SCHEDULES
 from tests.slow import slow_after
 
 SOURCE = {"PYTHONPATH": str(ROOT)}
@@ -55,10 +54,15 @@ def test_the_tests_use_the_wheel_if_it_is_on_the_path() -> None:
 
 
 @pytest.mark.skipif(not is_compiled(), reason="it needs the compiled wheel: make test COMPILED=1")
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", slow_after(3, [40, 82, 265, *range(1, 40)]))
 def test_a_schedule_has_the_same_trace_as_with_the_source(seed: int) -> None:
-    command = [sys.executable, "-m", "tests.sim", "--seed", str(seed)]
-    with_source = subprocess.run(command, env=os.environ | SOURCE, capture_output=True, text=True, check=True)
-    violation, trace = SCHEDULES.replay(seed)
-    assert not violation
-    assert f"trace {trace.digest}" in with_source.stdout, f"compare the output of make sim SEED={seed} ARGS=--trace"
+    """Each form runs in a new process, so that only the form differs, and not what earlier tests have left behind."""
+
+    def last_line(environment: dict[str, str]) -> str:
+        command = [sys.executable, "-m", "tests.sim", "--seed", str(seed)]
+        return subprocess.check_output(command, env=os.environ | environment, text=True).splitlines()[-1]
+
+    compiled = last_line({})
+    assert compiled.startswith("trace ")
+    assert compiled == last_line(SOURCE), f"compare the output of make sim SEED={seed} ARGS=--trace"

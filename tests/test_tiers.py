@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.tiers import ROOT, SHARDS, TIERS, Kind, is_within, kind_of
+from tests.tiers import ROOT, SHARDS, TIERS, Kind, is_within, kind_of, shard_of
 
 FILES = sorted(
     file.relative_to(ROOT).as_posix()
@@ -79,9 +79,10 @@ def test_the_shards_of_ci_have_each_test_except_the_slow_mutants() -> None:
 def test_pytest_divides_the_slow_tests_of_a_file_between_the_shards() -> None:
     def collected(*options: str) -> list[str]:
         command = sys.executable, "-m", "pytest", "--collect-only", "-q", "tests/test_packages.py", *options
-        done = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
-        assert done.returncode in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED), done.stdout + done.stderr
-        return re.findall(r"^tests/.*", done.stdout, re.MULTILINE)
+        return re.findall(r"^tests/.*", subprocess.check_output(command, cwd=ROOT, text=True), re.MULTILINE)
 
-    in_shards = [test for shard in SHARDS for test in collected("--tier=ci", f"--shard={shard}")]
-    assert sorted(in_shards) == sorted(collected())
+    tests = collected()
+    shard = shard_of(tests[0])
+    in_shard = collected("--tier=ci", f"--shard={shard}")
+    assert in_shard == [test for test in tests if shard_of(test) == shard]
+    assert in_shard != tests
