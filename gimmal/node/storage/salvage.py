@@ -80,13 +80,21 @@ class ReplicaEnd(NamedTuple):
         """Return whether this replica is known to lack an entry that another one has committed."""
         if other.commit % NUMBERS_PER_EPOCH == 0 or other.resets < self.resets:
             return False
-        own = {start[0]: start for start in self.starts}
-        if any(own.get(start[0], start) != start for start in other.starts):
-            return True  # an epoch was used twice
+        if self._has_other_start_than(other):
+            return True
         if other.commit < self.commit:
             return has_other_entry(self.starts, other.commit, other.commit_epoch)
         epoch = next((epoch for epoch, last in self.history if last >= other.commit), None)
         return epoch != other.commit_epoch
+
+    def _has_other_start_than(self, other: "ReplicaEnd") -> bool:
+        """Return whether the committed entries of another replica begin one of this replica's epochs differently.
+
+        That shows that the epoch was used twice. One log may have both starts, if the same node has led both times.
+        """
+        epochs = {epoch for epoch, _, _ in self.starts} & {epoch for epoch, _, _ in other.starts}
+        different = set(self.starts).symmetric_difference(other.starts)
+        return any(epoch in epochs and seq <= other.commit for epoch, seq, _ in different)
 
     def writes_beside(self, other: "ReplicaEnd") -> int:
         """Return the number of entries, without the no-ops that another replica of the partition lacks."""

@@ -13,6 +13,7 @@ from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
+from gimmal.store.numbers import NOOP
 from gimmal.types import Incarnation
 from gimmal.wire.codec import pack_integer
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log
@@ -79,6 +80,26 @@ def test_committed_entries_beat_a_tail_that_contradicts_them() -> None:
 def test_replicas_with_different_committed_entries_are_reported() -> None:
     later, longer = replica(1, 3, commit=2), replica(1, 2, 2, commit=3)
     assert outcome(directory("n1", later, table()), directory("n2", longer, table())) == ("n2", Doubt.DIVERGED)
+
+
+def with_no_ops(length: int, *positions: int) -> StoredReplica:
+    """Return a replica with committed entries of epoch 1, which a leader has begun at each of these positions."""
+    stored = StoredReplica(Engine(Footprint()), 0, 0)
+    write = kv.SET, b"key", pack_integer(0), 0, 0, None
+    entries = tuple((1, 1_000 + at, 0, 0, 0, (NOOP,) if at in positions else write) for at in range(1, length + 1))
+    assert stored.append(0, 0, entries, length)
+    return stored
+
+
+def test_a_log_in_which_an_epoch_begins_twice_does_not_contradict_itself() -> None:
+    twice, behind = with_no_ops(5, 1, 3), with_no_ops(2, 1)
+    assert outcome(directory("n1", twice, table()))[0] == "n1"
+    assert outcome(directory("n1", twice, table()), directory("n2", behind, table()))[0] == "n1"
+
+
+def test_a_log_in_which_an_epoch_begins_twice_contradicts_one_that_has_continued_it() -> None:
+    twice, once = with_no_ops(5, 1, 3), with_no_ops(4, 1)
+    assert outcome(directory("n1", twice, table()), directory("n2", once, table()))[1] == Doubt.DIVERGED
 
 
 def test_a_replica_from_before_an_accepted_loss_is_reported_and_not_used() -> None:
