@@ -21,7 +21,7 @@ A component with a timer looks like this. It becomes part of the leader with one
 
         def tick(self) -> None:
             for partition, _ in self._timers.take_due(self.leadership.now.seconds):
-                self.leadership.propose(partition, (NOOP,))
+                self.leadership.propose(partition, (SKIP_NUMBERS, 0))
 """
 
 import math
