@@ -199,7 +199,8 @@ define(Vote, 49, FROM_NODES, is_pre_vote=BOOL, is_granted=BOOL)
 class AppendEntries(RaftMessage):
     """Raft's AppendEntries: (term, kind, payload) entries after (`prev_index`, `prev_term`); without any, a heartbeat.
 
-    `commit` is the leader's commit index. `round` numbers the leader's messages; the reply repeats it.
+    `commit` is the leader's commit index. `round` numbers the leader's messages; the reply repeats it. `prev_mark` is
+    the mark of `prev_term` in the leader's log, or 0 if it has none: see `gimmal.cluster.raft.log.NOOP`.
     """
 
     prev_index: int
@@ -207,6 +208,7 @@ class AppendEntries(RaftMessage):
     commit: int
     round: int
     entries: tuple[tuple[int, int, Wire], ...]
+    prev_mark: int = 0
 
 
 define(
@@ -219,6 +221,7 @@ define(
     commit=INDEX,
     round=NATURAL,
     entries=rows_of(TERM, NATURAL, TREE, high=limits.OPERATIONS_MAX),
+    prev_mark=NATURAL,
 )
 
 

@@ -314,8 +314,9 @@ class Leadership:
     def _append(self, target: str, prev_index: int, commit: int, entries: tuple[Entry, ...]) -> AppendEntries:
         prev_term = self._log.term_at(prev_index) if prev_index else 0
         assert prev_term is not None, f"entry {prev_index} is compacted"
+        mark = self._log.mark_of(prev_term)
         return AppendEntries(
-            *RAFT_BLANK, self._me, target, self._term, prev_index, prev_term, commit, self.round, entries
+            *RAFT_BLANK, self._me, target, self._term, prev_index, prev_term, commit, self.round, entries, mark
         )
 
     def _install(self, target: str) -> InstallSnapshot:

@@ -11,7 +11,7 @@ The latest configuration in the log is in force, or else that of the snapshot. T
 This module does not track which entries are durable, committed or sent.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
@@ -21,21 +21,34 @@ from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Wire
 
 NOOP: Final = 0
-"""The first entry of each leader. Entries of earlier terms commit with it (Raft, sections 5.4.2 and 8)."""
+"""The first entry of each leader. Entries of earlier terms commit with it (Raft, sections 5.4.2 and 8).
+
+Its payload is the *mark* of the term, a number that differs from one election to the next. Raft assumes that entries
+with the same index and term are equal. But a voter whose journal has gone back can help to elect a second leader of a
+term, and then only the marks tell the entries of the two leaders apart.
+"""
 
 COMMAND: Final = 1
 CONFIGURATION: Final = 2
+
+MARK_MAX: Final = 2**32
 
 
 class Entry(NamedTuple):
     """A log entry: the term of the leader that appended it, its kind, and its payload.
 
-    The payload of a `CONFIGURATION` entry is a `Configuration`, that of a `NOOP` is empty.
+    The payload of a `CONFIGURATION` entry is a `Configuration`, that of a `NOOP` is (mark,), or empty in 0.1.0.
     """
 
     term: int
     kind: int
     payload: Command
+
+    @property
+    def mark(self) -> int:
+        """The mark of the term if this is its no-op, else 0."""
+        mark = self.payload[0] if self.kind == NOOP and self.payload else 0
+        return mark if type(mark) is int and 0 < mark <= MARK_MAX else 0
 
 
 class Snapshot(NamedTuple):
@@ -141,6 +154,15 @@ class Log:
         """Return the entry at an index after the base."""
         assert self.base_index < index <= self.last_index, f"entry {index} is not in the log"
         return self._entries[index - self.base_index - 1]
+
+    def first_index_of(self, term: int) -> int:
+        """Return the index of the first entry after the base with this term or a later one; else `last_index + 1`."""
+        return self.base_index + 1 + bisect_left(self._entries, term, key=lambda entry: entry.term)
+
+    def mark_of(self, term: int) -> int:
+        """Return the mark of a term, or 0 if the log does not have its no-op."""
+        index = self.first_index_of(term)
+        return self.entry(index).mark if self.term_at(index) == term else 0
 
     def entries_from(self, index: int) -> tuple[Entry, ...]:
         """Return all entries from an index after the base on."""

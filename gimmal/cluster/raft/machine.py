@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from gimmal.cluster.raft.configuration import Configuration, is_single_change, read_configuration
 from gimmal.cluster.raft.events import BecameLeader, Event, HardState, SecondLeader, SteppedDown, Unsaved
 from gimmal.cluster.raft.leadership import Leadership
-from gimmal.cluster.raft.log import COMMAND, CONFIGURATION, NOOP, Entry, Log, Snapshot, Stored, read_entries
+from gimmal.cluster.raft.log import COMMAND, CONFIGURATION, MARK_MAX, NOOP, Entry, Log, Snapshot, Stored, read_entries
 from gimmal.cluster.raft.parameters import RaftParameters
 from gimmal.cluster.raft.quorum import is_up_to_date, tally
 from gimmal.cluster.raft.raft_log import AppendResult, RaftLog
@@ -412,7 +412,8 @@ class Raft:
         self._leadership.start_round(now)
         self._events.append(BecameLeader(self.term))
         # Entries of earlier terms commit only with one of this term, and there may be no proposal for a long time.
-        self._append_entry(NOOP, (), now)
+        mark = 1 + round(now * 1e6) % MARK_MAX  # two elections hardly end at the same microsecond of their clocks
+        self._append_entry(NOOP, (mark,), now)
 
     def _append_entry(self, kind: int, payload: Command, now: float) -> int:
         assert self._leadership is not None
@@ -492,7 +493,7 @@ class Raft:
             self._reply_to_leader(append, _OUTDATED)
         elif self._follow(append.voter, append.term, now):
             self._leader_commit = max(self._leader_commit, append.commit)
-            result = self._raft_log.write_after(append.prev_index, append.prev_term, entries)
+            result = self._raft_log.write_after(append.prev_index, append.prev_term, append.prev_mark, entries)
             if result.is_accepted:
                 # The log is known to match only up to `upto_index`. Entries after it may be those of an earlier leader.
                 self._events += self._raft_log.commit_up_to(min(append.commit, result.upto_index))

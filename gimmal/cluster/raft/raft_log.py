@@ -4,11 +4,15 @@ Invariants: `log.snapshot.index <= commit_index <= log.last_index`; committed en
 after the snapshot is returned as `Committed` once, in order.
 """
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from gimmal.cluster.raft.events import Committed, Event, HardState, Installed, Unsaved
 from gimmal.cluster.raft.log import Entry, Log, Snapshot, Stored
 from gimmal.wire.messages import Wire
+
+_FOREIGN_TERM: Final = 0
+"""In a reply, the term of a committed entry that another leader of its term has written. No entry has this term, so the
+leader sees that the follower has diverged."""
 
 
 class Durability:
@@ -75,8 +79,13 @@ class RaftLog:
 
     # -- entries and snapshots of a leader
 
-    def write_after(self, prev_index: int, prev_term: int, entries: tuple[Entry, ...]) -> AppendResult:
+    def write_after(self, prev_index: int, prev_term: int, prev_mark: int, entries: tuple[Entry, ...]) -> AppendResult:
         """Write a leader's entries after (`prev_index`, `prev_term`), if the log has that entry (Raft, section 5.3)."""
+        foreign = self._first_foreign_index([(prev_term, prev_mark), *[(entry.term, entry.mark) for entry in entries]])
+        if foreign is not None:
+            if foreign <= self.commit_index:
+                return AppendResult(is_accepted=True, upto_index=self.commit_index, upto_term=_FOREIGN_TERM)
+            self._truncate_from(foreign)
         if prev_index < self.commit_index:
             return self._agreed(self.commit_index)  # all later leaders have the committed entries
         if self.log.term_at(prev_index) != prev_term:
@@ -88,13 +97,23 @@ class RaftLog:
                 self._put(index, entry)
         return self._agreed(prev_index + len(entries))
 
+    def _first_foreign_index(self, marks: list[tuple[int, int]]) -> int | None:
+        """Return where this log has entries of another leader of a term; `marks` are the sender's (term, mark)."""
+        for term, mark in marks:
+            if mark and self.log.mark_of(term) not in (0, mark):
+                return self.log.first_index_of(term)
+        return None
+
     def _put(self, index: int, entry: Entry) -> None:
         """Write an entry, and remove a conflicting one with all entries after it."""
         if index <= self.log.last_index:
-            assert index > self.commit_index, f"cannot replace entry {index}: it is committed"
-            self.log.truncate_from(index)
-            self._durability.on_changed_from(index)
+            self._truncate_from(index)
         self.log.append(entry)
+
+    def _truncate_from(self, index: int) -> None:
+        assert index > self.commit_index, f"cannot replace entry {index}: it is committed"
+        self.log.truncate_from(index)
+        self._durability.on_changed_from(index)
 
     def install(self, snapshot: Snapshot) -> tuple[AppendResult, list[Event]]:
         """Replace the log by a snapshot, unless the log has its last entry; return the reply and the events."""

@@ -112,7 +112,7 @@ def test_a_single_voter_commits_when_its_entries_are_saved() -> None:
     assert raft.tick(0.0) == [BecameLeader(2)]
     assert raft.propose(("x",), 0.0) == 3
     assert raft.commit_index == 1
-    assert raft.on_saved(0.0) == [Committed(2, Entry(2, NOOP, ())), Committed(3, Entry(2, COMMAND, ("x",)))]
+    assert raft.on_saved(0.0) == [Committed(2, Entry(2, NOOP, (1,))), Committed(3, Entry(2, COMMAND, ("x",)))]
     assert (raft.leader, raft.match_index("a"), raft.next_deadline()) == ("a", 3, inf)
 
 

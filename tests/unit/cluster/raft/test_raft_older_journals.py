@@ -71,6 +71,47 @@ def test_a_follower_keeps_committed_entries_that_the_leader_lacks(entries: int) 
     assert (group[leader].match_index("b"), group[leader].voters_behind) == (0, ["b"])
 
 
+def with_two_leaders_of_a_term(*, elections: int) -> Group:
+    """Return a group in which b has committed entries, and a and c have used its term again without it."""
+    group = Group("abc")
+    copy = group.voters["a"].disk
+    group.crash("c")
+    group.elect("b")
+    for number in range(3):
+        group.propose("b", "first", number)
+    group.run(0.5)
+    put_back(group, "a", copy)
+    group.start("c")
+    group.run(3, lambda packet: "b" not in (packet.source, packet.target))
+    (leader,) = group.leaders
+    assert group[leader].term == group["b"].term
+    for number in range(5):
+        group.propose(leader, "second", number)
+    group.run(0.5, lambda packet: "b" not in (packet.source, packet.target))
+    for _ in range(elections):
+        group.crash(leader)
+        group.start(leader)
+        group.run(3, lambda packet: "b" not in (packet.source, packet.target))
+    return group
+
+
+@pytest.mark.parametrize("elections", [0, 1])
+def test_a_restarted_follower_replaces_the_entries_of_another_leader_of_the_same_term(elections: int) -> None:
+    group = with_two_leaders_of_a_term(elections=elections)
+    group.crash("b")
+    group.start("b")
+    group.run(1)
+    assert group.voters["b"].state == group.voters["a"].state == tuple(("second", number) for number in range(5))
+
+
+@pytest.mark.parametrize("elections", [0, 1])
+def test_a_follower_keeps_the_committed_entries_of_another_leader_of_the_same_term(elections: int) -> None:
+    group = with_two_leaders_of_a_term(elections=elections)
+    state, committed = group.voters["b"].state, group["b"].commit_index
+    assert faults_within(group, 2) == {FollowerDiverged("b", committed)}
+    assert group.voters["b"].state == state
+
+
 class ForgetfulWalk(Walk):
     """A walk in which voters restart with any earlier journal. The properties of Raft do not hold then."""
 
