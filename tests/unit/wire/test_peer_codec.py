@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+import gimmal.store.engine  # noqa: F401  (registers the commands that some messages carry)
 from gimmal.cluster.table import Addresses, NodeRow, PartitionRow, Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.types import Incarnation
