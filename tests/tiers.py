@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 import pytest
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-SHARDS: Final = range(8)
-"""The parts into which CI divides the slow tests with processes. Larger ones would not fit into its 35 minutes."""
+SHARDS: Final = range(2)
+"""The parts into which CI divides the slow tests with processes. Both together would not fit into its 35 minutes."""
 
 
 class Kind(Enum):
