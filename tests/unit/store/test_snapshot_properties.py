@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from gimmal.store import keys as kv
@@ -172,13 +172,15 @@ def test_what_is_frozen_is_the_state_of_its_moment(log: list[Entry], moment: int
 
 
 @given(LOGS, LOGS)
+@example([(1, 0, 0, 1, 0, (kv.PERSIST, b"a"))], [(1, 0, 0, 1, 0, (NOOP,))])
 def test_digests_are_equal_only_if_states_are(log: list[Entry], other_log: list[Entry]) -> None:
     states = []
     for entries in (stamped(log), stamped(other_log)):
         engine = Engine(Footprint())
         for seq, entry in enumerate(entries, 1):
             engine.apply(seq, entry)
-        states.append((list(map(pack_tree, trees_of(engine.freeze(), 10**6))), engine.digest()))
+        readable = engine.freeze()._replace(epoch_starts=())  # no command can tell states apart by these
+        states.append((list(map(pack_tree, trees_of(readable, 10**6))), engine.digest()))
     (trees, digest), (other_trees, other_digest) = states
     assert (digest == other_digest) is (trees == other_trees)
 
