@@ -169,7 +169,13 @@ def replace_lost(cluster: LocalCluster, client: Client, name: str) -> str:
     """Kill a node for good, wait until all partitions have three replicas, and describe the time that this took."""
     size_bytes = int(status_of(cluster, "memory_bytes")[name])
     cluster.kill(name)
-    wait_until(lambda: any(name in row.removing for row in client.cluster().partitions))
+
+    def has_begun() -> bool:
+        rows = client.cluster().partitions
+        has_ended = all(name not in row.replicas for row in rows)  # small replicas move between two polls
+        return has_ended or any(name in row.removing for row in rows)
+
+    wait_until(has_begun)
     took_s = wait_until(lambda: is_whole(client))
     return f"{size_bytes / 1e6:.1f} MB were replaced in {took_s:.1f} s, {took_s * 1e9 / size_bytes:.0f} s per GB"
 
