@@ -44,6 +44,7 @@ nav:
       - explanation/placement.md
       - explanation/replication.md
       - explanation/failures.md
+      - explanation/time.md
       - explanation/durability.md
       - explanation/*.md
       - Decisions: explanation/decisions

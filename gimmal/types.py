@@ -40,7 +40,7 @@ class Instant(NamedTuple):
     """One reading of both clocks of a machine, taken once per turn of the event loop.
 
     `seconds` is monotonic, also while the machine is suspended, and drives all timers. `unix_ms` is the wall clock, or
-    the time of a leader (`gimmal.node.cluster_clock`), which stamps log entries. No safety property depends on it.
+    the time of the cluster (`gimmal.node.cluster_clock`), which stamps log entries and need not be the date.
     """
 
     seconds: float

@@ -69,6 +69,8 @@ class Findings(NamedTuple):
         yield from _transaction_lines(self.outcomes)
         last_write = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(salvage.last_write_ms / 1000))
         yield f"last write: {last_write}"
+        if not salvage.voters:
+            yield "unknown: whether the date of the cluster was ever corrected. If so, times to live are off by as much"
         if not salvage.is_current:
             journals = f"{salvage.journals} of {counted(salvage.voters, 'voter')}" if salvage.voters else "no voter"
             yield f"unknown: whether other nodes accepted writes after that. The journals of {journals} are intact"
@@ -123,5 +125,7 @@ def back_up_directories(directories: Sequence[Path], path: Path, progress: Progr
             del engine  # before the next directory is read
             done += 1  # noqa: SIM113 - `enumerate` would keep the engine
             progress.update(writer.size_bytes, done / len(salvage.sources))
-        contents = writer.finish(now_ms(), salvage.partition_count, is_consistent=salvage.is_complete)
+        contents = writer.finish(
+            now_ms(), salvage.partition_count, is_consistent=salvage.is_complete, offset_ms=salvage.offset_ms
+        )
         return contents, Findings(salvage, nodes.surveys, outcomes)

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import WEIGHT_MAX, check_partitions
+from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
 from gimmal.wire import limits
 
@@ -159,7 +160,7 @@ class Table:
 
     `nodes` are sorted by name; the index in `partitions` is the number of the partition. `replication_factor` is the
     number of replicas that each partition should have; it has fewer if there are fewer nodes. `removed_at` is the last
-    version that removed the row of a node.
+    version that removed the row of a node. `calendar` converts the times in the logs to dates.
     """
 
     cluster: bytes
@@ -170,6 +171,7 @@ class Table:
     replication_factor: int = 1
     rebalancing: str = REBALANCE_ALL
     removed_at: int = 0
+    calendar: Calendar = field(default_factory=Calendar)
     _row_by_name: dict[str, NodeRow] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -184,7 +186,7 @@ class Table:
         since = since if since >= self.removed_at else 0  # changes cannot show that a row was removed
         nodes = tuple(row for row in self.nodes if row.changed_at > since)
         partitions = tuple((number, *row) for number, row in enumerate(self.partitions) if row.changed_at > since)
-        settings = (self.replication_factor, self.rebalancing, self.removed_at)
+        settings = (self.replication_factor, self.rebalancing, self.removed_at, *self.calendar.changes)
         return (self.cluster, self.version, since, self.voters, nodes, partitions, *settings)
 
     @classmethod
@@ -209,7 +211,8 @@ class Table:
 def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
     try:
         cluster, version, since, voters, node_trees, partition_trees, *settings = tree
-        replication_factor, rebalancing, removed_at = settings or (1, REBALANCE_ALL, 0)  # journals of version 0.1
+        replication_factor, rebalancing, removed_at, *changes = settings or (1, REBALANCE_ALL, 0)  # version 0.1
+        calendar = Calendar.from_wire(tuple(changes))
         if not (type(cluster) is bytes and len(cluster) == 16):
             raise ValueError("the cluster id is not 16 bytes")
         if not (_is_natural(version) and _is_natural(since)):
@@ -234,7 +237,9 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
         if len(rows) != len(partition_trees):
             raise ValueError("partitions are doubled")
         partitions = _merged_partitions(rows, before if since else None)
-        table = Table(cluster, version, voters, nodes, partitions, replication_factor, rebalancing, removed_at)
+        table = Table(
+            cluster, version, voters, nodes, partitions, replication_factor, rebalancing, removed_at, calendar
+        )
         _check_leaders(table, rows)
         if before is not None:
             _check_continues(table, before)

@@ -115,7 +115,7 @@ class NodeCore:
         self._now = now
         self._lease_grants: object = None  # as of the last `on_lease` of the data plane
         self._cluster = b""
-        self._cluster_clock = ClusterClock(self.data.clock)
+        self._cluster_clock = ClusterClock(config.name, self.data.clock)
         self._sync_planes(now)
 
     # -- in -------------------------------------------------------------------------------------------------------
@@ -148,7 +148,7 @@ class NodeCore:
         """
         control = self.control
         if type(message) in TIMED and message.cluster == control.cluster:
-            self._cluster_clock.receive(message, control.table, now)
+            self._cluster_clock.receive(message, control.table, now, is_leader=control.meta.is_current_leader)
         control.receive(message, now.seconds)
         self._sync_planes(now)
 
@@ -258,7 +258,7 @@ class NodeCore:
         outbox = self.control.drain(self.data.drain_for_nodes(self._now))
         for _, message in outbox if has_work else ():
             if type(message) in TIMED:
-                self._cluster_clock.stamp(message, self._now, is_leader=self.control.meta.is_leader)
+                self._cluster_clock.stamp(message, self._now, is_leader=self.control.meta.is_current_leader)
         return outbox
 
     def on_loading(self, percent: int) -> None:
@@ -270,6 +270,7 @@ class NodeCore:
 
         `is_damaged`: synced data of them is missing.
         """
+        self._cluster_clock.on_restored(max([replica.last_ms for replica in replicas.values()], default=0))
         self.data.disk = DiskStream(replicas)
         self.control.has_work = True
         self.control.lifecycle.on_restored(replicas, now.seconds, is_damaged=is_damaged)
@@ -317,12 +318,15 @@ class NodeCore:
         if control.cluster != self._cluster:
             self._cluster = control.cluster
             clock.reset()
-        if control.meta.is_leader and control.table is not None:
-            clock.lead(control.table, self.name, now)
-        if clock.is_set and abs(clock.offset_ms) > FAR_MS:
-            text = f"clock of this machine: {describe_offset(clock.offset_ms)}. Check its time synchronisation (NTP)"
-            control.event_log.log_limited("warning", "clock", text, now.seconds)
-        return clock.is_set
+        if control.meta.is_current_leader and control.table is not None:
+            command = clock.lead(control.table, now, is_loading=control.lifecycle.loaded_percent is not None)
+            if command is not None:
+                control.meta.group.request(None, command, now.seconds)
+        offset_ms = clock.wall_offset_ms(control.table, now)
+        if abs(offset_ms) > FAR_MS and control.event_log.allows("clock", now.seconds):
+            text = f"clock of this machine: {describe_offset(offset_ms)}. Check its time synchronisation (NTP)"
+            control.event_log.log("warning", text)
+        return clock.is_ready(control.table)
 
     def status(self, now: Instant) -> dict[str, int | str]:
         """Return the status of the node."""
@@ -330,7 +334,8 @@ class NodeCore:
         status |= self.control.majority_status(now.seconds)
         status["version"], status["protocol"] = PROGRAM_VERSION, VERSION
         status["uptime_s"] = int(now.seconds - self._started_at_s)
-        status["clock_offset_ms"] = self._cluster_clock.offset_ms
+        status["time_ms"] = self._cluster_clock.time_ms(now)
+        status["clock_offset_ms"] = self._cluster_clock.wall_offset_ms(self.control.table, now)
         status |= self.transport_status()
         status["protocol_errors"] = (
             self.data.counters["protocol_errors"] + self.control.event_log.counters["protocol_errors"]

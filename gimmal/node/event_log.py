@@ -73,7 +73,7 @@ class EventLog:
 
 
 def table_changes(before: Table | None, after: Table) -> list[tuple[Level, str]]:
-    """Return log lines about nodes and lost data that differ between two tables."""
+    """Return log lines about nodes, lost data and dates that differ between two tables."""
     lines: list[tuple[Level, str]] = []
     for row in after.nodes:
         known = before.node(row.name) if before is not None else None
@@ -86,6 +86,9 @@ def table_changes(before: Table | None, after: Table) -> list[tuple[Level, str]]
         removed = [row.name for row in before.nodes if after.node(row.name) is None]
         lines += [("info", f"node {name} was removed from the cluster") for name in removed]
         lines += [("warning", text) for text in losses(before, after)]
+        if moved_ms := after.calendar.offset_ms - before.calendar.offset_ms:
+            text = f"date of the cluster moved by {moved_ms / 1000:+,.1f} s, to that of most wall clocks"
+            lines.append(("warning", f"{text}. Durations do not change"))
     return lines
 
 

@@ -56,6 +56,11 @@ class StoredReplica:
         """The epoch of the last entry."""
         return epoch_of(self.entries[-1]) if self.entries else self.commit_epoch
 
+    @property
+    def last_ms(self) -> int:
+        """The time of the last entry."""
+        return max([self.now_ms, *[entry_ms for _, entry_ms, _, _, _, _ in self.entries[-1:]]])
+
     def log(self, memory: LogMemory) -> Log:
         """Return the log with the entries after `commit`."""
         log = Log(self.commit, self.commit_epoch, self.now_ms, memory)

@@ -338,16 +338,20 @@ class Heartbeat(PeerMessage):
     """A heartbeat from a member to the leader of the meta group.
 
     `wall_ms` is the wall clock of its machine, and `now_ms` the time of the cluster if the member knows it, else 0.
-    Both are in Unix milliseconds. `replicas_max`: how many replicas the member has room for (`DataPlane.replicas_max`).
+    `logged_ms` is the latest time in the logs that it has restored. All three are in Unix milliseconds.
+    `replicas_max`: how many replicas the member has room for (`DataPlane.replicas_max`).
     """
 
     number: int
     wall_ms: int = 0
     now_ms: int = 0
     replicas_max: int = limits.PARTITIONS_MAX
+    logged_ms: int = 0
 
 
-define(Heartbeat, 66, FROM_NODES, number=NATURAL, wall_ms=NATURAL, now_ms=NATURAL, replicas_max=NATURAL)
+define(
+    Heartbeat, 66, FROM_NODES, number=NATURAL, wall_ms=NATURAL, now_ms=NATURAL, replicas_max=NATURAL, logged_ms=NATURAL
+)
 
 
 @dataclass(slots=True)

@@ -3,6 +3,7 @@
 `fetch_report` requests the status of all nodes concurrently, and builds the reports from the replies.
 """
 
+import time
 from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 _CLIENT_MEMORY: Final = ("unread_bytes", "consume_bytes", "delayed_bytes", "subscription_bytes", "backlog_bytes")
 _TRANSACTIONS: Final = ("transactions_prepared", "transactions_oldest_s")
 _STORAGE: Final = ("storage", "fsync", "disk_bytes", "disk_free_bytes", "disk_write_us", "disk_write_us_max")
+
+_AHEAD_MIN, _AHEAD_MAX = "time_ahead_min_ms", "time_ahead_max_ms"
+"""Added to a status: how far the node's time is ahead of this machine's monotonic clock, at least and at most."""
 
 NodeStatus = dict[str, int | str]
 """A node's reply to a status request: its name, state and counters."""
@@ -137,6 +141,25 @@ class ClusterReport:
         if not found:
             return ""
         return f"replicas diverged: the leaders lack acknowledged writes of {'; of '.join(found)}. {DIVERGED_ADVICE}"
+
+    @property
+    def clock_faults(self) -> list[str]:
+        """Lines about the nodes that disagree about the date, or about the time that measures durations."""
+        from gimmal.node.cluster_clock import FAR_MS  # noqa: PLC0415
+
+        lines = [f"{node.name}: wall clock {node.clock}" for node in self.nodes if node.clock]
+        timed = {node.name: node.status for node in self.nodes if _AHEAD_MIN in node.status}
+        if timed:
+            latest = max(timed, key=lambda name: int(timed[name][_AHEAD_MIN]))
+            gaps_ms = {name: int(timed[latest][_AHEAD_MIN]) - int(one[_AHEAD_MAX]) for name, one in timed.items()}
+            lines += [
+                f"{name}: its time for durations is {gap_ms / 1000:,.1f} s behind that of {latest}"
+                for name, gap_ms in gaps_ms.items()
+                if gap_ms > FAR_MS
+            ]
+        elif waiting := [node.name for node in self.nodes if node.is_registered and node.status.get("time_ms") == 0]:
+            lines.append(f"{', '.join(waiting)}: no time of the cluster yet, which needs the clocks of most voters")
+        return lines
 
     def as_fields(self) -> dict[str, Any]:
         """Return the fields for `--json`."""
@@ -261,8 +284,9 @@ def _fetch_status(addresses: "Sequence[str]", timeout: float) -> dict[str, NodeS
     from gimmal.wire.codec import UnsupportedVersion  # noqa: PLC0415
 
     def fetch(address: str) -> NodeStatus:
+        asked_at_s = time.monotonic()
         try:
-            return ask_status(address, timeout)
+            return _with_time_bounds(ask_status(address, timeout), asked_at_s, time.monotonic())
         except UnsupportedVersion as error:
             return {"state": "unreachable", "why": str(error), "protocol": error.version}
         except RemoteProtocolError as error:  # a node of the next version names both in its reply
@@ -273,6 +297,14 @@ def _fetch_status(addresses: "Sequence[str]", timeout: float) -> dict[str, NodeS
     with ThreadPoolExecutor(_CONCURRENT_REQUESTS) as pool:
         replies = zip(addresses, pool.map(fetch, addresses), strict=True)
         return {address: node_status for address, node_status in replies if node_status}
+
+
+def _with_time_bounds(status: NodeStatus, asked_at_s: float, replied_at_s: float) -> NodeStatus:
+    """Make the time in a status comparable with those of other nodes, which reply at other moments."""
+    time_ms = status.get("time_ms")
+    if not (time_ms and isinstance(time_ms, int)):
+        return status
+    return status | {_AHEAD_MIN: time_ms - int(replied_at_s * 1000), _AHEAD_MAX: time_ms - int(asked_at_s * 1000)}
 
 
 def _newest(status_by_address: dict[str, NodeStatus]) -> str:

@@ -191,7 +191,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
 
     Times are estimates for 20 MiB/s to each node, from the moment at which the cluster gives up the lost node. Exit
     status 1: the cluster has no majority, a partition has no leader, or the loss of a node would stop writes or lose
-    data. Stop no node then.
+    data. Stop no node then. It is also 1 while the clocks of the nodes disagree.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -203,16 +203,19 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
         )
     found = losses(report)
     is_safe = not _needs_recovery(report) and bool(found) and all(loss.is_harmless for loss in found)
+    clocks = report.clock_faults
     if as_json:
         nodes = [loss.as_fields() for loss in found]
-        print_json({"safe": is_safe, "outage": report.outage, "nodes": nodes, "notes": notes(report)})
+        print_json({"safe": is_safe, "outage": report.outage, "nodes": nodes, "clocks": clocks, "notes": notes(report)})
     else:
         if report.outage:
             print_text(report.outage)
         print_table([_HEADINGS, *(_row(loss) for loss in found)])
         for text in _advice(found, report):
             print_text(text)
-    return DONE if is_safe else FAILED
+        for text in clocks:
+            print_text(f"{text}. Check the time synchronisation (NTP) and the connections of the nodes")
+    return DONE if is_safe and not clocks else FAILED
 
 
 def _needs_recovery(report: ClusterReport) -> bool:

@@ -65,9 +65,8 @@ def rendered(report: ClusterReport, width: int) -> RenderableType:
     for cells in zip(*(cells for _, cells in columns), strict=True):
         table.add_row(*cells)
     reasons = [f"{node.name}: {node.reason}" for node in report.nodes if node.reason and node.state != "serving"]
-    clocks = [f"{node.name}: wall clock {node.clock}" for node in report.nodes if node.clock]
     disks = [text for node in report.nodes for text in _disk(node)]
-    below = [*reasons, *clocks, *disks, *_transactions(report), _summary(report), *notes(report)]
+    below = [*reasons, *report.clock_faults, *disks, *_transactions(report), _summary(report), *notes(report)]
     above = [Text(report.outage)] if report.outage else []
     return Group(*above, table, *(Text(escaped(text)) for text in below))
 

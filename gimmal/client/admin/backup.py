@@ -6,12 +6,14 @@ from beginning to end, so its destination may be a pipe. The format has big-endi
     header      "GIMMALBK", format u16, cluster id (16 bytes), mark (4 bytes), CRC-32
     frames      as in the log of a node (`gimmal.wire.segments`), numbered from 1
                     a packed chunk of the state of a partition (`gimmal.store.engine`)
-                    at the end, the contents: (started_ms, ended_ms, partitions, is_consistent)
+                    at the end, the contents: (started_ms, ended_ms, partitions, is_consistent, offset_ms)
 
 The contents have (number, offsets of its frames) for each partition: the highest number that it has used, as a
 version for example. A partition without frames is missing: no data directory had a replica of it. Frames that the
 contents do not name belong to a state that was read again. A file without contents is incomplete. Backups from
 the time before transactions have no `is_consistent`.
+
+The states have the time of the cluster. `offset_ms` is how far its date was ahead of that; version 0.1 has none.
 """
 
 import math
@@ -41,6 +43,7 @@ from gimmal.store.queues import Queues
 from gimmal.store.queues.commands import queue_of
 from gimmal.store.queues.snapshot import MESSAGE, SHARD
 from gimmal.store.snapshot import RECORD, Assembly, Frozen
+from gimmal.timing.calendar import OFFSET_MS
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.schema import BOOL, NATURAL, Int, Many, Row
@@ -55,7 +58,7 @@ _HEADER_BYTES: Final = _HEADER.size + _CRC.size
 
 _TIME_MS: Final = Int(0, 2**47)  # a date that every platform can show
 _STATE: Final = Row(Int(0, limits.SKIPPED_NUMBER_MAX), Many(NATURAL, low=0, high=limits.INTEGER_MAX))
-_CONTENTS: Final = Row(_TIME_MS, _TIME_MS, Many(_STATE, high=limits.PARTITIONS_MAX), BOOL)
+_CONTENTS: Final = Row(_TIME_MS, _TIME_MS, Many(_STATE, high=limits.PARTITIONS_MAX), BOOL, OFFSET_MS)
 
 
 class Contents(NamedTuple):
@@ -147,11 +150,13 @@ class BackupWriter:
             self._counts[partition] = Counts()
         self._counts[partition].add_chunk(chunk)
 
-    def finish(self, ended_ms: int, partitions: int = 0, *, is_consistent: bool = False) -> Contents:
+    def finish(
+        self, ended_ms: int, partitions: int = 0, *, is_consistent: bool = False, offset_ms: int = 0
+    ) -> Contents:
         """Write the contents, and return them. Of a number of `partitions`, those without chunks are missing."""
         partitions = partitions or len(self._states)
         states = tuple(tuple(self._states.get(partition, _State(0, ()))) for partition in range(partitions))
-        self._append_frame(pack_tree((self._started_ms, ended_ms, states, is_consistent)))
+        self._append_frame(pack_tree((self._started_ms, ended_ms, states, is_consistent, offset_ms)))
         times_ms = self._started_ms, ended_ms
         return contents_of(self._cluster, times_ms, self._counts, partitions, is_consistent=is_consistent)
 
@@ -170,7 +175,7 @@ class Backup:
     """A complete backup. `data` has the bytes of the file, or maps them into memory.
 
     `cluster` is the id of the cluster. The states were read between `started_ms` and `ended_ms`, in Unix milliseconds.
-    `is_consistent` is as in `Contents`.
+    `is_consistent` is as in `Contents`. A time in the states plus `offset_ms` is a date.
 
     Raises:
         BackupError: the file is no backup, has a later format, or is incomplete, damaged or malformed.
@@ -194,9 +199,10 @@ class Backup:
             if type(contents) is not tuple or len(contents) < 3:
                 raise BackupError("it is incomplete: its end is missing")
             contents = (*contents, True) if len(contents) == 3 else contents
+            contents = (*contents, 0) if len(contents) == 4 else contents
             if not _CONTENTS.accepts(contents):
                 raise ValueError("a time, a number or an offset has the wrong type or range")
-            self.started_ms, self.ended_ms, states, self.is_consistent = contents
+            self.started_ms, self.ended_ms, states, self.is_consistent, self.offset_ms = contents
             self.partition_count = check_partitions(len(states))
         except (RemoteProtocolError, ValueError) as reason:
             raise BackupError(f"its contents are malformed: {reason}") from None
@@ -297,13 +303,13 @@ def back_up(
         reading, partitions = read_states(core, reader, writer, progress), len(core.table.partitions)
         if not consistent:
             is_consistent = client._run_flow(observed(_paced(reading), partitions), timeout, extra_s=math.inf)
-            return writer.finish(now_ms(), is_consistent=is_consistent)
+            return writer.finish(now_ms(), is_consistent=is_consistent, offset_ms=core.table.calendar.offset_ms)
         pause = Pause(partitions, reader, time.monotonic)
         try:
             client._run_flow(pause.around(reading, timeout), timeout, extra_s=math.inf)
         finally:
             client._run_flow(pause.end(), timeout)
-        return writer.finish(now_ms(), is_consistent=True)
+        return writer.finish(now_ms(), is_consistent=True, offset_ms=core.table.calendar.offset_ms)
 
 
 def new_writer(write: Callable[[bytes], object], cluster: bytes) -> BackupWriter:

@@ -23,6 +23,7 @@ from gimmal.client.admin.backup import Backup, Contents, Counts, PartitionState,
 from gimmal.client.admin.backup_files import BackupError, source
 from gimmal.client.admin.progress import BYTES, SILENT, Progress
 from gimmal.client.admin.requests import ask_status
+from gimmal.client.admin.restored_times import with_moved_times
 from gimmal.client.arguments import name_text
 from gimmal.client.collections.writes import portions
 from gimmal.client.core.calls import Call
@@ -123,7 +124,9 @@ def restore_backup(
                 progress.begin("delete old data", "")
                 client._run_flow(delete_all(core, deliveries), timeout, extra_s=math.inf)
                 _wait_until_freed(client, limited, timeout)
-            loaded = client._run_flow(load_states(backup, deliveries, progress), timeout, extra_s=math.inf)
+            ahead_ms = backup.offset_ms - core.table.calendar.offset_ms
+            loading = with_moved_times(load_states(backup, deliveries, progress), ahead_ms)
+            loaded = client._run_flow(loading, timeout, extra_s=math.inf)
             check_evictions(before, _statuses(client, limited, timeout))
         except GimmalError as error:
             raise RestoreIncomplete(
@@ -144,6 +147,7 @@ def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspecti
     """
     footprints: defaultdict[int, Footprint] = defaultdict(Footprint)
     counts = {}
+    at_ms -= backup.offset_ms
     progress.begin("check", BYTES)
     for state in backup.states(progress):
         try:

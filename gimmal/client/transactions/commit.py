@@ -51,11 +51,15 @@ def commit(steps: Sequence[PlacedStep], new_id: Callable[[], bytes]) -> Flow[Non
     """Apply all steps or none. `new_id` returns 16 secret bytes. Raises the error of the step that has failed."""
     if not steps:
         return
-    plan = plan_of(steps)
+    plan, late_count = plan_of(steps), 0
     for number in count():
-        failure = yield from _attempt(plan, new_id(), number)
+        try:
+            failure = yield from _attempt(plan, new_id(), number)
+        except OperationTimeout as error:
+            raise _with_late_attempts(error, late_count) from None
         if failure is None:
             return
+        late_count += 1 if failure.refusal == Refusal.TOO_LATE else 0
         if failure.refusal == Refusal.PAUSED:
             yield from _wait_for_backup(plan.home)
         elif failure.refusal not in _WORTH_ANOTHER_ATTEMPT:
@@ -173,6 +177,14 @@ def not_applied(error: GimmalError) -> GimmalError:
         operation, _, _ = str(error).partition("; it was sent")
         return OperationTimeout(f"{operation}; the transaction was not applied: retry", maybe_applied=False)
     return error
+
+
+def _with_late_attempts(error: OperationTimeout, late_count: int) -> OperationTimeout:
+    """Return a timeout that also names its cause, if earlier attempts have used up the time."""
+    if not late_count:
+        return error
+    cause = f"Earlier attempts that have missed their deadline (TOO_LATE): {late_count:,}. Run gimmal doctor"
+    return OperationTimeout(f"{error}. {cause}", maybe_applied=error.maybe_applied)
 
 
 def _error_of(failure: _Failure) -> GimmalError:

@@ -31,6 +31,7 @@ from gimmal.cluster.table import (
     ReturnedReplica,
 )
 from gimmal.hashing import SLOTS, WEIGHT_MAX, check_partitions
+from gimmal.timing.calendar import OFFSET_MS, TIME_MS
 from gimmal.types import Command, Incarnation
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
@@ -640,6 +641,21 @@ SET_REBALANCING: Final = _define(
     Row(OneOf(REBALANCE_ALL, REBALANCE_REPAIRS, REBALANCE_NONE)),
 )
 """(mode): which replicas the rebalancer may move."""
+
+
+# -- the date -----------------------------------------------------------------------------------------------------
+
+
+def _set_date(state: MetaState, index: int, command: Command) -> Result:
+    _, from_ms, offset_ms = command
+    if state.calendar.offset_ms != offset_ms:
+        state.calendar = state.calendar.with_offset(from_ms, offset_ms)
+        state.mark_changed(index)
+    return _DONE
+
+
+SET_DATE: Final = _define(20, "set date", _set_date, Proposer.LEADER, Row(TIME_MS, OFFSET_MS))
+"""(time, offset): from this time of the cluster on, its date is the time plus the offset. Both are milliseconds."""
 
 
 FROM_OPERATORS: Final = frozenset(code for code, spec in COMMANDS.items() if spec.proposer is Proposer.OPERATOR)

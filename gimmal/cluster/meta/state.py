@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from gimmal.cluster.meta import rows
 from gimmal.cluster.table import ALIVE, REBALANCE_ALL, NodeRow, PartitionRow, Table
+from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
 from gimmal.wire import checks, limits
 from gimmal.wire.schema import NAME, NATURAL, OneOf
@@ -38,6 +39,7 @@ class MetaState:
         self.replication_factor = 1
         self.rebalancing = REBALANCE_ALL
         self.removed_at = 0
+        self.calendar = Calendar()
         self.on_total_loss = REFUSE
         self.voters: tuple[str, ...] = ()
         self.nodes: dict[str, NodeRow] = {}
@@ -56,7 +58,7 @@ class MetaState:
         """The table, or None before BOOTSTRAP."""
         if self._table is None and self._version:
             nodes = tuple(self.nodes[name] for name in sorted(self.nodes))
-            settings = (self.replication_factor, self.rebalancing, self.removed_at)
+            settings = (self.replication_factor, self.rebalancing, self.removed_at, self.calendar)
             self._table = Table(self.cluster, self._version, self.voters, nodes, tuple(self.partitions), *settings)
         return self._table
 
@@ -109,7 +111,7 @@ class MetaState:
             state.departed[partition] = frozenset(names)
         if table_tree is not None:
             table = Table.from_wire(table_tree)
-            state.rebalancing, state.removed_at = table.rebalancing, table.removed_at
+            state.rebalancing, state.removed_at, state.calendar = table.rebalancing, table.removed_at, table.calendar
             state._version, state.cluster = table.version, table.cluster
             state.nodes = {row.name: row for row in table.nodes}
             state.partitions = list(table.partitions)

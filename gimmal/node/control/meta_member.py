@@ -145,6 +145,11 @@ class MetaMember:
         return self.group.raft.role is Role.LEADER
 
     @property
+    def is_current_leader(self) -> bool:
+        """Whether this node leads the meta group, and has applied the decisions of all earlier leaders."""
+        return self.is_leader and self.group.raft.has_committed_in_term
+
+    @property
     def role(self) -> str:
         """The role of this node in the meta group: leader, voter, learner or none."""
         raft = self.group.raft

@@ -15,6 +15,7 @@ from gimmal.node.leader.component import Component
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.node.pubsub.publisher import Publisher
+from gimmal.node.queues.dates import Since
 from gimmal.node.queues.dispatcher import QueueDispatcher
 from gimmal.node.queues.retention import Retention
 from gimmal.node.queues.scheduler import Scheduler
@@ -52,6 +53,7 @@ class Components:
         self.transactions = self.add(TransactionLeader(leadership, expiry.on_unlocked))
         self.admission = self.add(Admission(leadership, self.memory))
         self.add(Scheduler(leadership, self.admission.admits_work, self.admission.has_room_for))
+        self.add(Since(leadership))
         self.add(Retention(leadership, self.admission.admits_work))
         self.queue_dispatcher = self.add(QueueDispatcher(leadership, self.admission.admits_work))
         self.add(Watches(leadership))

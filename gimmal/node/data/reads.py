@@ -15,6 +15,7 @@ from gimmal.node.data.expiry import expire_if_due
 from gimmal.node.leader.component import Runs
 from gimmal.node.leader.leadership import Leadership, Resumed, Ticket
 from gimmal.node.leader.refusals import TOO_MANY_SCANS, TOO_MANY_WRITES
+from gimmal.node.queues.dates import with_dates
 from gimmal.replication.replica import Replica
 from gimmal.types import Command, Operation
 from gimmal.wire.commands import COMMANDS, Kind, Spec, keys_of
@@ -135,8 +136,11 @@ class Reads:
         return False
 
     def _reply(self, replica: Replica, caller: Caller, number: int, command: Command) -> None:
-        result = replica.read(command, self._leadership.now.unix_ms)
-        self._leadership.replies.add_read(caller.peer, number, command[0], result)
+        leadership = self._leadership
+        result = replica.read(command, leadership.now.unix_ms)
+        if leadership.calendar.changes:
+            result = with_dates(replica.engine.queues, leadership.calendar, command, result)
+        leadership.replies.add_read(caller.peer, number, command[0], result)
 
     def _scan(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Answer a `PAGED` read. Without a lease, this node is only known to lead the partition of the operation."""

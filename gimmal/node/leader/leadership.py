@@ -23,6 +23,7 @@ from gimmal.replication.replica import Committed, Replica
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.store.keys import Keys, Refused
 from gimmal.store.queues import Queues
+from gimmal.timing.calendar import Calendar
 from gimmal.types import Command, Incarnation, Instant, Operation
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import PeerMessage
@@ -57,6 +58,7 @@ class Leadership:
         self.now = Instant(0.0, 0)  # `DataPlane` sets it before each call
         self.lease_until_s = -math.inf
         self.table: Table | None = None  # the last one that was applied
+        self.calendar = Calendar()  # of that table
         self.slots_per_partition = SLOTS
 
         # These three have the same partitions, because only `add` and `remove` change them. A partition keeps its
@@ -74,6 +76,7 @@ class Leadership:
     def on_table(self, table: Table) -> None:
         """Use a newer table."""
         self.table = self.refuse.table = table
+        self.calendar = table.calendar
         self.slots_per_partition = SLOTS // len(table.partitions)
 
     def add(self, replica: Replica) -> None:
@@ -116,6 +119,11 @@ class Leadership:
     def is_congested(self) -> bool:
         """Whether so many entries wait for followers or the disk that clients must not add more."""
         return self.replica_manager.uncommitted_bytes > limits.UNCOMMITTED_BYTES_MAX
+
+    @property
+    def date_ms(self) -> int:
+        """The present date in Unix milliseconds. Unlike `now`, it may jump in both directions."""
+        return self.now.unix_ms + self.calendar.offset_ms
 
     def deadline_at(self, unix_ms: float) -> float:
         """Return the deadline, by `Instant.seconds`, for a time of the logs. Infinity stays infinity."""

@@ -18,6 +18,7 @@ from gimmal.node.clients import Caller
 from gimmal.node.leader.component import Component, Runs, Write, codes_of
 from gimmal.node.leader.leadership import Leadership, Ticket, WriteTicket
 from gimmal.node.leader.timers import Timers
+from gimmal.node.queues.dates import date_of
 from gimmal.node.queues.liveness import ConsumerLiveness
 from gimmal.node.queues.suspects import Suspects
 from gimmal.node.queues.timers import IdleQueues, MessageLeases
@@ -423,7 +424,7 @@ class QueueDispatcher(Component):
             message, delivery = shard.messages[message_number], group.held[message_number]
             lost = delivery.lost if delivery.lost and shard.is_suspect(delivery.lost) else 0
             counts = delivery.token, delivery.attempts, delivery.retries, lost
-            rows.append((message_number, *counts, message.created_ms, message.payload))
+            rows.append((message_number, *counts, date_of(message, self.leadership.calendar), message.payload))
         self._replies.add(peer, number, tuple(rows))
 
     # -- time -----------------------------------------------------------------------------------------------------

@@ -5,6 +5,9 @@ proposes a FIRE with it (`gimmal.store.queues.schedules`). So times that were mi
 FIRE sets the next timer. A timer names the version of its schedule, and is dropped if that has changed.
 
 The planned times are replicated, so a new leader evaluates no rule before it is due.
+
+They are dates, so they come early or late when the date of the cluster is corrected. After a correction, the leader
+looks for an earlier time that has not fired, and plans that one.
 """
 
 from collections.abc import Callable
@@ -28,6 +31,9 @@ _TIMERS_PER_TURN: Final = 16
 
 _RETRY_AFTER_MS: Final = 50
 _RETRY_RULE_AFTER_MS: Final = 60_000
+
+_KNOWN_AFTER_MS: Final = 60_000
+"""For some time after a correction of the date, a leader with an older table may still plan by the old date."""
 
 _SKIPPED_BECAUSE: Final = {
     int(Fired.QUEUE_FULL): "the queue has reached max_length",
@@ -60,12 +66,19 @@ class Scheduler(Component):
         self._led = leadership.queues
         self._admit = admit
         self._has_room_for = has_room_for
-        self._timers: Timers[_Planned] = Timers(self._is_current)  # in Unix milliseconds
+        self._timers: Timers[_Planned] = Timers(self._is_current)  # by date, in Unix milliseconds
+        self._calendar = leadership.calendar  # by which they were set
 
     def on_led(self, partition: int) -> None:
         for key, shard in self._led[partition].shards.items():
             for name, schedule in shard.schedules.items():
-                self._timers.set(_Planned(partition, key, name, schedule.version), schedule.next_ms)
+                self._watch(_Planned(partition, key, name, schedule.version), schedule)
+
+    def _watch(self, planned: _Planned, schedule: Schedule) -> None:
+        """Set the timer for the planned time, or look at the schedule at once if the date may have gone back."""
+        leadership = self.leadership
+        is_current = leadership.calendar.changed_ms + _KNOWN_AFTER_MS < schedule.last_ms <= leadership.now.unix_ms
+        self._timers.set(planned, schedule.next_ms if is_current else 0)
 
     def on_committed(self, partition: int, command: Command, result: Any) -> None:
         """Set the next timer of a schedule that a committed command has changed."""
@@ -74,41 +87,50 @@ class Scheduler(Component):
         key, name = command[1:3]
         schedule = self._find(partition, key, name)
         if schedule is not None:
-            self._timers.set(_Planned(partition, key, name, schedule.version), schedule.next_ms)
+            self._watch(_Planned(partition, key, name, schedule.version), schedule)
         if type(result) is int and result in _SKIPPED_BECAUSE:
             text = f"skipped a time of {_title(key, name)}: {_SKIPPED_BECAUSE[result]}"
             self.leadership.event_log.log_limited("warning", f"skipped {key!r}", text, self.leadership.now.seconds)
 
     def next_deadline(self) -> float:
-        return self.leadership.deadline_at(self._timers.next_at)
+        return self.leadership.deadline_at(self._timers.next_at - self.leadership.calendar.offset_ms)
 
     def tick(self) -> None:
         """Fire some schedules that are due or not planned. The others follow in the next turn."""
-        now_ms = self.leadership.now.unix_ms
-        if self._timers.next_at <= now_ms:
-            for planned, _ in islice(self._timers.take_due(now_ms), _TIMERS_PER_TURN):
+        leadership = self.leadership
+        if self._calendar.changes != leadership.calendar.changes:
+            self._calendar = leadership.calendar
+            for partition in self._led:
+                self.on_led(partition)
+        date_ms = leadership.date_ms
+        if self._timers.next_at <= date_ms:
+            for planned, _ in islice(self._timers.take_due(date_ms), _TIMERS_PER_TURN):
                 self._fire(planned)
 
     def _fire(self, planned: _Planned) -> None:
         leadership = self.leadership
-        now_s, now_ms = leadership.now
+        calendar, date_ms = leadership.calendar, leadership.date_ms
         partition, key, name, version = planned
         schedule = self._find(partition, key, name)
         if schedule is None or schedule.version != version:
             return
+        after_ms = date_ms if schedule.next_ms else min(date_ms, calendar.date_of(schedule.last_ms))
         try:
-            next_ms = Recurrence(*schedule.rule).next_ms(now_ms if schedule.next_ms else schedule.last_ms)
+            next_ms = first_unfired_ms(schedule, after_ms)
         except InvalidArgument as error:
-            leadership.event_log.log_limited(
-                "error", f"rule {key!r}", f"cannot fire {_title(key, name)}: {error}", now_s
-            )
-            self._timers.set(planned, now_ms + _RETRY_RULE_AFTER_MS)
+            text = f"cannot fire {_title(key, name)}: {error}"
+            leadership.event_log.log_limited("error", f"rule {key!r}", text, leadership.now.seconds)
+            self._timers.set(planned, date_ms + _RETRY_RULE_AFTER_MS)
             return
-        if leadership.is_writable(partition) and self._admit(partition, self._led[partition].receiver_count(key)):
-            fire: Command = FIRE, key, name, version, min(next_ms, limits.INTEGER_MAX), False
+        if date_ms < schedule.next_ms <= next_ms:  # the plan holds by the present date
+            self._timers.set(planned, schedule.next_ms)
+        elif leadership.is_writable(partition) and self._admit(partition, self._led[partition].receiver_count(key)):
+            is_due = 0 < schedule.next_ms <= date_ms
+            due_ms = max(1, calendar.time_of(schedule.next_ms)) if is_due else 0
+            fire: Command = FIRE, key, name, version, due_ms, min(next_ms, limits.INTEGER_MAX), False
             leadership.propose(partition, fire if self._has_room_for(partition, fire) else without_message(fire))
         else:
-            self._timers.set(planned, now_ms + _RETRY_AFTER_MS)
+            self._timers.set(planned, date_ms + _RETRY_AFTER_MS)
 
     def _is_current(self, planned: _Planned) -> bool:
         schedule = self._find(planned.partition, planned.key, planned.name)
@@ -118,6 +140,16 @@ class Scheduler(Component):
         queues = self._led.get(partition)
         shard = queues.shards.get(key) if queues is not None else None
         return shard.schedules.get(name) if shard is not None else None
+
+
+def first_unfired_ms(schedule: Schedule, after_ms: int) -> int:
+    """Return the first date of a schedule after another one that has not fired. Raises InvalidArgument as its rule."""
+    recurrence, fired = Recurrence(*schedule.rule), schedule.fired
+    next_ms = recurrence.next_ms(after_ms)
+    for place in range(0, len(fired), 2):
+        if fired[place] <= next_ms <= fired[place + 1]:
+            next_ms = recurrence.next_ms(fired[place + 1])
+    return next_ms
 
 
 def _title(key: bytes, name: bytes) -> str:

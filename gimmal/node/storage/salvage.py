@@ -33,6 +33,7 @@ from gimmal.replication.replica import NUMBERS_PER_EPOCH
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.store.engine import Engine
 from gimmal.store.numbers import EpochStart
+from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
 
 _PARTITION_COUNTS: Final = tuple(2**power for power in range(SLOTS.bit_length()))
@@ -144,7 +145,8 @@ class Salvage(NamedTuple):
     - `doubts`: the partitions that are missing or may lack acknowledged writes.
     - `partition_count`: a lower bound unless `is_count_known`.
     - `journals`, `voters`: how many voters have an intact journal here, and how many there were; 0 without a table.
-    - `last_write_ms`: the Unix time of the newest entry.
+    - `last_write_ms`: the date of the newest entry, in Unix milliseconds.
+    - `offset_ms`: how far the date of the cluster was ahead of the time in its logs; 0 without a table.
     """
 
     cluster: bytes
@@ -155,6 +157,7 @@ class Salvage(NamedTuple):
     journals: int
     voters: int
     last_write_ms: int
+    offset_ms: int = 0
 
     @property
     def is_current(self) -> bool:
@@ -250,7 +253,9 @@ def choose_replicas(surveys: Sequence[Survey]) -> Salvage:
             doubts[partition] = doubt
     voters = table.voters if table is not None else ()
     journals = {one.voter for one in members if one.voter in voters and not _is_older_copy(one, table)}
-    return Salvage(cluster, sources, doubts, count, known == count, len(journals), len(voters), last_write_ms)
+    calendar = table.calendar if table is not None else Calendar()
+    dates = calendar.date_of(last_write_ms), calendar.offset_ms
+    return Salvage(cluster, sources, doubts, count, known == count, len(journals), len(voters), *dates)
 
 
 def _only_cluster(surveys: Sequence[Survey]) -> bytes:

@@ -68,7 +68,8 @@ def content_commands(key: bytes, shard: Shard) -> Iterator[Command]:
         portion = dedup[start : start + limits.LOAD_MAX]
         yield LOAD_DEDUP_IDS, key, tuple(item for row in portion for item in row)
     for name, schedule in shard.schedules.items():  # last, because they fire at once
-        yield LOAD_SCHEDULE, key, name, schedule.rule, schedule.template, schedule.last_ms, schedule.next_ms
+        rule, template, _, last_ms, next_ms, fired = schedule
+        yield LOAD_SCHEDULE, key, name, rule, template, last_ms, next_ms, fired
 
 
 def _in_loading_order(shard: Shard) -> list[int]:

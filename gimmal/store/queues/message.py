@@ -28,6 +28,8 @@ class Message:
 
     `needed_by` counts the consumer groups in which the message is not settled, or is a dead letter. Retention counts
     as one more. The shard drops the message when it is 0. It may count deleted groups until their memory is free.
+
+    `scheduled_ms` is the date for which a schedule has produced it; 0 for other messages.
     """
 
     __slots__ = (
@@ -40,6 +42,7 @@ class Message:
         "number",
         "payload",
         "priority",
+        "scheduled_ms",
     )
 
     def __init__(
@@ -52,6 +55,7 @@ class Message:
         self.created_ms = created_ms
         self.due_ms, self.expires_ms, self.priority = terms
         self.needed_by = 0
+        self.scheduled_ms = 0
 
 
 class Schedule(NamedTuple):
@@ -60,8 +64,9 @@ class Schedule(NamedTuple):
     - `rule`: the fields of a `gimmal.timing.recurrence.Recurrence`.
     - `template`: payload, group key, milliseconds until expiry (0: never) and priority of its messages.
     - `version`: sequence number of the entry that changed it last.
-    - `last_ms`: the last time that has fired or was skipped; before the first, when it got its rule.
-    - `next_ms`: the time that a leader has planned; 0 until then.
+    - `last_ms`: when it was due last, by the time of the log; before the first, when it got its rule.
+    - `next_ms`: the date that a leader has planned; 0 until then.
+    - `fired`: the first and the last date of a few ranges, in order. They contain all dates that have fired.
     """
 
     rule: tuple[int, bytes, bytes]
@@ -69,6 +74,7 @@ class Schedule(NamedTuple):
     version: int
     last_ms: int
     next_ms: int
+    fired: tuple[int, ...] = ()
 
 
 class Failure(NamedTuple):

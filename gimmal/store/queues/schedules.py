@@ -5,6 +5,9 @@
 Replicas never evaluate a rule. The leader does (`gimmal.node.queues.scheduler`), and logs the next time in a FIRE. That
 names the version of the schedule, and does nothing if another entry has changed it. So each time gives one message,
 whichever leaders propose it, and however often.
+
+Planned times are dates, and the date can go back (`gimmal.timing.calendar`). The leader then plans an earlier time, but
+none of those in `Schedule.fired`.
 """
 
 from enum import IntEnum
@@ -13,19 +16,19 @@ from typing import Any, Final
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import NO_QUEUE, PART, PRIORITY, QUEUE_USER, SHARD, shard_number
 from gimmal.store.queues.message import Schedule, Terms
-from gimmal.store.queues.shard import Queues, message_bytes, schedule_bytes
+from gimmal.store.queues.shard import Queues, Shard, message_bytes, schedule_bytes
 from gimmal.types import Command
 from gimmal.wire import limits, rights
 from gimmal.wire.commands import Name
 from gimmal.wire.messages import Refusal
-from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Row
+from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row
 
 
 class Fired(IntEnum):
     """The result of a FIRE."""
 
     STALE = 0  # the schedule was changed or deleted
-    PLANNED = 1  # it has its first time now
+    PLANNED = 1  # it has its first time now, or an earlier one
     PRODUCED = 2
     QUEUE_FULL = 3
     NODE_FULL = 4
@@ -39,6 +42,33 @@ TEMPLATE: Final[Row] = Row(
     Bytes(1, limits.SCHEDULE_PAYLOAD_BYTES_MAX), Bytes(0, limits.KEY_BYTES_MAX), _DURATION_MS, PRIORITY
 )
 """The shapes of `Schedule.rule` and `Schedule.template`. mypyc cannot infer their types for `snapshot`."""
+
+_FIRED_RANGES_MAX: Final = 6
+FIRED: Final[Many] = Many(NATURAL, NATURAL, low=0, high=_FIRED_RANGES_MAX)
+
+
+def is_in_order(fired: tuple[int, ...]) -> bool:
+    """Return whether the dates of `Schedule.fired` ascend."""
+    return list(fired) == sorted(fired)
+
+
+def with_fired(fired: tuple[int, ...], date_ms: int) -> tuple[int, ...]:
+    """Return `Schedule.fired` with one more date.
+
+    If there are too many ranges, two are joined. Their gap is the smallest, compared with its distance from this date.
+    So the gap that a wrong clock has left stays open, for as long as the date may go back into it.
+    """
+    if any(fired[place] <= date_ms <= fired[place + 1] for place in range(0, len(fired), 2)):
+        return fired
+    ends = sorted([*fired, date_ms, date_ms])
+    if len(ends) > 2 * _FIRED_RANGES_MAX:
+        shares = [
+            ((ends[place + 1] - ends[place]) / max(date_ms - ends[place], ends[place + 1] - date_ms), place)
+            for place in range(1, len(ends) - 1, 2)
+        ]
+        _, joined = min(shares)
+        del ends[joined : joined + 2]
+    return tuple(ends)
 
 
 def is_rule(rule: tuple[int, bytes, bytes]) -> bool:
@@ -66,7 +96,7 @@ def _put(queues: Queues, key: bytes, name: bytes, schedule: Schedule) -> bool | 
     if before is not None and before.rule == schedule.rule:
         if before.template == schedule.template:
             return False
-        schedule = schedule._replace(last_ms=before.last_ms, next_ms=before.next_ms)
+        schedule = schedule._replace(last_ms=before.last_ms, next_ms=before.next_ms, fired=before.fired)
     shard.put_schedule(name, schedule)
     return True
 
@@ -93,20 +123,25 @@ SCHEDULE: Final = PART.write(
 
 
 def _load_schedule(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
-    _, key, name, rule, template, last_ms, next_ms = command
-    return _put(queues, key, name, Schedule(rule, template, seq, last_ms, next_ms))
+    _, key, name, rule, template, last_ms, next_ms, fired = command
+    return _put(queues, key, name, Schedule(rule, template, seq, last_ms, next_ms, fired))
+
+
+def _is_loadable(command: Command) -> bool:
+    return _is_definition(command) and is_in_order(command[-1])
 
 
 LOAD_SCHEDULE: Final = PART.write(
-    141,
-    "load schedule",
+    146,
+    "load schedule and fired dates",
     _load_schedule,
     *_DEFINITION,
     NATURAL,
     NATURAL,
+    FIRED,
     right=rights.ADMIN,
     growth=_schedule_growth,
-    rule=_is_definition,
+    rule=_is_loadable,
 )
 
 
@@ -121,47 +156,53 @@ UNSCHEDULE: Final = PART.write(142, "unschedule", _unschedule, SHARD, NAME, righ
 
 def _named_by(queues: Queues, fire: Command) -> Schedule | None:
     """Return the schedule of a FIRE, unless it has changed since the leader saw it."""
-    _, key, name, version, _, _ = fire
+    key, name, version = fire[1:4]
     shard = queues.shards.get(key)
     schedule = None if shard is None else shard.schedules.get(name)
     return schedule if schedule is not None and schedule.version == version else None
 
 
 def _fire(queues: Queues, seq: int, now_ms: int, command: Command) -> int:
-    """Produce the message for the planned time, and plan the next one. Return a `Fired`."""
+    """Produce the message for the planned date if it is due, and plan the next one. Return a `Fired`."""
     schedule = _named_by(queues, command)
     if schedule is None:
         return int(Fired.STALE)
-    _, key, name, _, next_ms, is_node_full = command
-    shard, due_ms = queues.shards[key], schedule.next_ms
-    shard.put_schedule(name, schedule._replace(version=seq, last_ms=due_ms or schedule.last_ms, next_ms=next_ms))
-    if not due_ms:
+    _, key, name, _, due_ms, next_ms, is_node_full = command
+    shard, date_ms = queues.shards[key], schedule.next_ms
+    if not (due_ms and date_ms):
+        shard.put_schedule(name, schedule._replace(version=seq, next_ms=next_ms))
         return int(Fired.PLANNED)
-    if is_node_full:
-        return int(Fired.NODE_FULL)
+    fired = with_fired(schedule.fired, date_ms)
+    shard.put_schedule(name, schedule._replace(version=seq, last_ms=due_ms, next_ms=next_ms, fired=fired))
+    return int(Fired.NODE_FULL) if is_node_full else _produce(shard, schedule, now_ms, due_ms, date_ms)
+
+
+def _produce(shard: Shard, schedule: Schedule, now_ms: int, due_ms: int, date_ms: int) -> int:
     payload, group_key, expires_ms, priority = schedule.template
     messages = ((payload, group_key, b""),)
     if shard.is_full_for(messages, now_ms):
         return int(Fired.QUEUE_FULL)
-    shard.produce(messages, Terms(0, now_ms + expires_ms if expires_ms else 0, priority), due_ms)
+    (number,) = shard.produce(messages, Terms(0, now_ms + expires_ms if expires_ms else 0, priority), due_ms)
+    if number in shard.messages:  # else no group receives it
+        shard.messages[number].scheduled_ms = date_ms
     return int(Fired.PRODUCED)
 
 
 def _fire_growth(queues: Queues, command: Command) -> tuple[int, int]:
     schedule = _named_by(queues, command)
-    if schedule is None or not schedule.next_ms or command[-1]:
+    due_ms, is_node_full = command[4], command[-1]
+    if schedule is None or not (due_ms and schedule.next_ms) or is_node_full:
         return 0, 0
     payload, group_key, _, _ = schedule.template
     return 0, message_bytes(payload, group_key, queues.receiver_count(command[1]))
 
 
+_NAMED: Final = SHARD, NAME, POSITIVE
 FIRE: Final = PART.internal(
-    143, "fire schedule (timer)", _fire, SHARD, NAME, POSITIVE, POSITIVE, BOOL, may_free=False, growth=_fire_growth
+    145, "fire or plan schedule (timer)", _fire, *_NAMED, NATURAL, POSITIVE, BOOL, may_free=False, growth=_fire_growth
 )
-"""The arguments are shard, name, version, the next time, and whether the leader has no memory or disk for a message."""
-
-PLANNING: Final = frozenset([SCHEDULE, LOAD_SCHEDULE, FIRE])
-"""After these commands, a schedule needs a new timer, unless their result is false."""
+"""The arguments are shard, name, version, the time of the log at which the planned date was due (0: only plan), the
+next date, and whether the leader has no memory or disk for a message."""
 
 
 def without_message(fire: Command) -> Command:
@@ -183,3 +224,43 @@ def _list_steps(queues: Queues, command: Command) -> int:
 
 
 LIST_SCHEDULES: Final = PART.scan(144, "list schedules", _list, SHARD, right=QUEUE_USER, steps=_list_steps)
+
+
+# -- in the logs of version 0.1, where times and dates are the same -----------------------------------------------
+
+
+def _load_without_dates(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
+    return _load_schedule(queues, seq, now_ms, (*command, ()))
+
+
+_LOAD_WITHOUT_DATES: Final = PART.write(
+    141,
+    "load schedule",
+    _load_without_dates,
+    *_DEFINITION,
+    NATURAL,
+    NATURAL,
+    right=rights.ADMIN,
+    growth=_schedule_growth,
+    rule=_is_definition,
+)
+
+
+def _fire_without_dates(queues: Queues, seq: int, now_ms: int, command: Command) -> int:
+    schedule = _named_by(queues, command)
+    if schedule is None:
+        return int(Fired.STALE)
+    _, key, name, _, next_ms, is_node_full = command
+    shard, due_ms = queues.shards[key], schedule.next_ms
+    shard.put_schedule(name, schedule._replace(version=seq, last_ms=due_ms or schedule.last_ms, next_ms=next_ms))
+    if not due_ms:
+        return int(Fired.PLANNED)
+    return int(Fired.NODE_FULL) if is_node_full else _produce(shard, schedule, now_ms, due_ms, 0)
+
+
+PART.internal(
+    143, "fire schedule (timer)", _fire_without_dates, *_NAMED, POSITIVE, BOOL, may_free=False, growth=_fire_growth
+)
+
+PLANNING: Final = frozenset([SCHEDULE, LOAD_SCHEDULE, _LOAD_WITHOUT_DATES, FIRE])
+"""After these commands, a schedule needs a new timer, unless their result is false."""

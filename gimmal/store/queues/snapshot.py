@@ -1,9 +1,9 @@
 """The items of queue shards in a snapshot (`gimmal.store.snapshot`). Derived state and tombstones are left out.
 
 SHARD     key, settings, base, last message number            followed by the items of the shard:
-SCHEDULE  name, and the fields of a `Schedule`
+SCHEDULE  name, and the fields of a `Schedule`; `fired` only if it is not empty
 DEDUP     dedup id, message number, expiry time in Unix ms
-MESSAGE   number, payload, group key, created_ms, (due_ms, expires_ms, priority)
+MESSAGE   number, payload, group key, created_ms, (due_ms, expires_ms, priority), and scheduled_ms unless it is 0
 RETAINED  first number, count of consecutive numbers; ascending
 GROUP     name, is_claimed, `Group.totals`                         followed by the items of the group:
 CURSOR    `Group.cursor`, if it is not 0
@@ -37,7 +37,7 @@ from gimmal.store.queues.time_index import times_and_numbers
 from gimmal.wire import limits
 from gimmal.wire.messages import Wire
 from gimmal.wire.queue_settings import STORED, Settings
-from gimmal.wire.schema import NATURAL, POSITIVE, Row
+from gimmal.wire.schema import NATURAL, POSITIVE, Extended
 
 SHARD: Final = 16
 DEDUP: Final = 17
@@ -55,7 +55,9 @@ CURSOR: Final = 30
 
 _COUNTS: Final = ("token", "grants", "attempts", "retries", "lost", "lease", "lease_ms", "is_redriven")
 _counts: Final = attrgetter(*_COUNTS)
-_SCHEDULE_FIELDS: Final = Row(schedules.NAME, schedules.RULE, schedules.TEMPLATE, POSITIVE, NATURAL, NATURAL)
+_SCHEDULE_FIELDS: Final = Extended(
+    schedules.NAME, schedules.RULE, schedules.TEMPLATE, POSITIVE, NATURAL, NATURAL, schedules.FIRED, required=6
+)
 _WAITS, _IS_HELD, _IS_DEAD = 0, 1, 2
 _NUMBERS_PER_ITEM: Final = 512
 _NUMBERS_PER_TABLE: Final = 65_536
@@ -172,7 +174,8 @@ def items(shards: Iterable[FrozenShard]) -> Iterator[tuple[Wire, int]]:
 def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
     yield (SHARD, shard.key, tuple(shard.settings), shard.base, shard.last), 2 * _ITEM_BYTES + len(shard.key)
     for name, schedule in shard.schedules.items():
-        yield (SCHEDULE, name, *schedule), schedule_bytes(name, schedule)
+        fields: Wire = (SCHEDULE, name, *schedule)
+        yield fields if schedule.fired else fields[:-1], schedule_bytes(name, schedule)
     for dedup_id, (number, until_ms) in chain.from_iterable(block.items() for block in shard.dedup):
         yield (DEDUP, dedup_id, number, until_ms), _ITEM_BYTES + len(dedup_id)
     retained = list(starmap(range, shard.retained))
@@ -185,7 +188,9 @@ def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
     is_needed = map(needed.__contains__, map(attrgetter("number"), shard.messages))
     for message in compress(shard.messages, is_needed) if shard.has_unfreed else shard.messages:
         terms = message.due_ms, message.expires_ms, message.priority
-        tree = MESSAGE, message.number, message.payload, message.group_key, message.created_ms, terms
+        tree: Wire = MESSAGE, message.number, message.payload, message.group_key, message.created_ms, terms
+        if message.scheduled_ms:
+            tree = *tree, message.scheduled_ms
         yield tree, _ITEM_BYTES + len(message.payload) + len(message.group_key)
     for portion in chain.from_iterable(map(_portions, retained)):
         yield (RETAINED, portion[0], len(portion)), _ITEM_BYTES + _NUMBER_BYTES * len(portion)  # as long to take
@@ -288,6 +293,7 @@ class Assembly:
         _, name, *fields = item
         shard, schedule = self._whole_shard(), Schedule(*fields)
         _check(_SCHEDULE_FIELDS.accepts(item[1:]) and schedules.is_rule(schedule.rule), "malformed schedule")
+        _check(schedules.is_in_order(schedule.fired), "malformed schedule")
         _check(name not in shard.schedules and len(shard.schedules) < limits.SCHEDULES_MAX, "malformed schedule")
         shard.put_schedule(name, schedule)
 
@@ -302,16 +308,19 @@ class Assembly:
         self._dedup_ids[number // _NUMBERS_PER_TABLE][number] = dedup_id
 
     def _take_message(self, item: Wire) -> None:
-        _, number, payload, group_key, created_ms, (due_ms, expires_ms, priority) = item
+        _, number, payload, group_key, created_ms, (due_ms, expires_ms, priority) = item[:6]
+        (scheduled_ms,) = item[6:] or (0,)
         shard = self._whole_shard()
         _check(type(number) is int and shard.base < number <= shard.last, "malformed message")
         _check(number not in shard.messages, "malformed message")
         _check(type(payload) is bytes and 0 < len(payload) <= limits.VALUE_BYTES_MAX, "malformed message")
         _check(type(group_key) is bytes and len(group_key) <= limits.KEY_BYTES_MAX, "malformed message")
-        _check(all(map(_is_natural, (created_ms, due_ms, expires_ms))), "malformed message")
+        _check(all(map(_is_natural, (created_ms, due_ms, expires_ms, scheduled_ms))), "malformed message")
         _check(type(priority) is int and 0 <= priority <= limits.PRIORITY_MAX, "malformed message")
         dedup_id = self._dedup_ids[number // _NUMBERS_PER_TABLE].pop(number, b"")
-        shard.keep([Message(number, payload, group_key, dedup_id, created_ms, Terms(due_ms, expires_ms, priority))])
+        message = Message(number, payload, group_key, dedup_id, created_ms, Terms(due_ms, expires_ms, priority))
+        message.scheduled_ms = scheduled_ms
+        shard.keep([message])
 
     def _take_retained(self, item: Wire) -> None:
         _, first, count = item

@@ -31,6 +31,7 @@ from gimmal.wire.messages import KeepAlive
 from gimmal.wire.queue_settings import RATE_PERIOD_S, given_of
 from tests.sim.cluster.checks.delivery_checks import Delivery, DeliveryChecks
 from tests.sim.cluster.feed_consumer import FeedConsumer
+from tests.sim.cluster.host import HOME
 from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.violation import Violation
 
@@ -253,7 +254,11 @@ class QueueWorkload:
             raise Violation("queues are available", f"{TICKS.decode()}: {error}")
         times = [created_ms for *_, created_ms, _ in rows]
         self._counts["queue_fired"] += len(times)
-        if times != sorted(set(times)) or any(at_ms % _TICK_MS for at_ms in times):
+        table = self._world.checks.tables.newest(HOME)
+        offsets_ms = [0, *(offset_ms for _, offset_ms in (table.calendar.changes if table is not None else ()))]
+        has_gone_back = offsets_ms != sorted(offsets_ms)  # then earlier times fire, if they have not yet
+        in_order = sorted(times) if has_gone_back else times
+        if in_order != sorted(set(times)) or any(at_ms % _TICK_MS for at_ms in times):
             raise Violation("each time of a schedule fires once", f"{times}")
 
     # -- consume ----------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from random import Random
 from typing import Any, Final
 
 from gimmal.client.transactions import commit, draft
-from gimmal.node.cluster_clock import HybridClock
+from gimmal.node.data.plane import DataPlane
 from gimmal.node.transactions import leader, lock_waits
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.node.transactions.lock_waits import LockWaits
@@ -58,30 +58,26 @@ def _transaction_faults(plan: Plan) -> Plan:
 class _Skew:
     """Lets the logs of nodes have times that are seconds apart. The time of the cluster would prevent that.
 
-    The skew heals with the other faults: all clocks advance to the latest. Until then it prolongs the locks of a
-    transaction, because the home compares their deadline with its own time.
+    The skew heals with the other faults. Until then it prolongs the locks of a transaction, because the home compares
+    their deadline with its own time.
     """
 
     def __init__(self) -> None:
         self._is_healed = False
-        self.changes: tuple[Change, ...] = (HybridClock, "read", self._reading), (Faults, "heal", self._healing)
+        self.changes: tuple[Change, ...] = (DataPlane, "_read_clock", self._reading), (Faults, "heal", self._healing)
 
     def _reading(self, original: Any) -> Any:
         self._is_healed = False  # a schedule begins
-        offsets_ms: dict[HybridClock, int] = {}
-        latest_ms = 0
+        offsets_ms: dict[DataPlane, int] = {}
 
-        def read(clock: HybridClock, now: Instant) -> Instant:
-            nonlocal latest_ms
-            if self._is_healed:
-                # Equal offsets are not enough: each new leader has raised its clock to the skewed time of a log.
-                clock.raise_to(latest_ms)
-            offset_ms = offsets_ms.setdefault(clock, (len(offsets_ms) % 3 - 1) * _SKEW_MS)
-            seconds, unix_ms = original(clock, now)
-            latest_ms = max(latest_ms, unix_ms)
-            return Instant(seconds, unix_ms + (_SKEW_MS if self._is_healed else offset_ms))
+        def read_clock(plane: DataPlane, now: Instant) -> None:
+            original(plane, now)
+            if not self._is_healed:
+                seconds, unix_ms = plane._now
+                offset_ms = offsets_ms.setdefault(plane, (len(offsets_ms) % 3 - 1) * _SKEW_MS)
+                plane._now = plane.serving.leadership.now = Instant(seconds, unix_ms + offset_ms)
 
-        return read
+        return read_clock
 
     def _healing(self, original: Any) -> Any:
         def heal(faults: Faults) -> None:

@@ -334,6 +334,26 @@ def test_each_of_four_nodes_may_fail(monkeypatch: pytest.MonkeyPatch, capsys: py
     assert lines[0].endswith("no: the other nodes have room for 117.0 MiB of 120.0 MiB")
 
 
+@pytest.mark.parametrize(
+    ("facts", "text"),
+    [
+        ({"clock_offset_ms": -2_000}, "n4: wall clock 2.0 s behind"),
+        ({"time_ahead_min_ms": -15_100, "time_ahead_max_ms": -15_000}, "n4: its time for durations is 15.0 s behind"),
+        ({"time_ahead_min_ms": -15_000, "time_ahead_max_ms": 0}, ""),  # a slow reply
+    ],
+)
+def test_doctor_fails_while_the_nodes_disagree_about_a_time(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], facts: dict[str, int], text: str
+) -> None:
+    four = cluster_of(*map(node, ("n1", "n2", "n3", "n4")), partitions=[partition("n1", "n2", "n3")])
+    report = reported(four, time_ahead_min_ms=0, time_ahead_max_ms=10)
+    report.nodes[-1].status.update(facts)
+    monkeypatch.setattr(doctor, "fetch_report", lambda addresses, timeout: report)
+    status, lines, _ = run(capsys, "doctor")
+    assert status == (1 if text else 0)
+    assert lines[-1].startswith(text)
+
+
 def test_a_node_with_the_last_replicas_must_not_be_stopped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from gimmal.cli import app, main
 from gimmal.cli.admin import report as status_requests
+from gimmal.cli.admin.report import _with_time_bounds
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.cluster.table import Addresses
 
@@ -195,6 +196,14 @@ def test_a_wrong_clock_is_shown(nodes: Nodes, capsys: pytest.CaptureFixture[str]
     nodes.statuses["n3:1"] = status_of("n3", clock_offset_ms=600_000)
     main(["status"])
     assert "n3: wall clock 600.0 s ahead of the time of the cluster" in capsys.readouterr().out.splitlines()
+
+
+def test_a_node_whose_time_is_behind_is_shown(nodes: Nodes, capsys: pytest.CaptureFixture[str]) -> None:
+    for name, time_ms, asked_at_s in (("n1", 90_000, 1.0), ("n2", 95_000, 6.5), ("n3", 75_000, 1.0)):
+        nodes.statuses[f"{name}:1"] = _with_time_bounds(status_of(name, time_ms=time_ms), asked_at_s, asked_at_s + 0.1)
+    main(["status"])
+    lines = [line for line in capsys.readouterr().out.splitlines() if "its time" in line]
+    assert lines == ["n3: its time for durations is 14.9 s behind that of n1"]
 
 
 def test_the_role_of_a_node_without_reply_comes_from_the_table(

@@ -22,7 +22,7 @@ def test_durations_hold_when_the_wall_clock_is_set(jump_ms: int) -> None:
     before = steady.read(Instant(100.0, START_MS)).unix_ms
     for second in range(1, 301):
         after = steady.read(Instant(100.0 + second, START_MS + second * 1000 + jump_ms)).unix_ms
-    assert abs(after - before - 300_000) <= 3_000, "a time to live of five minutes is accurate to 1 %"
+    assert after - before == 300_000
 
 
 def test_time_in_which_the_machine_was_suspended_has_passed() -> None:
@@ -35,16 +35,16 @@ def test_many_short_turns_add_up() -> None:
     steady.raise_to(5_000_000)
     for turn in range(10_000):
         steady.read(Instant(100.0 + turn / 10_000, START_MS))
-    assert 5_000_985 <= steady.read(Instant(101.0, START_MS)).unix_ms <= 5_000_990
+    assert 5_000_999 <= steady.read(Instant(101.0, START_MS)).unix_ms <= 5_001_000
 
 
 def test_it_approaches_the_wall_clock_from_both_sides() -> None:
     steady = clock()
-    steady.raise_to(START_MS + 10_000)
-    assert steady.read(Instant(600.0, START_MS + 500_000)).unix_ms == START_MS + 505_000
-    assert steady.read(Instant(1_600.0, START_MS + 1_500_000)).unix_ms == START_MS + 1_500_000
-    assert steady.read(Instant(2_100.0, START_MS + 2_010_000)).unix_ms == START_MS + 2_005_000
-    assert steady.read(Instant(2_700.0, START_MS + 2_610_000)).unix_ms == START_MS + 2_610_000
+    steady.raise_to(START_MS + 1_000)
+    assert steady.read(Instant(150.0, START_MS + 50_000)).unix_ms == START_MS + 50_500
+    assert steady.read(Instant(250.0, START_MS + 150_000)).unix_ms == START_MS + 150_000
+    assert steady.read(Instant(300.0, START_MS + 201_000)).unix_ms == START_MS + 200_500
+    assert steady.read(Instant(400.0, START_MS + 301_000)).unix_ms == START_MS + 301_000
 
 
 def test_an_earlier_time_changes_nothing() -> None:

@@ -133,7 +133,7 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
     ),
     "heartbeat": (
         Heartbeat(*HEADER, 13, 1_000, 2_000, replicas_max=7),
-        "044299c410000102030405060708090a0b0c0d0e0fcd012c0007a26e310dcd03e8cd07d007",
+        "04429ac410000102030405060708090a0b0c0d0e0fcd012c0007a26e310dcd03e8cd07d00700",
     ),
     "heartbeat reply": (
         HeartbeatReply(*HEADER, 13, "h:7701", True, 2_000, 1),

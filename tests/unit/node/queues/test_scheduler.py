@@ -49,8 +49,8 @@ def ticking(template: Any = TICK, **settings: int) -> ReplicatedQueue:
 def test_a_firing_that_two_leaders_propose_gives_one_message() -> None:
     queue = QueuePartition()
     queue.apply(SCHEDULE, QUEUE, b"s", EACH_SECOND, (b"tick", b"key", 500, 7))
-    assert queue.apply(FIRE, QUEUE, b"s", queue.seq, 2_000, False) == Fired.PLANNED
-    fire, queue.now_ms = (FIRE, QUEUE, b"s", queue.seq, 3_000, False), 2_040
+    assert queue.apply(FIRE, QUEUE, b"s", queue.seq, 0, 2_000, False) == Fired.PLANNED
+    fire, queue.now_ms = (FIRE, QUEUE, b"s", queue.seq, 2_000, 3_000, False), 2_040
     assert [queue.apply(*fire), queue.apply(*fire)] == [Fired.PRODUCED, Fired.STALE]
     (message,) = queue.shard.messages.values()
     assert (message.created_ms, message.expires_ms, message.priority, message.group_key) == (2_000, 2_540, 7, b"key")
@@ -61,7 +61,7 @@ def test_a_time_that_was_planned_by_a_replaced_rule_is_not_used() -> None:
     queue.apply(SCHEDULE, QUEUE, b"s", EACH_SECOND, TICK)
     version = queue.seq
     queue.apply(SCHEDULE, QUEUE, b"s", (60_000, b"", b""), TICK)
-    assert queue.apply(FIRE, QUEUE, b"s", version, 2_000, False) == Fired.STALE
+    assert queue.apply(FIRE, QUEUE, b"s", version, 0, 2_000, False) == Fired.STALE
 
 
 def test_schedules_are_limited_and_count_as_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -156,7 +156,7 @@ def test_a_schedule_suspends_the_idle_ttl() -> None:
     queue = ReplicatedQueue(idle_ttl_ms=1_000)
     queue.call(SCHEDULE, b"s", (0, b"0 0 29 2 *", b"Europe/Berlin"), TICK)
     queue.wait(3.0)
-    assert queue.planes[queue.leader].counters["fire schedule (timer)"] == 1
+    assert queue.planes[queue.leader].counters["fire or plan schedule (timer)"] == 1
     assert queue.call(UNSCHEDULE, b"s") is True
     queue.wait(2.5)
     assert queue.call(LIST_SCHEDULES) == Refusal.NO_QUEUE

@@ -182,6 +182,13 @@ def test_a_commit_after_the_deadline_fails_and_a_later_attempt_has_more_time(
     assert len({command[1] for command in prepares}) == 3
 
 
+def test_a_timeout_names_the_attempts_that_were_too_late(world: QueueWorld, client: QueueClient) -> None:
+    world.fate = delaying(COMMIT, 3.0)
+    running = Steps(client).incr(*keys_in(world, 0, 7)).commit(timeout=5.0)
+    world.run(10.0)
+    assert "TOO_LATE" in str(running.error())
+
+
 def test_a_commit_without_a_reply_is_not_aborted(world: QueueWorld, client: QueueClient) -> None:
     keys = keys_in(world, 0, 7)
     world.fate = delaying(COMMIT, 0.7)
