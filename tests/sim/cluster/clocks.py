@@ -41,5 +41,9 @@ class HostClock:
         self._since = time
         self._rate = rate
 
+    def lose(self, seconds: float) -> None:
+        """Set both clocks back, as if they had stood still for so long. No process may have read them meanwhile."""
+        self._origin_s -= seconds * self._rate
+
     def shift_wall(self, delta_ms: int) -> None:
         self._wall_ms += delta_ms

@@ -37,11 +37,12 @@ class NodeInspector:
     """Reads the state of a `NodeCore`."""
 
     __slots__ = (
-        *("_control", "_data", "_identity", "_lease_waits", "_raft"),
+        *("_cluster_clock", "_control", "_data", "_identity", "_lease_waits", "_raft"),
         *("_log_numbers", "_logs", "_replica_numbers", "_replicas"),
     )
 
     def __init__(self, core: NodeCore) -> None:
+        self._cluster_clock = core._cluster_clock
         self._control = core.control
         self._data = core.data
         self._identity = UNREGISTERED
@@ -107,6 +108,10 @@ class NodeInspector:
 
     def has_lease(self, seconds: float) -> bool:
         return seconds < self._control.lease_until()
+
+    def time_ms(self, seconds: float) -> int:
+        clock = self._data.clock  # `read` would change it
+        return int(clock._last_ms + (seconds - clock._last_s) * 1000) if self._cluster_clock.is_set else 0
 
     def serves(self, partition: int) -> bool:
         return partition in self._data.serving.served

@@ -30,6 +30,7 @@ DRAIN, LOSE, FACTOR = "drain", "lose", "factor"
 ISOLATE_LEADER, IMPOSTOR, FOREIGNER, LATE_JOINER = "isolate_leader", "impostor", "foreigner", "late_joiner"
 PARTIAL, NEW_ADDRESS, DAMAGE, LONE_FIRST = "partial_partition", "new_address", "damage", "lone_first"
 BROKEN_LINKS: Final = "broken_links"
+WRONG_CLOCK, STEPPED_CLOCKS, STOPPED_CLOCK = "wrong_clock", "stepped_clocks", "stopped_clock"
 DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER = "disks_lost", "journals_damaged", "old_voter"
 
 NETWORK: Final = (LOSS, DELAY, DUPLICATION, REORDER)
@@ -52,6 +53,9 @@ RECURRING_RARELY: Final = (PARTIAL, NEW_ADDRESS)
 
 _SHARES: Final = {PARTIAL: 0.2, NEW_ADDRESS: 0.15, DAMAGE: 0.25, LONE_FIRST: 0.1, BROKEN_LINKS: 0.12}
 """The share of the schedules with each of these kinds. They have their own random numbers."""
+
+_CLOCK_SHARES: Final = {WRONG_CLOCK: 0.12, STEPPED_CLOCKS: 0.1, STOPPED_CLOCK: 0.1}
+"""The same for the faults in `tests/sim/cluster/timing/clock_faults.py`."""
 
 DISASTERS: Final = (DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER)
 """Faults that the meta group does not survive. A schedule has one at most, and ends with the way out."""
@@ -107,6 +111,8 @@ class Plan:
     sync_s: float = 0.0005
     power_losses: float = 0.0
     drift: float = 0.0
+    wall_error_ms: int = 60_000  # of each machine at its start, at most
+    has_lasting_keys: bool = False  # which must not expire early
     heal_at: float = 40.0
     half_heal_s: float = 0.0
     half_heal_flaps: bool = False
@@ -131,6 +137,8 @@ def draw_plan(seed: int) -> Plan:
     if rng.random() < _DISASTER_SHARE:
         drawn.append(rng.choice(DISASTERS))
     plan = with_rare_faults(draw_common_plan(seed), drawn, rng)
+    clock_rng = Random(f"with clock faults {seed}")
+    plan = with_clock_faults(plan, [kind for kind, share in _CLOCK_SHARES.items() if clock_rng.random() < share])
     has_transactions = Random(f"with transactions {seed}").random() < _TRANSACTIONS_SHARE
     return replace(plan, has_transactions=has_transactions, has_collections=has_transactions)
 
@@ -190,6 +198,16 @@ def with_rare_faults(plan: Plan, drawn: list[str], rng: Random) -> Plan:
         plan = replace(plan, machines=machines, seeds=tuple(address_of(machine.name) for machine in machines))
     weights = {kind: rng.choice((0.3, 1.0)) for kind in drawn if kind in RECURRING_RARELY}
     return replace(plan, kinds=(*plan.kinds, *drawn), weights=plan.weights | weights)
+
+
+def with_clock_faults(plan: Plan, drawn: list[str]) -> Plan:
+    """Add faults of clocks to a plan. Its other wall clocks are right, so that most of them show the right time."""
+    if not drawn:
+        return replace(plan, has_lasting_keys=CLOCKS in plan.kinds)
+    if drawn != [STOPPED_CLOCK]:  # all nodes restart
+        machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in plan.machines)
+        plan = replace(plan, machines=machines)
+    return replace(plan, kinds=(*plan.kinds, *drawn), wall_error_ms=20, has_lasting_keys=True)
 
 
 def _draw_machines(rng: Random, *, is_late: bool) -> tuple[Machine, ...]:

@@ -22,6 +22,8 @@ from tests.sim.cluster.recovery.broken_links import check_broken_links
 from tests.sim.cluster.recovery.damage import Damage
 from tests.sim.cluster.recovery.disasters import Disasters
 from tests.sim.cluster.recovery.second_clusters import SecondClusters
+from tests.sim.cluster.timing.clock_faults import ClockFaults
+from tests.sim.cluster.timing.time_checks import AGREED, TimeChecks
 from tests.sim.cluster.transactions.workload import UNLOCKED, TransactionWorkload
 from tests.sim.cluster.workload import Workload, partition_of
 from tests.sim.cluster.world import World
@@ -42,6 +44,7 @@ _HALF_HEALED_SETTLES_IN_S: Final = 8.0
 _FLAP_EVERY_S: Final = 3.0
 _FLAP_LASTS_S: Final = 2.0
 _UNCHANGED_FOR_S: Final = 5.0
+_AGREED_IN_S: Final = 10.0
 _NEW_NODE: Final = "n0"
 
 
@@ -68,6 +71,8 @@ class Simulation:
         )
         self.damage = Damage(self.world, plan, self.budget, self.faults, self.disasters.on_old_voter)
         self.second_clusters = SecondClusters(self.world, self.budget, self.faults, Random(f"second {plan.seed}"))
+        self.times = TimeChecks(self.world, plan, self.clients)
+        self.clock_faults = ClockFaults(self.world, plan, self.budget, self.faults, self.times.on_stopped_clock)
         self.world.checks.replicas.on_lost = self._on_lost
         self._clock_rng = Random(f"clocks {plan.seed}")
         for machine in plan.machines:
@@ -89,7 +94,8 @@ class Simulation:
         )
         rng = self._clock_rng
         rate = 1 + rng.uniform(-self.plan.drift, self.plan.drift)
-        return Host(settings, HostClock(rng.uniform(0.0, 1e6), rng.randint(-60_000, 60_000), rate))
+        error_ms = self.plan.wall_error_ms
+        return Host(settings, HostClock(rng.uniform(0.0, 1e6), rng.randint(-error_ms, error_ms), rate))
 
     def _on_lost(self, partition: int) -> None:
         if partition in self.operator.recovered_without_loss:
@@ -102,6 +108,7 @@ class Simulation:
         self.workload.allow_loss(partition)
         self.queues.allow_loss(partition)
         self.channels.allow_loss(partition)
+        self.times.allow_loss(partition)
         self.transactions.is_suspended = True
 
     def _on_crash(self, host: Host) -> None:
@@ -133,6 +140,7 @@ class Simulation:
         world.run(max(plan.ends_at, world.now))
         if plan.batches:
             self._check_partitions()
+        self._eventually(AGREED, _AGREED_IN_S, self.times.disagreements)
         self._eventually("the cluster stays healthy", _JOINS_IN_S, lambda: unmet_conditions(world))
         if plan.batches:
             self._check_replicas()
@@ -151,6 +159,8 @@ class Simulation:
         self.damage.begin()
         self.second_clusters.begin()
         self.disasters.begin()
+        self.clock_faults.begin()
+        self.times.begin()
         self.workload.begin()
         self.queues.begin()
         self.channels.begin()

@@ -98,6 +98,10 @@ class Inspector(Protocol):
         """Return whether the process has a valid lease when its clock reads `seconds`."""
         ...
 
+    def time_ms(self, seconds: float) -> int:
+        """Return the time of the cluster when the clock of the process reads `seconds`; 0 if it does not know it."""
+        ...
+
     def serves(self, partition: int) -> bool:
         """Return whether the process leads a partition and has not stopped serving it for a leadership transfer."""
         ...

@@ -19,6 +19,7 @@ from tests.sim.mutants.recovery import RECOVERY_RULES
 from tests.sim.mutants.replication import MISSING_ONCE, REPLICATION, SNAPSHOTS
 from tests.sim.mutants.sessions import SESSIONS
 from tests.sim.mutants.storage import STORAGE
+from tests.sim.mutants.times import TIMES
 from tests.sim.mutants.transactions import TRANSACTIONS
 from tests.sim.replication import runner as replication
 from tests.sim.schedules import Outcome
@@ -72,6 +73,7 @@ GROUPS: Final = (
     Group("Past defects", MISSING_ONCE, run_replication),
     Group("Cluster", CLUSTER, run_cluster),
     Group("Recovery", RECOVERY_RULES, run_cluster),
+    Group("Time", TIMES, run_cluster),
     Group("Queues", QUEUES, run_cluster),
     Group("Channels", CHANNELS, run_cluster),
     Group("Transactions", TRANSACTIONS, run_cluster),

@@ -66,6 +66,9 @@ class FakeNode:
     def has_lease(self, seconds: float) -> bool:
         return seconds < self.lease_until
 
+    def time_ms(self, seconds: float) -> int:
+        return 0
+
     def serves(self, partition: int) -> bool:
         return self.not_served is not partition
 
