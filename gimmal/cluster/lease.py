@@ -23,6 +23,9 @@ MARGIN_S: Final = 0.05
 # A fast clock shortens the wait of the meta group by about this product. The margin must cover that.
 assert MARGIN_S >= DRIFT_MAX * LEASE_S
 
+ANSWERED_WITHIN_S: Final = 0.6
+"""A node gets no lease while its heartbeats have had no reply for longer. Two of them may be lost in this time."""
+
 _USABLE_S: Final = LEASE_S * (1 - DRIFT_MAX)
 _UNANSWERED_MAX: Final = 64
 

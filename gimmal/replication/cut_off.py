@@ -1,6 +1,6 @@
 """Decides when a leader gives up a partition, because it is cut off from the followers.
 
-The meta group does not fence a node whose heartbeats arrive, and a leader cannot shrink the ISR below its minimal size.
+The meta group does not fence a node that gets its leases, and a leader cannot shrink the ISR below its minimal size.
 So only the leader can notice this fault. It cannot know which side is cut off: the next leader may be no better. Rules
 and reasons: `docs/explanation/replication.md`.
 """

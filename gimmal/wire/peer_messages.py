@@ -340,6 +340,7 @@ class Heartbeat(PeerMessage):
     `wall_ms` is the wall clock of its machine, and `now_ms` the time of the cluster if the member knows it, else 0.
     `logged_ms` is the latest time in the logs that it has restored. All three are in Unix milliseconds.
     `replicas_max`: how many replicas the member has room for (`DataPlane.replicas_max`).
+    `unanswered_ms`: the age of the first heartbeat that the member has sent since it last heard from the leader.
     """
 
     number: int
@@ -347,10 +348,19 @@ class Heartbeat(PeerMessage):
     now_ms: int = 0
     replicas_max: int = limits.PARTITIONS_MAX
     logged_ms: int = 0
+    unanswered_ms: int = 0
 
 
 define(
-    Heartbeat, 66, FROM_NODES, number=NATURAL, wall_ms=NATURAL, now_ms=NATURAL, replicas_max=NATURAL, logged_ms=NATURAL
+    Heartbeat,
+    66,
+    FROM_NODES,
+    number=NATURAL,
+    wall_ms=NATURAL,
+    now_ms=NATURAL,
+    replicas_max=NATURAL,
+    logged_ms=NATURAL,
+    unanswered_ms=NATURAL,
 )
 
 

@@ -163,7 +163,7 @@ def notes(report: "ClusterReport") -> list[str]:
             )
     found += [f"{name} votes, but lacks a part of the log of the meta group" for name in voters_without_log(report)]
     found += _unavailable(cluster)
-    found += _unwritable(report)
+    found += unwritable(report)
     found += _moves(report, cluster)
     if cluster.rebalancing != REBALANCE_ALL:
         state = "paused" if cluster.rebalancing == REBALANCE_NONE else "limited to repairs"
@@ -249,13 +249,30 @@ def _unavailable(cluster: "Cluster") -> list[str]:
     return texts
 
 
-def _unwritable(report: "ClusterReport") -> list[str]:
-    """Return the partitions that have a leader and accept no writes."""
+def unwritable(report: "ClusterReport") -> list[str]:
+    """Return a line for each reason why partitions that have a leader accept no writes."""
     numbers = report.numbers(lambda row: row.leader is not None and len(row.in_sync) <= len(row.replicas) // 2)
-    named = f"partition{'s' if len(numbers) > 1 else ''} {shown_numbers(numbers)}"
-    texts = [f"{named} cannot be written: too few replicas are in sync"] if numbers else []
-    for node in report.nodes:
-        if stalled := node.status.get("stalled_partitions"):
-            reason = f"the leader {node.name} gets no reply from an in-sync follower. Check their links and disks"
-            texts.append(f"{stalled} cannot be written: {reason}")
-    return texts
+    texts = [f"{_named(numbers)} cannot be written: too few replicas are in sync"] if numbers else []
+    return texts + [text for node in report.nodes if (text := _unwritable_at(node, report))]
+
+
+def _unwritable_at(node: "NodeReport", report: "ClusterReport") -> str:
+    """Return which partitions of a leader accept no writes and why, or an empty text."""
+    if node.row is None or not _is_alive(node.row):
+        return ""  # a fenced node may not know that it leads nothing any more
+    leader = f"the leader {node.name}"
+    if stalled := node.status.get("stalled_partitions"):
+        reason = f"{leader} gets no reply from an in-sync follower. Check their links and disks"
+        return f"{stalled} cannot be written: {reason}"
+    if unleased := node.status.get("unleased_partitions"):
+        return f"{unleased} cannot be written: {leader} has no lease. If this lasts, check its links"
+    led = report.numbers(lambda row: row.leader == node.name)
+    if led and not node.is_registered:
+        return f"{_named(led)} cannot be written from here: {leader} does not reply"
+    if led and node.disk_refusal:
+        return f"{_named(led)} cannot be written: {leader} has a full disk, and accepts no new data"
+    return ""
+
+
+def _named(numbers: list[int]) -> str:
+    return f"partition{'s' if len(numbers) > 1 else ''} {shown_numbers(numbers)}"

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from gimmal.cli.admin.redundancy import Loss, absent_nodes, losses, notes
+from gimmal.cli.admin.redundancy import Loss, absent_nodes, losses, notes, unwritable
 from gimmal.cli.admin.report import ClusterReport, fetch_report
 from gimmal.cli.app import (
     DEFAULT_ADDRESS,
@@ -66,8 +66,8 @@ def status(
 
     A node that does not reply within the timeout is shown as unreachable. A narrow terminal shows fewer columns. With
     --watch and --json, each report is one line. Exit status 1: no node replied, the nodes have not formed a cluster
-    yet, none of them has a lease, a partition has no leader, replicas have diverged, or a node of another cluster
-    replied.
+    yet, none of them has a lease, a partition has no leader or cannot be written, replicas have diverged, or a node of
+    another cluster replied.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -87,7 +87,8 @@ def status(
 
         output = console()
         output.print(rendered(report, output.width))
-    return FAILED if report.cluster is None or report.foreign or _needs_recovery(report) else DONE
+    is_available = report.cluster is not None and not _needs_recovery(report) and not unwritable(report)
+    return DONE if is_available and not report.foreign else FAILED
 
 
 def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, as_json: bool) -> int:

@@ -104,9 +104,9 @@ class Autopilot:
 
     # -- events, see `Fencing` ------------------------------------------------------------------------------------
 
-    def on_heartbeat(self, name: str, incarnation: int, now: float) -> None:
-        """Record a heartbeat of a node."""
-        self.fencing.on_heartbeat(name, incarnation, now)
+    def on_heartbeat(self, name: str, incarnation: int, now: float, unanswered_s: float = 0.0) -> None:
+        """Record a heartbeat of a node that has had no reply for `unanswered_s`."""
+        self.fencing.on_heartbeat(name, incarnation, now, unanswered_s)
 
     def accept(self, name: str, incarnation: int, now: float) -> bool:
         """Return whether the heartbeat just recorded may be answered by a lease."""

@@ -5,6 +5,8 @@
   `_LOST_AFTER_S`; otherwise nodes could keep the address of a failed leader alive among themselves.
 - **Requests** are repeated until they are decided: all commands of the meta group are idempotent.
 - **Lease.** The reply to a heartbeat may grant this node's lease (`gimmal.cluster.lease`).
+- **Missing replies.** A heartbeat says for how long the leader has not replied. So the leader can fence a node that
+  sends and does not receive.
 
 Replies are matched by number. The first number is random, so that replies to an earlier incarnation do not match.
 """
@@ -14,7 +16,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from gimmal.cluster.lease import Lease
+from gimmal.cluster.lease import ANSWERED_WITHIN_S, Lease
 from gimmal.cluster.meta.commands import Outcome, Result
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import BLANK, Heartbeat, HeartbeatReply, MetaReply, MetaRequest, PeerMessage
@@ -65,6 +67,7 @@ class MetaClient:
         self._heard_at = now
         self._confirmed_at = -inf
         self._heartbeat_at = inf
+        self._unanswered_since = inf  # when the first heartbeat after the last message of the leader was sent
         self._outbox: list[tuple[str, PeerMessage]] = []
 
     def leader(self, now: float) -> str:
@@ -83,7 +86,7 @@ class MetaClient:
     def on_leader(self, address: str, now: float) -> None:
         """Use the leader that this node knows as a voter."""
         self.on_leader_hint(address, now)
-        self._confirmed_at = now
+        self._on_confirmed(now)
         self._leader_since = self._next_number
         for request in self._request_by_number.values():
             request.send_at = min(request.send_at, now)
@@ -100,7 +103,7 @@ class MetaClient:
     def stop_heartbeats(self) -> None:
         """Stop sending heartbeats and drop the lease: this node is not registered any more."""
         self.lease.forget()
-        self._heartbeat_at = inf
+        self._heartbeat_at = self._unanswered_since = inf
 
     def request(self, command: tuple[Any, ...], now: float, *, persists: bool = False) -> None:
         """Send a command until it is decided, or until it succeeds if it `persists`. Duplicates are ignored."""
@@ -121,7 +124,9 @@ class MetaClient:
                 self._leader = ""
             number = self._number()
             self.lease.on_sent(number, now)
-            self._send(Heartbeat(*BLANK, number, replicas_max=self.replicas_max))
+            self._unanswered_since = min(self._unanswered_since, now)
+            unanswered_ms = round(1000 * (now - self._unanswered_since))
+            self._send(Heartbeat(*BLANK, number, replicas_max=self.replicas_max, unanswered_ms=unanswered_ms))
         for number, request in self._request_by_number.items():
             if request.send_at <= now:
                 request.send_at = now + self._rng.uniform(_REPEAT_AFTER_S / 2, _REPEAT_AFTER_S)
@@ -170,10 +175,16 @@ class MetaClient:
             self._leader = "" if has_changed else self._leader
             return has_changed
         if leader == source or is_certain:
-            self._confirmed_at = now
+            self._on_confirmed(now)
         has_changed = leader != self._leader
         self._leader, self._heard_at = leader, now
         return has_changed
+
+    def _on_confirmed(self, now: float) -> None:
+        """Record a message of the leader itself."""
+        if now - self._unanswered_since > ANSWERED_WITHIN_S:  # the last heartbeat gets no lease, and the next one can
+            self._heartbeat_at = min(self._heartbeat_at, now + _FOLLOW_AFTER_S)
+        self._confirmed_at, self._unanswered_since = now, inf
 
     def withdraw(self, command: tuple[Any, ...]) -> None:
         """Stop sending a command. It may still be applied."""

@@ -2,6 +2,8 @@
 
 - **Fence** a node without heartbeats for `fence_after_s`, or for `doubt_after_s` if two members suspect it or a later
   process has its replicas; at once if its address refuses connections, or if it shuts down. Gossip alone never fences.
+- **Both directions**: a heartbeat counts for the time at which its sender began to miss replies. So a node that sends
+  and does not receive is fenced like one that hangs.
 - **Together**: one command fences all failed nodes. After an election it waits until the state of each node is known.
 - **Unfence** a node that has sent heartbeats for `steady_for_s`, and that the other members find alive.
 - **Leases**: a node that leads partitions may serve reads under a lease (`gimmal.cluster.lease`). It is fenced only
@@ -16,7 +18,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
-from gimmal.cluster.lease import LEASE_S, MARGIN_S
+from gimmal.cluster.lease import ANSWERED_WITHIN_S, LEASE_S, MARGIN_S
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.table import ALIVE, NodeRow, Table
@@ -64,14 +66,16 @@ class FencingInput(NamedTuple):
 class _Heartbeats:
     """The heartbeats of one incarnation of a node. Times are seconds.
 
-    - `last_at`: the last one; `steady_since`: the first one after the last gap.
-    - `accepted_at`: the last one that may have been answered by a lease.
-    - `refused_at`: when the node's address last refused a connection; minus infinity if it has recovered since.
+    - `last_at`: the time for which the last one counts; `steady_since`: that of the first one after the last gap.
+    - `is_answered`: whether the node got replies when it sent the last one.
+    - `lease_granted_at`: the last one that may have been answered by a lease.
+    - `connection_refused_at`: when its address last refused a connection; minus infinity if it has recovered since.
     """
 
     incarnation: int
     last_at: float
     steady_since: float
+    is_answered: bool = True
     lease_granted_at: float = -inf
     connection_refused_at: float = -inf
 
@@ -125,26 +129,30 @@ class Fencing:
 
     # -- events ---------------------------------------------------------------------------------------------------
 
-    def on_heartbeat(self, name: str, incarnation: int, now: float) -> None:
-        """Record a heartbeat of a node."""
-        self._heard.add((name, incarnation))
+    def on_heartbeat(self, name: str, incarnation: int, now: float, unanswered_s: float = 0.0) -> None:
+        """Record a heartbeat of a node that has had no reply for `unanswered_s`."""
+        is_answered = unanswered_s <= ANSWERED_WITHIN_S
+        if is_answered:
+            self._heard.add((name, incarnation))
         known = self._heartbeats_by_name.get(name)
         if known is None or known.incarnation != incarnation:
             if known is not None and known.incarnation > incarnation:
                 return
-            self._heartbeats_by_name[name] = _Heartbeats(incarnation, now, now)
+            self._heartbeats_by_name[name] = _Heartbeats(incarnation, now, now, is_answered)
             return
-        if now - known.last_at > self._parameters.steady_for_s:
-            known.steady_since = now
-        known.last_at = now
-        if (
-            now - known.connection_refused_at > _LEASE_WAIT_S
-        ):  # earlier ones may have been in transit when the process ended
+        counts_at = now - unanswered_s
+        if counts_at - known.last_at > self._parameters.steady_for_s:
+            known.steady_since = counts_at
+        known.last_at = max(known.last_at, counts_at)
+        known.is_answered = is_answered
+        # Earlier heartbeats may have been in transit when the process ended.
+        if now - known.connection_refused_at > _LEASE_WAIT_S:
             known.connection_refused_at = -inf
 
     def accept(self, name: str, incarnation: int, now: float) -> bool:
         """Return whether the heartbeat just recorded may be answered by a lease, and let fencing wait for it."""
-        if not self.may_get_lease(name, incarnation):
+        # Each lease would delay the fencing of a node that does not receive, because it might have arrived.
+        if not (self.may_get_lease(name, incarnation) and self._heartbeats_by_name[name].is_answered):
             return False
         self._heartbeats_by_name[name].lease_granted_at = now
         return True

@@ -220,6 +220,8 @@ class Raft:
         if self._leadership:
             if self._leadership.has_lost_quorum(now):
                 self._step_down(now)
+                # Followers that still hear this node learn from its PreVote that they need not wait for their timeouts.
+                self._campaign_at = now
             else:
                 self._leadership.tick(now)
         elif now >= self.next_deadline():
@@ -362,6 +364,8 @@ class Raft:
 
     def _on_vote_request(self, request: VoteRequest, now: float) -> None:
         if request.is_pre_vote:
+            if request.voter == self.leader and request.term > self.term:  # it has stepped down
+                self._succeed_leader(now)
             is_granted = request.term > self.term and not self._has_live_leader(now) and self._is_up_to_date(request)
             # A grant repeats the term of the request, so that it matches the campaign. A refusal has this member's
             # term, from which a candidate learns that it is behind.
@@ -502,12 +506,12 @@ class Raft:
             self._reply_to_leader(append, result)
 
     def _succeed_leader(self, now: float) -> None:
-        """Schedule an election: the leader has committed its removal and steps down.
+        """Schedule an election: the leader steps down, because it has committed its removal or lost its quorum.
 
         The first voter stands at once, and each other one a heartbeat interval after the previous one. So votes do not
-        split, and a failed voter delays the election only by one interval.
+        split, and a failed voter delays the election only by one interval. A leader that still votes is the first.
         """
-        voters = self.configuration.voters
+        voters = sorted(self.configuration.voters, key=lambda voter: voter != self.leader)
         if self.me in voters:
             self.leader = None
             self._campaign_at = now + voters.index(self.me) * self._parameters.heartbeat_s

@@ -253,7 +253,7 @@ class MetaMember:
         node = Incarnation(message.sender, message.source)
         row = self._row_of(node) if self.is_leader else None
         if row is not None:
-            self.autopilot.on_heartbeat(*node, now)
+            self.autopilot.on_heartbeat(*node, now, message.unanswered_ms / 1000)
             self.replicas_max[node.name] = message.replicas_max
             if row.status == ALIVE and self.autopilot.accept(*node, now):
                 self._grants.on_heartbeat(PendingHeartbeat(node, message.number, address, self.group.raft.round))

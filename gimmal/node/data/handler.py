@@ -156,7 +156,7 @@ class OperationHandler:
 
     def _transfer_if_cut_off(self) -> None:
         """Give up the partitions whose followers this node does not reach."""
-        if self.leadership.is_leased:  # else it does not reach the meta group either, which fences it
+        if self.leadership.is_leased:  # else it has no contact with the meta group either, which fences it
             for replica, target in self.replica_manager.take_cut_off(self.leadership.now.seconds):
                 self.stop_serving(replica.partition)
                 self.replica_manager.transfer_leadership(replica, target, is_cut_off=True)

@@ -506,6 +506,7 @@ class DataPlane:
             "evicted": self.counters[commands.COMMANDS[kv.EVICT].name],
             **replica_manager.status(),
             "stalled_partitions": named_partitions(replica_manager.stalled()),
+            "unleased_partitions": named_partitions(self.serving.leadership.without_contact()),
             "diverged_partitions": named_partitions(self.diverged_partitions),
             **self._clients.memory.status(),
             **(self.disk.status() if self.disk is not None else {}),

@@ -115,6 +115,14 @@ class Leadership:
         """Return `may_write` for a served partition."""
         return self.may_write(self.served[partition])
 
+    def without_contact(self) -> list[int]:
+        """Return the served partitions that refuse writes only because this node has no lease."""
+        return [
+            partition
+            for partition, replica in sorted(self.served.items())
+            if replica.leader_state is not None and replica.leader_state.can_commit and not self.may_write(replica)
+        ]
+
     @property
     def is_congested(self) -> bool:
         """Whether so many entries wait for followers or the disk that clients must not add more."""

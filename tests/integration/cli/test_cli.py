@@ -293,7 +293,7 @@ def test_a_node_that_does_not_answer_is_unreachable(capsys: pytest.CaptureFixtur
         cluster.pause("n2")
         status, shown = gimmal.json("status", "--seeds", cluster.addresses["n1"], *node)
         states = {row["name"]: (row["state"], row["entries"]) for row in shown["nodes"]}
-        assert (status, states) == (0, {"n1": ("serving", 0), "n2": ("unreachable", None)})
+        assert (status, states) == (1, {"n1": ("serving", 0), "n2": ("unreachable", None)})
         cluster.resume("n2")  # after 2 s without heartbeats, its state is "failed"
         cluster.wait_healthy()
         cluster.pause("n2")

@@ -125,6 +125,16 @@ def test_a_node_that_cannot_receive_is_not_healthy_in_an_available_cluster(nodes
     assert (gimmal("health")[0], gimmal("health", "--node", "n2:7700")[0], gimmal("status")[0]) == (1, 0, 0)
 
 
+def test_status_fails_until_a_leader_that_cannot_receive_is_fenced(nodes: Nodes, gimmal: Shell) -> None:
+    nodes.start(3)
+    name = next(name for name in ("n1", "n2") if nodes.status(name)["meta_role"] != "leader")
+    nodes.do(*(f"cut {other}->{name}" for other in ("n1", "n2", "n3")), "run 1.1")
+    status, output, _ = gimmal("status")
+    assert (status, f"cannot be written: the leader {name} has no lease" in output) == (1, True)
+    nodes.do("run 1.5")
+    assert gimmal("status")[0] == 0
+
+
 def test_no_voter_may_be_stopped_while_another_one_lacks_the_log(nodes: Nodes, gimmal: Shell) -> None:
     nodes.start(3)
     leader, other, behind = sorted(("n1", "n2", "n3"), key=lambda name: nodes.status(name)["meta_role"])

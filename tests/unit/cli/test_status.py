@@ -377,3 +377,24 @@ def test_partitions_that_cannot_be_written_are_named(nodes: Nodes, capsys: pytes
         "partition 3 cannot be written: too few replicas are in sync",
         "partitions 0, 2 cannot be written: the leader n2 gets no reply from an in-sync follower",
     ]
+
+
+@pytest.mark.parametrize(
+    ("leader", "in_sync", "reason"),
+    [
+        (status_of("n2"), ("n2",), "too few replicas are in sync"),
+        (status_of("n2", stalled_partitions="partition 3"), ("n2", "n3"), "gets no reply from an in-sync follower"),
+        (status_of("n2", unleased_partitions="partition 3"), ("n2", "n3"), "has no lease"),
+        (status_of("n2", disk_refusal="the disk is full"), ("n2", "n3"), "has a full disk"),
+        (status_of("n2", incarnation=0), ("n2", "n3"), "does not reply"),
+        ({}, ("n2", "n3"), "does not reply"),
+    ],
+)
+def test_the_exit_status_is_1_while_a_partition_cannot_be_written(
+    nodes: Nodes, capsys: pytest.CaptureFixture[str], leader: Facts, in_sync: tuple[str, ...], reason: str
+) -> None:
+    partition = PartitionInfo("n2", ("n1", "n2", "n3"), in_sync)
+    nodes.clusters["n1:1"] = replace(CLUSTER, partitions=(*PARTITIONS[:3], partition))
+    nodes.statuses["n2:1"] = leader
+    assert main(["status"]) == 1
+    assert re.search(f"^partition 3 cannot be written.*{reason}", capsys.readouterr().out, re.MULTILINE)

@@ -132,8 +132,8 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
         "04419ac410000102030405060708090a0b0c0d0e0fcd012c0007a26e310c0200ae61736b20746865206c6561646572a6683a37373031",
     ),
     "heartbeat": (
-        Heartbeat(*HEADER, 13, 1_000, 2_000, replicas_max=7),
-        "04429ac410000102030405060708090a0b0c0d0e0fcd012c0007a26e310dcd03e8cd07d00700",
+        Heartbeat(*HEADER, 13, 1_000, 2_000, replicas_max=7, unanswered_ms=9),
+        "04429bc410000102030405060708090a0b0c0d0e0fcd012c0007a26e310dcd03e8cd07d0070009",
     ),
     "heartbeat reply": (
         HeartbeatReply(*HEADER, 13, "h:7701", True, 2_000, 1),
