@@ -70,6 +70,8 @@ _EVENTS_BY_FEATURE: Final = {
     kinds.LOSE: ("machines_lost",),
     kinds.FACTOR: ("replication_factors",),
     kinds.PARTIAL: ("partial_partitions",),
+    kinds.ONLY_SENDS: ("peer_ports_blocked",),
+    kinds.OUTAGE: ("outages_only_sends", "outages_only_receives", "outages_hangs"),
     kinds.BROKEN_LINKS: ("broken_link_phases",),
     kinds.NEW_ADDRESS: ("some_addresses_changed", "all_addresses_changed"),
     kinds.DAMAGE: (

@@ -56,6 +56,7 @@ class Faults:
             kinds.CLOCKS: self.clocks,
             kinds.PARTIAL: self.partial_partition,
             kinds.NEW_ADDRESS: self.new_addresses,
+            kinds.ONLY_SENDS: self.block_peer_port,
         }
         assert set(self._methods) == {*kinds.RECURRING, *kinds.RECURRING_RARELY}
 
@@ -115,6 +116,12 @@ class Faults:
         if one and other:
             self.cut([(one, other)], self._lasts_s())
             self._record("one_way_partitions", f"one-way partition from {_names(one)} to {_names(other)}")
+
+    def block_peer_port(self) -> None:
+        """Drop all messages of other nodes to one host. It still sends, and clients still reach it."""
+        target = self._rng.choice(self._home())
+        self.cut([([*self._home()], [target])], 2 * self._lasts_s())
+        self._record("peer_ports_blocked", f"{target.name} can only send")
 
     def partial_partition(self) -> None:
         """Cut some links between hosts in both directions. Other hosts may still reach both ends."""

@@ -8,8 +8,8 @@ that appear only without it. The phases of a schedule:
     clients read and write   | one leader, equal tables, all in sync     | is available and has all acknowledged writes
 
 Some schedules have a half-healed phase before: one machine can only send or only receive, and the others must keep
-their leader. Some have a phase with broken links after it. A schedule with a disaster ends with the way out instead:
-`tests/sim/cluster/recovery/disasters.py`.
+their leader. Some have a phase with broken links after it. In some, one node fails at the end, and the outage is timed.
+A schedule with a disaster ends with the way out instead: `tests/sim/cluster/recovery/disasters.py`.
 """
 
 from dataclasses import dataclass, field, replace
@@ -31,6 +31,7 @@ ISOLATE_LEADER, IMPOSTOR, FOREIGNER, LATE_JOINER = "isolate_leader", "impostor",
 PARTIAL, NEW_ADDRESS, DAMAGE, LONE_FIRST = "partial_partition", "new_address", "damage", "lone_first"
 BROKEN_LINKS: Final = "broken_links"
 WRONG_CLOCK, STEPPED_CLOCKS, STOPPED_CLOCK = "wrong_clock", "stepped_clocks", "stopped_clock"
+ONLY_SENDS, OUTAGE = "only_sends", "outage"
 DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER = "disks_lost", "journals_damaged", "old_voter"
 
 NETWORK: Final = (LOSS, DELAY, DUPLICATION, REORDER)
@@ -48,14 +49,16 @@ ONCE: Final = (IMPOSTOR, FOREIGNER, LATE_JOINER)
 OPERATIONS: Final = (DRAIN, LOSE, FACTOR)
 """Changes by an operator, once each: a drained node, a machine lost with its disk, another replication factor."""
 
-RECURRING_RARELY: Final = (PARTIAL, NEW_ADDRESS)
-"""Recurring faults of few schedules: single links fail, and machines restart at other addresses."""
+RECURRING_RARELY: Final = (PARTIAL, NEW_ADDRESS, ONLY_SENDS)
+"""Recurring faults of few schedules: single links fail, machines restart at other addresses, or receive nothing."""
 
 _SHARES: Final = {PARTIAL: 0.2, NEW_ADDRESS: 0.15, DAMAGE: 0.25, LONE_FIRST: 0.1, BROKEN_LINKS: 0.12}
 """The share of the schedules with each of these kinds. They have their own random numbers."""
 
 _CLOCK_SHARES: Final = {WRONG_CLOCK: 0.12, STEPPED_CLOCKS: 0.1, STOPPED_CLOCK: 0.1}
 """The same for the faults in `tests/sim/cluster/timing/clock_faults.py`."""
+
+_OUTAGE_SHARES: Final = {ONLY_SENDS: 0.2, OUTAGE: 0.4}
 
 DISASTERS: Final = (DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER)
 """Faults that the meta group does not survive. A schedule has one at most, and ends with the way out."""
@@ -136,6 +139,7 @@ def draw_plan(seed: int) -> Plan:
     drawn = [kind for kind, share in _SHARES.items() if rng.random() < share]
     if rng.random() < _DISASTER_SHARE:
         drawn.append(rng.choice(DISASTERS))
+    drawn += [kind for kind, share in _OUTAGE_SHARES.items() if Random(f"{kind} {seed}").random() < share]
     plan = with_rare_faults(draw_common_plan(seed), drawn, rng)
     clock_rng = Random(f"with clock faults {seed}")
     plan = with_clock_faults(plan, [kind for kind, share in _CLOCK_SHARES.items() if clock_rng.random() < share])

@@ -21,6 +21,7 @@ from tests.sim.cluster.queue_workload import QueueWorkload
 from tests.sim.cluster.recovery.broken_links import check_broken_links
 from tests.sim.cluster.recovery.damage import Damage
 from tests.sim.cluster.recovery.disasters import Disasters
+from tests.sim.cluster.recovery.outages import check_outage
 from tests.sim.cluster.recovery.second_clusters import SecondClusters
 from tests.sim.cluster.timing.clock_faults import ClockFaults
 from tests.sim.cluster.timing.time_checks import AGREED, TimeChecks
@@ -145,6 +146,8 @@ class Simulation:
         if plan.batches:
             self._check_replicas()
         self._check_placement()
+        if kinds.OUTAGE in plan.kinds and plan.batches:
+            check_outage(world, self.faults, self.workload, Random(f"outage {plan.seed} at the end"))
         return self._finish()
 
     def run_faults(self) -> None:

@@ -23,6 +23,7 @@ from gimmal.replication.replica import Replica
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.plan import Plan
+from tests.sim.cluster.recovery.outages import WRITABLE
 from tests.sim.mutants import aimed_faults
 from tests.sim.mutants.mutant import Mutant, always
 
@@ -123,6 +124,16 @@ def _expiring_leases(plan: Plan) -> Plan:
     """Cut off or pause partition leaders and meta leaders for longer than a lease lasts."""
     weights = {kinds.PARTITION: 2.0, kinds.PAUSE: 2.0, kinds.ONE_WAY: 2.0, kinds.CRASH: 1.0}
     return replace(_short_faults(plan, 5, weights), fault_every_s=0.8, fault_lasts_s=2.5)
+
+
+def _timed_outage(plan: Plan) -> Plan:
+    """Let a cluster without other faults reach the phase in which one node fails."""
+    plan = replace(_short_faults(plan, 3, {}), kinds=(kinds.OUTAGE,), conditions=NetworkConditions())
+    return replace(plan, batches=10, has_queues=False, has_channels=False, heal_at=6.0, ends_at=6.0)
+
+
+def _as_if_answered(original: Any) -> Any:
+    return lambda fencing, name, incarnation, now, unanswered_s=0.0: original(fencing, name, incarnation, now)
 
 
 _LEASES: Final = ("leases are exclusive",)
@@ -301,5 +312,11 @@ CLUSTER: Final = (
         detected_by=_LEASES,
         workload=_expiring_leases,
         setup=_EARLY_FENCING,
+    ),
+    Mutant(
+        "heartbeats count although their sender gets no replies",
+        ((Fencing, "on_heartbeat", _as_if_answered),),
+        detected_by=(WRITABLE,),
+        workload=_timed_outage,
     ),
 )
