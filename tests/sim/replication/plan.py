@@ -21,6 +21,7 @@ APPLY_TABLE: Final = "learn"
 READ: Final = "read"
 FENCE: Final = "fence"
 CRASH: Final = "crash"
+CRASH_ALL: Final = "crash all"
 CUT: Final = "cut"
 CLOSE: Final = "close"
 AUDIT: Final = "audit"
@@ -68,6 +69,7 @@ def draw_plan(seed: int) -> Plan:
         stores_replicas=True,
         confirm_rate=rng.choice((1.0, 0.7, 0.2)),
         rewrite_bytes=rng.choice((300, 3_000, 1 << 28)),
+        weights=plan.weights | {CRASH_ALL: rng.choice((0, 0.2, 0.6))},
     )
 
 

@@ -15,7 +15,7 @@ FEW, MANY = 100, 500
 MUST_HAPPEN = (
     *("Append", "AppendAck", "Histories", "SnapshotAck", "SnapshotChunk", "VerifyLeader", "LeaderVerified"),
     *("LogsCompared", "commits", "replies", "undecided", "reads", "reads refused"),
-    *("cuts", "crashes", "fences", "elections", "in-sync changes", "in-sync requests"),
+    *("cuts", "crashes", "crashes of all nodes", "fences", "elections", "in-sync changes", "in-sync requests"),
     *("reassignments", "reassignments completed", "epochs for returning replicas"),
     *("leadership transfers", "replicas deleted"),
 )

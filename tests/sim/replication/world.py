@@ -112,6 +112,7 @@ class World:
             plan.READ: self._read,
             plan.FENCE: self._fence,
             plan.CRASH: self._crash,
+            plan.CRASH_ALL: self._crash_all,
             plan.CUT: self._cut,
             plan.CLOSE: self._close_session,
             plan.AUDIT: self.audit,
@@ -414,7 +415,21 @@ class World:
             if node.log is not None and self.rng.random() < 0.4:
                 for other in self.rng.choice((others, others[:1])):
                     self._kill(other)
-                self.counts["failures of all nodes"] += not any(other.is_up for other in self.nodes.values())
+
+    def _crash_all(self) -> None:
+        """Crash all nodes in one step, as a power cut does, and restart most of them at once, in any order.
+
+        After single crashes, nodes return so late that few schedules commit again before the faults end.
+        """
+        nodes = list(self.nodes.values())
+        if any(node.process_number >= _RESTARTS_MAX for node in nodes):
+            return
+        self.counts["crashes of all nodes"] += 1
+        for node in nodes:
+            if node.is_up:
+                self._kill(node)
+        for node in self.rng.sample(nodes, len(nodes) - self.rng.choice((0, 0, 1))):
+            self.restart(node)
 
     def _kill(self, node: Node) -> None:
         self.counts["crashes"] += 1
