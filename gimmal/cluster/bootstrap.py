@@ -169,14 +169,14 @@ def bootstrap_command(
     )
 
 
-def bootstrap_configuration(members: Sequence[Registration], replicas: int = 1) -> Configuration:
+def bootstrap_configuration(members: Sequence[Registration]) -> Configuration:
     """Return the first voters: the first of `members`, which bootstraps the cluster, then others from different zones.
 
     In a cluster of two nodes both vote until they are registered. If the first one alone were a majority, it could lead
     a cluster that no other node knows, while the other node bootstraps a second cluster.
     """
     voters, others = [members[0]], sorted(members[1:])
-    wanted = 2 if len(members) == 2 else voters_wanted(len(members), replicas)
+    wanted = 2 if len(members) == 2 else voters_wanted(len(members))
     while len(voters) < wanted:
         zones = Counter(voter.zone for voter in voters)
         chosen = min(others, key=lambda node: (zones[node.zone], node.name))

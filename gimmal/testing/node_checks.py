@@ -112,7 +112,8 @@ class NodeChecks:
             if status["table_version"] != status_by_name[running[0]]["table_version"]:
                 raise NotYet(name, f"did not get the cluster table of {running[0]}")
         roles = Counter(status["meta_role"] for status in status_by_name.values())
-        wanted = min(voters_wanted(len(self._places)), len(running))
+        # Two of three voters may run. But with fewer than five running nodes, a group may go down to three voters.
+        wanted = min(voters_wanted(len(self._places)), voters_wanted(max(len(running), 3)), len(running))
         if roles["leader"] == 1 and 1 + roles["voter"] < wanted:
             wanted = min(wanted, voters_wanted(self._undrained_count(running[0])))
         if running and (roles["leader"] != 1 or roles["leader"] + roles["voter"] < wanted):

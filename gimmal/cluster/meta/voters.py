@@ -69,7 +69,7 @@ class Voters:
         The disk of a single voter is a single point of failure. So only an operator reduces the voters to one.
         """
         nodes = [row for row in table.nodes if row.effective_weight > 0]
-        wanted = voters_wanted(sum(not self._is_long_fenced(row, now) for row in nodes), table.replication_factor)
+        wanted = voters_wanted(sum(not self._is_long_fenced(row, now) for row in nodes))
         if len(voters) < wanted == 5 and sum(map(_is_alive, nodes)) < wanted:
             wanted = 3  # a fifth voter cannot be found, and four tolerate no more failures than three
         is_drained = any(row.voter in voters and row.effective_weight == 0 for row in table.nodes)
@@ -121,14 +121,15 @@ class Voters:
         return order[0].voter if order else None
 
 
-def voters_wanted(nodes: int, replicas: int = 1) -> int:
-    """Return how many nodes should vote in a cluster of this size, with so many replicas of each partition.
+def voters_wanted(nodes: int) -> int:
+    """Return how many nodes should vote in a cluster of this size.
 
-    With more than three replicas, the voters tolerate two failures. An even number tolerates no more than one less.
+    From five nodes on, any two may fail, and the others can still repair the partitions. An even number of voters
+    tolerates no more failures than one less.
     """
     if nodes < 3:
         return 1
-    return 5 if nodes >= 10 or (nodes >= 5 and replicas > 3) else 3
+    return 5 if nodes >= 5 else 3
 
 
 def _is_alive(row: NodeRow | None) -> bool:

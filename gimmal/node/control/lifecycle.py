@@ -459,7 +459,7 @@ class NodeLifecycle:
         )
         names = ", ".join(sorted(node.name for node in members))
         self._event_log.log("info", f"node {self.me.name} bootstraps cluster {ready.cluster.hex()}: {names}")
-        found = self._begin(genesis(bootstrap_configuration(members, config.replicas), command), now)
+        found = self._begin(genesis(bootstrap_configuration(members), command), now)
         self._meta.campaign()
         assert self.join_responder is not None
         assert self._table is not None

@@ -251,7 +251,7 @@ class ControlPlane:
         if table is None:
             return 0
         usable = sum(row.status != FENCED and row.effective_weight > 0 for row in table.nodes)
-        missing = max(0, voters_wanted(usable, table.replication_factor) - len(table.voters))
+        missing = max(0, voters_wanted(usable) - len(table.voters))
         return missing + self.lifecycle.meta_client.voters_behind
 
     @property

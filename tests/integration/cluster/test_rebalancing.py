@@ -217,7 +217,7 @@ def test_nodes_fail_at_each_step_of_a_move(size: Size) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)
     with (
-        # Two of three voters may fail: they need their votes again, but not their replicas.
+        # A drained node leaves three voters, and two may fail: they need their votes again, but not their replicas.
         filled_cluster(size, 5, lost_after_s=5, data_dir=True, storage="memory") as (cluster, client),
         Writes(cluster.connect).running() as writes,
     ):

@@ -7,6 +7,7 @@ voter without a data directory loses its vote when it restarts.
 from collections.abc import Mapping
 
 from gimmal.client.cluster_info import VOTER, Cluster
+from gimmal.cluster.meta.voters import voters_wanted
 
 COPIES = 3
 
@@ -29,7 +30,7 @@ def unhealthy_reason(seen: Cluster, incarnations: Mapping[str, int]) -> str:
             f"{', '.join(row.in_sync)} of {', '.join(row.replicas)}"
         )
     voters = [node.name for node in seen.nodes if node.role == VOTER]
-    if len(voters) < COPIES:
+    if len(voters) < voters_wanted(len(seen.nodes)):
         return f"the meta group has {len(voters)} voters"
     return ""
 
@@ -40,7 +41,7 @@ def pair_to_kill(seen: Cluster, preferred: tuple[str, ...], spared: str) -> tupl
     candidates = [name for name in preferred if name != spared]
     for position, first in enumerate(candidates):
         for second in candidates[position + 1 :]:
-            if not voters.issuperset((first, second)):
+            if len(voters - {first, second}) > len(voters) // 2:
                 return first, second
     return None
 

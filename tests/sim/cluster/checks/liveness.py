@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from tests.sim.cluster.world import World
 
 
-def voters_wanted(nodes: int, replicas: int) -> int:
-    """Return the number of voters: 1 below three nodes, 3 from three, 5 from ten, or from five for 4 replicas."""
-    return 1 if nodes < 3 else 3 if nodes < (10 if replicas < 4 else 5) else 5
+def voters_wanted(nodes: int) -> int:
+    """Return the number of voters: 1 below three nodes, 3 from three, and 5 from five."""
+    return 1 if nodes < 3 else 3 if nodes < 5 else 5
 
 
 def members(world: "World") -> list[Host]:
@@ -42,7 +42,7 @@ def unmet_conditions(world: "World") -> list[str]:
     found += world.checks.replicas.unmet_conditions(table)
     voters = {row.voter for row in table.nodes if row.status == ALIVE and row.effective_weight}
     candidates = [row.name for row in table.nodes if row.status == ALIVE and row.effective_weight]
-    wanted = voters_wanted(len(candidates), table.replication_factor)
+    wanted = voters_wanted(len(candidates))
     if len(table.voters) != wanted or not voters.issuperset(table.voters):
         found.append(f"the voters are {table.voters}")
     return found

@@ -194,7 +194,7 @@ def test_leaderships_are_balanced_when_the_table_is_stable() -> None:
 
 
 def test_the_number_of_voters_follows_the_number_of_nodes() -> None:
-    assert [voters_wanted(nodes) for nodes in (1, 2, 3, 9, 10, 1000)] == [1, 1, 3, 3, 5, 5]
+    assert [voters_wanted(nodes) for nodes in (1, 2, 3, 4, 5, 1000)] == [1, 1, 3, 3, 5, 5]
 
 
 class Group:
@@ -269,10 +269,10 @@ def test_a_learner_becomes_a_voter_when_it_has_caught_up() -> None:
     assert group.steps() == ["a/1 b/1 c/1"]
 
 
-def test_ten_nodes_have_five_voters() -> None:
-    group = Group("abcdefghi", "abc")
+def test_five_nodes_have_five_voters() -> None:
+    group = Group("abcd", "abc")
     assert group.steps() == ["a/1 b/1 c/1"]
-    group.meta.register("j")
+    group.meta.register("e")
     assert group.steps()[-1] == "a/1 b/1 c/1 d/1 e/1"
 
 
@@ -302,20 +302,16 @@ def test_failed_nodes_do_not_keep_a_drained_node_from_leaving() -> None:
     assert group.steps(PARAMETERS.forget_after_s) == ["a/1 b/1"]
 
 
-@pytest.mark.parametrize(("nodes", "replicas", "voters"), [(5, 3, 3), (4, 4, 3), (5, 4, 5), (5, 5, 5), (9, 5, 5)])
-def test_more_than_three_replicas_have_five_voters(nodes: int, replicas: int, voters: int) -> None:
+@pytest.mark.parametrize(("nodes", "replicas", "voters"), [(5, 1, 5), (4, 4, 3), (5, 3, 5), (9, 5, 5)])
+def test_the_number_of_voters_does_not_depend_on_the_replicas(nodes: int, replicas: int, voters: int) -> None:
     group = Group("abcdefghi"[:nodes], "abc")
     group.meta.do(commands.SET_REPLICATION_FACTOR, replicas)
     group.steps()
     assert len(group.configuration.voters) == voters
-    group.meta.do(commands.SET_REPLICATION_FACTOR, 3)
-    group.steps()
-    assert len(group.configuration.voters) == 3
 
 
 def test_a_group_does_not_stay_at_four_voters_while_its_fifth_node_has_failed() -> None:
     group = Group("abcde", "abcd")
-    group.meta.do(commands.SET_REPLICATION_FACTOR, 4)
     group.meta.fence("e")
     group.steps()
     assert len(group.configuration.voters) == 3
@@ -323,7 +319,6 @@ def test_a_group_does_not_stay_at_four_voters_while_its_fifth_node_has_failed() 
 
 def test_five_voters_become_three_live_ones_after_a_long_failure() -> None:
     group = Group("abcde", "abcde")
-    group.meta.do(commands.SET_REPLICATION_FACTOR, 5)
     group.meta.fence("b", "c")
     assert group.steps(0.0) == group.steps(100.0) == ["a/1 b/1 c/1 d/1 e/1"]
     assert group.steps(PARAMETERS.forget_after_s)[-1] == "a/1 d/1 e/1"
@@ -389,15 +384,15 @@ def test_a_failed_learner_is_removed() -> None:
     assert group.steps()[0] == "a/1 b/1"
 
 
-@pytest.mark.parametrize("voters", ["abcd", "abcde"])
+@pytest.mark.parametrize("voters", ["abc", "abcde"])
 def test_surplus_voters_are_removed_but_not_the_leader(voters: str) -> None:
-    group = Group("abcde", voters)
-    assert group.steps()[-1] == "a/1 b/1 c/1"
+    group = Group(voters + "f", voters + "f")
+    assert group.steps()[-1] == " ".join(f"{name}/1" for name in voters)
 
 
 def test_new_voters_come_from_other_zones_first() -> None:
     group = Group("a", "a")
-    for name, zone in (("b", ""), ("c", ""), ("d", "east"), ("e", "west")):
+    for name, zone in (("b", ""), ("d", "east"), ("e", "west")):
         group.meta.register(name, zone=zone)
     assert group.steps()[-1] == "a/1 d/1 e/1"
 
