@@ -203,7 +203,8 @@ def queue_settings() -> str:
     for row, default in zip(TABLE, Settings(), strict=True):
         if row.is_argument:
             meaning = f"{row.help} Needs `shards=1`." if row.needs_one_shard else row.help
-            rows.append((f"`{row.name}`", row.unit.name.lower().replace("_", " "), row.shown(default), meaning))
+            unit = "flag" if row.is_flag else row.unit.name.lower().replace("_", " ")
+            rows.append((f"`{row.name}`", unit, row.shown(default), meaning))
     return _table(("setting", "unit", "default", "meaning"), rows)
 
 

@@ -433,7 +433,9 @@ def _with_setting_options(command: Any) -> Any:
 def _option_of(setting: Setting) -> inspect.Parameter:
     text = f"{setting.help} 0: off." if setting.is_limit else setting.help
     option = typer.Option(metavar="SECONDS" if setting.unit is Unit.SECONDS else "NUMBER", help=text)
-    annotation = Annotated[int | None, option] if setting.unit is Unit.NUMBER else Annotated[float | None, option]
+    annotation: Any = Annotated[int | None, option] if setting.unit is Unit.NUMBER else Annotated[float | None, option]
+    if setting.is_flag:
+        annotation = Annotated[bool | None, typer.Option(help=text)]
     return inspect.Parameter(setting.name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
 
 

@@ -40,6 +40,7 @@ class QueueSettings(TypedDict, total=False):
     max_in_flight: int | None
     retention: float | None
     retention_length: int | None
+    log_only: bool | None
 
 
 class QueueName(NamedTuple):
@@ -151,6 +152,10 @@ def check_declaration(queue_name: QueueName, given: Given) -> None:
 
 
 def _stored(setting: Setting, value: object) -> int:
+    if setting.is_flag:
+        if not isinstance(value, bool):
+            raise TypeError(f"{setting.name} is True or False, not {type(value).__name__}")
+        return int(value)
     if setting.unit is Unit.SECONDS:
         return milliseconds(setting.name, value, setting.high, above_zero=setting.low > 0)
     if setting.unit is Unit.PER_SECOND:

@@ -5,7 +5,8 @@ update` and its value in `Client.queues` follow from that field. `gimmal.client.
 name for type checkers.
 
 Logs, snapshots and backups have settings as tuples in the order of the fields. So a new field is appended, and its
-default means what a queue did before: `Settings(*stored)` pads a shorter tuple with the defaults.
+default means what a queue did before: `Settings(*stored)` pads a shorter tuple with the defaults. The commands of a
+release keep their shapes, so those that carry the new field get new codes.
 """
 
 from enum import Enum
@@ -17,6 +18,8 @@ from gimmal.wire.schema import Extended, Int, Maybe
 
 RATE_PERIOD_S: Final = 1_000 * 24 * 3600
 """A rate is stored as the number of messages in this time. Usual rates per second, minute, hour or day are exact."""
+
+_FIELDS_0_1: Final = 14
 
 Given: TypeAlias = tuple[int | None, ...]
 """The settings of a DECLARE or UPDATE, in the order of the fields. None, or a missing one: as the queue has it."""
@@ -34,7 +37,7 @@ class Setting(NamedTuple):
     """How users see a field of `Settings`. `low` and `high` are stored values.
 
     With `is_limit`, 0 turns the setting off. `needs_one_shard`: each shard would apply it by itself. Without
-    `is_argument`, it is no argument of `Client.queue`.
+    `is_argument`, it is no argument of `Client.queue`. With `is_flag`, users give True or False.
     """
 
     name: str
@@ -45,9 +48,12 @@ class Setting(NamedTuple):
     is_limit: bool = False
     needs_one_shard: bool = False
     is_argument: bool = True
+    is_flag: bool = False
 
     def shown(self, stored: int) -> int | float | None:
         """Return a stored value as users give it; None for a limit that is off."""
+        if self.is_flag:
+            return bool(stored)
         if self.is_limit and not stored:
             return None
         return stored if self.unit is Unit.NUMBER else stored / self.unit.value
@@ -116,6 +122,13 @@ class Settings(NamedTuple):
     retention_length: Annotated[
         int, _limit("retention_length", Unit.NUMBER, limits.INTEGER_MAX, "Most messages that are kept for replay.")
     ] = 0
+    log_only: Annotated[
+        int, Setting("log_only", Unit.NUMBER, 0, 1, "Keep no messages for an unused default group.", is_flag=True)
+    ] = 0
+
+    def to_wire(self) -> tuple[int, ...]:
+        """Return the tuple for snapshots and replies. Those of 0.1.0 end before `log_only`, and must not change."""
+        return tuple(self) if self.log_only else tuple(self)[:_FIELDS_0_1]
 
     @property
     def shard_length_max(self) -> int:
@@ -139,6 +152,8 @@ class Settings(NamedTuple):
                 return f"a queue with {setting.name} needs shards=1, not {self.shards}"
         if self.retention_length and not self.retention_ms:
             return "a queue with retention_length needs a retention: give both, or turn both off"
+        if self.log_only and not self.retention_ms:
+            return "a queue with log_only needs a retention: give both, or turn both off"
         return None
 
     def mismatch(self, given: Given) -> str | None:
@@ -167,6 +182,10 @@ VERSION: Final = Settings._fields.index("version")
 STORED: Final = Extended(*[Int(row.low, row.high) for row in TABLE], required=VERSION + 1)
 GIVEN: Final = Extended(*[Maybe(shape) for shape in STORED.shapes], required=VERSION + 1)
 """The shapes of all settings of a queue, and of `Given`."""
+
+STORED_0_1: Final = Extended(*STORED.shapes[:_FIELDS_0_1], required=VERSION + 1)
+GIVEN_0_1: Final = Extended(*GIVEN.shapes[:_FIELDS_0_1], required=VERSION + 1)
+"""The same in the commands of 0.1.0."""
 
 
 def given_of(**stored: int) -> Given:

@@ -524,7 +524,7 @@ class AsyncQueue(ProcessBound):
         Raises:
             QueueNotFound: the queue does not exist.
             InvalidArgument: `shards` differs from the number of shards, which cannot be changed, or a setting needs
-                `shards=1`.
+                `shards=1` or a `retention`. Or `log_only` is turned off, and the retention is not.
 
         Example:
             ```python

@@ -21,14 +21,14 @@ from gimmal.store.keys import Refused
 from gimmal.store.queues import message as causes
 from gimmal.store.queues.group import GrantRequest, Group
 from gimmal.store.queues.message import NACKED, REJECTED, Failure, Terms
-from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Shard, dedup_bytes, message_bytes
+from gimmal.store.queues.shard import DEFAULT_GROUP, GROUP_BYTES, SHARD_BYTES, Queues, Shard, dedup_bytes, message_bytes
 from gimmal.types import Command
 from gimmal.wire import limits, rights
-from gimmal.wire.commands import VALUE, Key, Name, Part, as_step
+from gimmal.wire.commands import VALUE, Key, Name, Part, Write, as_step
 from gimmal.wire.messages import Refusal
-from gimmal.wire.queue_settings import GIVEN, VERSION, Settings
+from gimmal.wire.queue_settings import GIVEN, GIVEN_0_1, VERSION, Settings
 from gimmal.wire.rights import ADMIN
-from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Maybe, Row
+from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Maybe, Row, Shape
 
 CLIENT_BYTES: Final = 16
 
@@ -187,7 +187,18 @@ def _declare(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[i
             return Refused(Refusal.SETTINGS_MISMATCH, mismatch)
     elif version > shard.settings.version:
         shard.configure(shard.settings.updated(given, seq), now_ms, queues.deleted)
-    return tuple(shard.settings)
+    return shard.settings.to_wire()
+
+
+def _declare_0_1(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    """As `_declare`. But in 0.1.0, the default group of each new queue with a retention began as that of a log."""
+    key = command[1]
+    is_new = key not in queues.shards
+    result = _declare(queues, seq, now_ms, command)
+    shard = queues.shards.get(key)
+    if is_new and shard is not None and shard.retained is not None:
+        shard.groups[DEFAULT_GROUP].cursor = shard.base + 1
+    return result
 
 
 def _declare_growth(queues: Queues, command: Command) -> tuple[int, int]:
@@ -205,17 +216,22 @@ def _declares_a_shard(command: Command) -> bool:
     return is_shard_of_a_queue(key, Settings().updated(given, 0).shards)
 
 
-DECLARE: Final = PART.write(
-    40,
-    "declare",
-    _declare,
-    SHARD,
-    GIVEN,
-    right=QUEUE_USER,
-    growth=_declare_growth,
-    request_rule=_declares_a_shard,
-    restricted=_without_update,
-)
+def _declare_row(code: int, name: str, handler: Write, given: Shape) -> int:
+    return PART.write(
+        code,
+        name,
+        handler,
+        SHARD,
+        given,
+        right=QUEUE_USER,
+        growth=_declare_growth,
+        request_rule=_declares_a_shard,
+        restricted=_without_update,
+    )
+
+
+DECLARE: Final = _declare_row(57, "declare shard", _declare, GIVEN)
+DECLARE_0_1: Final = _declare_row(40, "declare", _declare_0_1, GIVEN_0_1)
 
 
 def _update(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
@@ -228,15 +244,19 @@ def _update(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[in
     if settings.shards != shard.settings.shards:
         text = f"shards is {shard.settings.shards} and cannot be changed: delete the queue and create it again"
         return Refused(Refusal.INVALID, text)
+    if shard.settings.log_only and not settings.log_only and settings.retention_ms:
+        # Its default group may still depend on the retention, which a work queue never does.
+        return Refused(Refusal.INVALID, "log_only can be turned off only together with the retention")
     problem = settings.problem()
     if problem:
         return Refused(Refusal.INVALID, problem)
     if settings._replace(version=shard.settings.version) != shard.settings:
         shard.configure(settings, now_ms, queues.deleted)
-    return tuple(shard.settings)
+    return shard.settings.to_wire()
 
 
-UPDATE: Final = PART.write(50, "update queue", _update, SHARD, GIVEN, right=ADMIN, growth=None)
+UPDATE: Final = PART.write(58, "update shard", _update, SHARD, GIVEN, right=ADMIN, growth=None)
+UPDATE_0_1: Final = PART.write(50, "update queue", _update, SHARD, GIVEN_0_1, right=ADMIN, growth=None)
 
 
 def _delete_queue(queues: Queues, seq: int, now_ms: int, command: Command) -> bool:
@@ -643,7 +663,7 @@ DEAD_LETTERS: Final = PART.scan(
 def _describe(queues: Queues, now_ms: int, command: Command) -> tuple[tuple[int, ...], tuple[bytes, ...]] | Refused:
     """Return the settings, and the names of the consumer groups."""
     shard = queues.shards.get(command[1])
-    return NO_QUEUE if shard is None else (tuple(shard.settings), tuple(shard.groups))
+    return NO_QUEUE if shard is None else (shard.settings.to_wire(), tuple(shard.groups))
 
 
 def _describe_steps(queues: Queues, command: Command) -> int:
@@ -667,7 +687,7 @@ def _list(queues: Queues, now_ms: int, command: Command) -> tuple[bytes, tuple[A
             return rows[-1][0], tuple(rows)
         counts = tuple((name, *shard.counts(group, now_ms)) for name, group in shard.groups.items())
         rules = shard.retained_count, len(shard.schedules), shard.next_firing_ms()
-        rows.append((key, tuple(shard.settings), counts, *rules))
+        rows.append((key, shard.settings.to_wire(), counts, *rules))
     return b"", tuple(rows)
 
 

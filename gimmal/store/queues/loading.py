@@ -28,9 +28,9 @@ from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import ENTRY_BYTES, VALUE
 from gimmal.wire.messages import Refusal
-from gimmal.wire.queue_settings import STORED, Settings
+from gimmal.wire.queue_settings import STORED, STORED_0_1, Settings
 from gimmal.wire.rights import ADMIN
-from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row
+from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row, Shape
 
 _COMMAND_BYTES: Final = 1024 * 1024
 _ITEMS_MAX: Final = 4_000
@@ -152,10 +152,15 @@ def _groups_differ(command: Command) -> bool:
 
 
 _GROUPS: Final = Many(Row(GROUP, BOOL, TOTALS), low=0, high=limits.GROUPS_MAX)
-_QUEUE: Final = SHARD, STORED, NATURAL, _GROUPS
-LOAD_QUEUE: Final = PART.write(
-    53, "load queue", _load_queue, *_QUEUE, right=ADMIN, growth=_queue_growth, rule=_groups_differ
-)
+
+
+def _queue_row(code: int, name: str, settings: Shape) -> int:
+    shapes = SHARD, settings, NATURAL, _GROUPS
+    return PART.write(code, name, _load_queue, *shapes, right=ADMIN, growth=_queue_growth, rule=_groups_differ)
+
+
+LOAD_QUEUE: Final = _queue_row(59, "load shard", STORED)
+LOAD_QUEUE_0_1: Final = _queue_row(53, "load queue", STORED_0_1)
 
 
 def _load_cursor(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:

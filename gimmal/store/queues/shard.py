@@ -105,6 +105,14 @@ class Shard:
             self.trim(now_ms)
         else:
             self._end_retention(self.retained, deleted)
+        self.detach_unused_group()
+
+    def detach_unused_group(self) -> None:
+        """In a queue that is only a log, let an unused default group take later messages from the retained ones."""
+        group = self.groups.get(DEFAULT_GROUP)
+        is_log = self.settings.log_only and self.retained is not None
+        if is_log and group is not None and not (group.is_claimed or group.cursor):
+            group.cursor = self.last + 1
 
     # -- messages -------------------------------------------------------------------------------------------------
 
@@ -483,14 +491,10 @@ class Queues:
         self.footprint = footprint
 
     def create(self, key: bytes, settings: Settings, seq: int) -> Shard:
-        """Create a shard with the default group, in the entry with sequence number `seq`.
-
-        With retention that group has a cursor: it keeps no messages until it is used.
-        """
+        """Create a shard with the default group, in the entry with sequence number `seq`."""
         shard = self.shards[key] = Shard(settings, max(seq, self.deleted_last), self.footprint)
-        group = shard.add_group(DEFAULT_GROUP, is_claimed=False)
-        if shard.retained is not None:
-            group.cursor = shard.base + 1
+        shard.add_group(DEFAULT_GROUP, is_claimed=False)
+        shard.detach_unused_group()
         return shard
 
     def receiver_count(self, key: bytes) -> int:

@@ -172,7 +172,7 @@ def items(shards: Iterable[FrozenShard]) -> Iterator[tuple[Wire, int]]:
 
 
 def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
-    yield (SHARD, shard.key, tuple(shard.settings), shard.base, shard.last), 2 * _ITEM_BYTES + len(shard.key)
+    yield (SHARD, shard.key, shard.settings.to_wire(), shard.base, shard.last), 2 * _ITEM_BYTES + len(shard.key)
     for name, schedule in shard.schedules.items():
         fields: Wire = (SCHEDULE, name, *schedule)
         yield fields if schedule.fired else fields[:-1], schedule_bytes(name, schedule)

@@ -75,7 +75,7 @@ class Recreator(Admin):
 
     def __init__(self, name: str, seed: int, clients: tuple[gimmal.Client, gimmal.Client], journal: Journal) -> None:
         settings = _RECREATED_SETTINGS | {"shards": _SHARDS[int(name[1:]) % len(_SHARDS)]}
-        queue, self._other = (client.queue(f"recreated {name}", **settings) for client in clients)
+        queue, self._other = (client.queue(f"recreated {name}", **settings) for client in clients)  # type: ignore[arg-type]
         super().__init__(RECREATE, name, seed, queue, journal)
         self._ledgers: dict[str, QueueLedger] = {}
         self._last = 0

@@ -46,7 +46,9 @@ class RuleQueues:
         first, _ = self._clients
         self._limited = [db.queue(LIMITED, rate=_RATE, max_in_flight=_IN_FLIGHT, **_SETTINGS) for db in self._clients]
         self._scheduled = first.queue(SCHEDULED, **_SETTINGS)
-        self._retained = first.queue(RETAINED, retention=86_400, retention_length=_RETAINED_COUNT, **_SETTINGS)
+        self._retained = first.queue(
+            RETAINED, retention=86_400, retention_length=_RETAINED_COUNT, log_only=True, **_SETTINGS
+        )
         self._limits = LimitLedger(rate=_RATE, max_in_flight=_IN_FLIGHT, clock_error=_CLOCK_ERROR_S)
         self._schedules = {name: ScheduleLedger(every) for name, every in _EVERY_S.items()}
         self._retention = RetentionLedger(_RETAINED_COUNT)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gimmal import Client, InvalidArgument, MessageStatus, Queue, QueueNotFound
+from gimmal import Client, InvalidArgument, MessageStatus, Queue, QueueNotFound, QueueSettingsMismatch
 from gimmal.client.admin.backup import back_up
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.admin.restore import restore_backup
@@ -52,6 +52,18 @@ def test_read_returns_the_last_messages_in_pages(db: Client, key: str) -> None:
         queue.ack(first[0])
     queue.delete()
     assert queue.read() == []
+
+
+def test_a_work_queue_keeps_its_jobs_until_it_is_declared_a_log(db: Client, gimmal: Shell, key: str) -> None:
+    queue = db.queue(key, retention=DAY_S, retention_length=10, shards=2)
+    queue.produce_many(range(100))
+    assert queue.stats()["pending"] == 100
+    with pytest.raises(QueueSettingsMismatch, match="log_only is False, not True"):
+        db.queue(key, retention=DAY_S, log_only=True).produce(0)
+    assert gimmal("queue", "update", key, "--log-only")[0] == 0
+    for _ in range(2):  # one call for each shard
+        queue.produce_many(range(100, 200))
+    assert (queue.stats()["pending"], queue.stats()["expired"]) == (110, 190)
 
 
 def test_a_group_begins_at_the_time_of_a_message_in_all_shards(db: Client, key: str) -> None:
@@ -119,7 +131,7 @@ def test_the_command_line_reads_and_replays(gimmal: Shell, key: str) -> None:
 @pytest.mark.slow
 def test_an_idle_queue_frees_its_messages(full: bool, report: Callable[[str], None]) -> None:
     with LocalCluster(3, partitions=16, max_memory="1gb") as cluster, cluster.connect(timeout=30.0) as db:
-        queue = db.queue("events", retention=0.5)
+        queue = db.queue("events", retention=0.5, log_only=True)
         queue.read()
         empty_bytes = fact(cluster, cluster.leader_of_queue("events"), "memory_bytes")
         queue.produce_many(range(5_000))
@@ -178,7 +190,7 @@ def test_many_retained_messages_fence_no_node_and_are_restored(
 ) -> None:
     count = 1_000_000 if full else 20_000
     with LocalCluster(3, partitions=16) as cluster, cluster.connect(timeout=60.0) as db:
-        queue = db.queue("events", retention=DAY_S)
+        queue = db.queue("events", retention=DAY_S, log_only=True)
         for first in range(0, count, 5_000):
             queue.produce_many(range(first, first + 5_000))
         wait_until(lambda: has_all_in_sync(cluster), "all replicas are in sync")

@@ -192,13 +192,10 @@ class QueueWorkload:
             if error is None:
                 self._declared[machine.name, shard] = None
 
-        def claim_group(result: Any, error: GimmalError | None) -> None:
-            if error is None:  # an unused group would lose the messages whose retention ends
-                self._start(machine, (q.CREATE_GROUP, shard, GROUP), on_ready)
-
         retention_ms = self._retention_ms[shard]
-        then = claim_group if retention_ms == _SHORT_RETENTION_MS else on_ready
-        self._start(machine, (q.DECLARE, shard, given_of(retention=retention_ms, **self._settings[shard])), then)
+        log_only = int(retention_ms > _SHORT_RETENTION_MS)  # its group begins with a replay, and has the time for it
+        given = given_of(retention=retention_ms, log_only=log_only, **self._settings[shard])
+        self._start(machine, (q.DECLARE, shard, given), on_ready)
 
     def _produce(self, machine: "ClientMachine", shard: bytes) -> None:
         rng = self._rng

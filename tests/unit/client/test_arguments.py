@@ -92,10 +92,12 @@ def test_settings_are_encoded_in_milliseconds_and_none_stays_none() -> None:
 
 def test_the_typed_settings_are_those_of_the_table() -> None:
     types = {name: (int if row.unit is Unit.NUMBER else float) | None for name, row in ARGUMENTS.items()}
-    assert get_type_hints(QueueSettings) == types
+    assert get_type_hints(QueueSettings) == types | {"log_only": bool | None}
+    with pytest.raises(TypeError, match="log_only is True or False, not str"):
+        settings_of(parse_queue_name("q"), log_only="no")  # type: ignore[arg-type]
     for name in ("paused", "version", "leas"):
         with pytest.raises(TypeError, match=f"'{name}' is no setting"):
-            settings_of(parse_queue_name("q"), **{name: 1})
+            settings_of(parse_queue_name("q"), **{name: 1})  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("rate", [1 / 86_400, 1 / 3_600, 100 / 60, 3, 1_000_000])
@@ -106,7 +108,7 @@ def test_a_usual_rate_is_stored_exactly(rate: float) -> None:
 @pytest.mark.parametrize("name", ["idle_ttl", "rate", "max_in_flight"])
 def test_some_settings_need_one_shard(name: str) -> None:
     with pytest.raises(InvalidArgument, match=f"{name} needs shards=1"):
-        settings_of(parse_queue_name("q"), **{"shards": 2, name: 1})
+        settings_of(parse_queue_name("q"), **{"shards": 2, name: 1})  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(

@@ -50,4 +50,4 @@ def test_a_client_with_another_id_has_an_empty_cache(client: QueueClient) -> Non
     client.at.on_new_cluster(b"n" * 16)
     client.requests.clear()
     queue.now(queue.produce("b"))
-    assert client.names() == ["declare", "produce"]
+    assert client.names() == ["declare shard", "produce"]

@@ -65,7 +65,7 @@ def test_a_consume_waits_at_the_leader_and_gets_the_next_message(world: QueueWor
     assert not trip.is_done
     other.now(other.produce("a"))
     assert payloads(trip.result()) == ["a"]
-    assert client.names() == ["declare", "consume"]
+    assert client.names() == ["declare shard", "consume"]
 
 
 def test_a_waiting_consume_is_not_treated_as_late(world: QueueWorld, client: QueueClient) -> None:
@@ -73,7 +73,7 @@ def test_a_waiting_consume_is_not_treated_as_late(world: QueueWorld, client: Que
     trip = queue.consume(timeout=9.5)
     started_at = world.now
     world.run(9.4)
-    assert client.names() == ["declare", "consume"]
+    assert client.names() == ["declare shard", "consume"]
     assert len(client.table_requests()) == 1, "the client checks for another leader now and then"
     assert client.core.counters["resent_reads"] == 0
     world.run(0.2)
@@ -145,7 +145,7 @@ def test_a_consume_can_wait_without_a_timeout(world: QueueWorld, client: QueueCl
 def test_a_consume_without_a_wait_sends_one_request(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q")
     assert queue.now(queue.consume(timeout=0.0)) == []
-    assert client.names() == ["declare", "consume"]
+    assert client.names() == ["declare shard", "consume"]
 
 
 def test_a_consume_sends_its_own_lease_duration(world: QueueWorld, client: QueueClient) -> None:

@@ -41,7 +41,7 @@ def test_only_the_first_operation_declares_the_queue(client: QueueClient) -> Non
     queue = client.queue("q")
     first = queue.now(queue.produce("a"))
     second = queue.now(queue.produce("b"))
-    assert client.names() == ["declare", "produce", "produce"]
+    assert client.names() == ["declare shard", "produce", "produce"]
     assert first.startswith("0-")
     assert int(second[2:]) == int(first[2:]) + 1
 
@@ -165,7 +165,7 @@ def test_more_than_4_mebibytes_take_several_commands(world: QueueWorld, client: 
 def test_an_empty_batch_sends_no_request(client: QueueClient) -> None:
     queue = client.queue("q")
     assert queue.now(queue.produce_many([])) == []
-    assert client.names() == ["declare"]
+    assert client.names() == ["declare shard"]
 
 
 def test_the_error_of_a_full_queue_lists_produced_and_refused_messages(world: QueueWorld, client: QueueClient) -> None:

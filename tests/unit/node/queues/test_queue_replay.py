@@ -18,7 +18,7 @@ def shard_on(queue: ReplicatedQueue, name: str) -> Shard:
 
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_the_messages_of_an_idle_queue_are_freed_on_all_replicas(fails_over: bool) -> None:
-    queue = ReplicatedQueue(retention_ms=500)
+    queue = ReplicatedQueue(retention_ms=500, log_only=1)
     for _ in range(3):
         queue.produce(*[b"m"] * 1_000)
     if fails_over:
@@ -33,7 +33,7 @@ def test_the_messages_of_an_idle_queue_are_freed_on_all_replicas(fails_over: boo
 
 
 def test_a_shorter_retention_applies_to_the_retained_messages() -> None:
-    queue = ReplicatedQueue("n1", retention_ms=HOUR_MS)
+    queue = ReplicatedQueue("n1", retention_ms=HOUR_MS, log_only=1)
     queue.produce(b"m")
     queue.call(q.UPDATE, given_of(retention=500))
     queue.wait(1.0)
@@ -56,7 +56,7 @@ def test_a_consume_that_does_not_wait_gets_retained_messages() -> None:
 
 
 def test_a_replay_obeys_the_limits_of_the_queue() -> None:
-    queue = ReplicatedQueue(retention_ms=HOUR_MS, max_in_flight=2, paused=1)
+    queue = ReplicatedQueue(retention_ms=HOUR_MS, log_only=1, max_in_flight=2, paused=1)
     queue.produce(b"a", b"b", b"c")
     waiting = queue.consume(most=5)
     assert queue.got(waiting) == NOTHING
@@ -65,7 +65,7 @@ def test_a_replay_obeys_the_limits_of_the_queue() -> None:
 
 
 def test_a_replayed_message_expires_without_a_consumer() -> None:
-    queue = ReplicatedQueue(retention_ms=HOUR_MS)
+    queue = ReplicatedQueue(retention_ms=HOUR_MS, log_only=1)
     queue.produce(b"a", b"b", expires_ms=1_000)
     assert queue.got(queue.consume()) == [b"a"]
     queue.wait(1.5, ANNA)
@@ -73,7 +73,7 @@ def test_a_replayed_message_expires_without_a_consumer() -> None:
 
 
 def test_a_consumer_passes_many_blocked_messages_in_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    queue = ReplicatedQueue("n1", retention_ms=HOUR_MS)
+    queue = ReplicatedQueue("n1", retention_ms=HOUR_MS, log_only=1)
     for _ in range(limits.GROUP_WORK_MAX // 1_000 + 2):
         queue.produce(*[b"blocked"] * 1_000, group_key=b"lane")
     queue.produce(b"free")

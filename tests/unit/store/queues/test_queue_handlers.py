@@ -26,7 +26,7 @@ def queue() -> QueuePartition:
 
 def test_a_new_queue_has_the_given_settings_and_defaults(queue: QueuePartition) -> None:
     given = (5, None, None, None, 2, None, None, None, None)
-    settings = tuple(Settings(max_retries=5, shards=2, version=2))
+    settings = Settings(max_retries=5, shards=2, version=2).to_wire()
     assert queue.apply(codes.DECLARE, OTHER, given) == settings
     assert queue.apply(codes.DECLARE, OTHER, NONE) == settings, "none given: the stored ones apply"
     assert queue.apply(codes.DECLARE, OTHER, settings) == settings

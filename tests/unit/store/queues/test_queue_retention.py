@@ -14,7 +14,7 @@ from gimmal.store.queues.loading import LOAD_CURSOR, content_commands, queue_com
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED, TRIM
 from gimmal.store.queues.shard import MESSAGE_OVERHEAD_BYTES, PER_GROUP_BYTES
 from gimmal.wire.messages import Refusal
-from gimmal.wire.queue_settings import given_of
+from gimmal.wire.queue_settings import Given, given_of
 from tests.slow import slow_after
 from tests.snapshots import engine_of
 from tests.unit.store.queues.queue_partition import DEFAULT, QUEUE, QueuePartition, refusal_of
@@ -23,9 +23,9 @@ AUDIT = b"audit"
 HOUR_MS = 3_600_000
 
 
-def retaining(retention: int = HOUR_MS, **settings: int) -> QueuePartition:
-    """Return a new queue. Its default group is unused."""
-    queue = QueuePartition(*given_of(retention=retention, **settings))
+def retaining(retention: int = HOUR_MS, log_only: int = 1, **settings: int) -> QueuePartition:
+    """Return a new queue, by default one that is only a log. Its default group is unused."""
+    queue = QueuePartition(*given_of(retention=retention, log_only=log_only, **settings))
     queue.group.is_claimed = False
     return queue
 
@@ -82,6 +82,61 @@ def test_a_shard_keeps_its_part_of_the_retention_length(shards: int, kept: int) 
     assert read(queue) == list(range(1_001 - kept, 1_001))
     assert queue.used_bytes == kept * (MESSAGE_OVERHEAD_BYTES + 1), "the unused default group keeps nothing"
     assert (queue.stats()["pending"], queue.stats()["expired"]) == (kept, 1_000 - kept)
+
+
+def work_queue(**settings: int) -> QueuePartition:
+    """Return a new queue with a short retention, before its first consume."""
+    queue = QueuePartition(*given_of(retention=500, retention_length=2, **settings))
+    queue.group.is_claimed = False
+    return queue
+
+
+def test_a_work_queue_loses_no_message_before_its_first_consume() -> None:
+    queue = work_queue()
+    fill(queue, 5)
+    queue.now_ms += 500
+    queue.apply(TRIM, QUEUE)
+    assert (read(queue), drain(queue), queue.stats()["expired"]) == ([], [1, 2, 3, 4, 5], 0)
+
+
+def test_the_rules_of_a_work_queue_apply_before_its_first_consume() -> None:
+    queue = work_queue(max_length=1_501)
+    fill(queue, 1_500)
+    queue.produce(b"urgent", priority=9)
+    assert refusal_of(queue.produce(b"too many")) is Refusal.QUEUE_FULL
+    assert queue.cancel(1)
+    assert queue.grant(2) == [1_501, 2]
+
+
+@pytest.mark.parametrize("log_only", [0, 1])
+def test_a_snapshot_and_a_backup_keep_the_kind_of_a_queue(log_only: int) -> None:
+    queue, commands = restoring(work_queue(log_only=log_only))
+    for command in commands:
+        queue.apply(*command)
+    fill(queue, 5)
+    assert (queue.shard.settings.log_only, len(drain(queue))) == (log_only, 2 if log_only else 5)
+
+
+def test_a_work_queue_that_becomes_a_log_keeps_the_messages_that_it_has() -> None:
+    queue = work_queue()
+    fill(queue, 3)
+    queue.apply(codes.UPDATE, QUEUE, given_of(log_only=1))
+    fill(queue, 5)
+    assert engine_of(Footprint(), queue.trees()).digest() == queue.engine.digest()
+    assert drain(queue) == [1, 2, 3, 7, 8]
+
+
+@pytest.mark.parametrize("given", [given_of(log_only=0), given_of(retention=0)])
+def test_a_log_ends_only_together_with_its_retention(given: Given) -> None:
+    assert refusal_of(retaining().apply(codes.UPDATE, QUEUE, given)) is Refusal.INVALID
+
+
+def test_a_declaration_in_a_log_of_the_first_release_keeps_its_effect() -> None:
+    queue = QueuePartition()
+    queue.apply(codes.DELETE_QUEUE, QUEUE)
+    queue.apply(codes.DECLARE_0_1, QUEUE, given_of(retention=500, retention_length=2)[:14])
+    fill(queue, 5)
+    assert (queue.stats()["pending"], queue.stats()["expired"]) == (2, 3)
 
 
 def test_a_group_that_is_in_use_loses_no_message_to_retention() -> None:
@@ -167,7 +222,7 @@ def test_purge_and_cancel_do_not_change_retained_messages() -> None:
 def test_retention_is_turned_off_and_on() -> None:
     queue = retaining()
     fill(queue, 3)
-    queue.apply(codes.UPDATE, QUEUE, given_of(retention=0))
+    queue.apply(codes.UPDATE, QUEUE, given_of(retention=0, log_only=0))
     digest = queue.engine.digest()
     assert (queue.used_bytes, queue.stats()["expired"], queue.engine.digest()) == (0, 3, digest)
     queue.produce(b"not retained")
@@ -289,5 +344,5 @@ def test_each_message_is_delivered_once_or_counted_as_expired(seed: int) -> None
         found = received[name] + drain(queue, name)
         assert len(set(found)) == len(found) == len(numbers) - queue.stats(name)["expired"]
         assert set(found) <= set(numbers)
-    queue.apply(codes.UPDATE, QUEUE, given_of(retention=0, retention_length=0))
+    queue.apply(codes.UPDATE, QUEUE, given_of(retention=0, retention_length=0, log_only=0))
     assert queue.used_bytes == 0

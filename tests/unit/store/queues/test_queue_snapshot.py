@@ -15,7 +15,7 @@ from gimmal.wire.queue_settings import Settings
 from tests.snapshots import engine_of
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition
 
-SETTINGS = tuple(Settings(version=1))
+SETTINGS = Settings(version=1).to_wire()
 WHO = (*ADA, 1)
 
 

@@ -165,10 +165,10 @@ class QueuesAgainstModel(RuleBasedStateMachine):
         result = self.apply(codes.DECLARE, name, (*given, None))
         if name not in self.model:
             self.model[name] = queue_model.Shard(given, max(self.seq, self.deleted_last))
-            assert result == Settings(*given)._replace(version=self.seq)
+            assert result == Settings(*given)._replace(version=self.seq).to_wire()
         elif isinstance(result, Refused):
             assert result.refusal is Refusal.SETTINGS_MISMATCH
-        assert len(self.apply(codes.DECLARE, name, (None,) * 9)) == len(Settings._fields)
+        assert len(self.apply(codes.DECLARE, name, (None,) * 9)) == len(Settings().to_wire())
 
     @rule(name=SHARDS, given=SETTINGS, from_first_shard=st.booleans())
     def update(self, name: bytes, given: Any, from_first_shard: bool) -> None:
