@@ -285,11 +285,13 @@ class PendingOperations:
         return self._delay_retry(call, number, action, now)
 
     def _count_refusal(self, address: str, partition: int, action: RetryAction, now: float) -> None:
-        """Count a refusal, and request a newer table if the leader has changed."""
+        """Count a refusal, and request a newer table if the leader has changed or may have been replaced."""
         if action in (RetryAction.MOVED, RetryAction.UNDECIDED):
             self._counters["redirects"] += 1
             if self._routes.leader_link(partition).address == address:  # else a newer table has arrived
                 self._table_refresh.request(now)
+        elif action is RetryAction.SHORT:
+            self._table_refresh.request_elsewhere(address, now)
         elif action is RetryAction.OVERLOADED:
             self._counters["overloaded"] += 1
 
@@ -346,6 +348,8 @@ class PendingOperations:
             waiting = self.call_by_number.get(number)
             if waiting is not None:
                 old, new = _rows_of(number, waiting, rows)
+                if new.epoch > old.epoch:
+                    self._retries.record(number).on_new_leader()
                 heapq.heappush(self._delayed, (now if new.version > old.version else at, number))
         for session in list(self.write_sessions.openings.values()):
             old, new = rows[session.partition]

@@ -8,7 +8,7 @@ Most operations succeed at the first attempt and have no record here.
   are as many refusals as attempts.
 - Pauses after refusals are random ("full jitter"), up to 10 ms at first and up to 1 s later. After five attempts, if
   the reason may last longer (no leader, too few in-sync replicas), the remaining attempts are spread over the time
-  left.
+  left. A new leader gets one more early attempt.
 
 `ACTION_BY_REFUSAL` maps the refusals of nodes to retries and errors. `ErrorBuilder` builds the errors of operations
 that have no result. An error names the operation, its partition and its leader, then the reason, then what to do.
@@ -68,14 +68,19 @@ class Attempts:
     `sent_to` is the node that has a message to publish, if the table has changed since.
     """
 
-    __slots__ = ("_refused", "attempts", "is_uncertain", "sent_to", "why")
+    __slots__ = ("_refused", "attempts", "is_uncertain", "quick_attempts", "sent_to", "why")
 
     def __init__(self) -> None:
         self.attempts = 1
         self.is_uncertain = False
+        self.quick_attempts = _QUICK_ATTEMPTS
         self.sent_to: NodeRow | None = None
         self.why: GimmalError | None = None
         self._refused = 0
+
+    def on_new_leader(self) -> None:
+        """Allow a short pause after the next attempt: the new leader may not have the table yet, and refuse it."""
+        self.quick_attempts = max(self.quick_attempts, self.attempts + 1)
 
     def on_refusal(self, *, is_attempt_over: bool, is_waiting: bool) -> None:
         """Count a refusal. `is_waiting`: the last attempt is not sent yet.
@@ -114,7 +119,7 @@ class Retries:
         """Return the pause before the next attempt in seconds, spread over `seconds_left` if given."""
         attempts = record.attempts
         pause_s = self._rng.uniform(0, backoff_s(attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S))
-        if seconds_left is None or not _QUICK_ATTEMPTS <= attempts < ATTEMPTS_MAX:
+        if seconds_left is None or not record.quick_attempts <= attempts < ATTEMPTS_MAX:
             return pause_s
         return max(pause_s, self._rng.uniform(0.5, 1.0) * seconds_left / (ATTEMPTS_MAX - attempts))
 
@@ -142,7 +147,7 @@ class RetryAction(Enum):
     EXPIRED = auto()  # retry under a new session
     MOVED = auto()  # refresh the table, and retry at the new leader
     UNDECIDED = auto()  # the same; this attempt may still be applied
-    SHORT = auto()  # retry at the same leader
+    SHORT = auto()  # retry at the same leader, and ask other nodes whether it was replaced
     OVERLOADED = auto()  # retry at the same leader, after longer pauses
 
 

@@ -7,6 +7,7 @@ refusal or if operations cannot be sent: the client asks any node, each time ano
 - The client asks another node after a timeout, which doubles each time. It adapts to the last reply time, so that a
   large table is not requested again while it is in transit. A lost connection ends the request at once.
 - If a reply has nothing newer, the next request waits longer, up to 0.5 s (`request_now` does not wait).
+- A leader that lacks replicas may be cut off, and then has no newer table. The client asks the other nodes.
 - If a node does not deliver the table that it announced, the client waits longer for it each time, up to 30 s.
 """
 
@@ -56,6 +57,7 @@ class TableRefresh:
         self._announced: dict[str, _Announcement] = {}
         self._asked = _NONE
         self._last_asked = _NONE
+        self._avoided = _NONE  # until the next newer table
         self._asked_at: dict[str, float] = {}  # requests that may still get a reply, timed out or not
         self._give_up_at = math.inf
         self._reply_timeout_s = _REPLY_TIMEOUT_S
@@ -74,6 +76,11 @@ class TableRefresh:
                 self._useless_count = 0
             self._request_at = max(now, self._pause_until)
             self._set_time()
+
+    def request_elsewhere(self, address: str, now: float) -> None:
+        """Request a newer table from another node than this one, which may be cut off from the others."""
+        self._avoided = address
+        self.request(now)
 
     def request_now(self, now: float) -> None:
         """Request a table without a pause; if a request is in flight, wait for its reply first."""
@@ -119,6 +126,7 @@ class TableRefresh:
 
     def _any_node(self, addresses: list[str]) -> str:
         others = [address for address in addresses if address not in self._asked_at]
+        others = [address for address in others if address != self._avoided] or others
         others = others or [address for address in addresses if address != self._last_asked]
         return self._rng.choice(others or addresses)
 
@@ -169,7 +177,7 @@ class TableRefresh:
             self._update_trust(address, now)
         if is_newer:
             self._useless_count = self._invalid_count = 0
-            self._pause_until = -math.inf
+            self._pause_until, self._avoided = -math.inf, _NONE
             self._asked, self._request_at = _NONE, math.inf
         elif address == self._asked:
             self._useless_count += 1

@@ -284,3 +284,13 @@ def test_removed_nodes_are_forgotten() -> None:
     search.on_newer_version("a", 2, START)
     search.retain(["b", "c"])
     assert search.at == float("inf")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_leader_that_may_be_cut_off_is_asked_only_if_no_other_node_is_reachable(seed: int) -> None:
+    search, now = search_at(1, seed), START
+    for ready in [NODES] * 6 + [["a"]]:
+        search.request_elsewhere("a", now)
+        address, now = ask(search, ready)
+        assert (address == "a") == (ready == ["a"])
+        search.on_reply(address, 1, now)
