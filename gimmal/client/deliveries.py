@@ -2,7 +2,7 @@
 
 The client sends keepalives (`gimmal.client.net.keepalive`) to all replicas of the partitions where it has deliveries or
 waits for messages, so that a new leader knows it from the start. Nodes identify a client by 16 random bytes. They are a
-secret: they give the right to settle its deliveries.
+secret: they give the right to settle its deliveries. A local store replaces six of them (`Openings`).
 
 A delivery that is never settled is dropped 60 s after its lease has expired.
 """

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import time
+from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -14,6 +15,7 @@ from gimmal.monitoring.readiness import is_serving
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
+from gimmal.node.leader.closed_store import ClosedStore
 from gimmal.node.run import OpenService, run_node
 
 logger = logging.getLogger("gimmal.node")
@@ -33,7 +35,7 @@ def launch(config: NodeConfig, faults_file: Path | None = None, *, lock: NodeLoc
         services.append(open_http)
     record = NodeRecord(os.getpid(), is_permanent=lock is None)
     if (held := lock or _lock_store(config, record)) is not None:
-        services.append(lambda config, core, _: partial(_report, config, core, held, record))
+        services.append(lambda config, core, _: _serve_store(config, core, held, record))
     return run_node(config, faults_file, *services)
 
 
@@ -59,6 +61,17 @@ def _lock_store(config: NodeConfig, record: NodeRecord) -> NodeLock | None:
     except OSError as reason:
         raise ConfigError(f"cannot use the store {directory.path}: {reason.strerror}") from None
     return lock
+
+
+def _serve_store(
+    config: NodeConfig, core: NodeCore, lock: NodeLock, record: NodeRecord
+) -> Callable[[], Coroutine[None, None, None]]:
+    """Tell the core which users have ended, and return the service that reports to the present ones."""
+    openings = lock.read_openings()
+    # A permanent node may have clients that are no users. For them, the store was not closed.
+    is_first_node = lock.claim_opening(openings) and not record.is_permanent
+    core.data.closed_store = ClosedStore(openings.has_ended, is_first_node=is_first_node)
+    return partial(_report, config, core, lock, record)
 
 
 async def _report(config: NodeConfig, core: NodeCore, lock: NodeLock, record: NodeRecord) -> None:

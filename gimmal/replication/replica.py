@@ -89,6 +89,15 @@ class Replica:
         return leader_state is not None and self.commit > leader_state.epoch_start
 
     @property
+    def inherited_ms(self) -> int | None:
+        """The time of the last entry before the epoch of this leader; None if that entry is compacted."""
+        leader_state, log = self.leader_state, self.log
+        if leader_state is None or leader_state.epoch_start <= log.base:
+            return None
+        _epoch, now_ms, _session, _number, _floor, _command = log.entries[leader_state.epoch_start - log.base - 1]
+        return now_ms
+
+    @property
     def is_alone(self) -> bool:
         """Whether this replica leads and has no followers."""
         return self.leader_state is not None and not self.leader_state.followers

@@ -21,7 +21,7 @@ from gimmal.store import keys as kv
 from gimmal.store import numbers, queues, sessions, snapshot, transactions
 from gimmal.store.footprint import Deleted, Footprint
 from gimmal.store.queues.commands import CLIENT_BYTES
-from gimmal.store.queues.snapshot import DELIVERY
+from gimmal.store.queues.snapshot import DELIVERY, without_uses
 from gimmal.store.queues.snapshot import freeze as freeze_queues
 from gimmal.store.transactions.snapshot import freeze as freeze_transactions
 from gimmal.store.transactions.state import refuse_locked
@@ -154,7 +154,7 @@ class Digest:
 
     def __init__(self, engine: Engine) -> None:
         self.result = b""
-        frozen = engine.freeze()._replace(epoch_starts=(), is_summary=True)
+        frozen = _without_hints(engine.freeze())._replace(is_summary=True)
         self._chunks = snapshot.chunks(frozen, _DIGEST_CHUNK_BYTES)
         self._hash = blake2b(digest_size=_DIGEST_BYTES)
 
@@ -169,12 +169,17 @@ class Digest:
         return max(len(items), len(packed) // _BYTES_PER_STEP) if items else limits.DIGEST_TURN_MAX
 
 
+def _without_hints(frozen: snapshot.Frozen) -> snapshot.Frozen:
+    """Return a state without the parts on which no command depends. They are for later leaders of the partition."""
+    return frozen._replace(epoch_starts=(), shards=without_uses(frozen.shards))
+
+
 _NO_CLIENT: Final = bytes(CLIENT_BYTES)
 
 
 def backup_chunks(engine: Engine, bytes_max: int, items_max: int) -> Iterator[Wire]:
     """Yield the chunks of the present state, as `snapshot.chunks` does. `snapshot.Assembly` reads them."""
-    frozen = engine.freeze()._replace(write_sessions={}, epoch_starts=(), transactions=None)
+    frozen = _without_hints(engine.freeze())._replace(write_sessions={}, transactions=None)
     for position, items in snapshot.chunks(frozen, bytes_max, items_max):
         yield position, tuple([_without_client(item) if item[0] == DELIVERY else item for item in items])
 

@@ -107,7 +107,7 @@ def _add_rare_states(node: StoredNode) -> None:
         consume = queue_commands.CONSUME, queue, group, (CLIENT, b"Ada"), request, (1, 0, 0, 0)
         ((number, token, *_),) = node.ask(consume)
         node.ask((code, queue, group, CLIENT, ((number, token),)))
-    node.ask((queue_commands.UPDATE, queue, given_of(rate=10, max_in_flight=5)))
+    node.ask((queue_commands.UPDATE, queue, given_of(rate=10, max_in_flight=5, idle_ttl=10**10)))
     session = node.ask((OPEN_SESSION,), partition=_DECIDED)
     for key in (queue + b"count", queue + b"set"):  # the session keeps a reply and a refusal
         node.ask((kv.INCR, key, 1, 0, 0), session)

@@ -35,6 +35,7 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import content_commands, queue_command
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.schedules import SCHEDULE
+from gimmal.store.queues.snapshot import without_uses
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.commands import PREPARE
 from gimmal.types import Command
@@ -230,8 +231,9 @@ def reloaded(engine: Engine) -> Engine:
 
 
 def data_of(engine: Engine) -> list[Any]:
-    """Return the state without its write sessions."""
-    return list(snapshot.chunks(engine.freeze()._replace(write_sessions={}), _NO_LIMIT))
+    """Return the state without its write sessions, and without the uses of queues, which a timer logs at any time."""
+    frozen = engine.freeze()
+    return list(snapshot.chunks(frozen._replace(write_sessions={}, shards=without_uses(frozen.shards)), _NO_LIMIT))
 
 
 def usage_of(engine: Engine) -> Footprint:

@@ -130,6 +130,8 @@ class AsyncClient(AsyncOperations, ProcessBound):
         except BaseException:
             network_client.close("the client could not connect")
             raise
+        if self._store is not None:
+            network_client.deliveries.client = self._store.client_id(network_client.deliveries.client)
         self._commands_of_cluster = Commands(partitions, self._values)
         self._queue_cache.attach(network_client.deliveries)
         self._network_client = network_client

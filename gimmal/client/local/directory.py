@@ -5,6 +5,9 @@
 
 The kernel releases both locks when a process ends. A child process inherits a lock with its descriptor. So a user never
 takes `node.lock` on behalf of its node, and unlocks each lock that it takes for a test.
+
+A user that finds no other one begins a new *opening* of the store, and counts it in `users.lock`. So a node can tell
+which of the consumers in its data have ended: `Openings`.
 """
 
 import fcntl
@@ -23,6 +26,12 @@ _RECORD_BYTES: Final = 1_024
 _RECORD_BYTES_MAX: Final = 65_536
 _RETRY_S: Final = 0.01
 
+_NUMBER_BYTES: Final = 6
+"""The size of the number of an opening. The other ten bytes of a client's id are random, and keep it a secret."""
+
+_CLAIMED_AT: Final = 2 * _NUMBER_BYTES
+"""The offset in `users.lock`, behind the `Openings`, of the last opening in which a node has started."""
+
 
 class NodeRecord(NamedTuple):
     """What a node reports to the users. `address` is empty until they can connect, and `key_file` if it has no key."""
@@ -32,6 +41,25 @@ class NodeRecord(NamedTuple):
     loaded_percent: int | None = None
     address: str = ""
     key_file: str = ""  # absolute, or relative to the store
+
+
+class Openings(NamedTuple):
+    """The numbers of the first and the present opening of a store; 0 if they are unknown.
+
+    The id of a user's client begins with the number of its opening. The first number is random, so the ids of other
+    clients, such as those that connect by an address, do not look like those of users.
+    """
+
+    first: int = 0
+    present: int = 0
+
+    def client_id(self, random_id: bytes) -> bytes:
+        """Return the id for the client of a user."""
+        return _packed(self.present) + random_id[_NUMBER_BYTES:] if self.present else random_id
+
+    def has_ended(self, client: bytes) -> bool:
+        """Return whether a client has belonged to a user of an earlier opening."""
+        return self.first <= int.from_bytes(client[:_NUMBER_BYTES]) < self.present
 
 
 class StoreDirectory:
@@ -84,10 +112,25 @@ class UserLock:
         self._identity = os.fstat(self._descriptor)
         self._close = weakref.finalize(self, _close_if_same, self._descriptor, self._identity)
         self._close.atexit = False  # other functions that run at the exit may still use the store
+        self._is_held = False
+        self.openings = Openings()
 
     def try_acquire(self) -> bool:
-        """Take the lock, unless a node is ending."""
-        return _try_lock(self._descriptor, fcntl.LOCK_SH)
+        """Take the lock, unless a node is ending. The first user begins a new opening."""
+        if self._is_held:  # a child process shares it, and would get the exclusive lock beside its parent
+            return True
+        if _try_lock(self._descriptor, fcntl.LOCK_EX):
+            self._begin_opening()
+        if _try_lock(self._descriptor, fcntl.LOCK_SH):
+            self.openings, self._is_held = _read_openings(self._descriptor), True
+        return self._is_held
+
+    def _begin_opening(self) -> None:
+        first, present = _read_openings(self._descriptor)
+        if not first:
+            first = present = 1 + int.from_bytes(os.urandom(_NUMBER_BYTES)) // 2  # half of the numbers stay free
+        with suppress(OSError):  # on a full disk, the node finds lost consumers by its timeouts
+            os.pwrite(self._descriptor, _packed(first) + _packed(present + 1), 0)
 
     def is_open(self) -> bool:
         """Return whether this process still has the descriptor. A daemon closes all that it has inherited."""
@@ -131,9 +174,35 @@ class NodeLock:
         os.pwrite(self._descriptor, content, 0)
         os.ftruncate(self._descriptor, len(content))
 
+    def read_openings(self) -> Openings:
+        """Return the openings of the store so far."""
+        with suppress(OSError), _opened(self._directory.users_lock) as descriptor:
+            return _read_openings(descriptor)
+        return Openings()
+
+    def claim_opening(self, openings: Openings) -> bool:
+        """Record that a node has started in the present opening. Return whether it is the first one."""
+        number = _packed(openings.present)
+        with suppress(OSError), _opened(self._directory.users_lock) as descriptor:
+            if openings.present and os.pread(descriptor, _NUMBER_BYTES, _CLAIMED_AT) != number:
+                os.pwrite(descriptor, number, _CLAIMED_AT)
+                return True
+        return False
+
     def wait_for_last_user(self) -> None:
         """Return when the store has no user. New users then wait until this process has ended."""
         fcntl.flock(_open(self._directory.users_lock), fcntl.LOCK_EX)
+
+
+def _read_openings(descriptor: int) -> Openings:
+    content = os.pread(descriptor, 2 * _NUMBER_BYTES, 0)
+    first, present = int.from_bytes(content[:_NUMBER_BYTES]), int.from_bytes(content[_NUMBER_BYTES:])
+    is_valid = 0 < first < present < 2 ** (8 * _NUMBER_BYTES) - 1
+    return Openings(first, present) if is_valid else Openings()
+
+
+def _packed(number: int) -> bytes:
+    return number.to_bytes(_NUMBER_BYTES)
 
 
 def _open(file: Path) -> int:

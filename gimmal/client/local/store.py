@@ -103,6 +103,11 @@ class LocalStore:
         """The content of `key_source`. Raises ConfigError."""
         return find_key(self.key_source)
 
+    def client_id(self, random_id: bytes) -> bytes:
+        """Return the id for a new client. By it, a later node of the store knows that this user has ended."""
+        lock = self._lock
+        return random_id if lock is None else lock.openings.client_id(random_id)
+
     # -- opening ----------------------------------------------------------------------------------------------
 
     def open(self) -> None:

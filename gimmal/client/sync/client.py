@@ -91,6 +91,8 @@ class Client(Operations, ProcessBound):
     def _follow_store(self) -> None:
         if self._store is not None:
             self._store.on_moved = self._network_client.add_seed
+            deliveries = self._network_client.deliveries
+            deliveries.client = self._store.client_id(deliveries.client)
 
     def __enter__(self) -> Self:
         return self

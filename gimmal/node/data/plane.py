@@ -23,6 +23,7 @@ from gimmal.node.data.handler import OperationHandler
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.scans import TableResponder, row_count
 from gimmal.node.event_log import Level, RateLimit, named_partitions
+from gimmal.node.leader.closed_store import ClosedStore
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.replication.alter_partition import AlterPartitionRequest
@@ -67,7 +68,8 @@ _HOUSEKEEPING_EVERY_S: Final = 1.0
 class DataPlane:
     """The replicas of a node and its clients. It has no clock and no sockets: time is an argument.
 
-    `disk` is the stream to the disk; None if the node does not store its replicas. Set it before the first table.
+    `disk` is the stream to the disk; None if the node does not store its replicas. Set it before the first table,
+    and likewise `closed_store` in the node of a local store.
     """
 
     def __init__(
@@ -86,6 +88,7 @@ class DataPlane:
         self.counters: Counter[str] = Counter()
         self.broadcaster = Broadcaster()
         self.disk: DiskStream | None = None
+        self.closed_store = ClosedStore()
         self.has_work = True
         self._wakes_at_s = -math.inf  # as of the end of the last turn with work
         self._ticks_at_s = -math.inf
@@ -118,6 +121,7 @@ class DataPlane:
         replica_manager.disk = self.disk
         replica_manager.max_memory_bytes = self._memory_limits.max_memory_bytes
         leadership = Leadership(replica_manager, self._replies, self.counters)
+        leadership.closed_store = self.closed_store
         components = Components(leadership, self._memory_limits, self.broadcaster, self._rng)
         return OperationHandler(leadership, components, self.clock)
 

@@ -17,6 +17,7 @@ from gimmal.compilation import mypyc_attr
 from gimmal.hashing import SLOTS
 from gimmal.node.clients import Caller, Replies
 from gimmal.node.event_log import EventLog
+from gimmal.node.leader.closed_store import ClosedStore
 from gimmal.node.leader.purgatory import Purgatory
 from gimmal.node.leader.refusals import Refusals
 from gimmal.replication.replica import Committed, Replica
@@ -60,6 +61,7 @@ class Leadership:
         self.table: Table | None = None  # the last one that was applied
         self.calendar = Calendar()  # of that table
         self.slots_per_partition = SLOTS
+        self.closed_store = ClosedStore()
 
         # These three have the same partitions, because only `add` and `remove` change them. A partition keeps its
         # epoch and its engine for as long as it is served.

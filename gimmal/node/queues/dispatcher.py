@@ -92,13 +92,28 @@ class QueueDispatcher(Component):
 
     def on_led(self, partition: int) -> None:
         """Start the timers of a partition that is served from now on."""
+        closed_store, replica = self.leadership.closed_store, self.leadership.served[partition]
+        was_closed = closed_store.on_led(partition) and replica.is_alone
         if self._led[partition].shards:
             self._leases.on_led(partition, self._now_s)
-            self._consumer_liveness.on_led(partition, self.leadership.served[partition].epoch, self._now_s)
+            self._consumer_liveness.on_led(
+                partition,
+                replica.epoch,
+                self._now_s,
+                unwritten_s=self._unwritten_s(replica),
+                has_ended=closed_store.has_ended,
+            )
             self._suspects.on_led(partition)
-            self._idle_queues.on_led(partition, self._now_s)
+            self._idle_queues.on_led(partition, self.leadership.now, was_closed=was_closed)
             for key, shard in self._led[partition].shards.items():
                 self._watch_expiry(partition, key, shard)
+
+    def _unwritten_s(self, replica: Replica) -> float:
+        """Return for how long the log of a partition has had no entry besides the first of this epoch, or less."""
+        inherited_ms, leader_state = replica.inherited_ms, replica.leader_state
+        if inherited_ms is None or leader_state is None or replica.log.last > leader_state.epoch_start + 1:
+            return 0.0
+        return max(0, self._now_ms - inherited_ms) / 1000
 
     def on_transfer(self, transfer: LeadershipTransfer) -> PeerMessage | None:
         """Return for the next leader of a partition how long each of its consumers has been silent."""
@@ -144,7 +159,7 @@ class QueueDispatcher(Component):
             self._replies.refuse(peer, number, found.refusal, found.text)
             return
         shard, group = found
-        self._idle_queues.on_used(partition, group_ref.shard, shard, self._now_s)
+        self._idle_queues.on_used(partition, group_ref.shard, shard, self.leadership.now)
         if command[0] == queue_commands.CANCEL:
             self._cancel(group_ref, group, WriteTicket(caller, number), command, may_write=may_write)
             return
@@ -339,8 +354,8 @@ class QueueDispatcher(Component):
         shard = self._led[partition].shards.get(command[1])
         if shard is not None and shard.retained is not None:
             self._watch_expiry(partition, command[1], shard)  # also after a GRANT, which may have replayed messages
-        if shard is not None and code != TRIM:
-            self._idle_queues.on_used(partition, command[1], shard, self._now_s)
+        if shard is not None and code not in (TRIM, queue_commands.MARK_USED):
+            self._idle_queues.on_used(partition, command[1], shard, self.leadership.now)
         if code in queue_commands.GRANTING:
             return  # its ticket continues, in `on_granted`
         if code in queue_commands.DELETING:
@@ -445,8 +460,9 @@ class QueueDispatcher(Component):
             found = self._find(waiter.group_ref)
             if not isinstance(found, Refused):
                 shard, _ = found
-                self._idle_queues.on_used(waiter.group_ref.partition, waiter.group_ref.shard, shard, self._now_s)
-        for partition, command in self._idle_queues.due(self._now_s):
+                partition, key, _ = waiter.group_ref
+                self._idle_queues.on_used(partition, key, shard, self.leadership.now)
+        for partition, command in self._idle_queues.due(self.leadership.now):
             if self.leadership.is_writable(partition):
                 self.leadership.propose(partition, command)
         self._end_leases()

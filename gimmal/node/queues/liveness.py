@@ -8,10 +8,15 @@ and count the loss; those of a client that says that it ends are redelivered wit
 A new leader knows from the replicated state which clients have messages in flight, and gives them another 5 s. If they
 remain silent, their messages are redelivered without a failure, as the failover may have been the cause. After a
 planned leadership transfer, the silence that the old leader has observed counts (`silences`, `on_last_seen`).
+
+A new leader does not wait that long for a client of which it knows more:
+
+- As a follower, it has seen the connection of the client end. The time to reconnect then counts from that end.
+- The client has ended before a local store was closed (`ClosedStore`). It is lost at once.
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from gimmal.node.leader.timers import Timers
@@ -29,6 +34,12 @@ _INTERRUPTION_S: Final = 1.0
 
 RECONNECT_S: Final = 1.5
 """Clients reconnect after 0.2 to 0.4 s, and then send a keepalive at once."""
+
+_KEEPS_ENDS_S: Final = 10.0
+"""How long a follower remembers the end of a connection. That is longer than a failover takes."""
+
+_NOTICED_WITHIN_S: Final = RECONNECT_S + 1.5
+"""A leader that still writes this long after a follower saw a connection end has not lost that client."""
 
 _GRACE_INTERVAL_S: Final = 0.25
 _GRACE_CHECKS: Final = 6
@@ -56,6 +67,17 @@ class _LastSeen(NamedTuple):
     silences: Iterable[tuple[bytes, int]]
 
 
+class _End(NamedTuple):
+    """The end of the connection of a client, at `at_s`. It `is_counted` unless the client has announced it."""
+
+    at_s: float
+    is_counted: bool
+
+
+def _never(client: bytes) -> bool:
+    return False
+
+
 class ConsumerLiveness:
     """The clients with messages in flight. `led` maps each partition that this node leads to its queues.
 
@@ -70,6 +92,7 @@ class ConsumerLiveness:
         self._connections: dict[bytes, bytes] = {}  # by client: the open connection of its latest keepalive
         self._client_by_connection: dict[bytes, bytes] = {}
         self._disconnected: dict[bytes, float] = {}  # by client: when it is lost unless it reconnects, in this order
+        self._ends: dict[bytes, _End] = {}  # by client, until it is heard again; for partitions that are led later
         self._last_seen: dict[int, _LastSeen] = {}  # by partition
         self._checks: Timers[bytes] = Timers()  # by client
         self._checked_at_s = -math.inf
@@ -88,6 +111,7 @@ class ConsumerLiveness:
             self._client_by_connection[connection] = client
             self._connections[client] = connection
         self._disconnected.pop(client, None)
+        self._ends.pop(client, None)
         if now_s >= self._sweep_at_s:
             self._drop_unused(now_s)
         is_known = client in self._watches or client in self._heard_at_s
@@ -102,12 +126,23 @@ class ConsumerLiveness:
             for client, heard_at_s in self._heard_at_s.items()
             if client in self._watches or heard_at_s + limits.CLIENT_SILENCE_S > now_s
         }
+        self._ends = {client: end for client, end in self._ends.items() if end.at_s + _KEEPS_ENDS_S > now_s}
 
     def on_connection_ended(self, connection: bytes, now_s: float) -> None:
         """Expect a client to reconnect, if its keepalives came by this connection."""
         client = self._forget_connection(connection)
         if client in self._watches:
             self._disconnected[client] = now_s + RECONNECT_S
+        if client and client not in self._ends:
+            self._note_end(client, _End(now_s, is_counted=True))
+
+    def _note_end(self, client: bytes, end: _End) -> None:
+        if end.at_s >= self._sweep_at_s:
+            self._drop_unused(end.at_s)
+        if len(self._ends) < limits.CLIENTS_HEARD_MAX:
+            self._ends[client] = end
+            if client not in self._watches:
+                self._heard_at_s.pop(client, None)  # only a later keepalive shows that it lives
 
     def _forget_connection(self, connection: bytes) -> bytes:
         """Return the client that has sent its latest keepalive by this connection; empty if there is none."""
@@ -125,12 +160,14 @@ class ConsumerLiveness:
         if client in self._watches:
             self._ended[client] = None
             self._checks.set_by(client, now_s)
+        self._note_end(client, _End(now_s, is_counted=False))
 
     def on_consumer(self, client: bytes, partition: int, shard: bytes, now_s: float) -> None:
         """Watch a client that may receive messages of a shard from now on."""
         self._start_checks(now_s)
         self._heard_at_s[client] = now_s
         self._ended.pop(client, None)
+        self._ends.pop(client, None)
         self._disconnected.pop(client, None)  # it runs again, and will send a keepalive
         watches, place = self._watches.get(client), (partition, shard)
         if watches is None or place not in watches:
@@ -143,10 +180,21 @@ class ConsumerLiveness:
 
     # -- leaders --------------------------------------------------------------------------------------------------
 
-    def on_led(self, partition: int, epoch: int, now_s: float) -> None:
-        """Watch the clients with messages in flight in a partition that this node leads from now on."""
+    def on_led(
+        self,
+        partition: int,
+        epoch: int,
+        now_s: float,
+        *,
+        unwritten_s: float = 0.0,
+        has_ended: Callable[[bytes], bool] = _never,
+    ) -> None:
+        """Watch the clients with messages in flight in a partition that this node leads from now on.
+
+        The last entry of the previous leader is `unwritten_s` old at least. `has_ended` is that of `ClosedStore`.
+        """
         self._start_checks(now_s)
-        last_seen = self._last_seen.pop(partition, None)
+        last_seen, written_at_s = self._last_seen.pop(partition, None), now_s - unwritten_s
         since_s: dict[bytes, float] = {}
         if last_seen is not None and epoch <= last_seen.epoch + 1 and now_s < last_seen.at_s + limits.CLIENT_SILENCE_S:
             over_s = now_s - limits.CLIENT_SILENCE_S
@@ -154,7 +202,25 @@ class ConsumerLiveness:
                 client: max(over_s, last_seen.at_s - silent_ms / 1000) for client, silent_ms in last_seen.silences
             }
         for client, shard in self._consumers_of(partition):
-            self._watch(client, (partition, shard), _Watch(since_s.get(client, now_s), now_s))
+            watch = _Watch(since_s.get(client, now_s), now_s)
+            if has_ended(client):
+                watch = _lost_at(now_s, is_counted=True)
+            elif (end := self._end_of(client, since_s.get(client, -math.inf), written_at_s, now_s)) is not None:
+                # A client without messages closes that connection. After a GRANT, it needs time to open the next one.
+                lost_at_s = max(now_s, max(end.at_s, written_at_s) + RECONNECT_S)
+                watch = _lost_at(min(lost_at_s, watch.since_s + limits.CLIENT_SILENCE_S), is_counted=end.is_counted)
+            self._watch(client, (partition, shard), watch)
+
+    def _end_of(self, client: bytes, heard_at_s: float, written_at_s: float, now_s: float) -> _End | None:
+        """Return the end of a client's connection, unless the client may have failed to reach only this node.
+
+        The previous leader has reported a keepalive at `heard_at_s`, and written its last entry at `written_at_s`.
+        """
+        end = self._ends.get(client)
+        if end is None or now_s >= end.at_s + _KEEPS_ENDS_S:
+            return None
+        has_reached_leader = heard_at_s > end.at_s or written_at_s > end.at_s + _NOTICED_WITHIN_S
+        return None if has_reached_leader else end
 
     def silences(self, partition: int, now_s: float) -> tuple[tuple[bytes, int], ...]:
         """Return (client, milliseconds since its last keepalive) of clients with messages of a partition in flight."""
@@ -217,13 +283,15 @@ class ConsumerLiveness:
         """Remove the shards where a client is lost, and schedule a check for the others."""
         heard_at_s = self._last_heard_s(client, now_s)
         has_ended = client in self._ended
-        is_lost = self._disconnected.pop(client, math.inf) <= now_s or has_ended
+        is_disconnected = self._disconnected.pop(client, math.inf) <= now_s
+        is_lost = is_disconnected or has_ended
         places: dict[bool, list[tuple[int, bytes]]] = {}
         for place, watch in self._watches.pop(client).items():
             if max(heard_at_s, watch.since_s) + limits.CLIENT_SILENCE_S > now_s and not is_lost:
                 self._watch(client, place, watch)
             else:
-                places.setdefault(heard_at_s >= watch.counts_from_s and not has_ended, []).append(place)
+                has_failed = is_disconnected or heard_at_s >= watch.counts_from_s
+                places.setdefault(has_failed and not has_ended, []).append(place)
         if client not in self._watches:
             self._heard_at_s.pop(client, None)
             self._ended.pop(client, None)
@@ -238,5 +306,9 @@ class ConsumerLiveness:
     def postpone(self, client: bytes, partition: int, shard: bytes, again_at_s: float, *, is_counted: bool) -> None:
         """Report a lost client again at `again_at_s` unless it sends a keepalive: the partition takes no writes now."""
         self._start_checks(again_at_s)
-        counts_from_s = -math.inf if is_counted else again_at_s
-        self._watch(client, (partition, shard), _Watch(again_at_s - limits.CLIENT_SILENCE_S, counts_from_s))
+        self._watch(client, (partition, shard), _lost_at(again_at_s, is_counted=is_counted))
+
+
+def _lost_at(at_s: float, *, is_counted: bool) -> _Watch:
+    """Return the watch of a client that is lost at a time, unless it sends a keepalive."""
+    return _Watch(at_s - limits.CLIENT_SILENCE_S, -math.inf if is_counted else at_s)

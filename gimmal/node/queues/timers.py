@@ -1,14 +1,17 @@
 """The timers of the queues that a node leads: leases of messages in flight, and `idle_ttl`.
 
-Deadlines are not replicated: a new leader restarts all leases at full length. The replicated state has, for each
-delivery, the sequence number of the GRANT or EXTEND that started its lease. Deadlines and LEASE_EXPIRED commands name
-it, and have no effect if the lease was extended or ended since.
+Deadlines of leases are not replicated: a new leader restarts all leases at full length, because their consumers could
+not extend them while the partition had no leader. The replicated state has, for each delivery, the sequence number of
+the GRANT or EXTEND that started its lease. Deadlines and LEASE_EXPIRED commands name it, and have no effect if the
+lease was extended or ended since.
 
 A queue is in use while it has a schedule, a consumer waits for it, or a message is in flight. Each command except reads
-restarts its idle time. That time is not replicated either: a new leader starts with the full time. DELETE_IDLE names
-the last message number, and does nothing if messages were produced since.
+restarts its idle time. Not each use is logged, so MARK_USED stores a time up to which the queue counts as used, and a
+new leader continues from there. DELETE_IDLE names the last message number, and does nothing if messages were produced
+since.
 """
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -18,7 +21,7 @@ from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.shard import Shard
-from gimmal.types import Command
+from gimmal.types import Command, Instant
 from gimmal.wire import limits
 
 
@@ -117,48 +120,89 @@ class MessageLeases:
 
 _RETRY_AFTER_S: Final = 1.0
 
+_MARKS_PER_TTL: Final = 8
+_MARK_MS_MIN: Final = 1_000
+"""A MARK_USED covers this part of the `idle_ttl`, or this time. So much later may a new leader delete the queue."""
+
+_RETURN_WITHIN_S: Final = 60.0
+"""A new leader deletes no queue before this time or its `idle_ttl`: its clients may have waited for a leader."""
+
+
+class _Use:
+    """The use of one queue. `last_ms` is the time of the logs at its last use; -1 if this leader has seen none."""
+
+    def __init__(self) -> None:
+        self.ends_at_s = math.inf
+        self.last_ms = -1
+        self.marked_at_s = -math.inf
+
 
 class IdleQueues:
-    """Proposes DELETE_IDLE. `led` maps each partition that this node leads to its queues.
+    """Proposes MARK_USED and DELETE_IDLE. `led` maps each partition that this node leads to its queues.
 
-    Times are in seconds of the node's monotonic clock. `is_waited_for` returns whether a consumer waits for a shard.
+    Deadlines are in seconds of the node's monotonic clock. `is_waited_for` returns whether a consumer waits for a
+    shard.
     """
 
     def __init__(self, led: Mapping[int, Queues], is_waited_for: Callable[[int, bytes], bool]) -> None:
         self._led = led
         self._is_waited_for = is_waited_for
-        self._used_at_s: dict[tuple[int, bytes], float] = {}
-        self._checks: Timers[tuple[int, bytes]] = Timers()  # by (partition, shard), as `_used_at_s`
+        self._uses: dict[tuple[int, bytes], _Use] = {}
+        self._checks: Timers[tuple[int, bytes]] = Timers()  # by (partition, shard), as `_uses`
 
-    def on_led(self, partition: int, now_s: float) -> None:
-        """Watch the queues of a partition that this node leads from now on."""
+    def on_led(self, partition: int, now: Instant, *, was_closed: bool) -> None:
+        """Watch the queues of a partition that this node leads from now on. `was_closed`: no client waits for it."""
         for key, shard in self._led[partition].shards.items():
-            self.on_used(partition, key, shard, now_s)
+            ttl_s = shard.settings.idle_ttl_ms / 1000
+            if not shard.used_until_ms or self._is_in_use(partition, key, shard):
+                self.on_used(partition, key, shard, now)
+            elif ttl_s:
+                idle_s = max(0, now.unix_ms - shard.used_until_ms) / 1000
+                least_s = 0.0 if was_closed else min(ttl_s, _RETURN_WITHIN_S)
+                use = self._uses[partition, key] = _Use()
+                use.ends_at_s = now.seconds + max(ttl_s - idle_s, least_s)
+                self._checks.set((partition, key), use.ends_at_s)
 
-    def on_used(self, partition: int, key: bytes, shard: Shard, now_s: float) -> None:
+    def on_used(self, partition: int, key: bytes, shard: Shard, now: Instant) -> None:
         """Restart the time of a queue, if it has an `idle_ttl`."""
-        if shard.settings.idle_ttl_ms:
-            self._used_at_s[partition, key] = now_s
-            self._checks.set_by((partition, key), now_s + shard.settings.idle_ttl_ms / 1000)
+        if not shard.settings.idle_ttl_ms:
+            return
+        use = self._uses.get((partition, key))
+        if use is None:
+            use = self._uses[partition, key] = _Use()
+        use.ends_at_s, use.last_ms = now.seconds + shard.settings.idle_ttl_ms / 1000, now.unix_ms
+        # The use may last, as that of a consumer that waits. So the queue is checked when its mark ends.
+        marked_for_s = max(0, shard.used_until_ms - now.unix_ms) / 1000
+        mark_at_s = max(now.seconds + marked_for_s, use.marked_at_s + _RETRY_AFTER_S)
+        self._checks.set_by((partition, key), min(use.ends_at_s, mark_at_s))
+
+    def _is_in_use(self, partition: int, key: bytes, shard: Shard) -> bool:
+        has_deliveries = any(group.held for group in shard.groups.values())
+        return has_deliveries or bool(shard.schedules) or self._is_waited_for(partition, key)
 
     def next_deadline(self) -> float:
         """Return the time of the next check; infinity if there is none."""
         return self._checks.next_at
 
-    def due(self, now_s: float) -> Iterator[tuple[int, Command]]:
-        """Yield (partition, DELETE_IDLE command) for queues that were not used for their `idle_ttl`."""
-        for place, _ in self._checks.take_due(now_s):
-            used_at_s = self._used_at_s.pop(place)
+    def due(self, now: Instant) -> Iterator[tuple[int, Command]]:
+        """Yield (partition, command): MARK_USED for queues in use, DELETE_IDLE for those whose `idle_ttl` has ended."""
+        for place, _ in self._checks.take_due(now.seconds):
             partition, key = place
             queues = self._led.get(partition)
             shard = queues.shards.get(key) if queues is not None else None
             if shard is None or not shard.settings.idle_ttl_ms:
+                del self._uses[place]
                 continue
-            is_used = bool(shard.schedules) or any(group.held for group in shard.groups.values())
-            if is_used or self._is_waited_for(partition, key):
-                used_at_s = now_s
-            self._used_at_s[place] = used_at_s
-            ends_at_s = used_at_s + shard.settings.idle_ttl_ms / 1000
-            self._checks.set_by(place, ends_at_s if ends_at_s > now_s else now_s + _RETRY_AFTER_S)
-            if ends_at_s <= now_s:
+            use = self._uses[place]
+            if self._is_in_use(partition, key, shard):
+                self.on_used(partition, key, shard, now)
+            if use.ends_at_s <= now.seconds:
+                self._checks.set(place, now.seconds + _RETRY_AFTER_S)
                 yield partition, (queue_commands.DELETE_IDLE, key, shard.last)
+            elif use.last_ms >= shard.used_until_ms:
+                use.marked_at_s = now.seconds
+                self._checks.set(place, min(use.ends_at_s, now.seconds + _RETRY_AFTER_S))
+                ahead_ms = max(shard.settings.idle_ttl_ms // _MARKS_PER_TTL, _MARK_MS_MIN)
+                yield partition, (queue_commands.MARK_USED, key, ahead_ms)
+            else:
+                self._checks.set_by(place, use.ends_at_s)

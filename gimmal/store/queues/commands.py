@@ -7,7 +7,7 @@ which changes nothing that a client can see. Names are bytes, times integer mill
   empty.
 - A delivery is `(number, token)`. The token is the sequence number of the GRANT, so later deliveries have higher ones.
 - A lease is `(number, sequence number of the GRANT or EXTEND that started it)`.
-- `client` is 16 random bytes that identify a client. Only with them a delivery can be settled, or a consume cancelled.
+- `client` is 16 bytes that identify a client. Only with them a delivery can be settled, or a consume cancelled.
   They are a secret: no log line, error or reply contains them.
 - `identity` is `(client, consumer)`: the same 16 bytes, and the name of the consumer.
 - `request` is a number that the client gives to each CONSUME. A retry has the same number and gets the same messages.
@@ -275,6 +275,19 @@ def _delete_idle(queues: Queues, seq: int, now_ms: int, command: Command) -> boo
 
 
 DELETE_IDLE: Final = PART.internal(72, "delete idle queue (timer)", _delete_idle, SHARD, POSITIVE)
+
+
+def _mark_used(queues: Queues, seq: int, now_ms: int, command: Command) -> bool:
+    """Let a shard count as used for some time from now, for later leaders. Return whether it has an `idle_ttl`."""
+    _, key, ahead_ms = command
+    shard = queues.shards.get(key)
+    if shard is None or not shard.settings.idle_ttl_ms:
+        return False
+    shard.used_until_ms = min(max(shard.used_until_ms, now_ms + ahead_ms), limits.INTEGER_MAX)
+    return True
+
+
+MARK_USED: Final = PART.internal(73, "mark queue as used (timer)", _mark_used, SHARD, _DURATION_MS, may_free=False)
 
 
 def _produce(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:

@@ -52,6 +52,9 @@ class Shard:
     `configure`.
 
     Deleted groups are freed later. Until then, `messages` may have some that no group needs. `unfreed` counts them.
+
+    `used_until_ms` is the time from which a new leader counts the `idle_ttl`; 0 if it is unknown. No command depends on
+    it, so digests and backups do not have it.
     """
 
     __slots__ = (
@@ -65,6 +68,7 @@ class Shard:
         "schedules",
         "settings",
         "unfreed",
+        "used_until_ms",
     )
 
     def __init__(self, settings: Settings, base: int, footprint: Footprint) -> None:
@@ -76,6 +80,7 @@ class Shard:
         self.dedup = _NO_IDS
         self.schedules = _NO_SCHEDULES
         self.unfreed = 0
+        self.used_until_ms = 0
         self.footprint = footprint
         footprint.pin(SHARD_BYTES)
 
@@ -99,6 +104,7 @@ class Shard:
     def configure(self, settings: Settings, now_ms: int, deleted: Deleted) -> None:
         """Change the settings. A new retention begins with the next message."""
         self.settings = settings
+        self.used_until_ms = 0  # without an `idle_ttl`, uses were not recorded
         if self.retained is None:
             self.retained = RetainedMessages(self.messages) if settings.retention_ms else None
         elif settings.retention_ms:
@@ -146,6 +152,8 @@ class Shard:
 
         A duplicate is not added; its number is that of the original.
         """
+        if self.used_until_ms:  # the leader may fail before it has logged this use
+            self.used_until_ms = max(self.used_until_ms, now_ms)
         last = self.last
         numbers: list[int] = []
         new: list[Message] = []

@@ -1,6 +1,7 @@
 """The items of queue shards in a snapshot (`gimmal.store.snapshot`). Derived state and tombstones are left out.
 
 SHARD     key, settings, base, last message number            followed by the items of the shard:
+USED      `Shard.used_until_ms`, if it is not 0
 SCHEDULE  name, and the fields of a `Schedule`; `fired` only if it is not empty
 DEDUP     dedup id, message number, expiry time in Unix ms
 MESSAGE   number, payload, group key, created_ms, (due_ms, expires_ms, priority), and scheduled_ms unless it is 0
@@ -52,6 +53,7 @@ END: Final = 25
 SCHEDULE: Final = 26
 RETAINED: Final = 29
 CURSOR: Final = 30
+USED: Final = 31
 
 _COUNTS: Final = ("token", "grants", "attempts", "retries", "lost", "lease", "lease_ms", "is_redriven")
 _counts: Final = attrgetter(*_COUNTS)
@@ -107,6 +109,7 @@ class FrozenShard(NamedTuple):
     has_unfreed: bool
     groups: list[FrozenGroup]
     schedules: dict[bytes, Schedule]
+    used_until_ms: int
 
 
 def freeze(queues: Queues) -> list[FrozenShard]:
@@ -123,9 +126,15 @@ def freeze(queues: Queues) -> list[FrozenShard]:
             shard.unfreed > 0,
             [_freeze_group(name, group) for name, group in shard.groups.items()],
             shard.schedules.copy(),
+            shard.used_until_ms,
         )
         for key, shard in queues.shards.items()
     ]
+
+
+def without_uses(shards: list[FrozenShard]) -> list[FrozenShard]:
+    """Return the shards without the times of their last uses, for a digest or a backup."""
+    return [shard._replace(used_until_ms=0) if shard.used_until_ms else shard for shard in shards]
 
 
 def _freeze_group(name: bytes, group: Group) -> FrozenGroup:
@@ -173,6 +182,8 @@ def items(shards: Iterable[FrozenShard]) -> Iterator[tuple[Wire, int]]:
 
 def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
     yield (SHARD, shard.key, shard.settings.to_wire(), shard.base, shard.last), 2 * _ITEM_BYTES + len(shard.key)
+    if shard.used_until_ms:
+        yield (USED, shard.used_until_ms), _ITEM_BYTES
     for name, schedule in shard.schedules.items():
         fields: Wire = (SCHEDULE, name, *schedule)
         yield fields if schedule.fired else fields[:-1], schedule_bytes(name, schedule)
@@ -288,6 +299,12 @@ class Assembly:
         self._shard = self.queues.shards[key] = Shard(Settings(*settings), base, self.queues.footprint)
         self._shard.last = last
         self._count = 1
+
+    def _take_used(self, item: Wire) -> None:
+        _, until_ms = item
+        shard = self._whole_shard()
+        _check(_is_number(until_ms) and not shard.used_until_ms, "malformed time of use")
+        shard.used_until_ms = until_ms
 
     def _take_schedule(self, item: Wire) -> None:
         _, name, *fields = item
@@ -489,6 +506,7 @@ class Assembly:
     # Functions, not bound methods: a reference cycle would keep the assembly alive until the next garbage collection.
     _TAKE: Final[dict[int, Callable[["Assembly", Wire], None]]] = {
         SHARD: _take_shard,
+        USED: _take_used,
         SCHEDULE: _take_schedule,
         DEDUP: _take_dedup,
         MESSAGE: _take_message,

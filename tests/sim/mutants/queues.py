@@ -1,9 +1,11 @@
 """Mutants of queues: necessary rules disabled, and detected by the ledger of the simulator."""
 
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Any, Final
 
+from gimmal.node.queues.liveness import ConsumerLiveness
 from gimmal.store.engine import Engine
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
@@ -15,6 +17,7 @@ from tests.sim.cluster import plan as kinds
 from tests.sim.cluster import queue_workload
 from tests.sim.cluster.plan import Plan
 from tests.sim.mutants.mutant import Mutant
+from tests.unit.node.queues import test_lost_before_failover as failover
 
 _LEDGER: Final = ("queue messages are neither lost nor duplicated",)
 _MOSTLY_LATE: Final[Change] = (queue_workload, "_WEIGHTS", lambda usual: {**usual, queue_workload.LATE: 100})
@@ -59,6 +62,11 @@ def _without_dedup(original: Any) -> Any:
     return apply
 
 
+def _any_end(original: Any) -> Any:
+    """Let a new leader trust each end of a connection that it has seen as a follower."""
+    return lambda liveness, client, *_: liveness._ends.get(client)
+
+
 def _consumer_faults(plan: Plan) -> Plan:
     """Change partition leaders and break connections while messages are produced and consumed."""
     rng = Random(f"consumers {plan.seed}")
@@ -99,5 +107,10 @@ QUEUES: Final = (
         ((Sessions, "apply", _without_dedup),),
         detected_by=_LEDGER,
         workload=_consumer_faults,
+    ),
+    Mutant(
+        "consumer lost that only a follower has missed",
+        ((ConsumerLiveness, "_end_of", _any_end),),
+        test=partial(failover.test_a_client_that_has_lost_only_a_follower_gets_the_full_time, "the leader writes on"),
     ),
 )

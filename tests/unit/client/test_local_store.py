@@ -67,6 +67,46 @@ def test_a_user_does_not_close_a_descriptor_that_has_become_another_file(tmp_pat
     os.close(lock._descriptor)
 
 
+def joined(directory: StoreDirectory) -> tuple[UserLock, bytes]:
+    """Return the lock of a new user, and the id of its client."""
+    lock = UserLock(directory)
+    assert lock.try_acquire()
+    return lock, lock.openings.client_id(os.urandom(16))
+
+
+def test_a_node_knows_the_clients_that_have_ended_before_the_store_was_closed(tmp_path: Path) -> None:
+    directory = StoreDirectory(tmp_path)
+    node = NodeLock(directory)
+    first, first_id = joined(directory)
+    second, second_id = joined(directory)
+    first.release()
+    assert second.try_acquire()
+    third, third_id = joined(directory)
+    ids = [first_id, second_id, third_id]
+    assert not any(map(node.read_openings().has_ended, ids)), "the store was not closed"
+    assert [node.claim_opening(node.read_openings()) for _ in range(2)] == [True, False]
+    second.release()
+    third.release()
+    last, last_id = joined(directory)
+    openings = node.read_openings()
+    assert all(map(openings.has_ended, ids))
+    assert not any(map(openings.has_ended, [last_id, os.urandom(16), bytes(16)]))
+    assert node.claim_opening(openings)
+    last.release()
+    os.close(node._descriptor)
+
+
+@pytest.mark.parametrize("content", [b"", b"short", bytes(18), b"\xff" * 18, bytes(5) + b"\1" + b"\xff" * 6])
+def test_a_damaged_count_of_openings_begins_anew(tmp_path: Path, content: bytes) -> None:
+    directory = StoreDirectory(tmp_path)
+    directory.users_lock.write_bytes(content)
+    first, client = joined(directory)
+    first.release()
+    second, _ = joined(directory)
+    assert second.openings.has_ended(client)
+    second.release()
+
+
 def test_a_user_waits_while_the_node_loads_and_not_while_it_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,5 +47,6 @@ EXAMPLES: tuple[Command, ...] = (
     (codes.CONSUMER_LOST, Q, CLIENT, True),
     (codes.MESSAGES_EXPIRED, Q, G),
     (codes.DELETE_IDLE, Q, 5),
+    (codes.MARK_USED, Q, 1_000),
 )
 BY_CODE = {command[0]: command for command in EXAMPLES}

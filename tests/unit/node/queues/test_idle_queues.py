@@ -5,8 +5,10 @@ import itertools
 import pytest
 
 from gimmal.store import footprint
+from gimmal.store.engine import Engine
 from gimmal.store.queues import Settings
 from gimmal.store.queues import commands as q
+from gimmal.store.snapshot import Assembly, chunks
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.replicated_queue import ANNA, NOTHING, SHARD, ReplicatedQueue
 
@@ -47,13 +49,73 @@ def test_a_queue_is_in_use_while_a_consumer_waits_or_has_messages(queue: Replica
     assert not is_there(queue)
 
 
-def test_a_new_leader_gives_a_queue_the_full_time(queue: ReplicatedQueue) -> None:
+def test_a_new_leader_gives_a_queue_with_a_short_ttl_the_full_time(queue: ReplicatedQueue) -> None:
     queue.wait(8.0)
     queue.elect("n2")
     queue.wait(9.0)
     assert is_there(queue)
     queue.wait(3.0)
     assert not is_there(queue)
+
+
+def skip(queue: ReplicatedQueue, seconds: int, *present: bytes) -> None:
+    """Advance the time with one turn in 10 s."""
+    for _ in range(seconds // 10):
+        queue.planes.now += 9.95
+        queue.wait(0.05, *present)
+
+
+def test_the_idle_time_continues_under_new_leaders() -> None:
+    queue = ReplicatedQueue(idle_ttl_ms=800_000)
+    for name in ("n2", "n3", "n1"):
+        skip(queue, 250)
+        queue.elect(name)
+    skip(queue, 40)
+    assert is_there(queue)
+    skip(queue, 130)
+    assert not is_there(queue)
+
+
+def test_a_new_leader_knows_of_a_use_that_was_not_logged() -> None:
+    queue = ReplicatedQueue(idle_ttl_ms=800_000)
+    queue.consume(wait_ms=0)
+    skip(queue, 700)
+    assert queue.got(queue.consume(wait_ms=0)) == []
+    queue.fail_over()
+    skip(queue, 790)
+    assert is_there(queue)
+
+
+def test_a_message_counts_as_a_use_also_if_its_leader_fails_at_once() -> None:
+    queue = ReplicatedQueue(idle_ttl_ms=800_000)
+    skip(queue, 700)
+    queue.planes.send("n1", (q.PRODUCE, SHARD, (0, 0, 0), ((b"one", b"", b""),)))
+    queue.planes.deliver()
+    queue.planes.in_flight.clear()
+    queue.fail_over()
+    skip(queue, 790)
+    assert queue.stats()["pending"] == 1
+
+
+def test_clients_get_a_minute_to_return_after_an_outage() -> None:
+    queue = ReplicatedQueue(idle_ttl_ms=800_000)
+    queue.planes.now += 5_000
+    queue.fail_over()
+    skip(queue, 50)
+    assert is_there(queue)
+    skip(queue, 20)
+    assert not is_there(queue)
+
+
+def test_a_snapshot_has_the_last_use_and_a_digest_does_not(queue: ReplicatedQueue) -> None:
+    engine = queue.planes.replica("n1", SHARD).engine
+    assembly = Assembly()
+    for chunk in chunks(engine.freeze(), 1_000):
+        assembly.take(chunk)
+    copy = Engine.assembled(footprint.Footprint(), assembly)
+    assert copy.queues.shards[SHARD].used_until_ms == engine.queues.shards[SHARD].used_until_ms > 0
+    copy.queues.shards[SHARD].used_until_ms = 0
+    assert copy.digest() == engine.digest()
 
 
 def test_an_idle_ttl_can_be_changed(queue: ReplicatedQueue) -> None:

@@ -1,0 +1,30 @@
+"""What the node of a local store knows about the time before its start. Decision 0038 has the reasons.
+
+A new leader gives the clients of its predecessor some time to come back. The node of a local store may end before that
+time has passed, again and again. But it knows which clients cannot come back: the users of earlier openings.
+"""
+
+from collections.abc import Callable
+
+
+class ClosedStore:
+    """The facts that the launcher has read from the directory of a store. By default, nothing is known.
+
+    - `has_ended` returns whether a client, by its id, was a user of the store before that was last closed.
+    - `is_first_node`: the store had no user until this node was started.
+    """
+
+    def __init__(self, has_ended: Callable[[bytes], bool] | None = None, *, is_first_node: bool = False) -> None:
+        self._has_ended = has_ended
+        self._is_first_node = is_first_node
+        self._led: set[int] = set()
+
+    def has_ended(self, client: bytes) -> bool:
+        """Return whether a client is known to have ended."""
+        return self._has_ended is not None and self._has_ended(client)
+
+    def on_led(self, partition: int) -> bool:
+        """Record that a partition is led. Return whether it had no leader because the store was closed."""
+        was_closed = self._is_first_node and partition not in self._led
+        self._led.add(partition)
+        return was_closed
