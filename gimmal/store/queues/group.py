@@ -150,15 +150,13 @@ class Group:
         if messages and messages[0].expires_ms:
             for message in messages:
                 self.expire_at(message.number, message.expires_ms)
-        is_fresh = bool(messages) and not messages[0].due_ms and not messages[0].priority
-        append = self.ready.open_fresh().append
         for message in messages:
             if message.group_key and not self.message_groups.add(message.group_key, message.number):
                 continue
-            if is_fresh:
-                append(message.number)
+            if message.due_ms:
+                self.delay(message.number, message.due_ms)
             else:
-                self._put_back(message, message.due_ms)
+                self.ready.add(message.number, message.priority)
 
     def load(self, message: Message, due_ms: int, delivery: Delivery | None, *, is_dead: bool) -> None:
         """Add a retained message, or one of a backup. It waits, until `due_ms` if that is not 0, or is a dead letter.
@@ -176,11 +174,7 @@ class Group:
             self.expire_at(number, message.expires_ms)
         if message.group_key and not self.message_groups.add(message.group_key, number):
             return
-        fresh = self.ready.open_fresh()
-        if not (due_ms or delivery or message.priority) and (not fresh or fresh[-1] < number):
-            fresh.append(number)
-        else:
-            self._put_back(message, due_ms)
+        self._put_back(message, due_ms)
 
     def _put_back(self, message: Message, due_ms: int) -> None:
         """Make a message delayed until `due_ms`, or ready (0)."""
@@ -208,7 +202,7 @@ class Group:
             return False
         if key and self.message_groups.waits(key, number):
             self.message_groups.remove(key, number)
-        elif self.delayed.remove(number) or self.ready.remove(number):
+        elif self.delayed.remove(number) or self.ready.remove(number, message.priority):
             if key:
                 self._advance(message, now_ms)
         else:

@@ -2,27 +2,20 @@
 
 import heapq
 import weakref
-from bisect import bisect_left
-from collections import OrderedDict, deque
+from bisect import bisect_left, insort
+from collections import OrderedDict
 from collections.abc import Iterator
-from itertools import chain, filterfalse, islice
-from typing import Any, Final, NamedTuple
+from itertools import chain, islice
+from operator import itemgetter
+from typing import Any, Final, TypeAlias
 
 from gimmal.compilation import mypyc_attr
 
-_REBUILD_ABOVE: Final = 32
+_BLOCK_MAX: Final = 512
+_last_of: Final[Any] = itemgetter(-1)
 
-_NO_QUEUE: Final[Any] = ()
-_NO_SET: Final[set[int]] = set()
-"""Shared by all containers that are empty, and never changed. They save most of the memory of an empty group."""
-
-
-class FrozenReady(NamedTuple):
-    """A copy of `ReadyMessages`."""
-
-    fresh: list[int]
-    removed: frozenset[int]
-    others: list[int]
+FrozenReady: TypeAlias = list[list[list[int]]]
+"""A copy of `ReadyMessages`: the blocks of each priority."""
 
 
 def ascending(numbers: list[int]) -> Iterator[int]:
@@ -32,104 +25,94 @@ def ascending(numbers: list[int]) -> Iterator[int]:
         yield heapq.heappop(numbers)
 
 
+def ready_numbers(frozen: FrozenReady) -> Iterator[int]:
+    """Return the numbers of a copy of `ReadyMessages`, in ascending order."""
+    return iter(heapq.merge(*[chain.from_iterable(blocks) for blocks in frozen]))
+
+
 class ReadyMessages:
     """Numbers of ready messages: those with a higher priority first, then the oldest.
 
-    - `fresh`: messages without a priority that were added in ascending order. Most queues have no others.
-      `_removed` are still in it.
-    - `_others`: all others. They are in one heap for each priority, which may have removed numbers as well.
-
-    Removed numbers are never the first. They are at most half of `fresh` or of the heaps, plus 32.
+    Each priority has its numbers in sorted blocks, as in `TimeIndex`. So the time to add or remove a message hardly
+    depends on the length of the queue. No priority is without blocks, and no block is empty.
     """
 
-    __slots__ = ("_heaps", "_others", "_removed", "fresh")
+    __slots__ = ("_blocks_by_priority", "_count", "_highest")
 
     def __init__(self) -> None:
-        self.fresh: deque[int] = _NO_QUEUE
-        self._removed: set[int] = _NO_SET
-        self._others: set[int] = _NO_SET
-        self._heaps: dict[int, list[int]] = {}
+        self._blocks_by_priority: dict[int, list[list[int]]] = {}
+        self._highest = 0  # of the priorities that have messages
+        self._count = 0
 
     def __len__(self) -> int:
-        return len(self.fresh) - len(self._removed) + len(self._others)
+        return self._count
 
     def __iter__(self) -> Iterator[int]:
         """Yield all numbers, in no order."""
-        return chain(filterfalse(self._removed.__contains__, self.fresh), self._others)
+        return chain.from_iterable(chain.from_iterable(self._blocks_by_priority.values()))
 
     def freeze(self) -> FrozenReady:
         """Return a copy."""
-        return FrozenReady(list(self.fresh), frozenset(self._removed), list(self._others))
-
-    def open_fresh(self) -> deque[int]:
-        """Return `fresh`, to add messages to it."""
-        if self.fresh is _NO_QUEUE:
-            self.fresh = deque()
-        return self.fresh
+        return [list(map(list.copy, blocks)) for blocks in self._blocks_by_priority.values()]
 
     def add(self, number: int, priority: int) -> None:
-        """Add a message that has a priority, or was delayed or delivered before."""
-        if not self._others:
-            self._others = set()
-        self._others.add(number)
-        heap = self._heaps.get(priority)
-        if heap is None:
-            heap = self._heaps[priority] = []
-        heapq.heappush(heap, number)
+        """Add a message that is not here."""
+        self._count += 1
+        blocks = self._blocks_by_priority.get(priority)
+        if blocks is None:
+            self._blocks_by_priority[priority] = [[number]]
+            self._highest = max(self._highest, priority)
+            return
+        block = blocks[-1]
+        if block[-1] > number:
+            place = bisect_left(blocks, number, key=_last_of)
+            block = blocks[place]
+            insort(block, number)
+            if len(block) > _BLOCK_MAX:
+                half = len(block) // 2
+                blocks[place : place + 1] = block[:half], block[half:]
+        elif len(block) < _BLOCK_MAX:  # most messages are added in order
+            block.append(number)
+        else:
+            blocks.append([number])
 
     def take(self) -> int:
         """Remove the next message and return its number; 0 if there is none."""
-        fresh, heaps = self.fresh, self._heaps
-        if heaps:
-            priority = max(heaps)
-            if priority or not fresh or heaps[priority][0] < fresh[0]:
-                number = heapq.heappop(heaps[priority])
-                self._others.discard(number)
-                self._drop_heads()
-                return number
-        number = fresh.popleft() if fresh else 0
-        if self._removed:
-            self._drop_fresh_heads()
+        if not self._count:
+            return 0
+        self._count -= 1
+        block = self._blocks_by_priority[self._highest][0]
+        number = block.pop(0)
+        if not block:
+            self._drop_block(self._highest, 0)
         return number
 
-    def remove(self, number: int) -> bool:
+    def remove(self, number: int, priority: int) -> bool:
         """Remove a message from any place. Return False if it is not here."""
-        if number in self._others:
-            self._others.discard(number)
-            if sum(map(len, self._heaps.values())) > 2 * len(self._others) + _REBUILD_ABOVE:
-                for heap in self._heaps.values():
-                    heap[:] = [one for one in heap if one in self._others]
-                    heapq.heapify(heap)
-            self._drop_heads()
-            return True
-        fresh = self.fresh
-        place = bisect_left(fresh, number)
-        if place == len(fresh) or fresh[place] != number or number in self._removed:
+        blocks = self._blocks_by_priority.get(priority)
+        if blocks is None or blocks[-1][-1] < number:
             return False
-        removed = self._removed = self._removed or set()
-        removed.add(number)
-        if 2 * len(removed) > len(fresh) + _REBUILD_ABOVE:
-            self.fresh = deque(one for one in fresh if one not in removed)
-            removed.clear()
-        self._drop_fresh_heads()
+        place = bisect_left(blocks, number, key=_last_of)
+        block = blocks[place]
+        position = bisect_left(block, number)
+        if block[position] != number:
+            return False
+        self._count -= 1
+        del block[position]
+        if not block:
+            self._drop_block(priority, place)
         return True
 
-    def _drop_heads(self) -> None:
-        for priority, heap in tuple(self._heaps.items()):
-            while heap and heap[0] not in self._others:
-                heapq.heappop(heap)
-            if not heap:
-                del self._heaps[priority]
-
-    def _drop_fresh_heads(self) -> None:
-        fresh, removed = self.fresh, self._removed
-        while fresh and fresh[0] in removed:
-            removed.discard(fresh.popleft())
+    def _drop_block(self, priority: int, place: int) -> None:
+        blocks = self._blocks_by_priority[priority]
+        del blocks[place]
+        if not blocks:
+            del self._blocks_by_priority[priority]
+            self._highest = max(self._blocks_by_priority) if self._count else 0
 
     def oldest(self) -> int:
         """Return the lowest number; 0 if there is none."""
-        heads = [heap[0] for heap in self._heaps.values()]
-        return min([*heads, self.fresh[0]] if self.fresh else heads, default=0)
+        return min([blocks[0][0] for blocks in self._blocks_by_priority.values()], default=0)
 
 
 _keys_of: Final[Any] = dict.keys

@@ -18,10 +18,9 @@ A node serves between two chunks, so no step may take long. `freeze` only copies
 message. `items` sorts as it goes, and `Assembly` checks each item when it arrives.
 """
 
-import heapq
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, compress, filterfalse, islice, repeat, starmap
+from itertools import chain, compress, islice, repeat, starmap
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -32,7 +31,7 @@ from gimmal.store.queues.commands import SHARD as SHARD_KEY
 from gimmal.store.queues.dedup import Original
 from gimmal.store.queues.group import FINISHED_MAX, TOTALS, Group
 from gimmal.store.queues.message import CAUSES, Delivery, Failure, Message, Schedule, Terms
-from gimmal.store.queues.ordering import FrozenLanes, FrozenReady, ascending
+from gimmal.store.queues.ordering import FrozenLanes, FrozenReady, ascending, ready_numbers
 from gimmal.store.queues.shard import PER_GROUP_BYTES, Queues, Shard, schedule_bytes
 from gimmal.store.queues.time_index import times_and_numbers
 from gimmal.wire import limits
@@ -211,10 +210,9 @@ def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
 
 def _numbers(group: FrozenGroup) -> Iterator[int]:
     """Return the numbers of all messages that a group needs, each at most twice."""
-    fresh, removed, others = group.ready
     delayed = islice(times_and_numbers(group.delayed), 1, None, 2)
     in_lanes = chain.from_iterable(numbers for _, numbers in group.message_groups.items())
-    return chain(filterfalse(removed.__contains__, fresh), others, delayed, in_lanes, group.held[0], group.dead[0])
+    return chain(ready_numbers(group.ready), delayed, in_lanes, group.held[0], group.dead[0])
 
 
 def _deliveries(group: FrozenGroup) -> Iterator[tuple[Any, ...]]:
@@ -232,8 +230,7 @@ def _group_items(group: FrozenGroup) -> Iterator[tuple[Wire, int]]:
     yield (GROUP, group.name, group.is_claimed, group.totals), _ITEM_BYTES + len(group.name)
     if group.cursor:
         yield (CURSOR, group.cursor), _ITEM_BYTES
-    fresh, removed, others = group.ready
-    for numbers in _portions(heapq.merge(filterfalse(removed.__contains__, fresh), ascending(others.copy()))):
+    for numbers in _portions(ready_numbers(group.ready)):
         yield (READY, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
     for numbers in _portions(times_and_numbers(group.delayed)):
         yield (DELAYED, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
@@ -437,10 +434,7 @@ class Assembly:
             _check(self._last_ready < number, "not in order")
             self._last_ready = number
             self._match(message)
-            if message.priority:
-                ready.add(number, message.priority)
-            else:
-                ready.open_fresh().append(number)
+            ready.add(number, message.priority)
 
     def _take_delayed(self, item: Wire) -> None:
         _, numbers = item

@@ -338,7 +338,7 @@ def test_the_memory_for_late_settlements_is_limited(queue: QueuePartition, delay
         assert queue.ack(number, token=token) == [DONE]
     group = queue.group
     assert (len(group.ready), len(group.delayed)) == (0, 1)
-    assert sum(map(len, group.ready._heaps.values())) + sum(map(len, group.delayed._blocks)) < 70
+    assert len(list(group.ready)) + sum(map(len, group.delayed._blocks)) < 70
     assert group.delayed.next_ms == 1_001
 
 

@@ -1,0 +1,36 @@
+"""`ReadyMessages` behaves like a set that is searched for the next message, and never examines all of them."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gimmal.store.queues import ordering
+from gimmal.store.queues.ordering import ReadyMessages, ready_numbers
+
+STEPS = st.tuples(st.sampled_from(["add", "add", "add", "remove", "take"]), st.integers(1, 30))
+
+
+def priority_of(number: int) -> int:
+    return (0, 0, 0, 2, 9)[number % 5]
+
+
+@pytest.mark.source_only
+@given(st.lists(STEPS, max_size=80))
+def test_ready_messages_match_a_set(steps: list[tuple[str, int]]) -> None:
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(ordering, "_BLOCK_MAX", 3)
+        ready, model = ReadyMessages(), set[int]()
+        for action, number in steps:
+            frozen, before = ready.freeze(), sorted(model)
+            if action == "take":
+                expected = min(model, key=lambda one: (-priority_of(one), one), default=0)
+                assert ready.take() == expected
+                model.discard(expected)
+            elif action == "remove":
+                assert ready.remove(number, priority_of(number)) is (number in model)
+                model.discard(number)
+            elif number not in model:
+                ready.add(number, priority_of(number))
+                model.add(number)
+            assert (len(ready), sorted(ready), ready.oldest()) == (len(model), sorted(model), min(model, default=0))
+            assert list(ready_numbers(frozen)) == before
