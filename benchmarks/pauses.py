@@ -1,15 +1,23 @@
-"""`python -m benchmarks.pauses [COUNT [KIND...]]`: the longest steps of snapshots, digests and backups, in CPU time.
+"""`python -m benchmarks.pauses [COUNT [KIND...]]`: the longest steps of a node with much data, in CPU time.
 
-A step is what a node does between two turns, with the collection of new objects that follows it.
+It measures snapshots, digests and backups of one partition, and the turns of a leader with all its components. A step
+is what a node does without looking at its sockets, with the collection of new objects that follows it.
 """
 
 import gc
+import math
 import sys
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
+from random import Random
 from typing import Any, TypeVar
 
+from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
+from gimmal.hashing import PARTITIONS_DEFAULT, key_slot, partition_of
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.plane import DataPlane
 from gimmal.replication.snapshot_transfer import CHUNK_BYTES, CHUNK_ITEMS
 from gimmal.store import keys as kv
 from gimmal.store import members
@@ -19,11 +27,15 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.snapshot import Assembly, chunks
+from gimmal.types import Incarnation, Instant
 from gimmal.wire.codec import pack_tree, unpack_tree
+from gimmal.wire.commands import keys_of
+from gimmal.wire.messages import Reply, Request
 from gimmal.wire.queue_settings import given_of
 
 QUEUE, GROUP, CLIENT = b"queue", b"default", bytes(16)
 BATCH = 500
+_LIFE_MS = 3_600_000
 _Result = TypeVar("_Result")
 
 
@@ -104,17 +116,25 @@ KINDS: dict[str, Callable[[Partition], None]] = {
 }
 
 
-def longest_steps_ms(engine: Engine) -> dict[str, float]:
-    """Copy a state as to a follower or a backup, free the copy, and compute the digest."""
-    longest = dict.fromkeys(("freeze", "send", "receive", "free", "digest"), 0.0)
+class Steps:
+    """Runs steps, and keeps the CPU time of the longest one for each name, in milliseconds."""
 
-    def step(name: str, call: Callable[[], _Result]) -> _Result:
-        began_s = time.process_time()
+    def __init__(self) -> None:
+        self.longest_ms: dict[str, float] = {}
+
+    def __call__(self, name: str, call: Callable[[], _Result]) -> _Result:
+        began_s = time.thread_time()
         result = call()
         gc.collect(0)
-        longest[name] = max(longest[name], 1_000 * (time.process_time() - began_s))
+        self.longest_ms[name] = max(self.longest_ms.get(name, 0.0), 1_000 * (time.thread_time() - began_s))
         return result
 
+
+def copy_state(kind: str, count: int, step: Steps) -> None:
+    """Copy a state as to a follower or a backup, free the copy, and compute the digest."""
+    partition = Partition(count)
+    KINDS[kind](partition)
+    engine = partition.engine
     gc.collect(0)
     assembly, pieces = Assembly(), map(pack_tree, chunks(step("freeze", engine.freeze), CHUNK_BYTES, CHUNK_ITEMS))
     while packed := step("send", partial(next, pieces, b"")):
@@ -126,20 +146,142 @@ def longest_steps_ms(engine: Engine) -> dict[str, float]:
     digest = step("digest", partial(Digest, engine))
     while not digest.result:
         step("digest", digest.advance)
-    return longest
+
+
+class Leader:
+    """The data plane of a single node. Each of its turns is a step, under the name of the present `phase`."""
+
+    def __init__(self, step: Steps, partitions: int, limits: MemoryLimits | None = None) -> None:
+        self.phase = "fill"
+        self._step = step
+        self._now = Instant(1_000.0, 1_700_000_000_000)
+        self._number = 0
+        node = NodeRow("n1", 1, bytes(16), "n1/1", "", 1, ALIVE, "n1:1", (), 1)
+        row = PartitionRow("n1", 1, 1, ("n1",), (Incarnation("n1", 1),))
+        self._table = Table(
+            cluster=bytes(16), version=1, voters=("n1/1",), nodes=(node,), partitions=(row,) * partitions
+        )
+        self.plane = DataPlane("n1", limits or MemoryLimits(), Random(1), self._now)
+        self.plane.on_lease(math.inf)
+        self.plane.adopt(self._table, 1, self._now)
+        self._receipt = 0
+
+    def _turn(self, event: Callable[[], None] = lambda: None) -> None:
+        def turn() -> None:
+            event()
+            self.plane.tick(self._now)
+            for _, reply in self.plane.drain():
+                assert isinstance(reply, Reply)
+                assert not reply.refusals, reply.refusals
+                self._receipt = reply.receipt
+            self.plane.drain_for_nodes(self._now)
+
+        self._step(self.phase, turn)
+
+    def call(self, *command: Any) -> None:
+        """Run a turn with one operation, a tenth of a millisecond after the last."""
+        self._number += 1
+        self._advance(0.0001)
+        partition = partition_of(key_slot(keys_of(command)[0]), len(self._table.partitions))
+        request = Request(bytes(16), 0, 0, 1, self._receipt, 5_000, ((self._number, partition, 0, 0, 0, command),))
+        self._turn(partial(self.plane.receive, b"peer", request, self._now))
+
+    def _advance(self, seconds: float) -> None:
+        at_s = self._now.seconds + seconds
+        self._now = Instant(at_s, 1_700_000_000_000 + int((at_s - 1_000) * 1_000))
+
+    def wait(self, seconds: float = 0.0) -> None:
+        """Let time pass, and run turns until nothing is due."""
+        self._advance(seconds)
+        self._turn()
+        while self.plane.next_deadline() <= self._now.seconds:
+            self._turn()
+
+    def lead_again(self) -> None:
+        """Begin a new epoch in all partitions at once, as after a restart or a failover."""
+        self.phase = "lead"
+        version = self._table.version + 1
+        rows = [row._replace(epoch=version, version=version, changed_at=version) for row in self._table.partitions]
+        self._table = replace(self._table, version=version, partitions=tuple(rows))
+        self._turn(partial(self.plane.adopt, self._table, 1, self._now))
+        self.wait()
+
+    def set_keys(self, first: int, end: int, batch: int) -> None:
+        """Write the keys with these numbers, with a TTL."""
+        for start in range(first, end, batch):
+            names = [b"{%d}%d" % (start, number) for number in range(start, min(start + batch, end))]
+            self.call(kv.SET_MANY, tuple(item for name in names for item in (name, bytes(100))), _LIFE_MS)
+
+    def produce(self, count: int, batch: int, terms: tuple[int, int, int]) -> None:
+        """Add messages to the queue."""
+        for start in range(0, count, batch):
+            self.call(commands.PRODUCE, QUEUE, terms, ((bytes(100), b"", b""),) * min(batch, count - start))
+
+
+def refresh_keys(count: int, step: Steps, *, partitions: int, evicts: bool = False, batch: int = BATCH) -> None:
+    """Write keys with a TTL three times, lead them anew, and let them expire. If it `evicts`, replace them before."""
+    leader = Leader(step, partitions, MemoryLimits(count, None, "lru") if evicts else None)
+    leader.set_keys(0, count, batch)
+    leader.phase = "refresh"
+    for _ in range(2):
+        leader.set_keys(0, count, batch)
+    leader.lead_again()
+    if evicts:
+        leader.phase = "evict"
+        for first in range(count, 2 * count, batch):
+            leader.set_keys(first, first + batch, batch)
+            leader.wait()
+        assert leader.plane.status()["entries"] == count
+    leader.phase = "expire"
+    leader.wait(2 * _LIFE_MS / 1_000)
+    assert leader.plane.status()["entries"] == 0
+
+
+def expire_messages(count: int, step: Steps, *, priority: int = 0, batch: int = BATCH) -> None:
+    """Let messages expire behind older ones that stay, after a new epoch."""
+    leader = Leader(step, 1)
+    leader.call(commands.DECLARE, QUEUE, given_of())
+    leader.produce(count // 10, batch, (0, 0, priority))
+    leader.produce(count, batch, (0, _LIFE_MS, priority))
+    leader.lead_again()
+    leader.phase = "expire"
+    leader.wait(2 * _LIFE_MS / 1_000)
+    assert len(leader.plane.serving.leadership.queues[0].shards[QUEUE].messages) == count // 10
+
+
+def hold_messages(count: int, step: Steps, *, batch: int = BATCH) -> None:
+    """Deliver all messages, and begin a new epoch."""
+    leader = Leader(step, 1)
+    leader.call(commands.DECLARE, QUEUE, given_of())
+    leader.produce(count, batch, (0, 0, 0))
+    leader.phase = "deliver"
+    for request in range(1, count // batch + 1):
+        leader.call(commands.CONSUME, QUEUE, GROUP, (CLIENT, b"worker"), request, (batch, 0, 0, 0))
+    leader.lead_again()
+    assert len(leader.plane.serving.leadership.queues[0].shards[QUEUE].groups[GROUP].held) == count
+
+
+OF_LEADERS: dict[str, Callable[..., None]] = {
+    "leader-ttl": partial(refresh_keys, partitions=PARTITIONS_DEFAULT),
+    "leader-ttl-one-partition": partial(refresh_keys, partitions=1),
+    "leader-lru": partial(refresh_keys, partitions=PARTITIONS_DEFAULT, evicts=True),
+    "leader-lru-one-partition": partial(refresh_keys, partitions=1, evicts=True),
+    "leader-expiring": expire_messages,
+    "leader-expiring-priority": partial(expire_messages, priority=1),
+    "leader-in-flight": hold_messages,
+}
 
 
 def main() -> None:
     """Print a line for each kind."""
     count = int(sys.argv[1]) if sys.argv[1:] else 1_000_000
+    runs = {kind: partial(copy_state, kind) for kind in KINDS} | OF_LEADERS
     gc.disable()  # as in a node
-    for kind in sys.argv[2:] or KINDS:
-        partition = Partition(count)
-        KINDS[kind](partition)
-        steps = longest_steps_ms(partition.engine)
-        print(f"{kind:10}", *(f"{name} {took_ms:3.0f} ms " for name, took_ms in steps.items()), flush=True)
-        del partition
+    for kind in sys.argv[2:] or runs:
+        steps = Steps()
         gc.collect()
+        runs[kind](count, steps)
+        print(f"{kind:24}", *(f"{name} {took_ms:3.0f} ms " for name, took_ms in steps.longest_ms.items()), flush=True)
 
 
 if __name__ == "__main__":

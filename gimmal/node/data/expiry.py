@@ -2,13 +2,17 @@
 
 The state of the partition is authoritative. A heap item whose key was deleted or has another expiry time is dropped
 when it is due. The heap is rebuilt when such items outnumber the others, so its memory is bounded.
+
+The keys of a new partition and those of a rebuild are added over several turns. Until a rebuild has added all, keys
+also expire by the heap that it replaces. A read never depends on either: it looks at the expiry time of its key.
 """
 
 import heapq
 import math
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
+from gimmal.node.leader.background import BackgroundWork
 from gimmal.node.leader.component import Component, codes_of
 from gimmal.node.leader.leadership import Leadership
 from gimmal.store import keys as kv
@@ -19,6 +23,11 @@ from gimmal.wire.commands import COMMANDS
 _REBUILD_ABOVE: Final = 1_024
 _EXPIRIES_PER_TICK: Final = 512
 
+_STEPS_PER_KEY: Final = 4
+"""The part of a rebuild that each written key causes. So the rebuild ends before the next one is due."""
+
+_Heap: TypeAlias = list[tuple[Any, int, bytes]]
+
 
 class Expiry(Component):
     """Proposes EXPIRE for expired keys."""
@@ -28,16 +37,34 @@ class Expiry(Component):
         self.follows = codes_of(kv.PART)
         self._led = leadership.keys
         # Not `Timers`: the keys have their times already, and an index of them would double the memory of a TTL.
-        self._heap: list[tuple[Any, int, bytes]] = []
-        self._live_at_rebuild = 0
+        self._heap: _Heap = []
+        self._replaced: _Heap = []  # empty except during a rebuild
+        self._live_count = 0  # the keys as of the last rebuild, corrected for the partitions that have changed since
+        self._work = BackgroundWork()
 
     def __len__(self) -> int:
-        return len(self._heap)
+        return len(self._heap) + len(self._replaced)
 
     def on_led(self, partition: int) -> None:
         """Add the expiry times of a partition that this node leads from now on."""
-        for key, at_ms in _times_of(self._led[partition]).items():
-            heapq.heappush(self._heap, (at_ms, partition, key))
+        if self._led[partition].expires_at_ms:
+            self._work.add(self._add_all(partition))
+
+    def on_not_led(self, partition: int) -> None:
+        self._live_count = max(0, self._live_count - len(self._led[partition].expires_at_ms))
+
+    def _add_all(self, partition: int) -> Iterator[None]:
+        keys = self._led.get(partition)
+        if keys is None:
+            return
+        for key in list(keys.expires_at_ms):
+            if self._led.get(partition) is not keys:
+                return
+            at_ms = _times_of(keys).get(key)
+            if at_ms is not None:
+                heapq.heappush(self._heap, (at_ms, partition, key))
+                self._live_count += 1
+            yield
 
     def on_committed(self, partition: int, command: Command, result: Any) -> None:
         """Add the expiry times that a committed write has set, and that of a key which an EXPIRE has left.
@@ -61,30 +88,52 @@ class Expiry(Component):
             at_ms = expires_at_ms.get(key)
             if at_ms is not None:
                 heapq.heappush(self._heap, (at_ms, partition, key))
-        if len(self._heap) > 2 * self._live_at_rebuild + _REBUILD_ABOVE:
-            self._rebuild()
+        if not self._work.is_done:
+            self._work.run(_STEPS_PER_KEY * len(keys))
+        self._rebuild_if_long()
+
+    def _rebuild_if_long(self) -> None:
+        if len(self._heap) > 2 * self._live_count + _REBUILD_ABOVE and self._work.is_done:
+            self._heap, self._replaced, self._live_count = [], self._heap, 0
+            self._work.add(self._rebuild())
+
+    def _rebuild(self) -> Iterator[None]:
+        for partition in list(self._led):
+            yield from self._add_all(partition)
+        while self._replaced:
+            self._replaced.pop()  # to free all items at once would take as long as to add them
+            yield
 
     def next_deadline(self) -> float:
-        return self.leadership.deadline_at(self.next_ms())
+        return min(self._work.next_deadline(), self.leadership.deadline_at(self.next_ms()))
 
     def tick(self) -> None:
+        if not self._work.is_done:
+            self._work.run_turn()
+            self._rebuild_if_long()
         now_ms = self.leadership.now.unix_ms
         if self.next_ms() <= now_ms:
             for partition, command in self.due(now_ms, _EXPIRIES_PER_TICK):
                 self.leadership.propose(partition, command)
 
+    def _next_heap(self) -> _Heap:
+        """Return the heap that has the first item."""
+        heap, replaced = self._heap, self._replaced
+        return replaced if replaced and (not heap or _is_before(replaced[0], heap[0])) else heap
+
     def next_ms(self) -> float:
         """Return the next expiry time in Unix milliseconds; infinity if there is none."""
-        return float(self._heap[0][0]) if self._heap else math.inf
+        heap = self._next_heap()
+        return float(heap[0][0]) if heap else math.inf
 
     def due(self, now_ms: int, count_max: int) -> Iterator[tuple[int, Command]]:
         """Yield (partition, EXPIRE command) for expired keys, after examining at most `count_max` heap items."""
-        heap = self._heap
         for _ in range(count_max):
+            heap = self._next_heap()
             if not heap or heap[0][0] > now_ms:
                 return
             item = heapq.heappop(heap)
-            if heap and heap[0] == item:
+            if item in self._heap[:1] or item in self._replaced[:1]:
                 continue  # several writes have set the same time, and the last of their items stands for all
             _, partition, key = item
             keys = self._led.get(partition)
@@ -92,12 +141,10 @@ class Expiry(Component):
             if command:
                 yield partition, command
 
-    def _rebuild(self) -> None:
-        self._heap = [
-            (at_ms, partition, key) for partition, keys in self._led.items() for key, at_ms in _times_of(keys).items()
-        ]
-        heapq.heapify(self._heap)
-        self._live_at_rebuild = len(self._heap)
+
+def _is_before(item: Any, other: Any) -> bool:
+    """Compare two items as `heapq` does. With their own type, compiled code would copy them."""
+    return bool(item < other)
 
 
 def _times_of(keys: Keys) -> dict[bytes, Any]:

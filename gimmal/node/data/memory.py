@@ -14,12 +14,13 @@ the others share the rest. The result is the same before, during and after the e
 the excess exactly once.
 """
 
-from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from gimmal.node.data.use_order import UseOrder
+from gimmal.node.leader import background
 from gimmal.node.leader.component import Component, codes_of
 from gimmal.node.leader.leadership import Leadership
 from gimmal.store import keys as kv
@@ -115,7 +116,9 @@ class MemoryLimiter(Component):
         self._evicts = limits.policy == "lru"
         self.tracks_use = self.is_limited and self._evicts
         self.follows = codes_of(kv.PART) if self.tracks_use else []
-        self._partition_by_use: OrderedDict[bytes, int] = OrderedDict()  # least recently used key first
+        self._order = UseOrder(leadership.keys)
+        self._skipped = 0  # the steps of this turn that have found no key to evict
+        self._has_stopped = False  # whether the last turn had too many of them
 
     @property
     def used(self) -> float:
@@ -204,29 +207,21 @@ class MemoryLimiter(Component):
 
     # -- the order of use -----------------------------------------------------------------------------------------
 
-    def on_read(self, command: Command) -> None:
+    def on_read(self, partition: int, command: Command) -> None:
         """Mark the keys of a read as used."""
-        order = self._partition_by_use
-        for key in _keys_of(command):
-            if key in order:
-                order.move_to_end(key)
+        self._order.on_used(partition, _keys_of(command))
 
     def on_led(self, partition: int) -> None:
         """Add the keys of a partition that this node leads from now on, in the order of their last writes."""
         if self.tracks_use:
-            records = self._led[partition].records
-            for key in sorted(records, key=lambda key: version_of(records[key])):
-                self._partition_by_use[key] = partition
+            self._order.on_led(partition)
+
+    def on_not_led(self, partition: int) -> None:
+        self._order.on_not_led(partition)
 
     def on_committed(self, partition: int, command: Command, result: Any) -> None:
         """Update the order of use after a committed write."""
-        order, records = self._partition_by_use, self._led[partition].records
-        for key in _keys_of(command):
-            if key in records:
-                order[key] = partition
-                order.move_to_end(key)
-            else:
-                order.pop(key, None)
+        self._order.on_used(partition, _keys_of(command))
 
     # -- eviction -------------------------------------------------------------------------------------------------
 
@@ -238,6 +233,12 @@ class MemoryLimiter(Component):
         """Evict also without a commit here: the writes of other leaders fill this node too."""
         self._evict()
 
+    def next_deadline(self) -> float:
+        return -inf if self._has_stopped else inf
+
+    def end_turn(self) -> None:
+        self._has_stopped, self._skipped = self._skipped >= background.STEPS_PER_TURN, 0
+
     def _evict(self) -> None:
         if self.tracks_use:
             for partition, command in self.victims():
@@ -246,14 +247,24 @@ class MemoryLimiter(Component):
     def victims(self) -> Iterator[tuple[int, Command]]:
         """Yield (partition, EVICT command) for the least recently used keys, while they exceed this leader's share.
 
-        The caller proposes each command before it takes the next. A key counts as evicted from then on.
+        The caller proposes each command before it takes the next. A key counts as evicted from then on. If the
+        search for a key takes long, it continues in the next turn.
         """
-        while self._partition_by_use and self._exceeds_share():
-            key, partition = self._partition_by_use.popitem(last=False)
+        while self._skipped < background.STEPS_PER_TURN and self._exceeds_share():
+            victim = self._next_victim()
+            if victim is None:
+                return
+            yield victim
+
+    def _next_victim(self) -> tuple[int, Command] | None:
+        while self._skipped < background.STEPS_PER_TURN and (taken := self._order.take()) is not None:
+            partition, key = taken
             keys = self._led.get(partition)  # None if this node does not lead it any more
             record = keys.records.get(key) if keys is not None else None
             if record is not None:
-                yield partition, (kv.EVICT, key, version_of(record))
+                return partition, (kv.EVICT, key, version_of(record))
+            self._skipped += 1
+        return None
 
     def _exceeds_share(self) -> bool:
         """Return whether this leader has to evict another key."""

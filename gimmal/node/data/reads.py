@@ -131,7 +131,7 @@ class Reads:
         if self._waits_for_keys(replica, caller, operation):
             return True
         if self._memory.tracks_use:
-            self._memory.on_read(command)
+            self._memory.on_read(replica.partition, command)
         self._reply(replica, caller, number, command)
         return False
 

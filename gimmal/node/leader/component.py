@@ -94,7 +94,10 @@ class Component:
     # -- partitions -----------------------------------------------------------------------------------------------
 
     def on_led(self, partition: int) -> None:
-        """Start to work for a partition. Its state may include commands for which `on_committed` is still to come."""
+        """Start to work for a partition. Its state may include commands for which `on_committed` is still to come.
+
+        A failover gives a node many partitions in one turn. Work for each key or message belongs in `BackgroundWork`.
+        """
 
     def on_transfer(self, transfer: LeadershipTransfer) -> PeerMessage | None:
         """Return a message for the next leader of a partition, if it needs one. `on_not_led` follows."""

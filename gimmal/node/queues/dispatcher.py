@@ -95,7 +95,7 @@ class QueueDispatcher(Component):
         closed_store, replica = self.leadership.closed_store, self.leadership.served[partition]
         was_closed = closed_store.on_led(partition) and replica.is_alone
         if self._led[partition].shards:
-            self._leases.on_led(partition, self._now_s)
+            self._leases.on_led(partition, replica.commit + replica.engine.numbers.offset, self._now_s)
             self._consumer_liveness.on_led(
                 partition,
                 replica.epoch,
@@ -449,12 +449,14 @@ class QueueDispatcher(Component):
         at_s = min(self._retry_stalled_at_s, self.leadership.deadline_at(self._due.next_at))
         at_s = min(at_s, self._waiting.next_deadline())
         at_s = min(at_s, self._leases.next_deadline())
+        at_s = min(at_s, self._suspects.next_deadline())
         at_s = min(at_s, self._consumer_liveness.next_deadline())
         return min(at_s, self._idle_queues.next_deadline())
 
     def tick(self) -> None:
         if self.next_deadline() > self._now_s:
             return
+        self._suspects.tick()
         for waiter in self._waiting.take_ended(self._now_s):
             self._replies.add(waiter.caller.peer, waiter.operation_number, ())
             found = self._find(waiter.group_ref)

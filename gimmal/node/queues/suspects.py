@@ -8,11 +8,13 @@ The decision is in the log, so nothing here is replicated.
 """
 
 import heapq
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
+from gimmal.node.leader.background import BackgroundWork
 from gimmal.node.queues.wait_queue import GroupRef
 from gimmal.store.queues import Queues
 from gimmal.store.queues.commands import GRANT, GRANT_TOGETHER
+from gimmal.store.queues.message import Delivery
 from gimmal.wire import limits
 
 
@@ -22,18 +24,47 @@ class Suspects:
     def __init__(self, led: Mapping[int, Queues]) -> None:
         self._led = led
         self._heaps: dict[GroupRef, list[tuple[int, int]]] = {}  # of (-lost consumers, number); some are settled
+        self._searches: dict[GroupRef, object] = {}  # identifies the search that `on_led` has begun, until its end
+        self._work = BackgroundWork()
 
     def on_led(self, partition: int) -> None:
         """Find the messages that have lost consumers under earlier leaders."""
         for key, shard in self._led[partition].shards.items():
             for name, group in shard.groups.items():
-                for number, delivery in group.deliveries.items():
-                    if delivery.lost:
-                        self._add(GroupRef(partition, key, name), number, delivery.lost)
+                if group.deliveries:
+                    group_ref, search = GroupRef(partition, key, name), object()
+                    self._searches[group_ref] = search
+                    self._work.add(self._search(group_ref, search))
+
+    def _search(self, group_ref: GroupRef, search: object) -> Iterator[None]:
+        for number in list(self._unsettled(group_ref)):
+            if self._searches.get(group_ref) is not search:
+                return
+            delivery = self._unsettled(group_ref).get(number)
+            if delivery is not None and delivery.lost:
+                self._add(group_ref, number, delivery.lost)
+            yield
+        if self._searches.get(group_ref) is search:
+            del self._searches[group_ref]
+
+    def _unsettled(self, group_ref: GroupRef) -> Mapping[int, Delivery]:
+        queues = self._led.get(group_ref.partition)
+        shard = queues.shards.get(group_ref.shard) if queues is not None else None
+        group = shard.groups.get(group_ref.group) if shard is not None else None
+        return group.deliveries if group is not None else {}
+
+    def next_deadline(self) -> float:
+        """Return when to call `tick`."""
+        return self._work.next_deadline()
+
+    def tick(self) -> None:
+        """Continue the search of `on_led`."""
+        self._work.run_turn()
 
     def on_not_led(self, partition: int) -> None:
         """Forget the messages of a partition."""
         self._heaps = {ref: heap for ref, heap in self._heaps.items() if ref.partition != partition}
+        self._searches = {ref: search for ref, search in self._searches.items() if ref.partition != partition}
 
     def on_deleted(self, partition: int, key: bytes) -> None:
         """Forget the messages of those groups of a shard that do not exist any more."""
@@ -55,7 +86,7 @@ class Suspects:
     def grant_code(self, group_ref: GroupRef) -> int:
         """Return the command for the next grant of a group. Without messages of lost consumers, both do the same."""
         heap = self._heaps.get(group_ref)
-        if heap is None:
+        if heap is None or group_ref in self._searches:  # the rest of the search may find a suspect
             return GRANT
         shard = self._led[group_ref.partition].shards[group_ref.shard]
         unsettled = shard.groups[group_ref.group].deliveries

@@ -15,11 +15,13 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
+from gimmal.node.leader.background import BackgroundWork
 from gimmal.node.leader.timers import Timers
 from gimmal.node.queues.wait_queue import GroupRef
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.group import Group
+from gimmal.store.queues.message import Delivery
 from gimmal.store.queues.shard import Shard
 from gimmal.types import Command, Instant
 from gimmal.wire import limits
@@ -44,6 +46,7 @@ class MessageLeases:
         self._led = led
         self._ends: Timers[_Leases] = Timers(self._is_needed)  # most leases end early, without a call of `cancel`
         self._terms: dict[int, int] = {}  # by partition: how often it was led here. Timers of earlier terms are void.
+        self._work = BackgroundWork()
 
     def __len__(self) -> int:
         return len(self._ends)
@@ -63,19 +66,40 @@ class MessageLeases:
         for (lease, length_ms), those in alike.items():
             self._push(now_s + length_ms / 1000, group_ref, lease, tuple(those))
 
-    def on_led(self, partition: int, now_s: float) -> None:
-        """Start the leases of all messages in flight in a partition that this node leads from now on."""
+    def on_led(self, partition: int, seq: int, now_s: float) -> None:
+        """Start the leases of all messages in flight in a partition that this node leads from now on.
+
+        `seq` is the number of the last entry that the partition has applied, as its leases have it.
+        """
         self._terms[partition] = self._terms.get(partition, 0) + 1
         for key, shard in self._led[partition].shards.items():
             for name, group in shard.groups.items():
-                self.start(GroupRef(partition, key, name), group.held, now_s)
+                if group.held:
+                    self._work.add(self._restart(GroupRef(partition, key, name), self._terms[partition], seq, now_s))
+
+    def _restart(self, group_ref: GroupRef, term: int, seq: int, now_s: float) -> Iterator[None]:
+        found = self._find(group_ref)
+        if found is None:
+            return
+        _, group = found
+        numbers = list(group.held)
+        for first in range(0, len(numbers), limits.DELIVERIES_MAX):
+            if term != self._terms[group_ref.partition]:
+                return
+            portion = numbers[first : first + limits.DELIVERIES_MAX]
+            # Later leases have their timers, which this one must not bring forward.
+            inherited = [number for number in portion if number in group.held and group.held[number].lease <= seq]
+            self.start(group_ref, inherited, now_s)
+            for _ in portion:
+                yield
 
     def next_deadline(self) -> float:
         """Return the next deadline; infinity if there is none."""
-        return self._ends.next_at
+        return min(self._ends.next_at, self._work.next_deadline())
 
     def due(self, now_s: float) -> Iterator[tuple[int, Command]]:
         """Yield (partition, LEASE_EXPIRED command) for expired leases, about 1,000 messages per call."""
+        self._work.run_turn()
         ended: dict[GroupRef, list[tuple[int, int]]] = {}
         taken = 0
         for leases, _ in self._ends.take_due(now_s):
@@ -96,17 +120,21 @@ class MessageLeases:
             self._push(until_s, GroupRef(partition, shard, group), lease, (number,))
 
     def _is_needed(self, leases: _Leases) -> bool:
-        return bool(self._running(leases))
+        held = self._held_for(leases)
+        return any(number in held and held[number].lease == leases.lease for number in leases.numbers)
 
     def _running(self, leases: _Leases) -> list[int]:
         """Return the messages whose present lease a timer belongs to."""
-        group_ref, term, lease, numbers = leases
-        found = self._find(group_ref)
-        if found is None or term != self._terms.get(group_ref.partition, 0):
-            return []
+        held = self._held_for(leases)
+        return [number for number in leases.numbers if number in held and held[number].lease == leases.lease]
+
+    def _held_for(self, leases: _Leases) -> Mapping[int, Delivery]:
+        """Return the messages in flight in the group of a timer; none if the timer is of an earlier term."""
+        found = self._find(leases.group_ref)
+        if found is None or leases.term != self._terms.get(leases.group_ref.partition, 0):
+            return {}
         _, group = found
-        held = group.held
-        return [number for number in numbers if number in held and held[number].lease == lease]
+        return group.held
 
     def _push(self, at_s: float, group_ref: GroupRef, lease: int, numbers: tuple[int, ...]) -> None:
         self._ends.set_by(_Leases(group_ref, self._terms.get(group_ref.partition, 0), lease, numbers), at_s)

@@ -151,6 +151,29 @@ def test_a_key_that_is_rewritten_often_takes_bounded_memory() -> None:
     assert leader.expire(leader.now_ms + 10**6) == [b"k"]
 
 
+def test_keys_expire_on_time_and_once_during_a_rebuild() -> None:
+    leader, names = Leader(), [b"%04d" % number for number in range(2_000)]
+    for number, name in enumerate(names):
+        leader.set(name, 10**6 - number)
+    leader.expiry._work.run(10**6)
+    while leader.expiry._work.is_done:
+        leader.set(b"busy", 10**9)
+    assert leader.expire(1_000 + 10**6 - 1_999) == names[-1:], "the rebuild has not reached it"
+    leader.expiry._work.run(1_000)
+    assert [command[1] for _, command in leader.expiry.due(10**7, 10**6)] == names[-2::-1]
+
+
+def test_a_partition_that_is_led_again_and_again_takes_bounded_memory() -> None:
+    leader = Leader()
+    for number in range(500):
+        leader.set(b"%d" % number, 10**9)
+    for _ in range(50):
+        leader.expiry.on_not_led(0)
+        leader.expiry.on_led(0)
+        leader.expiry.tick()
+    assert len(leader.expiry) < 3_000
+
+
 def test_a_partition_with_another_leader_is_skipped() -> None:
     engine = Engine(Footprint())
     expiry = Expiry(leadership_of({0: engine.keys}))

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gimmal.node.data import use_order
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits, Policy
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
@@ -71,7 +72,8 @@ class Leader:
         return self.write(queue_commands.PRODUCE, queue, (0, 0, 0), messages)
 
     def get(self, *keys: bytes) -> None:
-        self.memory.on_read((kv.GET_MANY, keys) if len(keys) > 1 else (kv.GET, keys[0]))
+        for key in keys:
+            self.memory.on_read(self.home(key), (kv.GET_MANY, (key,)) if len(keys) > 1 else (kv.GET, key))
 
     def held(self) -> list[bytes]:
         return sorted(key for engine in self.engines.values() for key in engine.keys.records)
@@ -253,7 +255,7 @@ def test_a_queue_does_not_count_as_a_use_of_the_key_with_its_name() -> None:
     leader.set(b"a")
     leader.set(b"b")
     leader.produce(b"a", b"p")
-    leader.memory.on_read((queue_commands.DESCRIBE, b"a"))
+    leader.memory.on_read(leader.home(b"a"), (queue_commands.DESCRIBE, b"a"))
     leader.set(b"c")
     assert leader.evicted == [b"a"]
 
@@ -296,8 +298,8 @@ def test_every_read_is_a_use(code: int) -> None:
     leader = lru(entries=2)
     leader.set(b"a")
     leader.set(b"b")
-    leader.memory.on_read((code, b"a"))
-    leader.memory.on_read((kv.SCAN, b"", 0, 0))
+    leader.memory.on_read(leader.home(b"a"), (code, b"a"))
+    leader.memory.on_read(0, (kv.SCAN, b"", 0, 0))
     leader.set(b"c")
     assert leader.evicted == [b"b"]
 
@@ -334,6 +336,22 @@ def test_a_write_is_a_use() -> None:
     for key in (b"a", b"b", b"a", b"c"):
         leader.set(key)
     assert leader.evicted == [b"b"]
+
+
+def test_a_new_leader_evicts_by_the_last_writes_and_by_its_own_uses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(use_order, "SORTED_AT_ONCE", 2)
+    limits = MemoryLimits(5, None, "lru")
+    leader = Leader(limits, partitions=1)
+    for key in (b"a", b"b", b"c", b"d", b"e", b"a"):
+        leader.set(key)
+    leader.memory = MemoryLimiter(leader.memory.leadership, limits, leader.memory_usage)
+    leader.memory.on_led(0)
+    leader.get(b"c")
+    leader.set(b"f")
+    leader.get(b"e")
+    for key in (b"g", b"h", b"i", b"j", b"k"):
+        leader.set(key)
+    assert leader.evicted == [b"b", b"d", b"a", b"c", b"f", b"e"]
 
 
 def test_a_deleted_key_leaves_the_order_of_use() -> None:

@@ -1,0 +1,43 @@
+"""Work that is too long for one turn, such as reading all keys of a partition that a node has begun to lead."""
+
+import math
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+
+STEPS_PER_TURN = 4_096
+"""A step handles one key or message, in a microsecond or a few."""
+
+
+class BackgroundWork:
+    """The jobs of one component, which run one after the other. A job is an iterator that yields after each step.
+
+    The state of a partition changes between two turns, and its leadership may end. A job has to expect both.
+    """
+
+    def __init__(self) -> None:
+        self._jobs: deque[Iterator[object]] = deque()
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all jobs have ended."""
+        return not self._jobs
+
+    def add(self, job: Iterator[object]) -> None:
+        """Add a job behind all others."""
+        self._jobs.append(job)
+
+    def next_deadline(self) -> float:
+        """Return when to call `run_turn`: at once, or never."""
+        return -math.inf if self._jobs else math.inf
+
+    def run_turn(self) -> None:
+        """Run the steps of one turn."""
+        self.run(STEPS_PER_TURN)
+
+    def run(self, count: int) -> None:
+        """Run at most `count` steps."""
+        while self._jobs and count > 0:
+            count -= len(list(islice(self._jobs[0], count)))
+            if count:
+                self._jobs.popleft()
