@@ -86,18 +86,20 @@ class Usage:
 
 
 class PeerMemory:
-    """The memory of all purposes: unread replies, waiting consume requests and watches, and delayed operations."""
+    """The memory of all purposes: unread replies, waiting consume requests, watches, and delayed operations."""
 
     def __init__(self) -> None:
         self.unread = Usage(limits.UNREAD_REPLY_BYTES_MAX, limits.UNREAD_TOTAL_BYTES_MAX, limits.UNREAD_SHARE_BYTES)
         self.consumes = Usage(limits.CONSUMES_BYTES_MAX, limits.CONSUMES_TOTAL_BYTES_MAX, limits.CONSUMES_SHARE_BYTES)
+        # Watches have a limit of their own: they wait for long, and would leave no room for a consumer.
+        self.watches = Usage(limits.CONSUMES_BYTES_MAX, limits.CONSUMES_TOTAL_BYTES_MAX, limits.CONSUMES_SHARE_BYTES)
         self.delayed = Usage(limits.DELAYED_BYTES_MAX, limits.DELAYED_TOTAL_BYTES_MAX, limits.DELAYED_SHARE_BYTES)
 
     def status(self) -> dict[str, int]:
         """Return the sizes for the status of the node."""
         return {
             "unread_bytes": self.unread.size_bytes,
-            "consume_bytes": self.consumes.size_bytes,
+            "consume_bytes": self.consumes.size_bytes + self.watches.size_bytes,
             "delayed_bytes": self.delayed.size_bytes,
         }
 

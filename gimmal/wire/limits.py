@@ -269,7 +269,7 @@ UNCOMMITTED_BYTES_MAX: Final = 64 * 1024 * 1024
 CONSUMES_BYTES_MAX: Final = 4 * 1024 * 1024
 CONSUMES_TOTAL_BYTES_MAX: Final = 64 * 1024 * 1024
 CONSUMES_SHARE_BYTES: Final = 64 * 1024
-"""The same for consume requests and watches that wait, about 1 KB each."""
+"""The same for consume requests that wait, about 1 KB each, and again for watches."""
 
 DELAYED_BYTES_MAX: Final = 32 * 1024 * 1024
 DELAYED_TOTAL_BYTES_MAX: Final = 64 * 1024 * 1024

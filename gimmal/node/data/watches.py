@@ -62,7 +62,7 @@ class Watches(Component):
         self.executes = {WATCH: Runs.AS_READ}
         self._led = leadership.keys
         self._replies = leadership.replies
-        self._memory = leadership.replies.memory.consumes
+        self._memory = leadership.replies.memory.watches
         self._count = 0
         # Each waiting watch is in all four, and no inner dict is empty.
         self._by_key: dict[bytes, dict[Watch, None]] = {}

@@ -37,6 +37,7 @@ from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import BLANK, ConsumersLastSeen, PeerMessage
 
 _RETRY_AFTER_S: Final = 0.2
+_TOO_MANY_WAITING: Final = "cannot queue the consume request: too many requests of this client are waiting; retry"
 
 
 class _GrantTicket(Ticket):
@@ -176,15 +177,8 @@ class QueueDispatcher(Component):
         if (waiter is None and not max_messages) or self._waiting.was_cancelled(group_ref, client, request):
             self._replies.add(peer, number, ())
             return
+        may_wait = waiter is not None or not self._waiting.is_full_for(peer)
         if waiter is None:
-            if self._waiting.is_full_for(peer):
-                self._replies.refuse(
-                    peer,
-                    number,
-                    Refusal.OVERLOADED,
-                    "cannot queue the consume request: too many requests of this client are waiting; retry",
-                )
-                return
             waiter = WaitingRequest(group_ref, client, consumer, request, caller)
             self._waiting.add(waiter)
         waiter.caller, waiter.operation_number, waiter.free_slots = caller, number, count
@@ -193,11 +187,14 @@ class QueueDispatcher(Component):
         self._propose_grants(group_ref, group, may_write=may_write)
         if waiter.share or self._waiting.find(group_ref, client, request) is not waiter:
             return  # its GRANT is under way, or it was dropped
-        if wait_ms:
+        if wait_ms and may_wait:
             self._waiting.watch(waiter)
             self._set_delay_timer(group_ref, group)
+            return
+        self._waiting.remove(waiter)
+        if wait_ms:
+            self._replies.refuse(peer, number, Refusal.OVERLOADED, _TOO_MANY_WAITING)
         else:
-            self._waiting.remove(waiter)
             self._replies.add(peer, number, ())
 
     def _cancel(

@@ -3,6 +3,7 @@
 import pytest
 
 from gimmal.node.queues import wait_queue as rules
+from gimmal.store.keys import WATCH
 from gimmal.store.queues import commands as q
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -474,3 +475,25 @@ def test_a_late_request_does_not_delay_the_loss_of_its_client(queue: ReplicatedQ
     queue.consume(ANNA)
     queue.wait(2.0)
     assert queue.stats()["in_progress"] == 0
+
+
+def test_the_watches_of_a_client_leave_room_for_its_consumers() -> None:
+    queue = ReplicatedQueue("n1")
+    watches = [(WATCH, b"key", 0, number, 60_000) for number in range(1, limits.CONSUMES_BYTES_MAX // 1_024 + 10)]
+    assert queue.planes.call("n1", *watches)[-1] == Refusal.OVERLOADED
+    waiting = queue.consume()
+    queue.produce(b"one")
+    assert queue.got(waiting) == [b"one"]
+
+
+def test_a_consume_that_need_not_wait_is_served_although_too_many_others_do() -> None:
+    queue = ReplicatedQueue("n1")
+    queue.call(q.CREATE_GROUP, b"default")
+    queue.produce(b"one")
+    queue.call(q.CREATE_GROUP, b"empty")
+    requests = range(100, limits.CONSUMES_BYTES_MAX // 1_024 + 110)
+    others = [(q.CONSUME, SHARD, b"empty", (BEN, b"worker"), request, (1, 5_000, 0, 0)) for request in requests]
+    assert queue.planes.call("n1", *others)[-1] == Refusal.OVERLOADED
+    assert queue.got(queue.consume()) == [b"one"]
+    assert queue.got(queue.consume(wait_ms=0)) == []
+    assert queue.got(queue.consume()) == Refusal.OVERLOADED
