@@ -402,6 +402,9 @@ class QueueDispatcher(Component):
         """
         group_ref = waiter.group_ref
         found = self._find(group_ref)
+        if not self._waiting.is_known(waiter):
+            self._on_granted_to_refused(waiter, found, deliveries)
+            return
         if isinstance(found, Refused):
             self._refuse_waiting(waiter, found)
             return
@@ -428,6 +431,21 @@ class QueueDispatcher(Component):
             return
         self._propose_grants(group_ref, group, may_write=self.leadership.is_writable(group_ref.partition))
         self._set_delay_timer(group_ref, group)
+
+    def _on_granted_to_refused(
+        self, refused: WaitingRequest, found: tuple[Shard, Group] | Refused, deliveries: Any
+    ) -> None:
+        """Process the GRANT for a request that `on_not_led` has refused. The partition is served again, in its epoch.
+
+        The messages are for a retry of the request, which may have arrived already.
+        """
+        if isinstance(found, Refused) or not deliveries:
+            return
+        group_ref = refused.group_ref
+        self._leases.start(group_ref, [number for number, _ in deliveries], self._now_s)
+        retry = self._waiting.find(group_ref, refused.client, refused.request_number)
+        if retry is not None and not retry.share:  # else its own GRANT returns them
+            self.on_granted(retry, deliveries)
 
     def _reply(self, peer: bytes, number: int, shard: Shard, group: Group, numbers: Iterable[int]) -> None:
         """Reply to a consume request with its messages."""

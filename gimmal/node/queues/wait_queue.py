@@ -207,10 +207,11 @@ class WaitQueue:
         """Remove and return the requests that have timed out, except those with a GRANT under way."""
         ended: list[WaitingRequest] = []
         for waiter, _ in self._ends.take_due(now_s):
-            if self._is_known(waiter) and not waiter.share and waiter.until_s <= now_s:
+            if self.is_known(waiter) and not waiter.share and waiter.until_s <= now_s:
                 self.remove(waiter)
                 ended.append(waiter)
         return ended
 
-    def _is_known(self, waiter: WaitingRequest) -> bool:
+    def is_known(self, waiter: WaitingRequest) -> bool:
+        """Return whether a request was added and not removed."""
         return self._by_request.get((waiter.group_ref, waiter.client, waiter.request_number)) is waiter

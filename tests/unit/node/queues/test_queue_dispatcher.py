@@ -497,3 +497,24 @@ def test_a_consume_that_need_not_wait_is_served_although_too_many_others_do() ->
     assert queue.got(queue.consume()) == [b"one"]
     assert queue.got(queue.consume(wait_ms=0)) == []
     assert queue.got(queue.consume()) == Refusal.OVERLOADED
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_a_grant_does_not_answer_a_consume_that_was_refused_meanwhile(is_repeated: bool, is_empty: bool) -> None:
+    """A node that is registered again serves its partitions in the same epoch, with the GRANTs that are under way."""
+    queue = ReplicatedQueue(lease_ms=3_000)
+    planes, consume = queue.planes, (q.CONSUME, SHARD, b"default", (ANNA, b"worker"), 9, (1, 9_000, 0, 0))
+    (number,) = queue.produce(b"one")
+    if is_empty:
+        planes.send("n1", (q.CANCEL_MESSAGE, SHARD, number))
+    (refused,) = planes.send("n1", consume)
+    planes["n1"].adopt(planes.table, 0, planes.instant())
+    planes.adopt("n1")
+    repeated = planes.send("n1", consume)[0] if is_repeated else 0
+    planes.settle()
+    if is_empty:
+        queue.produce(b"one")
+    assert (queue.got(refused), queue.got(repeated)) == (Refusal.MOVED, [b"one"] if is_repeated else NOTHING)
+    queue.wait(3.25, ANNA)
+    assert queue.stats()["in_progress"] == planes["n1"].status()["consume_bytes"] == 0
