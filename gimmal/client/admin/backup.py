@@ -41,11 +41,13 @@ from gimmal.store.engine import READ_STATE
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import Queues
 from gimmal.store.queues.commands import queue_of
+from gimmal.store.queues.message import Message
 from gimmal.store.queues.snapshot import MESSAGE, SHARD
 from gimmal.store.snapshot import RECORD, Assembly, Frozen
 from gimmal.timing.calendar import OFFSET_MS
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
+from gimmal.wire.messages import Wire
 from gimmal.wire.schema import BOOL, NATURAL, Int, Many, Row
 from gimmal.wire.segments import MARK_BYTES, encode_frame, frame_at
 
@@ -55,6 +57,9 @@ _FORMAT: Final = 2
 _HEADER: Final = struct.Struct(f">8sH16s{MARK_BYTES}s")
 _CRC: Final = struct.Struct(">I")
 _HEADER_BYTES: Final = _HEADER.size + _CRC.size
+
+_REFERENCE: Final = struct.Struct(">QQ48x")
+"""Stands for a payload of at least its own size: the offset of the frame, and the position of the item in it."""
 
 _TIME_MS: Final = Int(0, 2**47)  # a date that every platform can show
 _STATE: Final = Row(Int(0, limits.SKIPPED_NUMBER_MAX), Many(NATURAL, low=0, high=limits.INTEGER_MAX))
@@ -194,6 +199,7 @@ class Backup:
                 "Use the version that has written it"
             )
         self._data = data
+        self._last_read: tuple[int, Wire] = -1, ()  # for `payload_of`: the offset of a frame, and its items
         try:
             contents = unpack_tree(self._last_payload())
             if type(contents) is not tuple or len(contents) < 3:
@@ -226,8 +232,11 @@ class Backup:
         """The highest number that any partition has used."""
         return max(state.number for state in self._states)
 
-    def states(self, progress: Progress = SILENT) -> Iterator[PartitionState]:
+    def states(self, progress: Progress = SILENT, *, with_payloads: bool = True) -> Iterator[PartitionState]:
         """Yield the state of each partition that is not missing. `progress` gets the `BYTES` that are dealt with.
+
+        One queue can have most of the data. Without `with_payloads`, a message has a reference to its payload, which
+        `payload_of` reads from the file.
 
         Raises:
             BackupError: a state is malformed.
@@ -239,21 +248,55 @@ class Backup:
         for partition, state in enumerate(self._states):
             if state.offsets:
                 size_bytes = sum(sizes[offset] for offset in state.offsets)
-                yield PartitionState(partition, state.number, size_bytes / total_bytes, *self._assembled(partition))
+                share = size_bytes / total_bytes
+                yield PartitionState(
+                    partition, state.number, share, *self._assembled(partition, is_whole=with_payloads)
+                )
                 done_bytes += size_bytes
                 progress.update(done_bytes, done_bytes / total_bytes)
 
-    def _assembled(self, partition: int) -> tuple[Frozen, Queues]:
+    def payload_of(self, message: Message) -> bytes:
+        """Return the payload of a message that `states` has read without it."""
+        if len(message.payload) < _REFERENCE.size:
+            return message.payload
+        offset, position = _REFERENCE.unpack(message.payload)
+        if self._last_read[0] != offset:
+            try:
+                self._last_read = offset, self._chunk_at(offset)[1]
+            except ValueError as reason:
+                raise BackupError(f"it has changed while it was read: {reason}") from None
+        _, _, payload, *_ = self._last_read[1][position]
+        assert type(payload) is bytes, "the item was checked"
+        return payload
+
+    def _chunk_at(self, offset: int) -> Wire:
+        frame = frame_at(self._data, offset, self._mark)
+        if frame is None:
+            raise ValueError(f"no frame at byte {offset:,}")
+        return unpack_tree(frame.payload)
+
+    def _assembled(self, partition: int, *, is_whole: bool) -> tuple[Frozen, Queues]:
         assembly = Assembly()
         try:
             for offset in self._states[partition].offsets:
-                frame = frame_at(self._data, offset, self._mark)
-                if frame is None:
-                    raise ValueError(f"no frame at byte {offset:,}")
-                assembly.take(unpack_tree(frame.payload))
+                chunk = self._chunk_at(offset)
+                assembly.take(chunk if is_whole else _with_references(chunk, offset))
             return assembly.finish(Footprint())
         except (RemoteProtocolError, ValueError, TypeError, LookupError) as reason:
             raise BackupError(f"the state of partition {partition} is malformed: {reason}") from reason
+
+
+def _with_references(chunk: Wire, offset: int) -> Wire:
+    """Return a chunk with references in place of its payloads. What is malformed stays, for `Assembly` to refuse."""
+    first, items = chunk
+    if type(items) is not tuple:
+        return chunk
+    changed = list(items)
+    for position, item in enumerate(items):
+        is_message = type(item) is tuple and len(item) > 2 and item[0] == MESSAGE and type(item[2]) is bytes
+        if is_message and _REFERENCE.size <= len(item[2]) <= limits.VALUE_BYTES_MAX:
+            changed[position] = *item[:2], _REFERENCE.pack(offset, position), *item[3:]
+    return first, tuple(changed)
 
 
 def read_states(core: ClientCore, reader: int, writer: BackupWriter, progress: Progress = SILENT) -> Flow[None]:

@@ -12,7 +12,7 @@ in-sync replicas have them when the flow ends. Keys that clients write meanwhile
 
 import math
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterator, Mapping
 from itertools import chain, islice
 from pathlib import Path
@@ -140,7 +140,9 @@ def restore_backup(
 
 
 def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspection:
-    """Check that a cluster can load a backup at a Unix time. One partition at a time is in memory.
+    """Check that a cluster can load a backup at a Unix time.
+
+    One partition at a time is in memory, without the payloads of its messages.
 
     Raises:
         BackupError: a node would refuse or drop a part of it.
@@ -149,9 +151,9 @@ def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspecti
     counts = {}
     at_ms -= backup.offset_ms
     progress.begin("check", BYTES)
-    for state in backup.states(progress):
+    for state in backup.states(progress, with_payloads=False):
         try:
-            for key, entries, size_bytes in chain(_key_sizes(state, at_ms), _shard_sizes(state, at_ms)):
+            for key, entries, size_bytes in chain(_key_sizes(state, at_ms), _shard_sizes(backup, state, at_ms)):
                 slot = key_slot(key)
                 if partition_of(slot, backup.partition_count) != state.partition:
                     raise ValueError(f"{name_text(key)!r} belongs to another partition")
@@ -187,7 +189,7 @@ def _key_sizes(state: PartitionState, at_ms: int) -> Iterator[tuple[bytes, int, 
             yield key, 1, size_bytes + (EXPIRY_OVERHEAD_BYTES if expires_at_ms else 0)
 
 
-def _shard_sizes(state: PartitionState, at_ms: int) -> Iterator[tuple[bytes, int, int]]:
+def _shard_sizes(backup: Backup, state: PartitionState, at_ms: int) -> Iterator[tuple[bytes, int, int]]:
     """Load each queue shard into an empty state, and yield (key, 0, bytes)."""
     for key, shard in state.queues.shards.items():
         name = f"queue shard {name_text(key)!r}"
@@ -195,15 +197,25 @@ def _shard_sizes(state: PartitionState, at_ms: int) -> Iterator[tuple[bytes, int
             raise ValueError(f"a message number of {name} is above the highest number, {state.number}")
         footprint = Footprint()
         engine = Engine(footprint)
-        for command in chain([queue_command(key, shard)], content_commands(key, shard)):
+        for command in chain([queue_command(key, shard)], content_commands(key, shard, backup.payload_of)):
             if not commands.is_request(command):
                 raise ValueError(f"{name} exceeds the limits, or contradicts itself")
             result = engine.apply(state.number + 1, (0, at_ms, 0, 0, 0, command))
             if isinstance(result, kv.Refused):
                 raise ValueError(f"{name}: {result.text}")
+            if command[0] in (LOAD_MESSAGES, LOAD_RETAINED):
+                _drop_payloads(engine.queues.shards[key], command)
         if len(engine.queues.shards[key].messages) != len(shard.messages):
             raise ValueError(f"{name} has messages that cannot be loaded")
         yield key, 0, footprint.size_bytes
+
+
+def _drop_payloads(shard: Shard, command: Command) -> None:
+    """Free the payloads that a command has loaded. The footprint still counts them."""
+    _, _, _, rows = command
+    for number, *_ in rows:
+        if number in shard.messages:
+            shard.messages[number].payload = b""
 
 
 # -- the limits of the nodes --------------------------------------------------------------------------------------
@@ -307,7 +319,7 @@ def load_states(backup: Backup, deliveries: Deliveries, progress: Progress = SIL
     shards: dict[bytes, Shard] = {}
     share = 0.0
     progress.begin("restore", BYTES)
-    for state in backup.states(progress):
+    for state in backup.states(progress, with_payloads=False):
         found += len(state.frozen.records)
         for partition, command in key_commands(state.frozen, deliveries.partition_of):
             parts.append((partition, command))
@@ -321,10 +333,10 @@ def load_states(backup: Backup, deliveries: Deliveries, progress: Progress = SIL
         del state  # before the next one is read
         if share >= _SHARE_AT_ONCE or len(shards) >= _SHARDS_AT_ONCE or _message_count(shards) >= _MESSAGES_AT_ONCE:
             keys += yield Call(parts, sum)
-            messages += yield from _load_queues(shards, deliveries.partition_of)
+            messages += yield from _load_queues(backup, shards, deliveries.partition_of)
             parts, size_bytes, shards, share = [], 0, {}, 0.0
     keys += yield Call(parts, sum)
-    messages += yield from _load_queues(shards, deliveries.partition_of)
+    messages += yield from _load_queues(backup, shards, deliveries.partition_of)
     return Loaded(keys, messages, found - keys)
 
 
@@ -415,15 +427,17 @@ def _batches(loads: Iterator[Command]) -> Iterator[list[Command]]:
         yield batch
 
 
-def _load_queues(shards: dict[bytes, Shard], partition_of: Callable[[bytes], int]) -> Flow[int]:
+def _load_queues(backup: Backup, shards: dict[bytes, Shard], partition_of: Callable[[bytes], int]) -> Flow[int]:
     """Load queue shards, and return the number of their messages. The messages of each shard are loaded in order."""
     are_new = yield Call([(partition_of(key), queue_command(key, shard)) for key, shard in shards.items()], list)
     for key, is_new in zip(shards, are_new, strict=True):
         if not is_new:
             raise CommandError(f"a client has created queue {name_text(queue_commands.queue_of(key))!r} meanwhile")
     loaded = 0
-    contents = [(partition_of(key), content_commands(key, shard)) for key, shard in shards.items()]
-    while parts := [(partition, command) for partition, left in contents if (command := next(left, None)) is not None]:
+    contents = deque(
+        (partition_of(key), content_commands(key, shard, backup.payload_of)) for key, shard in shards.items()
+    )
+    while parts := _next_of_each(contents):
         counts = yield Call(parts, list)
         codes = [command[0] for _, command in parts]
         loaded += sum(
@@ -432,3 +446,19 @@ def _load_queues(shards: dict[bytes, Shard], partition_of: Callable[[bytes], int
     if loaded < _message_count(shards):
         raise CommandError("a client has deleted a queue or a consumer group meanwhile")
     return loaded
+
+
+def _next_of_each(contents: deque[tuple[int, Iterator[Command]]]) -> list[tuple[int, Command]]:
+    """Return (partition, next command) for as many shards as fit into one call. The others come first in the next."""
+    parts: list[tuple[int, Command]] = []
+    size_bytes = 0
+    for _ in range(len(contents)):
+        partition, left = contents.popleft()
+        command = next(left, None)
+        if command is not None:
+            contents.append((partition, left))
+            parts.append((partition, command))
+            size_bytes += commands.size_of(command)
+            if size_bytes >= _CALL_BYTES:
+                break
+    return parts

@@ -14,8 +14,9 @@ A retained message also has a place in each group that has yet to replay it. The
 cursor has passed the message or ended. So a consumer that runs during a restore misses no message.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
 from gimmal.store.keys import Refused
@@ -42,6 +43,9 @@ _FAILURE_ITEMS: Final = 5
 
 _NO_QUEUE: Final = Refused(Refusal.NO_QUEUE, "the queue does not exist: load it first")
 
+PayloadOf: TypeAlias = Callable[[Message], bytes]
+_OWN_PAYLOAD: Final[PayloadOf] = attrgetter("payload")
+
 Place: TypeAlias = tuple[int, int, tuple[int, ...], tuple[Any, ...]]
 
 
@@ -54,7 +58,7 @@ def queue_command(key: bytes, shard: Shard) -> Command:
     return LOAD_QUEUE, key, tuple(shard.settings), shard.base, groups
 
 
-def content_commands(key: bytes, shard: Shard) -> Iterator[Command]:
+def content_commands(key: bytes, shard: Shard, payload_of: PayloadOf = _OWN_PAYLOAD) -> Iterator[Command]:
     """Yield the commands that load the cursors, messages, dedup ids and schedules of a shard, in this order."""
     for name, group in shard.groups.items():
         if group.cursor:
@@ -62,7 +66,7 @@ def content_commands(key: bytes, shard: Shard) -> Iterator[Command]:
     retained = {number for ends in shard.retained.ranges() for number in range(*ends)} if shard.retained else set()
     needed = [frozenset(group.numbers()) for group in shard.groups.values()]
     for is_retained, numbers in groupby(_in_loading_order(shard), retained.__contains__):
-        yield from _message_commands(key, shard, numbers, needed, is_retained=is_retained)
+        yield from _message_commands(key, shard, numbers, needed, payload_of, is_retained=is_retained)
     dedup = [(dedup_id, number, until_ms) for dedup_id, (number, until_ms) in shard.dedup.items()]
     for start in range(0, len(dedup), limits.LOAD_MAX):
         portion = dedup[start : start + limits.LOAD_MAX]
@@ -84,7 +88,13 @@ def _in_loading_order(shard: Shard) -> list[int]:
 
 
 def _message_commands(
-    key: bytes, shard: Shard, numbers: Iterable[int], needed: list[frozenset[int]], *, is_retained: bool
+    key: bytes,
+    shard: Shard,
+    numbers: Iterable[int],
+    needed: list[frozenset[int]],
+    payload_of: PayloadOf,
+    *,
+    is_retained: bool,
 ) -> Iterator[Command]:
     """Yield the commands for some messages. `needed` has the numbers of the messages of each group."""
     code, names = LOAD_RETAINED if is_retained else LOAD_MESSAGES, tuple(shard.groups)
@@ -98,13 +108,14 @@ def _message_commands(
             if number in needed[position] or (is_retained and group.will_replay(number))
         )
         row_items = _MESSAGE_ITEMS + sum(_PLACE_ITEMS + _FAILURE_ITEMS * len(failures) for *_, failures in places)
-        row_bytes = len(message.payload) + len(message.group_key)
+        payload = payload_of(message)
+        row_bytes = len(payload) + len(message.group_key)
         is_full = len(rows) >= limits.LOAD_MAX or items + row_items > _ITEMS_MAX
         if rows and (is_full or size_bytes + row_bytes > _COMMAND_BYTES):
             yield code, key, names, tuple(rows)
             rows, size_bytes, items = [], 0, 0
         terms = message.due_ms, message.expires_ms, message.priority
-        rows.append((number, message.payload, message.group_key, message.created_ms, terms, places))
+        rows.append((number, payload, message.group_key, message.created_ms, terms, places))
         size_bytes += row_bytes
         items += row_items
     if rows:

@@ -1,5 +1,7 @@
 """Backups without real sockets: the file, the reading of states, and their loading into other clusters."""
 
+import tracemalloc
+from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 from typing import Any, TypeVar
@@ -35,6 +37,7 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_QUEUE
 from gimmal.store.snapshot import HEAD, RECORD
 from gimmal.wire.codec import pack_tree
+from gimmal.wire.commands import size_of
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.fake_network import CLUSTER, FakeClient, World, three_nodes
 from tests.harness.cluster.leaderships import component_of
@@ -128,6 +131,36 @@ def test_the_progress_of_a_small_restore_follows_what_is_loaded(source: FakeClie
     with pytest.raises(InterruptedError):
         run_flow(other, load_states(backup, deliveries_of(other), Recorded()), calls_max=1)
     assert shares[-1] < 0.05
+
+
+def test_payloads_of_all_sizes_are_restored(source: FakeClient) -> None:
+    payloads = [bytes([size % 251]) * size for size in (1, 63, 64, 65, 200_000, 70, 300_000)]
+    numbers = one(source, SHARD, queue_commands.PRODUCE, (0, 0, 0), tuple((item, b"", b"") for item in payloads))
+    other = client_of(4)
+    load(other, backup_of(source))
+    (shard,) = (state.queues.shards[SHARD] for state in Backup(backup_of(other)).states() if state.queues.shards)
+    assert [shard.messages[number].payload for number in numbers] == payloads
+
+
+def test_a_restore_does_not_hold_the_payloads_of_a_queue(source: FakeClient) -> None:
+    for _ in range(20):
+        one(source, SHARD, queue_commands.PRODUCE, (0, 0, 0), ((bytes(100_000), b"", b""),) * 10)
+    data = backup_of(source)
+    backup, sent_bytes = Backup(data), 0
+    tracemalloc.start()
+    try:
+        needed_bytes = sum(footprint.size_bytes for footprint in inspect(backup, 0).footprints.values())
+        flow = load_states(backup, deliveries_of(source))
+        with suppress(StopIteration):
+            call = next(flow)
+            while isinstance(call, Call):
+                sent_bytes += sum(size_of(command) for _, command in call.parts)
+                call = flow.send(call.decode([1_000] * len(call.parts)))
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert min(needed_bytes, sent_bytes) > 20_000_000
+    assert peak_bytes < len(data) / 3
 
 
 # -- reading ------------------------------------------------------------------------------------------------------
