@@ -77,6 +77,7 @@ class QueueDispatcher(Component):
         self._due: Timers[tuple[int, GroupRef]] = Timers()
         self._stalled: dict[GroupRef, None] = {}  # groups with ready or expired messages that have to wait
         self._retry_stalled_at_s = math.inf
+        self._just_opened: set[int] = set()  # the partitions of a store that was closed, until the next `tick`
 
     @property
     def _now_s(self) -> float:
@@ -96,6 +97,8 @@ class QueueDispatcher(Component):
         closed_store, replica = self.leadership.closed_store, self.leadership.served[partition]
         was_closed = closed_store.on_led(partition) and replica.is_alone
         if self._led[partition].shards:
+            if was_closed:
+                self._just_opened.add(partition)
             self._leases.on_led(partition, replica.commit + replica.engine.numbers.offset, self._now_s)
             self._consumer_liveness.on_led(
                 partition,
@@ -131,6 +134,7 @@ class QueueDispatcher(Component):
 
     def on_not_led(self, partition: int) -> None:
         self._suspects.on_not_led(partition)
+        self._just_opened.discard(partition)
         for request in self._waiting.all_in(partition):
             self._waiting.remove(request)
             if not request.is_cancelled:
@@ -469,8 +473,18 @@ class QueueDispatcher(Component):
         return min(at_s, self._idle_queues.next_deadline())
 
     def tick(self) -> None:
-        if self.next_deadline() > self._now_s:
-            return
+        if self.next_deadline() <= self._now_s:
+            self._run_timers()
+        self._just_opened.clear()
+
+    def _may_log_timer(self, partition: int) -> bool:
+        """Return whether to propose the command of a timer now.
+
+        A store that was closed does not wait for its first lease: its node may end before the next attempt.
+        """
+        return partition in self._just_opened or self.leadership.is_writable(partition)
+
+    def _run_timers(self) -> None:
         self._suspects.tick()
         for waiter in self._waiting.take_ended(self._now_s):
             self._replies.add(waiter.caller.peer, waiter.operation_number, ())
@@ -480,7 +494,7 @@ class QueueDispatcher(Component):
                 partition, key, _ = waiter.group_ref
                 self._idle_queues.on_used(partition, key, shard, self.leadership.now)
         for partition, command in self._idle_queues.due(self.leadership.now):
-            if self.leadership.is_writable(partition):
+            if self._may_log_timer(partition):
                 self.leadership.propose(partition, command)
         self._end_leases()
         self._expire_consumers()
@@ -509,7 +523,7 @@ class QueueDispatcher(Component):
                 self._replies.add(waiter.caller.peer, waiter.operation_number, ())
         for client, is_counted, places in lost:
             for partition, shard in places:
-                if self.leadership.is_writable(partition):
+                if self._may_log_timer(partition):
                     if is_counted:
                         self._suspects.on_losing(partition, shard, client)
                     self.leadership.propose(partition, (queue_commands.CONSUMER_LOST, shard, client, is_counted))

@@ -55,7 +55,8 @@ def test_the_next_run_finds_the_message_of_a_crashed_one_and_each_crash_counts(t
     crash(tmp_path, "asyncio", with_node=True)
     with gimmal.open(tmp_path, timeout=60) as db:
         jobs = db.queue("jobs")
-        message = jobs.consume(timeout=3.0)  # a new leader waits 5 s for a consumer that may be alive
+        assert jobs.stats()["in_progress"] == 0, "without any wait"
+        message = jobs.consume(timeout=10.0)
         assert message is not None
         assert message.payload == "second"
         assert [letter.payload for letter in jobs.dead_letters()] == ["first"]
@@ -89,5 +90,4 @@ def test_an_idle_ttl_passes_while_the_store_is_closed(tmp_path: Path) -> None:
         db.queue("idle", idle_ttl=2.0).produce("first")
     time.sleep(3.5)
     with gimmal.open(tmp_path, timeout=60) as db:
-        time.sleep(0.5)
         assert [queue.name for queue in db.queues()] == ["kept"]
