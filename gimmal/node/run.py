@@ -60,6 +60,12 @@ _DESCRIPTORS: Final = 65_536
 
 _COLLECT_EVERY_S: Final = 0.05
 _RETURN_EVERY_S: Final = 1.0
+_RETURN_LIMITED_EVERY_S: Final = 0.05
+"""The same for a node with `max_memory`, which empties a replica to make room for its snapshot.
+
+glibc has a heap for each thread. The thread of the log has loaded the replica, so the event loop cannot use that memory
+for the snapshot. It has to return to the system before the snapshot has grown, at up to some hundred MB per second.
+"""
 _RETURNED_BYTES_MIN: Final = 16 * 1024 * 1024
 
 _Service: TypeAlias = Callable[[], Coroutine[None, None, None]]
@@ -100,7 +106,7 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, *open_services
     services = [open_service(config, core, access) for open_service in open_services]
     server = Server(core, config, journal, faults, log, access)
     limit_collections()
-    services.append(partial(_return_memory, core))
+    services.append(partial(_return_memory, core, _RETURN_LIMITED_EVERY_S if config.max_memory else _RETURN_EVERY_S))
     if config.stores_replicas and config.data_dir is not None:
         services.append(partial(scrub, config.data_dir, core.on_log_damaged))
     with asyncio.Runner(loop_factory=NodeLoop) as runner:
@@ -120,11 +126,11 @@ async def _serve(server: Server, services: list[_Service]) -> None:
         task.result()
 
 
-async def _return_memory(core: NodeCore) -> None:
+async def _return_memory(core: NodeCore, every_s: float) -> None:
     """Return free memory to the system when the data has shrunk by a quarter, or a snapshot has replaced some."""
     peak_bytes = snapshots = 0
     while True:
-        await asyncio.sleep(_RETURN_EVERY_S)
+        await asyncio.sleep(every_s)
         replica_manager = core.data.serving.replica_manager
         size_bytes, taken = replica_manager.footprint.size_bytes, replica_manager.snapshots_taken
         peak_bytes = max(peak_bytes, size_bytes)

@@ -60,6 +60,29 @@ def test_nodes_send_receive_and_load_a_long_queue_within_their_memory(report: Ca
     assert max(peaks.values()) < 1.5 * MAX_MEMORY_MIB
 
 
+def test_a_full_node_that_returns_does_not_hold_its_old_queue_beside_the_new_one() -> None:
+    limit_mib = 96
+    with LocalCluster(3, data_dir=True, partitions=4, max_memory=f"{limit_mib}mb") as cluster:
+
+        def replace_messages() -> None:
+            with cluster.connect(timeout=60.0) as client:
+                queue = client.queue("jobs")
+                queue.produce(b"first")
+                queue.purge()
+                for _ in range(limit_mib * 2**20 * 9 // 10 // (_PAYLOAD_BYTES * _BATCH)):
+                    queue.produce_many([bytes(_PAYLOAD_BYTES)] * _BATCH)
+
+        empty_mib = peak_mib(cluster, "n3")
+        replace_messages()
+        wait_until(lambda: has_all_in_sync(cluster), "all replicas are in sync")
+        cluster.kill("n3")
+        replace_messages()
+        cluster.start("n3")
+        cluster.wait_healthy(120.0)
+        wait_until(lambda: has_all_in_sync(cluster), "all replicas are in sync")
+        assert peak_mib(cluster, "n3") - empty_mib < 1.5 * limit_mib
+
+
 def test_memory_and_disk_space_return_after_a_purge() -> None:
     with LocalCluster(1, data_dir=True) as cluster, cluster.connect(timeout=60.0) as client:
         empty_mib = resident_mib(cluster, "n1")
