@@ -111,7 +111,7 @@ class QueueSettingsMismatch(CommandError):
 
 
 class DataLost(CommandError):
-    """All replicas of the partition were lost. An operator must accept the loss before it can be used again."""
+    """All replicas of the partition were lost. It serves again when one returns, or an operator accepts the loss."""
 
 
 class Unavailable(GimmalError):

@@ -149,7 +149,7 @@ def bootstrap_command(
     """Return the BOOTSTRAP command of a cluster of these nodes, with `replication_factor` replicas of each partition.
 
     There are fewer replicas until there are enough nodes. `on_total_loss` says whether a partition that has lost all
-    its replicas starts empty; by default it does so only if it has a single replica.
+    its replicas starts empty; by default it does so only if it has a single replica, and that was in memory.
 
     Raises:
         ValueError: a number is out of range.

@@ -55,6 +55,7 @@ class NodeRow(NamedTuple):
     - `peer`: the address for other nodes.
     - `networks`: (name, addresses) pairs, the default first. Clients inside and outside of a container network use
       different addresses of the same node.
+    - `stores_replicas`: whether its replicas are on a disk. False in rows that 0.1.0 has written.
     """
 
     name: str
@@ -68,6 +69,7 @@ class NodeRow(NamedTuple):
     networks: tuple[tuple[str, Addresses], ...]
     changed_at: int
     assigned_weight: int = -1
+    stores_replicas: bool = False
 
     @property
     def effective_weight(self) -> int:
@@ -323,6 +325,7 @@ def _node_row(tree: tuple[Any, ...], span: range) -> NodeRow:
         and _is_natural(row.incarnation)
         and _is_natural(row.weight)
         and (row.assigned_weight == -1 or _is_natural(row.assigned_weight))
+        and type(row.stores_replicas) is bool
         and type(row.uuid) is bytes
         and len(row.uuid) == 16
     ):

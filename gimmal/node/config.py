@@ -332,7 +332,7 @@ class NodeConfig:
         None,
         _one_of("refuse", "empty"),
         "For partitions without a complete replica: refuse operations, or reset to empty.",
-        unset="empty with --replicas 1, else refuse",
+        unset="empty for a single replica in memory, else refuse",
     )
     lost_after_s: float = setting(60.0, _SECONDS, "When to replace the replicas of a failed node; equal on all nodes.")
     max_entries: int | None = setting(None, _COUNT, "Maximum number of keys.", unset="no limit", heading="Limits")

@@ -109,8 +109,9 @@ def losses(before: Table, after: Table) -> list[str]:
     ]
     if lost:
         lines.append(
-            f"{named_partitions(lost)} lost: all in-sync replicas have lost their data. "
-            "To continue with what the other replicas have, run `gimmal recover --accept-loss`"
+            f"{named_partitions(lost)} lost: all in-sync replicas have lost their data. If a node has started "
+            "without its data directory, restart it with that. To continue with what the other replicas have, run "
+            "`gimmal recover --accept-loss`"
         )
     return lines
 

@@ -210,13 +210,15 @@ _SLOW_FOR_S: Final = 10.0
 class DiskWrite(NamedTuple):
     """The messages of one turn, as frames of the wire protocol. `number` is passed to `on_written`.
 
-    With `ends_rewrite`, the messages before the last one with `begins_rewrite` are not needed any more.
+    With `ends_rewrite`, the messages before the last one with `begins_rewrite` are not needed any more. `void` has the
+    partitions whose replica was given up: the log has to be set aside before this write, which may replace them.
     """
 
     number: int
     frames: list[bytes]
     begins_rewrite: bool = False
     ends_rewrite: bool = False
+    void: tuple[int, ...] = ()
 
 
 _Items: TypeAlias = list[tuple[Replica, Progress, int]]
@@ -267,6 +269,8 @@ class DiskStream:
     def __init__(self, stored: dict[int, StoredReplica]) -> None:
         self._stored = stored
         self._closed: set[int] = set()  # the partitions in `_stored` that are from `close`
+        self._void: list[int] = []  # for the next write
+        self._void_in: dict[int, int] = {}  # the last reset epoch for which a partition was set aside
         self._last_number = self._stored_number = 0  # of the last write, and of the last one that is stored
         self._changed: dict[Replica, Section | None] = {}  # with its new entries, or None to read them from its log
         self._unwritten_commits: dict[Replica, None] = {}
@@ -308,6 +312,12 @@ class DiskStream:
         self._stored[replica.partition] = copy_of(replica)
         self._closed.add(replica.partition)
         replica.engine = Engine(Footprint())
+
+    def set_aside(self, partition: int, reset_epoch: int) -> None:
+        """Let the disk keep the replica that it has now, which has become void. Call it before the replica changes."""
+        if self._void_in.get(partition) != reset_epoch:
+            self._void_in[partition] = reset_epoch
+            self._void.append(partition)
 
     @property
     def unopened(self) -> list[int]:
@@ -419,7 +429,8 @@ class DiskStream:
         self._last_number = number
         self._in_flight.append(_InFlight(number, now_s, items))
         self.rewrite.on_write(frames, is_paused=bool(self._replacements))
-        return DiskWrite(number, frames + part.frames, part.begins, part.ends)
+        void, self._void = tuple(self._void), []
+        return DiskWrite(number, frames + part.frames, part.begins, part.ends, void)
 
     def _keep_appended(self) -> None:
         """Forget the Appends that the disk confirms with the write that has them."""

@@ -119,6 +119,15 @@ class Replica:
             return False
         return len(view.in_sync) >= max(2, view.min_in_sync) and view.reset_epoch <= self.log.last_epoch
 
+    def is_voided_by(self, view: PartitionState) -> bool:
+        """Return whether a row gives up data of this replica, because data loss was accepted.
+
+        The name of the survivor is not enough to keep it: that may have been another process, with another directory.
+        """
+        if view.reset_epoch <= self.log.last_epoch or (view.leader == self.me and view.survivor == self.me.name):
+            return False
+        return self.engine.keys.footprint.size_bytes > 0 or self.log.last > self.commit
+
     def is_followed_by(self, member: Incarnation) -> bool:
         """Return whether this replica leads, and `member` follows it."""
         return self.leader_state is not None and member in self.leader_state.followers_by_member

@@ -233,6 +233,8 @@ class ReplicaManager:
         if replica is None:
             replica = self.replicas[partition] = self._new_replica(partition, self._retention.memory)
         epoch = replica.view.epoch if replica.view is not None else -1
+        if self.disk is not None and replica.is_voided_by(view):
+            self.disk.set_aside(partition, view.reset_epoch)
         # Only the entries of leaders count, and the row may change the role of the replica.
         self.uncommitted_bytes -= replica.tail_bytes
         abandoned = replica.apply_partition_state(view, now.unix_ms)

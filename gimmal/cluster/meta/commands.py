@@ -16,6 +16,7 @@ from enum import Enum, IntEnum, auto
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from gimmal.cluster.meta import rows
+from gimmal.cluster.meta.displaced import displaced_from, with_reinstated
 from gimmal.cluster.meta.state import ON_TOTAL_LOSS, MetaState
 from gimmal.cluster.table import (
     ALIVE,
@@ -134,6 +135,7 @@ class Registration(NamedTuple):
     weight: int
     peer: str
     networks: tuple[tuple[str, Addresses], ...]
+    stores_replicas: bool = False
 
 
 class Restored(NamedTuple):
@@ -165,7 +167,9 @@ def read_registration(tree: Any) -> Registration:
     Raises:
         ValueError, TypeError: the tree is not a valid registration.
     """
-    name, uuid, voter, zone, weight, peer, networks = tree
+    name, uuid, voter, zone, weight, peer, networks, stores_replicas = Registration(*tree)  # 0.1.0 lacks the last
+    if not BOOL.accepts(stores_replicas):
+        raise ValueError("a node must say whether it stores its replicas")
     if not all(map(TABLE_NAME.accepts, (name, voter, zone, peer))):
         raise ValueError(f"names and addresses must be text of at most {limits.NAME_BYTES_MAX} bytes")
     if not (name and peer and voter.rpartition("/")[0] == name):
@@ -180,7 +184,7 @@ def read_registration(tree: Any) -> Registration:
     for network, addresses in named:
         if not all(map(TABLE_NAME.accepts, (network, *addresses))):
             raise ValueError(f"networks and addresses must be text of at most {limits.NAME_BYTES_MAX} bytes")
-    node = Registration(name, uuid, voter, zone, weight, peer, named)
+    node = Registration(name, uuid, voter, zone, weight, peer, named, stores_replicas)
     if len(pack_tree(node)) > limits.REGISTRATION_BYTES_MAX:
         raise ValueError(f"a registration must have at most {limits.REGISTRATION_BYTES_MAX} bytes")
     return node
@@ -222,8 +226,8 @@ def address_conflict(nodes: Mapping[str, NodeRow], member: Registration | NodeRo
 
 
 def _node_row(member: Registration, index: int) -> NodeRow:
-    name, uuid, voter, zone, weight, peer, networks = member
-    return NodeRow(name, index, uuid, voter, zone, weight, ALIVE, peer, networks, index)
+    name, uuid, voter, zone, weight, peer, networks, stores_replicas = member
+    return NodeRow(name, index, uuid, voter, zone, weight, ALIVE, peer, networks, index, -1, stores_replicas)
 
 
 def _bootstrap(state: MetaState, index: int, command: Command) -> Result:
@@ -288,6 +292,7 @@ def _register(state: MetaState, index: int, command: Command) -> Result:
     if known is not None:
         state.nodes[member.name] = state.nodes[member.name]._replace(assigned_weight=known.assigned_weight)
         _replace_replicas(state, index, known, read_restored(command))
+    _reinstate_replicas(state, index, member, read_restored(command))
     state.fill_vacancies(index, member.name)
     state.mark_changed(index)
     return Result(Outcome.DONE, state.nodes[member.name].incarnation)
@@ -297,11 +302,29 @@ def _replace_replicas(state: MetaState, index: int, known: NodeRow, restored: Re
     """Replace the replicas of an earlier incarnation by those that the node has restored, if they continue them."""
     older = Incarnation(known.name, known.incarnation)
     restored_state = dict(restored.starts).get(known.uuid)
+    # A row of 0.1.0 does not say whether its node had a disk. So the disk of the new process counts too.
+    may_return = restored_state is None and (known.stores_replicas or state.nodes[known.name].stores_replicas)
     end_by_partition = {partition: (epoch, last) for partition, epoch, last in restored.ends}
     for partition, row in enumerate(state.partitions):
+        if may_return and (displaced := displaced_from(row, known)) is not None:
+            state.displace(partition, displaced)
         epoch, last = end_by_partition.get(partition, (0, 0))
         replica = None if restored_state is None else ReturnedReplica(known.name, index, restored_state, epoch, last)
         state.write(index, partition, rows.with_restarted(rows.after_epoch(row, epoch), older, replica))
+
+
+def _reinstate_replicas(state: MetaState, index: int, member: Registration, restored: Restored) -> None:
+    """Let the displaced replicas count again that a node has restored."""
+    state_by_uuid = dict(restored.starts)
+    end_by_partition = {partition: (epoch, last) for partition, epoch, last in restored.ends}
+    for partition, row in enumerate(state.partitions):
+        displaced = state.take_displaced(partition, state_by_uuid)
+        if displaced is not None and all(replica.name != member.name for replica in row.returned):
+            epoch, last = end_by_partition.get(partition, (0, 0))
+            replica = ReturnedReplica(member.name, index, state_by_uuid[displaced.uuid], epoch, last)
+            state.write(
+                index, partition, with_reinstated(rows.after_epoch(row, epoch), displaced, replica, member.uuid)
+            )
 
 
 STARTS: Final = rows_of(UUID, Int(COMPLETE, DAMAGED), high=STARTS_MAX)
@@ -595,7 +618,7 @@ def _reassign(state: MetaState, index: int, command: Command) -> Result:
             state.write(index, partition, moved)
             changed += 1
             live = [name for name in names if name in state.may_lead()]
-            if moved.is_lost and live and state.may_start_empty(moved):
+            if moved.is_lost and live and state.may_start_empty(partition):
                 state.start_empty(index, partition, state.least_busy(live))
     if changed:
         state.mark_changed(index)

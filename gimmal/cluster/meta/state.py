@@ -7,10 +7,11 @@ A handler changes the row of a partition only with `write`. It calls `mark_chang
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from gimmal.cluster.meta import rows
+from gimmal.cluster.meta.displaced import DISPLACED_MAX, DisplacedReplica, read_displaced
 from gimmal.cluster.table import ALIVE, REBALANCE_ALL, NodeRow, PartitionRow, Table
 from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
@@ -21,7 +22,7 @@ START_EMPTY: Final = "empty"
 REFUSE: Final = "refuse"
 START_SINGLE_EMPTY: Final = "single"
 """What a partition does that has lost all its replicas: it starts empty, it refuses operations until RECOVER, or it
-starts empty only if it has a single replica."""
+starts empty only if it has a single replica, and that was in memory."""
 
 ON_TOTAL_LOSS: Final = OneOf(START_EMPTY, REFUSE, START_SINGLE_EMPTY)
 
@@ -45,6 +46,7 @@ class MetaState:
         self.nodes: dict[str, NodeRow] = {}
         self.partitions: list[PartitionRow] = []
         self.departed: dict[int, frozenset[str]] = {}  # partition -> nodes that have left it in its present epoch
+        self.displaced: dict[int, tuple[DisplacedReplica, ...]] = {}  # by partition; no tuple is empty
         self.last_request_by_leader: dict[str, tuple[int, int, int]] = {}  # name -> (incarnation, number, result)
         self.led: Counter[str] = Counter()  # name -> partitions that it leads; `write` keeps it in step
 
@@ -76,8 +78,9 @@ class MetaState:
         table = self.table
         numbers = tuple((name, *numbers) for name, numbers in self.last_request_by_leader.items())
         departed = tuple((partition, tuple(sorted(names))) for partition, names in self.departed.items())
+        displaced = tuple((partition, tuple(map(tuple, found))) for partition, found in self.displaced.items())
         settings = (self.replication_factor, self.on_total_loss)
-        return (table.to_wire() if table else None, *settings, self.voters, numbers, departed)
+        return (table.to_wire() if table else None, *settings, self.voters, numbers, departed, displaced)
 
     @classmethod
     def from_wire(cls, tree: tuple[Any, ...]) -> "MetaState":
@@ -109,6 +112,10 @@ class MetaState:
             if not (NATURAL.accepts(partition) and all(map(NAME.accepts, names)) and len(names) <= _DEPARTED_MAX):
                 raise ValueError("the departed nodes of a partition must be names")
             state.departed[partition] = frozenset(names)
+        for partition, trees in rest[1] if len(rest) > 1 else ():  # journals of 0.1.0 have none
+            if not NATURAL.accepts(partition):
+                raise ValueError("displaced replicas must belong to a partition")
+            state.displaced[partition] = read_displaced(trees)
         if table_tree is not None:
             table = Table.from_wire(table_tree)
             state.rebalancing, state.removed_at, state.calendar = table.rebalancing, table.removed_at, table.calendar
@@ -144,14 +151,30 @@ class MetaState:
         may_lead = self.may_lead()
         for partition, row in enumerate(self.partitions):
             if row.leader is None and name in row.assigned:
-                if row.is_lost and self.may_start_empty(row):
+                if row.is_lost and self.may_start_empty(partition):
                     self.start_empty(index, partition, name)
                 else:
                     self.write(index, partition, rows.with_leader(row, may_lead, self.least_busy))
 
-    def may_start_empty(self, row: PartitionRow) -> bool:
-        is_single = self.on_total_loss == START_SINGLE_EMPTY and len(row.replicas) == 1
-        return is_single or self.on_total_loss == START_EMPTY
+    def may_start_empty(self, partition: int) -> bool:
+        """Return whether a lost partition continues without an operator."""
+        if self.on_total_loss == START_SINGLE_EMPTY:
+            return len(self.partitions[partition].replicas) == 1 and partition not in self.displaced
+        return self.on_total_loss == START_EMPTY
+
+    def displace(self, partition: int, replica: DisplacedReplica) -> None:
+        """Remember a replica whose node has registered without it."""
+        self.displaced[partition] = (*self.displaced.get(partition, ()), replica)[:DISPLACED_MAX]
+
+    def take_displaced(self, partition: int, uuids: Collection[bytes]) -> DisplacedReplica | None:
+        """Return and forget the displaced replica of one of these processes, if there is one."""
+        replicas = self.displaced.get(partition, ())
+        found = next((replica for replica in replicas if replica.uuid in uuids), None)
+        if found is not None:
+            self.displaced[partition] = tuple(replica for replica in replicas if replica.uuid not in uuids)
+            if not self.displaced[partition]:
+                del self.displaced[partition]
+        return found
 
     def start_empty(self, index: int, partition: int, name: str) -> None:
         leader = Incarnation(name, self.nodes[name].incarnation)
@@ -175,6 +198,8 @@ class MetaState:
         self.departed.pop(partition, None)
         if departed and row.epoch == before.epoch:
             self.departed[partition] = departed
+        if len(row.in_sync) >= rows.min_in_sync(row) or row.reset_epoch != before.reset_epoch:
+            self.displaced.pop(partition, None)  # the partition continues without them
         if before.leader is not None:
             self.led[before.leader] -= 1
         if row.leader is not None:

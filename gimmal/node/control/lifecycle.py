@@ -93,7 +93,8 @@ Event: TypeAlias = (
 def registration_of(config: NodeConfig, uuid: bytes, voter: str) -> Registration:
     """Return what a start of the node's process registers with the cluster."""
     networks = tuple((name, Addresses(*addresses)) for name, addresses in config.advertised_networks)
-    return Registration(config.name, uuid, voter, config.zone, config.weight, config.advertised_peer, networks)
+    peer = config.advertised_peer
+    return Registration(config.name, uuid, voter, config.zone, config.weight, peer, networks, config.stores_replicas)
 
 
 def check_registration(config: NodeConfig, uuid: bytes) -> None:

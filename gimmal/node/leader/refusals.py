@@ -28,7 +28,10 @@ class Refusals:
         """Refuse with MOVED, or with DATA_LOST if the partition has lost all in-sync replicas."""
         rows = self.table.partitions if self.table is not None else ()
         if partition < len(rows) and rows[partition].is_lost:
-            text = f"partition {partition} has lost all in-sync replicas; see `gimmal recover`"
+            text = (
+                f"partition {partition} has lost all in-sync replicas. If a node has started without its data "
+                "directory, restart it with that; else see `gimmal recover`"
+            )
             self._replies.refuse(caller.peer, number, Refusal.DATA_LOST, text)
             return
         self._counters["moved"] += 1

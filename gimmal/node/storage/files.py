@@ -137,6 +137,10 @@ class DiskReserve:
 
 
 _FOLDER: Final = "log"
+UNREADABLE: Final = "unreadable"
+VOID: Final = "void"
+"""Why segments are set aside. The names of their folders begin with this."""
+
 _NAME: Final = re.compile(r"[0-9]{20}")
 _FLAGS: Final = os.O_CREAT | os.O_CLOEXEC | os.O_APPEND | os.O_WRONLY | os.O_EXCL
 
@@ -294,30 +298,39 @@ class LogFiles(DurableFiles):
             for first in segments:
                 self._path(first).unlink()
 
-    def set_aside(self, segments: Iterable[int]) -> Path:
+    def set_aside(self, segments: Iterable[int], reason: str = UNREADABLE) -> Path:
         """Give segments a second name in a new folder of the data directory, and return it. `delete` leaves those.
 
         This is a rename in two steps. The segments have to stay in the log until new ones replace them, and a process
         that ends in between must not leave them to the next one as obsolete files.
 
+        A folder for `VOID` replicas has a whole log. It has the layout of a data directory, so that a backup reads it.
+
         Raises:
+            DiskFull: the disk has no space for the folder.
             LogError: the folder cannot be written.
         """
         with self._fatal("keep"):
-            folders = (self.directory.with_name(f"unreadable-{number}") for number in count(1))
+            folders = (self.directory.with_name(f"{reason}-{number}") for number in count(1))
             folder = next(folder for folder in folders if not folder.exists())
-            folder.mkdir(mode=0o700)
-            for path in map(self._path, segments):
-                try:
-                    os.link(path, folder / path.name)
-                except FileNotFoundError:
-                    continue  # a rewrite has replaced it
-                except OSError:  # a file system without hard links
-                    shutil.copy(path, folder)
-                    sync_path(folder / path.name)
+            with self._undo_if_full(lambda: shutil.rmtree(folder, ignore_errors=True)):
+                folder.mkdir(mode=0o700)
+                self._link(segments, folder / _FOLDER if reason == VOID else folder)
             sync_path(folder)
             sync_path(folder.parent)
         return folder
+
+    def _link(self, segments: Iterable[int], folder: Path) -> None:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        for path in map(self._path, segments):
+            try:
+                os.link(path, folder / path.name)
+            except FileNotFoundError:
+                continue  # a rewrite has replaced it
+            except OSError:  # a file system without hard links
+                shutil.copy(path, folder)
+                sync_path(folder / path.name)
+        sync_path(folder)
 
     def has_failed(self) -> bool:
         """Return whether the disk had an error, in this process or since `clear_failure`."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Self
 
 from gimmal.errors import ConfigError, GimmalError
-from gimmal.node.storage.files import LogError, LogFiles
+from gimmal.node.storage.files import UNREADABLE, VOID, LogError, LogFiles
 from gimmal.node.storage.journal import JOURNAL, LOCK
 from gimmal.node.storage.salvage import Salvage, Survey, choose_replicas, survey
 from gimmal.node.storage.salvaged_transactions import Decisions, Outcomes, decisions_of
@@ -113,5 +113,5 @@ def _lock(directory: Path, locks: ExitStack) -> None:
 
 
 def set_aside_folders(directory: Path) -> list[Path]:
-    """Return the folders with the segments that the node could not read completely."""
-    return sorted(directory.glob("unreadable-*"))
+    """Return the folders with the segments that the node could not read completely, or that have void replicas."""
+    return sorted(folder for reason in (UNREADABLE, VOID) for folder in directory.glob(f"{reason}-*"))

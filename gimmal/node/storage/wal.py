@@ -6,7 +6,7 @@ first writes and syncs again what was not known to be synced. That is the end of
 After damage or an error of the disk, it writes a copy of all replicas instead. The new segments replace the earlier
 ones when a later header says that those are not needed any more. Until then, a start that is interrupted leaves the
 earlier ones valid, and the next start deletes its incomplete copy. Segments that the node could not read are never
-deleted: it sets them aside.
+deleted: it sets them aside. So it does with the whole log before it replaces a replica that has become void.
 
 After an upgrade, the node starts a new segment instead of continuing one of an earlier format. So a segment never has
 messages that its format does not allow. The next rewrite deletes the earlier segments, like any others.
@@ -26,7 +26,8 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from gimmal.errors import ConfigError, GimmalError
-from gimmal.node.storage.files import DiskFull, FileContent, LogError, LogFiles
+from gimmal.node.event_log import named_partitions
+from gimmal.node.storage.files import UNREADABLE, VOID, DiskFull, FileContent, LogError, LogFiles
 from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
 from gimmal.replication.stored_replicas import NEXT_PROCESS, StoredReplica, StoredReplicas
 from gimmal.system.calls import bypass_cache
@@ -72,7 +73,7 @@ class SegmentStorage(Protocol):
     def delete(self, segments: Iterable[int]) -> None:
         """Delete segments."""
 
-    def set_aside(self, segments: Iterable[int]) -> Path:
+    def set_aside(self, segments: Iterable[int], reason: str = UNREADABLE) -> Path:
         """Keep segments in a new folder, also after `delete`, and return the folder."""
 
     def space(self) -> tuple[int, int]:
@@ -125,6 +126,7 @@ class WriteAheadLog:
         self._must_drop = False  # the segments before `_rewritten_from`
         self._copies: list[int] = []  # the segments with which the copies of earlier starts begin
         self._appended = 0  # the number of the last write
+        self._set_aside_for = 0  # the number of the last write with void replicas; `append` may be repeated
         self._first_frames: list[bytes] = []  # precede those of the first write
 
     def restore(self, cluster: bytes) -> Iterator[int]:
@@ -179,8 +181,8 @@ class WriteAheadLog:
         self._rewritten_from = self._writer.next
 
     def creates_files(self, writes: Iterable[DiskWrite]) -> bool:
-        """Return whether `append` creates a segment for the first of these writes, or to begin or end a rewrite."""
-        rewrites = self._must_drop or any(write.begins_rewrite or write.ends_rewrite for write in writes)
+        """Return whether `append` creates a segment for the first of these writes, a rewrite, or void replicas."""
+        rewrites = self._must_drop or any(write.begins_rewrite or write.ends_rewrite or write.void for write in writes)
         return rewrites or self._writer.needs_segment
 
     def append(self, cluster: bytes, write: DiskWrite) -> None:
@@ -194,6 +196,9 @@ class WriteAheadLog:
             self._drop_earlier(cluster)
         if write.number <= self._appended:
             return
+        if write.void and write.number > self._set_aside_for:
+            self._set_aside_void(cluster, write.void)
+            self._set_aside_for = write.number
         if write.begins_rewrite:
             self._writer.end_segment()
             self._rewritten_from = self._writer.next
@@ -298,6 +303,20 @@ class WriteAheadLog:
                 len(unreadable),
                 files.set_aside(unreadable),
             )
+
+    def _set_aside_void(self, cluster: bytes, partitions: Iterable[int]) -> None:
+        """Keep the log as it is now: it may have the only copy of writes whose loss was accepted."""
+        self.sync()
+        self._write(cluster, [])  # only a segment with a frame can end
+        self.sync()
+        self._writer.end_segment()  # the folder shares its files with the log, so none of them may grow
+        folder = self._files.set_aside(self._files.segments(), VOID)
+        logger.warning(
+            "void replicas set aside: data loss was accepted in %s, and this node may have writes that are lost. To "
+            "get them: gimmal backup FILE --from-data-dir %s. Delete that folder when the data is not needed",
+            named_partitions(sorted(partitions)),
+            folder,
+        )
 
     def _delete_incomplete_copies(self) -> bool:
         """Delete what interrupted starts have written; return whether there was any."""

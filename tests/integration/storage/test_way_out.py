@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.errors import GimmalError
+from gimmal.client.admin.backup import Backup
+from gimmal.errors import DataLost, GimmalError
 from gimmal.testing import LocalCluster
 from tests import doc_pages
 from tests.doc_reader import Reader
-from tests.integration.node.test_node_process import node
 from tests.integration.waiting import wait_until
 
 PAGE = (doc_pages.ROOT / "docs" / "how-to" / "recovery.md").read_text(encoding="utf-8")
@@ -116,32 +116,51 @@ def test_the_page_brings_back_all_acknowledged_writes(directories: Path, fault: 
     assert not load.settled & found
 
 
+def swap_directory(cluster: LocalCluster, root: Path) -> None:
+    """Restart n1 with its other data directory, which is empty at first."""
+    (directory,) = root.glob("*/n1.data")
+    other = root / "other"
+    other.mkdir(mode=0o700, exist_ok=True)
+    cluster.kill("n1")
+    directory.rename(root / "last")
+    other.rename(directory)
+    (root / "last").rename(other)
+    starts = cluster.logs("n1").count("was registered as incarnation")
+    cluster.start("n1")
+    wait_until(lambda: cluster.logs("n1").count("was registered as incarnation") > starts, "n1 is registered")
+
+
 @pytest.mark.slow
-def test_the_page_brings_back_a_single_replica_that_an_empty_node_has_replaced(directories: Path) -> None:
-    home, elsewhere = directories / "home", directories / "elsewhere"
-    home.mkdir()
-    elsewhere.mkdir()
+def test_single_replicas_wait_for_the_data_directory_of_their_node(directories: Path) -> None:
     written = {f"key{number}": number for number in range(200)}
     with LocalCluster(3, partitions=16, replicas=1, data_dir=True) as cluster, cluster.connect(timeout=60.0) as client:
         client.set_many(written)
-        cluster.kill("n1")
-        with node(
-            elsewhere, "--name=n1", f"--data-dir={elsewhere / 'data'}", f"--join={cluster.peers['n2']}"
-        ) as second:
-            second.wait_until_serving()
-            lost = written.keys() - client.get_many(written).keys()
-            assert 0 < len(lost) < len(written)
-            client.set(min(lost), "later")
-            cluster.start("n1")
-            wait_until(lambda: "is registered as 'n1'" in cluster.logs("n1"), "the first node is refused")
-            cluster.stop("n1")
-            cluster.kill("n2", "n3")
-        move_directories(directories, home)
-    text = section("An empty node has replaced a single replica") + section("Restore into a new cluster")
-    with Reader(text, home) as reader:
+        key = next(key for key in written if cluster.leader_of(key) == "n1")
+        swap_directory(cluster, directories)
+        with pytest.raises(DataLost, match="without its data directory"):
+            client.get(key)
+        swap_directory(cluster, directories)
+        wait_until(lambda: all(row.leader for row in client.cluster().partitions), "all partitions have a leader")
+        assert client.get_many(written) == written
+
+
+@pytest.mark.slow
+def test_the_page_brings_back_a_void_replica(directories: Path) -> None:
+    written = {f"key{number}": number for number in range(200)}
+    with (
+        LocalCluster(3, partitions=16, replicas=1, data_dir=True, on_total_loss="empty") as cluster,
+        cluster.connect(timeout=60.0) as client,
+    ):
+        client.set_many(written)
+        swap_directory(cluster, directories)
+        lost = written.keys() - client.get_many(written).keys()
+        assert lost
+        swap_directory(cluster, directories)
+        wait_until(lambda: "void replicas set aside" in cluster.logs("n1"), "n1 sets its replicas aside")
+        cluster.kill("n1", "n2", "n3")
+        move_directories(directories, directories)
+    text = section("Void replicas")
+    with Reader(text, directories) as reader:
         follow(text, reader)
-        with gimmal.connect(reader.seeds, timeout=30.0) as client:
-            assert client.get_many(written) == written
-            assert reader.run(f"gimmal backup later.gimmal --from-data-dir {elsewhere / 'data'}")[0] == 3
-            assert reader.run("gimmal restore later.gimmal --replace")[0] == 0
-            assert client.get_many(written) == {min(lost): "later"}
+    states = Backup((directories / "void.gimmal").read_bytes()).states()
+    assert {key.decode() for state in states for key in state.frozen.records} == lost

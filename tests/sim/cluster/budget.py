@@ -14,8 +14,8 @@
 - Nodes outside the cluster must stay fewer than any `--expect` above 1, or they would bootstrap a second cluster.
 - The files of one machine may be damaged in any way if a crash without its disk would be allowed, or if all machines
   store their replicas. Its disk then counts as the one that may fail. A single replica does not survive that
-  (docs/explanation/durability.md), so its files are damaged only if the schedule `may_lose` partitions. The same holds
-  for a second node with its name (docs/explanation/failures.md).
+  (docs/explanation/durability.md), so its files are damaged only if the schedule `may_lose` partitions.
+- A second node may take the name of a single replica that is on a disk. The first node has to return with its data.
 
 `tests/sim/cluster/recovery` has the faults beyond this budget, each with the way out that the documentation names.
 """
@@ -57,7 +57,9 @@ class Budget:
         """Return whether the process of a machine may end now, and lose any part of its files."""
         if self.damaged not in (None, host):
             return False
-        if self._has_single_replica(host) and not self._may_lose:
+        if self._world.checks.replicas.awaited:
+            return False
+        if self.has_single_replica(host) and not self._may_lose:
             return False  # also between its restart and its registration, when the table does not name this process
         is_only_disk = self._stores_replicas() and not self._has_twins()
         keeps_data = self._may_lose or is_only_disk or self._keeps_replicas_without(host)
@@ -85,7 +87,14 @@ class Budget:
         )
         return is_intact and self._stores_replicas()
 
-    def _has_single_replica(self, host: Host) -> bool:
+    def has_displaced_replica(self, row: PartitionRow) -> bool:
+        """Return whether a partition has to survive on the disk of a node whose name a second node has taken."""
+        hosts = [host for host in self._world.hosts if host.group == HOME and not host.retired]
+        twins = {host.name for host in hosts if host.is_impostor}.intersection(complete_names(row))
+        return not self._may_lose and any(host.name in twins and host.stored_log is not None for host in hosts)
+
+    def has_single_replica(self, host: Host) -> bool:
+        """Return whether a machine has the only replica of a partition."""
         table = self._world.checks.tables.newest(HOME)
         return table is not None and any(row.replicas == (host.name,) for row in table.partitions)
 
@@ -119,7 +128,8 @@ class Budget:
 
     def may_replace(self, host: Host) -> bool:
         """Return whether a second node with the name of a host may take its place, without its data."""
-        return self._may_lose or (not self._has_single_replica(host) and self._keeps_replicas_without(host))
+        is_kept_on_disk = host.stored_log is not None and self.has_single_replica(host) and self.damaged is None
+        return self._may_lose or is_kept_on_disk or self._keeps_replicas_without(host)
 
     def record_crash(self, host: Host) -> None:
         """Record the crash of a process that has lost its memory."""

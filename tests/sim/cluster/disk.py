@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple, Protocol
 
-from gimmal.node.storage.files import DiskFull
+from gimmal.node.storage.files import UNREADABLE, VOID, DiskFull
 from gimmal.wire.segments import Tail
 
 PAGE_BYTES: Final = 64
@@ -150,6 +150,7 @@ class SegmentDisk:
         self._files: dict[int, _File] = {}
         self._deleted: dict[int, _File] = {}  # the folder was not synced since
         self.unreadable: dict[int, bytes] = {}
+        self.void: list[SegmentDisk] = []  # the logs that were set aside for void replicas
         self._last = _File()
         self._has_failed = False
 
@@ -197,7 +198,10 @@ class SegmentDisk:
                 raise Killed
             self._deleted[first] = self._files.pop(first)
 
-    def set_aside(self, segments: Iterable[int]) -> Path:
+    def set_aside(self, segments: Iterable[int], reason: str = UNREADABLE) -> Path:
+        if reason == VOID:
+            self.void.append(self.copy())
+            return Path(f"data/void-{len(self.void)}")
         self.unreadable |= {first: self.read(first) for first in segments}
         return Path("data/unreadable-1")
 

@@ -23,6 +23,7 @@ _CANDIDATES: Final = range(1, 501)
 
 _ANY, _QUEUES, _CHANNELS, _TRANSACTIONS = "any", "queues", "channels", "transactions"
 _HALF_HEAL, _MAY_LOSE, _DAMAGED_LOGS = "half heal", "may lose", "damaged logs"
+_SINGLE_REPLICAS: Final = "single replicas"
 
 _EVENTS_BY_FEATURE: Final = {
     _ANY: (
@@ -50,6 +51,7 @@ _EVENTS_BY_FEATURE: Final = {
     _HALF_HEAL: ("half_heals",),
     _MAY_LOSE: ("partitions_lost",),
     _DAMAGED_LOGS: ("logs_flipped", "logs_cut", "logs_older", "logs_deleted", "losses_accepted"),
+    _SINGLE_REPLICAS: ("partitions_awaited",),
     kinds.LOSS: ("messages_lost",),
     kinds.DUPLICATION: ("messages_duplicated",),
     kinds.REORDER: ("messages_reordered",),
@@ -129,6 +131,7 @@ def _likely_events(seed: int) -> frozenset[str]:
         _TRANSACTIONS: plan.has_transactions,
         _HALF_HEAL: plan.half_heal_s > 0,
         _MAY_LOSE: plan.may_lose and kinds.CRASH in plan.kinds,
+        _SINGLE_REPLICAS: kinds.IMPOSTOR in plan.kinds and kinds.grows_from_one_disk(plan) and not plan.may_lose,
         _DAMAGED_LOGS: kinds.DAMAGE in plan.kinds and all(machine.stores_replicas for machine in plan.machines),
     }
     return frozenset(event for name, events in _EVENTS_BY_FEATURE.items() if has_feature.get(name) for event in events)

@@ -2,8 +2,10 @@
 
 An impostor uses the name of an existing node on another machine. It is refused while that node is alive. Once the node
 is fenced, the impostor may get the name, and the original is refused. Then the process that is not registered under the
-name is removed, as an operator would do. Both get the addresses of all nodes as seeds, because others may no longer
-reach a node under its name.
+name is removed, as an operator would do; but it is the impostor if partitions may need the disk of the original.
+Both get the addresses of all nodes as seeds, because others may no longer reach a node under its name.
+
+Single replicas exist only for seconds, while a cluster grows from one node. So an impostor aims at that moment.
 
 A foreign node bootstraps its own cluster and is restarted with the seeds of the planned one. The two clusters must not
 exchange any state.
@@ -23,6 +25,9 @@ if TYPE_CHECKING:
 
 
 _RETRY_AFTER_S = 1.0
+_AIM_EVERY_S = 0.25
+_AIMS_UNTIL_S = 15.0
+_ORIGINAL_RETURNS_AFTER_S = 8.0
 
 
 class Intruders:
@@ -32,17 +37,22 @@ class Intruders:
         self._world = world
         self._plan = plan
         self._budget = budget
+        self._has_impostor = False
 
     def begin(self) -> None:
         """Schedule the intruders of the plan."""
         rng = self._world.rng
         if kinds.IMPOSTOR in self._plan.kinds:
             self._world.plan(rng.uniform(1.0, 20.0), self._start_impostor)
+            if kinds.grows_from_one_disk(self._plan):
+                self._world.plan(0.0, self._aim_at_single_replica)
         if kinds.FOREIGNER in self._plan.kinds:
             self._world.plan(0.0, self._start_foreigner)
 
     def _start_impostor(self) -> None:
         rng = self._world.rng
+        if self._has_impostor:
+            return
         if not self._budget.may_join():
             self._world.plan_in(_RETRY_AFTER_S, self._start_impostor)
             return
@@ -50,12 +60,36 @@ class Intruders:
         if not self._budget.may_replace(victim):
             self._world.plan_in(_RETRY_AFTER_S, self._start_impostor)
             return
+        self._impersonate(victim, self._plan.seeds)
+
+    def _aim_at_single_replica(self) -> None:
+        """Stop a node that has single replicas as soon as the others can fence it, and start its impostor."""
+        world, budget = self._world, self._budget
+        if self._has_impostor or world.now > _AIMS_UNTIL_S:
+            return
+        world.plan_in(_AIM_EVERY_S, self._aim_at_single_replica)
+        table = world.checks.tables.newest(HOME)
+        hosts = [host for host in world.hosts if host.group == HOME]
+        victim = next((host for host in hosts if budget.has_single_replica(host)), None)
+        if table is None or len(table.voters) < 3 or victim is None:
+            return
+        if budget.may_crash(victim) and budget.may_replace(victim):
+            world.kill(victim)
+            self._impersonate(victim, tuple(host.address for host in hosts))
+            world.plan_in(_ORIGINAL_RETURNS_AFTER_S, lambda: self._restart(victim))
+
+    def _restart(self, host: Host) -> None:
+        if not host.is_up and not host.retired:
+            self._world.start(host)
+
+    def _impersonate(self, victim: Host, seeds: tuple[str, ...]) -> None:
+        self._has_impostor = True
         settings = Settings(
             name=victim.name,
             address=kinds.address_of(f"{victim.name}-twin"),
-            seeds=self._plan.seeds,
+            seeds=seeds,
             expect=0,
-            is_durable=rng.random() < 0.5,
+            is_durable=self._world.rng.random() < 0.5,
             lost_after_s=self._plan.lost_after_s,
         )
         all_addresses = tuple(machine.address for machine in self._world.hosts if machine.group == HOME)
@@ -81,7 +115,7 @@ class Intruders:
         self._world.start(host)
 
     def remove_duplicates(self) -> None:
-        """Stop the unregistered one of two processes with one name, if the cluster keeps its quorum without it."""
+        """Stop one of two processes with one name, usually the unregistered one, if the cluster keeps its quorum."""
         table = self._world.checks.tables.newest(HOME)
         for impostor in self._world.hosts:
             if not impostor.is_impostor or impostor.retired:
@@ -90,7 +124,13 @@ class Intruders:
                 if original.name == impostor.name and not original.is_impostor and not original.retired:
                     row = table.node(impostor.name) if table is not None else None
                     is_taken = row is not None and row.uuid == impostor.uuid and impostor.is_up
-                    self._retire(original if is_taken else impostor)
+                    self._retire(original if is_taken and not self._may_be_needed(original) else impostor)
+
+    def _may_be_needed(self, original: Host) -> bool:
+        """Return whether the disk of a node may have the only complete replica of a partition without a leader."""
+        table = self._world.checks.tables.newest(HOME)
+        rows = table.partitions if table is not None else ()
+        return original.stored_log is not None and any(row.leader is None for row in rows)
 
     def _retire(self, host: Host) -> None:
         if self._budget.may_retire(host):

@@ -98,7 +98,7 @@ class Operator:
             names = [host.name for host in self._world.hosts if host.name in row.assigned and self._is_running(host)]
             returned = {replica.name: replica.end for replica in row.returned if replica.name in names}
             is_waiting = any(member.name in remaining for member in row.eligible) or (returned and not row.eligible)
-            if row.leader is None and names and not is_waiting:
+            if row.leader is None and names and not is_waiting and number not in self._world.checks.replicas.awaited:
                 self._expect_no_loss(number, row, names)
                 self._send((commands.UNSAFE_ELECT, number, max(returned, key=returned.__getitem__, default=names[0])))
 

@@ -133,6 +133,11 @@ def address_of(name: str) -> str:
     return f"{name}.sim:7701"
 
 
+def grows_from_one_disk(plan: Plan) -> bool:
+    """Return whether the cluster begins with a single node, and all machines store their replicas."""
+    return any(one.expect == 1 for one in plan.machines) and all(one.stores_replicas for one in plan.machines)
+
+
 def draw_plan(seed: int) -> Plan:
     """Draw the plan of a seed."""
     rng = Random(f"recovery {seed}")

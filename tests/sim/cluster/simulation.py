@@ -75,6 +75,7 @@ class Simulation:
         self.times = TimeChecks(self.world, plan, self.clients)
         self.clock_faults = ClockFaults(self.world, plan, self.budget, self.faults, self.times.on_stopped_clock)
         self.world.checks.replicas.on_lost = self._on_lost
+        self.world.checks.replicas.may_return = self.budget.has_displaced_replica
         self._clock_rng = Random(f"clocks {plan.seed}")
         for machine in plan.machines:
             host = self._host(machine)

@@ -64,6 +64,14 @@ def test_one_remaining_replica_keeps_all_data() -> None:
         assert not counts["partitions_lost"]
 
 
+@pytest.mark.parametrize("seed", slow_after(1, range(1, 4)))
+def test_single_replicas_return_after_an_empty_node_has_had_their_name(seed: int) -> None:
+    machines = tuple(Machine(name, 0.1, int(name == "n1"), True, "", stores_replicas=True) for name in _NAMES)
+    plan = replace(_calm(seed), kinds=(kinds.IMPOSTOR,), machines=machines, batches=60, heal_at=15.0, ends_at=20.0)
+    counts = Simulation(plan, start_node).run()
+    assert (counts["partitions_awaited"], counts["partitions_lost"]) == (PARTITIONS, 0)
+
+
 def _calm(seed: int) -> Plan:
     return Plan(
         seed=seed,

@@ -4,11 +4,13 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from gimmal.cluster.meta import rows
+from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.table import ReturnedReplica
 from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.replica import Replica
-from tests.sim.mutants.mutant import Mutant
+from tests.sim.mutants.mutant import Mutant, always
+from tests.unit.cluster.meta import test_displaced_replicas as displaced
 from tests.unit.cluster.meta import test_returned_replicas as returned
 from tests.unit.node.storage import test_slow_disks, test_stored_node
 
@@ -115,5 +117,10 @@ STORAGE: Final = (
         "restored replica counts after later commits",
         ((rows, "settled", _stays_returned),),
         test=returned.test_returned_replicas_do_not_count_when_writes_commit_without_them,
+    ),
+    Mutant(
+        "displaced replica is forgotten",
+        ((MetaState, "displace", always(None)),),
+        test=displaced.test_a_single_replica_on_a_disk_does_not_start_empty_and_returns_with_its_directory,
     ),
 )

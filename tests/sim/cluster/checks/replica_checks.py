@@ -46,13 +46,19 @@ class PartitionHistory:
 
 
 class ReplicaChecks:
-    """Checks the replicas of one cluster."""
+    """Checks the replicas of one cluster.
+
+    `awaited` are the partitions that the table shows as lost, although a node that has lost its name has their data on
+    its disk: `may_return` says so for their last row before. They have to continue with all committed entries.
+    """
 
     def __init__(self, counts: "Counter[str]") -> None:
         self._counts = counts
         self._histories: dict[int, PartitionHistory] = {}
         self.latest_leader: tuple[Host | None, int, int] = (None, 0, 0)  # with its partition and epoch
         self.on_lost: Callable[[int], None] = lambda partition: None
+        self.may_return: Callable[[PartitionRow], bool] = lambda row: False
+        self.awaited: set[int] = set()
 
     def history(self, partition: int) -> PartitionHistory:
         found = self._histories.get(partition)
@@ -77,7 +83,13 @@ class ReplicaChecks:
 
     def _detect_loss(self, number: int, old: PartitionRow, new: PartitionRow) -> None:
         history = self.history(number)
-        if not history.is_lost and (new.is_lost or new.reset_epoch > old.reset_epoch):
+        is_reset = new.reset_epoch > old.reset_epoch
+        if new.is_lost and not is_reset and not history.is_lost and (number in self.awaited or self.may_return(old)):
+            self._counts["partitions_awaited"] += number not in self.awaited
+            self.awaited.add(number)
+            return
+        self.awaited.discard(number)
+        if not history.is_lost and (new.is_lost or is_reset):
             history.is_lost = True
             self._counts["partitions_lost"] += 1
             self.on_lost(number)
@@ -222,7 +234,7 @@ class ReplicaChecks:
 
     def unmet_conditions(self, table: Table) -> list[str]:
         """Return the liveness conditions that are not met yet."""
-        found = []
+        found = [f"partition {number} waits for its displaced replica" for number in sorted(self.awaited)]
         names = [row.name for row in table.nodes if row.status == ALIVE and row.effective_weight]
         wanted = min(table.replication_factor, len(names))
         holders = {name for row in table.partitions for name in row.replicas}

@@ -285,11 +285,11 @@ def alter_with(changes: Any, number: Any = 1) -> tuple[Any, ...]:
     "command",
     [
         (), (99,), (None,), ([],), ("register",), (commands.REGISTER,), (commands.REGISTER, ()), (commands.REGISTER, 5),
-        (commands.REGISTER, tuple(registration("d"))[:-1]), register_with(name=""), register_with(name=b"d"),
+        (commands.REGISTER, tuple(registration("d"))[:-2]), register_with(name=""), register_with(name=b"d"),
         register_with(voter="e/1"), register_with(peer=""), register_with(uuid=b"short"), register_with(uuid="d" * 16),
         register_with(weight=0), register_with(weight=True), register_with(networks=()), register_with(zone=5),
         register_with(networks=(("default", ("d:1",)),)), register_with(networks=(("default", ("d:1", 5)),)),
-        register_with(name="d" * 300, voter="d" * 300 + "/1"),
+        register_with(name="d" * 300, voter="d" * 300 + "/1"), register_with(stores_replicas=1),
         (commands.FENCE, "a"), (commands.FENCE, b"a", 1), (commands.FENCE, "a", 1.0), (commands.UNFENCE, "a", None),
         (commands.ALTER_ISR, "a", 1, 1), alter_with(5), alter_with(((0, 1, 1),)), alter_with(((0, 1, 1, ("a",)),)),
         alter_with(((0, 1, 1, (("a", "1"),)),)), alter_with((), number=True), alter_with((), number="1"),

@@ -1,0 +1,68 @@
+"""Remembers the stored replicas whose node has registered without them, so that they count again when they return.
+
+A node may start without its volume, or a second node may take its name. Its replicas then leave the ELR and the
+returned replicas, because the process with that name is empty. But the first data directory still has all acknowledged
+writes, until the partition commits without it or its loss is accepted. Until then the replica is *displaced*.
+
+Only the meta group knows displaced replicas. The table shows a partition that has no others as lost.
+"""
+
+from typing import Any, Final, NamedTuple
+
+from gimmal.cluster.table import COMPLETE, DAMAGED, NodeRow, PartitionRow, ReturnedReplica
+from gimmal.types import Incarnation
+from gimmal.wire.schema import BOOL, NATURAL, UUID, Int, Many, Row
+
+DISPLACED_MAX: Final = 16
+"""Of one partition. Later ones are not remembered."""
+
+
+class DisplacedReplica(NamedTuple):
+    """The replica of the process `uuid`. It was in the ELR, or else a returned replica with the other fields."""
+
+    uuid: bytes
+    was_eligible: bool
+    state: int = COMPLETE
+    epoch: int = 0
+    last: int = 0
+
+
+_REPLICAS: Final = Many(Row(UUID, BOOL, Int(COMPLETE, DAMAGED), NATURAL, NATURAL), high=DISPLACED_MAX)
+
+
+def read_displaced(trees: Any) -> tuple[DisplacedReplica, ...]:
+    """Return the displaced replicas of a partition in a snapshot. Raises ValueError if they are malformed."""
+    if not _REPLICAS.accepts(trees):
+        raise ValueError("the displaced replicas of a partition are malformed")
+    return tuple(DisplacedReplica(*tree) for tree in trees)
+
+
+def displaced_from(row: PartitionRow, node: NodeRow) -> DisplacedReplica | None:
+    """Return the replica of a failed node that is replaced; None if the partition does not count on it."""
+    incarnation = Incarnation(node.name, node.incarnation)
+    for replica in row.returned:
+        if replica.incarnation == incarnation:
+            return DisplacedReplica(
+                node.uuid, was_eligible=False, state=replica.state, epoch=replica.epoch, last=replica.last
+            )
+    return DisplacedReplica(node.uuid, was_eligible=True) if incarnation in row.eligible else None
+
+
+def with_reinstated(
+    row: PartitionRow, displaced: DisplacedReplica, restored: ReturnedReplica, uuid: bytes
+) -> PartitionRow:
+    """Return the row after the process `uuid` has registered with a displaced replica, which it reports as `restored`.
+
+    A lost partition that was given to other nodes meanwhile comes back: all their replicas are empty.
+    """
+    if restored.name not in row.assigned:
+        if not row.is_lost:
+            return row
+        row = row._replace(replicas=(restored.name, *row.replicas[1:]), adding=(), removing=())
+    if uuid != displaced.uuid:
+        return row._replace(returned=(*row.returned, restored._replace(state=max(restored.state, displaced.state))))
+    # The process has never ended, so it gets its place back. It reports the end that its log had at its start.
+    if displaced.was_eligible:
+        return row._replace(eligible=(*row.eligible, restored.incarnation))
+    unchanged = restored._replace(state=displaced.state, epoch=displaced.epoch, last=displaced.last)
+    return row._replace(returned=(*row.returned, unchanged))
