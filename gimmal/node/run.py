@@ -6,7 +6,7 @@ import logging
 import os
 import secrets
 from collections.abc import Callable, Coroutine
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -25,7 +25,14 @@ from gimmal.node.net.authenticator import AccessControl, open_access
 from gimmal.node.net.faults import FaultFile
 from gimmal.node.server import Server
 from gimmal.node.storage.files import LogFiles
-from gimmal.node.storage.journal import JournalFile, check_formats, confirm_sync, recover_journal, stored_name
+from gimmal.node.storage.journal import (
+    JournalFile,
+    check_formats,
+    confirm_sync,
+    last_frame_in,
+    recover_journal,
+    stored_name,
+)
 from gimmal.node.storage.wal import WriteAheadLog, scrub
 from gimmal.system.allocator import return_free_memory, reuse_large_buffers
 from gimmal.system.calls import avoid_huge_pages, raise_descriptor_limit, read_boot_id
@@ -109,11 +116,11 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, *open_services
     services.append(partial(_return_memory, core, _RETURN_LIMITED_EVERY_S if config.max_memory else _RETURN_EVERY_S))
     if config.stores_replicas and config.data_dir is not None:
         services.append(partial(scrub, config.data_dir, core.on_log_damaged))
-    with asyncio.Runner(loop_factory=NodeLoop) as runner:
-        runner.run(_serve(server, services))
-    if log is not None and config.data_dir is not None and not config.syncs_writes:
-        with suppress(ConfigError), closing(JournalFile(config.data_dir)) as journal:  # the next process may have it
-            confirm_sync(journal, uuid)
+    with closing(journal) if journal is not None else nullcontext():  # it holds the lock on the directory
+        with asyncio.Runner(loop_factory=NodeLoop) as runner:
+            runner.run(_serve(server, services))
+        if log is not None and journal is not None:
+            confirm_sync(journal, uuid, log.synced_frame)
     return config.name
 
 
@@ -148,7 +155,8 @@ def _open_log(config: NodeConfig, journal: bytes) -> WriteAheadLog | None:
     if config.stores_replicas:
         identity = read_journal(journal).identity
         cluster, has_started = (identity.cluster, bool(identity.starts)) if identity is not None else (b"", False)
-        return WriteAheadLog(files, cluster, is_deleted=files.create_folder() and has_started)
+        is_deleted = files.create_folder() and has_started
+        return WriteAheadLog(files, cluster, is_deleted=is_deleted, last_frame=last_frame_in(journal))
     if files.segments():
         raise ConfigError(
             f"{files.directory} has the replicas of node {config.name}, which a node with storage 'memory' would lose. "

@@ -63,7 +63,7 @@ class Server:
     """The sockets and the loop of one node. `run` returns after one of the `stop_signals` or `stop`.
 
     Without a `journal` nothing is saved, and without a `log` no replicas. `faults` injects faults for tests. With
-    `access`, clients and nodes need keys.
+    `access`, clients and nodes need keys. The caller closes the journal.
 
     Raises:
         ConfigError: the node cannot listen on one of its addresses.
@@ -161,7 +161,7 @@ class Server:
             self._links.close()
             self._connections.close()
             self._context.term()
-            for file in (self._journal, self._faults, self._log):
+            for file in (self._faults, self._log):
                 if file is not None:
                     file.close()
         if self._failure is not None:

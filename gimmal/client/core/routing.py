@@ -6,7 +6,7 @@ Operations go to the partition's leader. Reads with `consistency="any"` take tur
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from gimmal.cluster.table import ALIVE, PartitionRow, Table
+from gimmal.cluster.table import ALIVE, DAMAGED, PartitionRow, Table
 from gimmal.errors import ConfigError
 from gimmal.types import Operation
 
@@ -147,6 +147,11 @@ class Routes:
         candidates = [member.name for member in (*row.in_sync, *row.eligible)]
         if row.returned:
             names = ", ".join(replica.name for replica in row.returned)
+            if not candidates and all(replica.state == DAMAGED for replica in row.returned):
+                return (
+                    f"no leader: the log on {names} is damaged or cut. To continue with the writes that are left, run "
+                    "`gimmal recover --accept-loss`"
+                )
             return f"no leader: its replicas on {names} wait for those on other nodes"
         if not candidates:
             return f"no leader: its data was lost with nodes {', '.join(row.replicas)}"

@@ -43,12 +43,14 @@ from gimmal.wire.peer_messages import (
     RaftMessage,
     SuggestTransfers,
 )
-from gimmal.wire.schema import BOOL, NAME
+from gimmal.wire.schema import BOOL, NAME, Int
 
 if TYPE_CHECKING:
     from random import Random
 
     from gimmal.node.config import NodeConfig
+
+_FRAME: Final = Int(0, limits.INDEX_MAX)
 
 
 class ProcessStarts(NamedTuple):
@@ -58,6 +60,8 @@ class ProcessStarts(NamedTuple):
       how much of the writes that this start has acknowledged is in the log.
     - `boot_id`: identifies the time since the machine was started; empty if that is unknown.
     - `is_synced`: whether all acknowledged writes are on the disk.
+    - `last_frame`: where the log ended when a process last stopped in order. A log that ends before it was cut.
+    - `has_stopped`: whether the last start has stopped in order.
 
     The journal lists the last start of the node's process that was registered, and all later ones: one of them may have
     been registered without a reply. If the start in the cluster table is not in the list, the directory is an older
@@ -70,6 +74,8 @@ class ProcessStarts(NamedTuple):
     states: tuple[tuple[bytes, int], ...] = ()
     boot_id: str = ""
     is_synced: bool = True
+    last_frame: int = 0
+    has_stopped: bool = False
 
     @classmethod
     def from_wire(cls, tree: tuple[Any, ...]) -> "ProcessStarts":
@@ -81,6 +87,7 @@ class ProcessStarts(NamedTuple):
         try:
             starts = cls(*tree)
             is_valid = STARTS.accepts(starts.states) and NAME.accepts(starts.boot_id) and BOOL.accepts(starts.is_synced)
+            is_valid = is_valid and _FRAME.accepts(starts.last_frame) and BOOL.accepts(starts.has_stopped)
         except (ValueError, TypeError):
             is_valid = False
         if not is_valid:
@@ -94,7 +101,7 @@ class ProcessStarts(NamedTuple):
         earlier = [(start, max(state, known)) for start, known in self.states]
         if len(earlier) == STARTS_MAX:
             del earlier[1]  # not the first one, which was registered
-        return ProcessStarts((*earlier, (uuid, COMPLETE)), boot_id, syncs_writes)
+        return ProcessStarts((*earlier, (uuid, COMPLETE)), boot_id, syncs_writes, self.last_frame)
 
     def after_registration(self) -> "ProcessStarts":
         """Return the starts after the last one was registered."""

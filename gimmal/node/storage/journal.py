@@ -236,8 +236,19 @@ def _check_content(stored: Stored) -> None:
         raise JournalCorrupt(f"the journal is damaged: {reason}") from None
 
 
-def confirm_sync(journal: JournalStorage, uuid: bytes) -> None:
+def last_frame_in(journal: bytes) -> int:
+    """Return the frame up to which the log was complete at an orderly end; 0 without one, or with a useless journal."""
+    try:
+        identity = read_journal(journal).identity
+        return ProcessStarts.from_wire(identity.starts).last_frame if identity is not None else 0
+    except ConfigError:
+        return 0
+
+
+def confirm_sync(journal: JournalStorage, uuid: bytes, last_frame: int) -> None:
     """Note that all acknowledged writes are on the disk: the process `uuid` has synced its log and stopped.
+
+    The log cannot show that its own end is missing. So the journal keeps the number of its `last_frame`.
 
     Raises:
         ConfigError: the journal is damaged.
@@ -248,4 +259,5 @@ def confirm_sync(journal: JournalStorage, uuid: bytes) -> None:
         return
     starts = ProcessStarts.from_wire(identity.starts)
     if starts.states and starts.states[-1][0] == uuid:
-        journal.replace(rewritten(identity._replace(starts=tuple(starts._replace(is_synced=True))), stored).data)
+        starts = starts._replace(is_synced=True, last_frame=last_frame, has_stopped=True)
+        journal.replace(rewritten(identity._replace(starts=tuple(starts)), stored).data)

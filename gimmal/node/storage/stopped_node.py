@@ -14,7 +14,7 @@ from typing import Self
 
 from gimmal.errors import ConfigError, GimmalError
 from gimmal.node.storage.files import UNREADABLE, VOID, LogError, LogFiles
-from gimmal.node.storage.journal import JOURNAL, LOCK
+from gimmal.node.storage.journal import JOURNAL, LOCK, last_frame_in
 from gimmal.node.storage.salvage import Salvage, Survey, choose_replicas, survey
 from gimmal.node.storage.salvaged_transactions import Decisions, Outcomes, decisions_of
 from gimmal.node.storage.wal import WriteAheadLog
@@ -80,21 +80,21 @@ class StoppedNodes:
 
     def _read(self, directory: Path) -> Survey:
         self._replicas = {}
+        try:
+            journal, fault = (directory / JOURNAL).read_bytes(), ""
+        except OSError as reason:
+            journal, fault = b"", f"the journal cannot be read: {reason.strerror}"
         files = _ReadOnlyFiles(directory)
         try:
             headers = {first: read_header(files.read(first, HEADER_BYTES)) for first in files.segments()}
             cluster = LogReader(headers).cluster
-            log = WriteAheadLog(files, cluster)
+            log = WriteAheadLog(files, cluster, last_frame=last_frame_in(journal))
             deque(log.read(), 0)
         except GimmalError as error:
             reason = str(error).partition(". The node stops")[0]
             raise LogError(f"cannot use the data directory {directory}: {reason}. Or leave it out") from None
         self._replicas = log.replicas
         boot_id = "" if log.has_failed else read_boot_id()
-        try:
-            journal, fault = (directory / JOURNAL).read_bytes(), ""
-        except OSError as reason:
-            journal, fault = b"", f"the journal cannot be read: {reason.strerror}"
         found = survey(str(directory), cluster, journal, log.replicas, is_damaged=log.is_damaged, boot_id=boot_id)
         return found._replace(journal_fault=fault or found.journal_fault)
 

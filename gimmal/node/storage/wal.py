@@ -95,7 +95,8 @@ class SegmentStorage(Protocol):
 class WriteAheadLog:
     """The log of a node in `cluster`, which is empty until the node has one. Use `restore` before `append`.
 
-    `is_deleted`: an earlier process has written a log, and its files are missing.
+    `is_deleted`: an earlier process has written a log, and its files are missing. `last_frame`: an earlier process has
+    stopped in order, and its `synced_frame` was this one.
 
     - `replicas`: those that were read, by partition.
     - `is_damaged`: whether synced messages are missing, so that some replicas lack their last entries, or all.
@@ -106,7 +107,7 @@ class WriteAheadLog:
         LogError: the log cannot be read.
     """
 
-    def __init__(self, files: SegmentStorage, cluster: bytes, *, is_deleted: bool = False) -> None:
+    def __init__(self, files: SegmentStorage, cluster: bytes, *, is_deleted: bool = False, last_frame: int = 0) -> None:
         self._files = files
         segments = files.segments()
         reader = LogReader({first: read_header(files.read(first, HEADER_BYTES)) for first in segments})
@@ -115,6 +116,8 @@ class WriteAheadLog:
                 f"the replicas in {files.directory} belong to cluster {reader.cluster.hex()}, and the journal of the "
                 f"node to {cluster.hex() or 'none'}. Restore the journal of that cluster, or delete {files.directory}"
             )
+        reader.synced = max(reader.synced, last_frame)
+        self._last_frame = last_frame
         self.replicas: dict[int, StoredReplica] = {}
         self.is_damaged = self._is_deleted = is_deleted
         self.has_failed = files.has_failed()
@@ -171,14 +174,22 @@ class WriteAheadLog:
         if reader.skipped_bytes:
             logger.warning("log %s: skipped %d bytes of incomplete writes", files.directory, reader.skipped_bytes)
         self.replicas = stored.replicas
-        self.is_damaged = self._is_deleted or bool(reader.damage) or stored.lacks_messages
+        is_cut = reader.next <= self._last_frame
+        self.is_damaged = self._is_deleted or bool(reader.damage) or stored.lacks_messages or is_cut
         if self.is_damaged:
-            reason = "the folder was deleted" if self._is_deleted else reader.damage or unreadable
+            cut = f"it ends with frame {reader.next - 1}, and had {self._last_frame} when the node stopped"
+            reason = "the folder was deleted" if self._is_deleted else reader.damage or unreadable or cut
             logger.error("log %s: damaged: %s", files.directory, reason)
         # The last segment may have no valid frame. Its file is kept until the new segments are complete.
-        next_number = max([reader.next, *(first + 1 for first in segments)])
+        # The numbers of frames that were cut stay unused, so that an interrupted start does not hide the gap.
+        next_number = max([reader.next, self._last_frame + 1, *(first + 1 for first in segments)])
         self._writer = LogWriter(next_number, reader.synced, reader.oldest)
         self._rewritten_from = self._writer.next
+
+    @property
+    def synced_frame(self) -> int:
+        """The number of the last frame that is known to be on the disk."""
+        return self._writer.synced
 
     def creates_files(self, writes: Iterable[DiskWrite]) -> bool:
         """Return whether `append` creates a segment for the first of these writes, a rewrite, or void replicas."""

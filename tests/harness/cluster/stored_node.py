@@ -16,7 +16,7 @@ from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.node.storage.files import DiskFull
 from gimmal.node.storage.flusher import LogCall, LogSchedule
-from gimmal.node.storage.journal import recover_journal
+from gimmal.node.storage.journal import confirm_sync, last_frame_in, recover_journal
 from gimmal.node.storage.wal import SegmentStorage, WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite
 from gimmal.types import Command, Instant
@@ -88,7 +88,7 @@ class StoredNode:
         content = recover_journal(self.journal, "n1")
         identity = read_journal(content).identity
         cluster = identity.cluster if identity is not None else b""
-        self.log = WriteAheadLog(self.segments, cluster)
+        self.log = WriteAheadLog(self.segments, cluster, last_frame=last_frame_in(content))
         self.schedule, self.call = LogSchedule(syncs_writes=self.syncs_writes), None
         self.checks_space_at_s = math.inf
         config = NodeConfig(
@@ -108,6 +108,11 @@ class StoredNode:
             self.core.on_loading(percent)
         self.core.on_restored(self.log.replicas, self.instant(), is_damaged=self.log.is_damaged)
         self.checks_space_at_s = self.seconds
+
+    def stop(self) -> None:
+        """End the process in order."""
+        self.log.close()
+        confirm_sync(self.journal, self.core.control.meta.uuid, self.log.synced_frame)
 
     def kill(self, *, loses_power: bool = False) -> None:
         """End the process."""

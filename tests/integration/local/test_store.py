@@ -297,3 +297,16 @@ sys.exit(not {"typer", "rich", "gimmal.cli"}.isdisjoint(sys.modules))
 @pytest.mark.slow
 def test_the_node_needs_no_extra() -> None:
     assert subprocess.call([sys.executable, "-c", WITHOUT_EXTRAS]) == 0
+
+
+@pytest.mark.slow
+def test_a_store_whose_log_was_cut_says_so(directory: Path) -> None:
+    with gimmal.open(directory, timeout=LONG_S) as db:
+        db.set_many({f"key{number}": "x" * 100 for number in range(500)})
+    wait_until(lambda: not node_processes(directory), "the node has ended")
+    segment = max((directory / "data" / "log").iterdir())
+    os.truncate(segment, segment.stat().st_size * 3 // 4)
+    with gimmal.open(directory, timeout=LONG_S) as db:
+        wait_until(lambda: db.cluster().partitions[0].returned, "the node is registered")
+        with pytest.raises(gimmal.GimmalError, match="the log on n1 is damaged or cut"):
+            db.get("key1", timeout=1.0)

@@ -240,8 +240,11 @@ class SegmentDisk:
     def cut(self) -> None:
         """Cut a segment at a random place, often the last one."""
         first = self._rng.choice((self.segments()[-1], self._rng.choice(self.segments())))
-        content = self.read(first)
-        self._files[first] = _File(content[: self._rng.randint(0, len(content))])
+        self.cut_at(first, self._rng.randint(0, len(self.read(first))))
+
+    def cut_at(self, first: int, size_bytes: int) -> None:
+        """Cut a segment to a size."""
+        self._files[first] = _File(self.read(first)[:size_bytes])
 
     def copy(self) -> "SegmentDisk":
         """Return a disk with the present content of the segments."""

@@ -84,16 +84,16 @@ def test_the_journal_has_the_starts_after_it_was_recovered() -> None:
 
 def test_a_log_that_was_synced_before_the_process_stopped_is_complete_after_a_power_loss() -> None:
     storage = journal_of(after(ProcessStarts(), 1, syncs=False))
-    confirm_sync(storage, uuid(7))
+    confirm_sync(storage, uuid(7), 9)
     assert not storage.replacements, "another process has started since"
-    confirm_sync(storage, uuid(1))
+    confirm_sync(storage, uuid(1), 9)
     identity = read_journal(storage.replacements[0]).identity
     assert identity is not None
     assert states_of(after(ProcessStarts.from_wire(identity.starts), 2, "two")) == [COMPLETE, COMPLETE]
 
 
 @pytest.mark.parametrize(
-    "tree", [(5,), ((), 5), ((), "", 1), (((b"short", 0),),), (((uuid(1), 3),),), (((uuid(1),),),), ((), "", True, 1)]
+    "tree", [(5,), ((), 5), ((), "", 1), (((b"short", 0),),), (((uuid(1), 3),),), (((uuid(1),),),), ((), "", True, -1)]
 )
 def test_malformed_starts_are_refused(tree: Any) -> None:
     with pytest.raises(ConfigError, match="the journal is damaged"):
