@@ -64,7 +64,8 @@ def backup(
     With --consistent, FILE has all of each transaction or nothing. If the command is killed, they wait 10 s at most.
 
     --from-data-dir needs no majority and no intact journal, and changes nothing in the directories. Exit status 3: FILE
-    was written, but the directories do not show that it has every acknowledged write. The output says why.
+    was written, but the directories do not show that it has every acknowledged write up to one moment. The output
+    says why.
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.backup_files import STANDARD_OUTPUT, is_standard_output  # noqa: PLC0415

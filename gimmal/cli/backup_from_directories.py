@@ -38,6 +38,8 @@ class Findings(NamedTuple):
             "partitions": salvage.partition_count if salvage.is_count_known else None,
             "doubts": {doubt.name.lower(): found for doubt in Doubt if (found := self.partitions_with(doubt))},
             "is_current": salvage.is_current,
+            "behind": list(salvage.behind),
+            "is_comparable": salvage.is_comparable,
             "last_write_at": salvage.last_write_ms / 1000,
             "transactions": {
                 "finished": len(self.outcomes.finished),
@@ -66,6 +68,14 @@ class Findings(NamedTuple):
                 yield f"{counted(len(partitions), 'partition')} ({_ranges(partitions)}): {doubt.value}"
         if not salvage.is_count_known:
             yield "unknown: the number of partitions. More of them may be missing"
+        if salvage.behind:
+            names = ", ".join(salvage.behind)
+            yield f"the directories are of different moments: the in-sync replicas of {names} lack committed writes"
+        elif not salvage.is_comparable:
+            yield (
+                "unknown: whether the directories are of one moment. Their nodes have not stopped in order, and some "
+                "partitions have no node in common"
+            )
         yield from _transaction_lines(self.outcomes)
         last_write = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(salvage.last_write_ms / 1000))
         yield f"last write: {last_write}"

@@ -13,6 +13,10 @@ a commit after the client. Some of them may be writes without a reply, which may
 table has one of the given replicas in its ISR or ELR, and the directory has all that this replica has acknowledged.
 Without the journals of most voters, the others may have continued with later tables: see `Salvage.is_current`.
 
+**The moment.** Copies of running nodes may be of different moments. Each partition is then complete at another time,
+so transactions may be partial. It shows in a replica that should have all committed entries, and lacks some. That needs
+a node with both partitions: those without one cannot be compared, unless their nodes have stopped in order.
+
 This module does no I/O. `gimmal.node.storage.stopped_node` reads the files.
 """
 
@@ -109,12 +113,14 @@ class Membership(NamedTuple):
     - `states`: by the uuid of each start, how much of its acknowledged writes the log has, such as `COMPLETE`.
     - `position`: the term and the index of the last entry.
     - `table`: the cluster table after that entry; None if the node has never been a voter.
+    - `has_stopped`: whether its last process has stopped in order, so that the directory is no copy of a running node.
     """
 
     voter: str
     states: dict[bytes, int]
     position: tuple[int, int]
     table: Table | None
+    has_stopped: bool = False
 
     @property
     def name(self) -> str:
@@ -147,6 +153,8 @@ class Salvage(NamedTuple):
     - `journals`, `voters`: how many voters have an intact journal here, and how many there were; 0 without a table.
     - `last_write_ms`: the date of the newest entry, in Unix milliseconds.
     - `offset_ms`: how far the date of the cluster was ahead of the time in its logs; 0 without a table.
+    - `behind`: the nodes whose directories are of an earlier moment than others.
+    - `is_comparable`: whether `behind` would show each difference of moments that matters.
     """
 
     cluster: bytes
@@ -158,6 +166,8 @@ class Salvage(NamedTuple):
     voters: int
     last_write_ms: int
     offset_ms: int = 0
+    behind: tuple[str, ...] = ()
+    is_comparable: bool = True
 
     @property
     def is_current(self) -> bool:
@@ -168,9 +178,14 @@ class Salvage(NamedTuple):
         return 2 * self.journals > self.voters > 0
 
     @property
-    def is_complete(self) -> bool:
-        """Whether the replicas are known to have every acknowledged write."""
+    def has_all_writes(self) -> bool:
+        """Whether the replicas are known to have every acknowledged write, if the directories are of one moment."""
         return self.is_current and not self.doubts
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the replicas are known to have every acknowledged write up to one moment."""
+        return self.has_all_writes and self.is_comparable and not self.behind
 
 
 def survey(
@@ -206,10 +221,11 @@ def _read_membership(journal: bytes, cluster: bytes, boot_id: str, *, is_damaged
         raise ConfigError("the journal is missing or empty")
     if cluster not in (b"", identity.cluster):
         raise ConfigError("the journal does not belong to the cluster of the log")
-    starts = ProcessStarts.from_wire(identity.starts)
-    starts = starts.followed_by(b"", boot_id, syncs_writes=True, is_damaged=is_damaged)  # as a restart judges them
+    stored = ProcessStarts.from_wire(identity.starts)
+    starts = stored.followed_by(b"", boot_id, syncs_writes=True, is_damaged=is_damaged)  # as a restart judges them
     table = replayed(found.stored).table
-    return identity.cluster, Membership(identity.voter, dict(starts.states[:-1]), _position(found.stored), table)
+    states = dict(starts.states[:-1])
+    return identity.cluster, Membership(identity.voter, states, _position(found.stored), table, stored.has_stopped)
 
 
 def _position(stored: Stored) -> tuple[int, int]:
@@ -255,7 +271,36 @@ def choose_replicas(surveys: Sequence[Survey]) -> Salvage:
     journals = {one.voter for one in members if one.voter in voters and not _is_older_copy(one, table)}
     calendar = table.calendar if table is not None else Calendar()
     dates = calendar.date_of(last_write_ms), calendar.offset_ms
-    return Salvage(cluster, sources, doubts, count, known == count, len(journals), len(voters), *dates)
+    salvage = Salvage(cluster, sources, doubts, count, known == count, len(journals), len(voters), *dates)
+    if table is None:
+        return salvage
+    behind, is_comparable = _compare_moments([one for one in surveys if one.cluster == cluster], table, doubts)
+    return salvage._replace(behind=behind, is_comparable=is_comparable)
+
+
+def _compare_moments(
+    surveys: Sequence[Survey], table: Table, doubts: Mapping[int, Doubt]
+) -> tuple[tuple[str, ...], bool]:
+    """Return `Salvage.behind` and `Salvage.is_comparable`, by the partitions that have no doubt."""
+    behind: set[str] = set()
+    is_final_by_holders: dict[frozenset[str], bool] = {}  # the nodes with a complete replica of some partition
+    for partition, row in enumerate(table.partitions):
+        if partition in doubts:
+            continue
+        commit = max(one.ends[partition].commit for one in surveys if partition in one.ends)
+        last_by_name: dict[str, int] = {}  # an older copy does no harm beside a later directory of its node
+        is_final = False
+        for one in surveys:
+            member = one.membership
+            if member is not None and _state_of(member, row, table) == COMPLETE:
+                _, last = one.ends[partition].end if partition in one.ends else (0, 0)
+                last_by_name[member.name] = max(last, last_by_name.get(member.name, 0))
+                is_final = is_final or member.has_stopped
+        behind.update(name for name, last in last_by_name.items() if last < commit)
+        is_final_by_holders[frozenset(last_by_name)] = is_final
+    uncertain = [holders for holders, is_final in is_final_by_holders.items() if not is_final]
+    is_comparable = not any(holders.isdisjoint(others) for holders in uncertain for others in is_final_by_holders)
+    return tuple(sorted(behind)), is_comparable
 
 
 def _only_cluster(surveys: Sequence[Survey]) -> bytes:

@@ -99,6 +99,29 @@ def test_a_node_that_may_have_stopped_before_the_others_gives_no_success(
     assert check_backup(Path("file")).keys == 10
 
 
+@pytest.mark.parametrize(
+    ("found", "text"),
+    [({"behind": ("n2",)}, "are of different moments"), ({"is_comparable": False}, "unknown: whether the directories")],
+)
+def test_directories_that_may_be_of_different_moments_give_no_success(
+    found: dict[str, Any], text: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(stopped_node, "choose_replicas", lambda surveys: choose_replicas(surveys)._replace(**found))
+    assert back_up("file", "n1") == 3
+    assert text in capsys.readouterr().out
+    assert not check_backup(Path("file")).is_consistent
+
+
+def test_a_log_that_was_cut_after_an_orderly_end_gives_no_success(capsys: pytest.CaptureFixture[str]) -> None:
+    node = StoredNode()
+    node.ask((kv.SET, b"key", pack_integer(1), 0, 0, None))
+    node.stop()
+    node.segments.cut_at(1, node.segments.size_bytes() - 40)
+    save(node, Path("cut"))
+    assert back_up("file", "cut") == 3
+    assert "the log is damaged" in capsys.readouterr().out
+
+
 def stop_during_transactions(monkeypatch: pytest.MonkeyPatch) -> tuple[int, list[bytes]]:
     """Create `prepared`, with a committed and an open transaction. Return their home, and their keys beside it."""
     monkeypatch.setattr(Coordinator, "send", lambda *_: None)

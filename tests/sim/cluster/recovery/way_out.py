@@ -2,6 +2,7 @@
 
 - It has each acknowledged write that one of the disks has. If replicas have diverged, a second backup has the rest.
 - A partition that lacks an acknowledged write is named, unless the backup says that the table may be outdated.
+- It does not take the directories of stopped nodes for copies of different moments, unless one has gone back.
 - With all disks, or if it says that it is complete, it has all of each transaction or nothing.
 
 A backup has the states of the chosen replicas. `tests/integration` restores real ones into new clusters.
@@ -69,9 +70,12 @@ def check_way_out(
     if not any(one.replicas for one in directories):
         return
     salvage, returned = _backup(directories, receipts)
+    has_damage = any(world.counts[event] for event in ("logs_cut", "logs_older", "logs_flipped", "directories_older"))
     world.counts["ways_out"] += 1
     world.counts["way_out_writes"] += len(returned)
     world.counts["way_out_doubts"] += len(salvage.doubts)
+    if salvage.behind and salvage.is_current and not world.checks.is_suspended and not has_damage:
+        raise Violation("stopped nodes are of one moment", str(salvage))
     for key in receipts:
         if key not in returned and salvage.is_current and partition_of(key) not in salvage.doubts:
             raise Violation("a backup names what it lacks", f"{key} of partition {partition_of(key)}: {salvage}")
@@ -87,7 +91,7 @@ def check_way_out(
             )
     if not world.checks.is_suspended:
         _check_entries(world, directories, salvage)
-        if salvage.is_complete or (has_all_disks and not diverged and len(salvage.sources) == PARTITIONS):
+        if salvage.has_all_writes or (has_all_disks and not diverged and len(salvage.sources) == PARTITIONS):
             check_states(_ended_states(world, directories, salvage))
 
 

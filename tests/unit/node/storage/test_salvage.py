@@ -1,5 +1,6 @@
 """The choice of replicas from the data directories of stopped nodes, and what it says about lost writes."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -182,6 +183,41 @@ def test_two_of_four_voters_can_have_continued_without_the_others() -> None:
     salvage = choose_replicas([directory(name, replica(1), table()) for name in ("n1", "n2")])
     assert salvage.is_complete
     assert not salvage._replace(voters=4).is_complete
+
+
+# -- the moment ---------------------------------------------------------------------------------------------------
+
+
+def test_an_in_sync_replica_without_committed_entries_shows_copies_of_different_moments() -> None:
+    early, late = directory("n1", replica(1), table()), directory("n2", replica(1, 1, commit=2), table())
+    for copy in (early, early._replace(ends={})):
+        salvage = choose_replicas([copy, late])
+        assert (salvage.doubts, salvage.behind, salvage.is_complete) == ({}, ("n1",), False)
+
+
+def test_replicas_of_stopped_nodes_may_differ_without_being_of_different_moments() -> None:
+    def is_complete(first: StoredReplica, known: Table, state: int = COMPLETE) -> bool:
+        second = directory("n2", replica(1, 1, 1, commit=2), known)
+        return choose_replicas([directory("n1", first, known, state=state), second]).is_complete
+
+    assert is_complete(replica(1, 1), table())
+    assert is_complete(replica(1), table(in_sync=(N2, N3)))
+    assert is_complete(replica(1), table(), DAMAGED)
+
+
+@pytest.mark.parametrize(("stopped", "is_complete"), [((), False), (("n1",), False), (("n1", "n2"), True)])
+def test_partitions_without_a_common_node_need_nodes_that_have_stopped_in_order(
+    stopped: tuple[str, ...], is_complete: bool
+) -> None:
+    known = replace(table(), partitions=tuple(PartitionRow(one.name, 5, 1, (one.name,), (one,)) for one in (N1, N2)))
+    directories = []
+    for partition, name in enumerate(("n1", "n2")):
+        found = directory(name, replica(1), known)
+        assert found.membership is not None
+        member = found.membership._replace(has_stopped=name in stopped)
+        directories.append(found._replace(ends={partition: found.ends[0]}, membership=member))
+    salvage = choose_replicas(directories)
+    assert (salvage.has_all_writes, salvage.is_complete) == (True, is_complete)
 
 
 # -- the files of a node ------------------------------------------------------------------------------------------
