@@ -163,6 +163,8 @@ class Table:
     `nodes` are sorted by name; the index in `partitions` is the number of the partition. `replication_factor` is the
     number of replicas that each partition should have; it has fewer if there are fewer nodes. `removed_at` is the last
     version that removed the row of a node. `calendar` converts the times in the logs to dates.
+
+    Versions, message numbers and tokens are above `first_number`. It is 0 in a cluster that 0.1.0 has created.
     """
 
     cluster: bytes
@@ -174,6 +176,7 @@ class Table:
     rebalancing: str = REBALANCE_ALL
     removed_at: int = 0
     calendar: Calendar = field(default_factory=Calendar)
+    first_number: int = 0
     _row_by_name: dict[str, NodeRow] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -188,7 +191,7 @@ class Table:
         since = since if since >= self.removed_at else 0  # changes cannot show that a row was removed
         nodes = tuple(row for row in self.nodes if row.changed_at > since)
         partitions = tuple((number, *row) for number, row in enumerate(self.partitions) if row.changed_at > since)
-        settings = (self.replication_factor, self.rebalancing, self.removed_at, *self.calendar.changes)
+        settings = (self.replication_factor, self.rebalancing, self.removed_at, self.first_number, *self.calendar.changes)
         return (self.cluster, self.version, since, self.voters, nodes, partitions, *settings)
 
     @classmethod
@@ -213,8 +216,8 @@ class Table:
 def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
     try:
         cluster, version, since, voters, node_trees, partition_trees, *settings = tree
-        replication_factor, rebalancing, removed_at, *changes = settings or (1, REBALANCE_ALL, 0)  # version 0.1
-        calendar = Calendar.from_wire(tuple(changes))
+        replication_factor, rebalancing, removed_at, first_number = _read_settings(*settings[:4])
+        calendar = Calendar.from_wire(tuple(settings[4:]))
         if not (type(cluster) is bytes and len(cluster) == 16):
             raise ValueError("the cluster id is not 16 bytes")
         if not (_is_natural(version) and _is_natural(since)):
@@ -227,10 +230,6 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
             raise ValueError(f"it has only the changes since version {since}, which this table has not reached")
         if type(voters) is not tuple or len(voters) > limits.VOTERS_MAX or not _are_names(voters):
             raise ValueError("voters are not names")
-        if not (type(replication_factor) is int and 1 <= replication_factor <= limits.ASSIGNED_MAX):
-            raise ValueError(f"the replication factor is not 1 to {limits.ASSIGNED_MAX}")
-        if rebalancing not in (REBALANCE_ALL, REBALANCE_REPAIRS, REBALANCE_NONE):
-            raise ValueError("the rebalancing mode is unknown")
         if not (_is_natural(removed_at) and removed_at <= version and (since == 0 or removed_at <= since)):
             raise ValueError("it has only changes, and the row of a node was removed")
         span = range(since + 1, version + 1)
@@ -240,7 +239,7 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
             raise ValueError("partitions are doubled")
         partitions = _merged_partitions(rows, before if since else None)
         table = Table(
-            cluster, version, voters, nodes, partitions, replication_factor, rebalancing, removed_at, calendar
+            cluster, version, voters, nodes, partitions, replication_factor, rebalancing, removed_at, calendar, first_number
         )
         _check_leaders(table, rows)
         if before is not None:
@@ -248,6 +247,19 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
     except (ValueError, TypeError, AttributeError) as reason:
         raise RemoteProtocolError(f"malformed cluster table: {reason}") from None
     return table
+
+
+def _read_settings(
+    replication_factor: Any = 1, rebalancing: Any = REBALANCE_ALL, removed_at: Any = 0, first_number: Any = 0
+) -> tuple[int, str, Any, int]:
+    """Return the last fields of a table. Earlier journals lack some of them."""
+    if not (type(replication_factor) is int and 1 <= replication_factor <= limits.ASSIGNED_MAX):
+        raise ValueError(f"the replication factor is not 1 to {limits.ASSIGNED_MAX}")
+    if rebalancing not in (REBALANCE_ALL, REBALANCE_REPAIRS, REBALANCE_NONE):
+        raise ValueError("the rebalancing mode is unknown")
+    if not (_is_natural(first_number) and first_number <= limits.FIRST_NUMBER_MAX):
+        raise ValueError("the first number is out of range")
+    return replication_factor, rebalancing, removed_at, first_number
 
 
 def _merged_nodes(rows: list[NodeRow], before: Table | None) -> tuple[NodeRow, ...]:

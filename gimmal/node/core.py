@@ -105,7 +105,7 @@ class NodeCore:
         meter: Meter | None = None,
     ) -> None:
         self.name = config.name
-        self.control = ControlPlane(config, journal, rng, now.seconds, uuid=uuid, boot_id=boot_id)
+        self.control = ControlPlane(config, journal, rng, now.seconds, uuid=uuid, boot_id=boot_id, unix_ms=now.unix_ms)
         memory_limits = MemoryLimits(config.max_entries, config.max_memory, config.policy)
         self.data = DataPlane(config.name, memory_limits, rng, now, log_bytes, config.copy_rate)
         self.had_to_leave = False  # whether there were leaderships to transfer when `leave` was called

@@ -90,6 +90,7 @@ class PartitionState(NamedTuple):
     - `reset_epoch`: entries of lower epochs are void, because an operator or the configuration accepted data loss.
       Only the log of node `survivor` still counts; if that is empty, the partition has started empty.
     - `is_under_replicated`: fewer replicas are in sync than the partition has, without those that are being added.
+    - `first_number`: that of the table. The numbers of the partition's state begin above it.
     """
 
     epoch: int
@@ -101,6 +102,7 @@ class PartitionState(NamedTuple):
     reset_epoch: int = 0
     survivor: str = ""
     is_under_replicated: bool = False
+    first_number: int = 0
 
 
 class PendingIsr(NamedTuple):

@@ -19,8 +19,9 @@ from gimmal.replication.log import Batch, History, Log, LogMemory, Section
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.memory import MemoryUsage
-from gimmal.store.numbers import NOOP
+from gimmal.store.numbers import NOOP, SKIP_NUMBERS
 from gimmal.types import Command, Entry, Incarnation, Origin
+from gimmal.wire import limits
 from gimmal.wire.peer_messages import TRUSTED
 
 # No follower reads the log of a lone leader. Compacting it only from this size on spreads the cost over many entries.
@@ -175,9 +176,19 @@ class Replica:
                 # Entries of earlier epochs commit together with this no-op. Its time is never before that of the log:
                 # the clock of the previous leader may have been ahead, and expired keys must not return.
                 self.log.append((view.epoch, max(self.log.now_ms, now_ms), 0, 0, 0, (NOOP,)))
+                self._skip_to_first_number(view)
                 self.aligned_epoch = view.epoch
             self.leader_state.apply_partition_state(view)
         return abandoned
+
+    def _skip_to_first_number(self, view: PartitionState) -> None:
+        """Let a state that has started empty add the cluster's first number to the sequence numbers of later entries.
+
+        An earlier leader may have logged the same, uncommitted so far. The second entry then changes nothing.
+        """
+        if self.engine.numbers.offset < view.first_number:
+            number = min(view.first_number + self.log.last + 1, limits.SKIPPED_NUMBER_MAX)
+            self.log.append((view.epoch, self.log.now_ms, 0, 0, 0, (SKIP_NUMBERS, number)))
 
     def _discard_void_entries(self, view: PartitionState) -> None:
         """Void this log if data loss was accepted and another replica, or none, is the survivor.

@@ -19,8 +19,9 @@ EPOCH_STARTS_MAX: Final = 64
 class Numbers:
     """The numbers of a partition's entries as its state has them: versions, message numbers and tokens.
 
-    They are the sequence numbers of the log, increased by `offset`. After a backup is loaded they are higher than all
-    numbers in it, since clients keep them: a fencing token, for example, must never decrease.
+    They are the sequence numbers of the log, increased by `offset`. Clients keep them, and a fencing token, for
+    example, must never decrease. So they begin above `Table.first_number`, and after a backup is loaded they are higher
+    than all numbers in it.
 
     `epoch_starts` has the last `EPOCH_STARTS_MAX` epochs of the log that has led to this state, the oldest first. No
     command reads them, so digests and backups do not have them.

@@ -74,6 +74,12 @@ PAGE_BYTES_MAX = 4 * 1024 * 1024
 LOAD_MAX = 1_000
 """Keys, messages or dedup ids of a backup that one command loads."""
 
+NUMBERS_PER_MS: Final = 1_000
+"""More than a partition uses. So a number that is made from the time is higher than those that were made before."""
+
+FIRST_NUMBER_MAX: Final = 2**60
+"""Highest number with which a cluster begins."""
+
 SKIPPED_NUMBER_MAX: Final = 2**62
 """Highest number that SKIP_NUMBERS may name. 2**62 higher ones remain."""
 

@@ -296,7 +296,9 @@ def prepare(backup: Backup, core: ClientCore, deliveries: Deliveries, *, replace
     """
     if not replace:
         yield from _check_empty(core, deliveries)
-    number = min(backup.highest_number + _NUMBERS_SKIPPED, limits.SKIPPED_NUMBER_MAX)
+    # With the age of the backup, a second restore does not repeat the numbers that followed the first one.
+    skipped = _NUMBERS_SKIPPED + max(0, now_ms() - backup.started_ms) * limits.NUMBERS_PER_MS
+    number = min(backup.highest_number + skipped, limits.SKIPPED_NUMBER_MAX)
     yield _for_all(deliveries, (SKIP_NUMBERS, number))
 
 

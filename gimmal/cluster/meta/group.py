@@ -32,6 +32,7 @@ from gimmal.cluster.raft import (
 from gimmal.cluster.raft import Event as RaftEvent
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
+from gimmal.wire import limits
 from gimmal.wire.peer_messages import AppendEntries, InstallSnapshot, RaftMessage
 
 if TYPE_CHECKING:
@@ -73,13 +74,17 @@ class Deposed(NamedTuple):
 Event: TypeAlias = Decided | TableChanged | Elected | Deposed | JournalFault
 
 
-def genesis(configuration: Configuration, bootstrap: tuple[Any, ...]) -> Snapshot:
+def genesis(configuration: Configuration, bootstrap: tuple[Any, ...], unix_ms: int = 0) -> Snapshot:
     """Return the initial snapshot of a new cluster: the state after its BOOTSTRAP command.
+
+    Its versions and tokens begin at a number made from the time, `unix_ms`. Clients may still have those of a cluster
+    that has lost its data, and this one must not repeat them.
 
     Raises:
         ValueError: the command is not a valid BOOTSTRAP.
     """
     state = MetaState()
+    state.first_number = min(max(0, unix_ms) * limits.NUMBERS_PER_MS, limits.FIRST_NUMBER_MAX)
     if apply(state, GENESIS_INDEX, bootstrap).outcome != Outcome.DONE:
         raise ValueError("cannot bootstrap a cluster: malformed BOOTSTRAP command")
     state.on_configuration(GENESIS_INDEX, configuration.voters)

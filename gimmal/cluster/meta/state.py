@@ -41,6 +41,7 @@ class MetaState:
         self.rebalancing = REBALANCE_ALL
         self.removed_at = 0
         self.calendar = Calendar()
+        self.first_number = 0
         self.on_total_loss = REFUSE
         self.voters: tuple[str, ...] = ()
         self.nodes: dict[str, NodeRow] = {}
@@ -60,7 +61,7 @@ class MetaState:
         """The table, or None before BOOTSTRAP."""
         if self._table is None and self._version:
             nodes = tuple(self.nodes[name] for name in sorted(self.nodes))
-            settings = (self.replication_factor, self.rebalancing, self.removed_at, self.calendar)
+            settings = (self.replication_factor, self.rebalancing, self.removed_at, self.calendar, self.first_number)
             self._table = Table(self.cluster, self._version, self.voters, nodes, tuple(self.partitions), *settings)
         return self._table
 
@@ -119,6 +120,7 @@ class MetaState:
         if table_tree is not None:
             table = Table.from_wire(table_tree)
             state.rebalancing, state.removed_at, state.calendar = table.rebalancing, table.removed_at, table.calendar
+            state.first_number = table.first_number
             state._version, state.cluster = table.version, table.cluster
             state.nodes = {row.name: row for row in table.nodes}
             state.partitions = list(table.partitions)

@@ -109,9 +109,12 @@ class NodeLifecycle:
     """The cluster and the incarnation of one node. `meta` is its member of the meta group.
 
     `loaded_percent` is the part of the stored replicas that were read; None when they are restored, or not stored.
+    `unix_ms` is the wall clock at `now`.
     """
 
-    def __init__(self, config: NodeConfig, meta: MetaMember, event_log: EventLog, rng: "Random", now: float) -> None:
+    def __init__(
+        self, config: NodeConfig, meta: MetaMember, event_log: EventLog, rng: "Random", now: float, *, unix_ms: int = 0
+    ) -> None:
         self.cluster = b""
         self.incarnation = 0  # 0 while the node is not registered
         self.loaded_percent: int | None = 0 if config.stores_replicas else None
@@ -120,6 +123,7 @@ class NodeLifecycle:
         self.voter_search = VoterSearch(meta, self.me.peer, config.join, now)
         self.join_responder: JoinResponder | None = None  # None exactly while `cluster` is empty
         self._config = config
+        self._unix_ms_at_zero = unix_ms - int(now * 1000)
         self._ends: tuple[tuple[int, int, int], ...] = ()  # (partition, epoch, seq) of the last restored entries
         self._meta = meta
         self._event_log = event_log
@@ -460,7 +464,8 @@ class NodeLifecycle:
         )
         names = ", ".join(sorted(node.name for node in members))
         self._event_log.log("info", f"node {self.me.name} bootstraps cluster {ready.cluster.hex()}: {names}")
-        found = self._begin(genesis(bootstrap_configuration(members), command), now)
+        unix_ms = self._unix_ms_at_zero + int(now * 1000)
+        found = self._begin(genesis(bootstrap_configuration(members), command, unix_ms), now)
         self._meta.campaign()
         assert self.join_responder is not None
         assert self._table is not None

@@ -173,14 +173,14 @@ class ControlPlane:
     """The cluster side of one node. `journal` is the content of its data directory, empty without one."""
 
     def __init__(
-        self, config: NodeConfig, journal: bytes, rng: "Random", now: float, *, uuid: bytes, boot_id: str
+        self, config: NodeConfig, journal: bytes, rng: "Random", now: float, *, uuid: bytes, boot_id: str, unix_ms: int
     ) -> None:
         self.has_work = True
         self._wakes_at_s = -math.inf  # as of the end of the last turn with work
         self.event_log = EventLog()
         self.table_sync = TableSync(rng)
         self.meta = MetaMember(config, journal, rng, now, uuid=uuid, boot_id=boot_id)
-        self.lifecycle = NodeLifecycle(config, self.meta, self.event_log, rng, now)
+        self.lifecycle = NodeLifecycle(config, self.meta, self.event_log, rng, now, unix_ms=unix_ms)
         self.membership: Membership | None = None
         self.addresses = PeerAddresses(self.lifecycle, self.meta, self.table_sync)
         self.voter_contact = self.lifecycle.voter_search.contact

@@ -22,7 +22,7 @@ def partition_states(
         if row.changed_at <= since and (not changed or changed.isdisjoint(row.assigned)):
             continue
         if me.name in row.assigned:
-            yield number, partition_state(row, alive)
+            yield number, partition_state(row, alive, table.first_number)
         elif before is not None and me.name in before.partitions[number].assigned:
             yield number, None
 
@@ -32,14 +32,14 @@ def unassigned_states(table: Table, me: Incarnation, partitions: Iterable[int]) 
     alive = _alive(table)
     for number in partitions:
         if number < len(table.partitions) and me.name not in table.partitions[number].assigned:
-            yield number, partition_state(table.partitions[number], alive)
+            yield number, partition_state(table.partitions[number], alive, table.first_number)
 
 
 def _alive(table: Table) -> dict[str, Incarnation]:
     return {row.name: Incarnation(row.name, row.incarnation) for row in table.nodes if row.status == ALIVE}
 
 
-def partition_state(row: PartitionRow, alive: dict[str, Incarnation]) -> PartitionState:
+def partition_state(row: PartitionRow, alive: dict[str, Incarnation], first_number: int) -> PartitionState:
     """Return the state for a row. `alive` has the incarnations of all nodes that are not fenced, by name."""
     assigned = tuple(alive[name] for name in row.assigned if name in alive)
     leader = next((member for member in row.in_sync if member.name == row.leader), None)
@@ -55,4 +55,5 @@ def partition_state(row: PartitionRow, alive: dict[str, Incarnation]) -> Partiti
         row.reset_epoch,
         row.survivor,
         is_under_replicated,
+        first_number,
     )
