@@ -10,8 +10,7 @@ from beginning to end, so its destination may be a pipe. The format has big-endi
 
 The contents have (number, offsets of its frames) for each partition: the highest number that it has used, as a
 version for example. A partition without frames is missing: no data directory had a replica of it. Frames that the
-contents do not name belong to a state that was read again. A file without contents is incomplete. Backups from
-the time before transactions have no `is_consistent`.
+contents do not name belong to a state that was read again. A file without contents is incomplete.
 
 The states have the time of the cluster. `offset_ms` is how far its date was ahead of that; version 0.1 has none.
 """
@@ -204,7 +203,6 @@ class Backup:
             contents = unpack_tree(self._last_payload())
             if type(contents) is not tuple or len(contents) < 3:
                 raise BackupError("it is incomplete: its end is missing")
-            contents = (*contents, True) if len(contents) == 3 else contents
             contents = (*contents, 0) if len(contents) == 4 else contents
             if not _CONTENTS.accepts(contents):
                 raise ValueError("a time, a number or an offset has the wrong type or range")

@@ -39,6 +39,7 @@ from gimmal.store.snapshot import HEAD, RECORD
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.commands import size_of
 from gimmal.wire.messages import Refusal
+from gimmal.wire.segments import encode_frame
 from tests.harness.cluster.fake_network import CLUSTER, FakeClient, World, three_nodes
 from tests.harness.cluster.leaderships import component_of
 
@@ -400,6 +401,13 @@ def test_a_file_without_its_contents_is_incomplete() -> None:
     writer.add(0, 0, 5, pack_tree((0, ())))
     with pytest.raises(BackupError, match="its end is missing"):
         Backup(file.getvalue())
+
+
+def test_contents_that_do_not_say_whether_they_are_consistent_are_refused() -> None:
+    file = BytesIO()
+    BackupWriter(file.write, CLUSTER, MARK, 1_000)
+    with pytest.raises(BackupError, match="its contents are malformed"):
+        Backup(file.getvalue() + encode_frame(MARK, 1, 0, pack_tree((1_000, 2_000, ((0, ()),)))))
 
 
 def test_the_command_line_checks_a_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
