@@ -164,6 +164,16 @@ def test_a_restore_does_not_hold_the_payloads_of_a_queue(source: FakeClient) -> 
     assert peak_bytes < len(data) / 3
 
 
+def test_a_later_restore_does_not_repeat_the_versions_after_an_earlier_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    data, versions = small_backup(), []
+    for at_ms in (5_000, 6_000):
+        monkeypatch.setattr("gimmal.client.admin.restore.now_ms", lambda at_ms=at_ms: at_ms)
+        client = client_of(2)
+        load(client, data)
+        versions.append(one(client, b"key", kv.SET, b"\1", 0, kv.VERSION, None))
+    assert versions[1] - versions[0] == 1_000_000
+
+
 # -- reading ------------------------------------------------------------------------------------------------------
 
 
