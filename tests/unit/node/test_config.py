@@ -262,7 +262,7 @@ def test_a_node_without_seeds_bootstraps_its_own_cluster() -> None:
     config = load_config({}, {})
     assert (config.join, config.bootstrap_expect) == ((), 1)
     networks = (("default", Addresses("127.0.0.1:7700", "127.0.0.1:7702")),)
-    assert registration_of(config, UUID, "voter") == ("node1", UUID, "voter", "", 1, "127.0.0.1:7701", networks)
+    assert registration_of(config, UUID, "voter") == ("node1", UUID, "voter", "", 1, "127.0.0.1:7701", networks, False)
 
 
 def test_the_settings_agree_with_the_layers_that_they_cannot_import() -> None:

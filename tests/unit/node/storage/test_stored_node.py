@@ -12,6 +12,7 @@ from gimmal.cluster.meta.rows import started_empty
 from gimmal.errors import ConfigError
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.storage.files import LogError
+from gimmal.node.storage.salvage import final_state
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication import disk_stream
 from gimmal.replication.disk_stream import DiskWrite, state_parts
@@ -204,7 +205,7 @@ def test_a_partition_that_starts_anew_replaces_the_stored_one() -> None:
     plane.adopt(replace(table, version=version, partitions=tuple(rows)), plane.incarnation, node.instant())
     node.wait(0.1)
     stored = read_log(node.segments, node.core.control.cluster).replicas
-    assert [stored[partition].engine.digest() for partition in range(PARTITIONS)] == node.digests()
+    assert [final_state(stored[partition]).digest() for partition in range(PARTITIONS)] == node.digests()
     assert all(replica.last > 2**40 and not replica.engine.keys.records for replica in stored.values())
 
 
@@ -383,7 +384,8 @@ def test_a_slow_disk_gets_one_part_of_a_rewrite_at_a_time(monkeypatch: pytest.Mo
         node.ask(incr())
     assert len(snapshots) > PARTITIONS
     node.is_unconfirmed = True
-    node.ask(incr())
+    for _ in range(10):  # until a write has a part, which the disk does not confirm
+        node.ask(incr())
     del snapshots[:]
     for _ in range(20):
         node.ask(incr())
