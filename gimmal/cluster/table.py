@@ -19,6 +19,7 @@ from gimmal.hashing import WEIGHT_MAX, check_partitions
 from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
 from gimmal.wire import limits
+from gimmal.wire.schema import BOOL
 
 
 class Addresses(NamedTuple):
@@ -337,7 +338,7 @@ def _node_row(tree: tuple[Any, ...], span: range) -> NodeRow:
         and _is_natural(row.incarnation)
         and _is_natural(row.weight)
         and (row.assigned_weight == -1 or _is_natural(row.assigned_weight))
-        and type(row.stores_replicas) is bool
+        and BOOL.accepts(row.stores_replicas)
         and type(row.uuid) is bytes
         and len(row.uuid) == 16
     ):

@@ -39,7 +39,7 @@ def _alive(table: Table) -> dict[str, Incarnation]:
     return {row.name: Incarnation(row.name, row.incarnation) for row in table.nodes if row.status == ALIVE}
 
 
-def partition_state(row: PartitionRow, alive: dict[str, Incarnation], first_number: int) -> PartitionState:
+def partition_state(row: PartitionRow, alive: dict[str, Incarnation], first_number: int = 0) -> PartitionState:
     """Return the state for a row. `alive` has the incarnations of all nodes that are not fenced, by name."""
     assigned = tuple(alive[name] for name in row.assigned if name in alive)
     leader = next((member for member in row.in_sync if member.name == row.leader), None)

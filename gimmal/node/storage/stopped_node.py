@@ -82,8 +82,8 @@ class StoppedNodes:
         self._replicas = {}
         try:
             journal, fault = (directory / JOURNAL).read_bytes(), ""
-        except OSError as reason:
-            journal, fault = b"", f"the journal cannot be read: {reason.strerror}"
+        except OSError as error:
+            journal, fault = b"", f"the journal cannot be read: {error.strerror}"
         files = _ReadOnlyFiles(directory)
         try:
             headers = {first: read_header(files.read(first, HEADER_BYTES)) for first in files.segments()}

@@ -307,6 +307,6 @@ def test_a_store_whose_log_was_cut_says_so(directory: Path) -> None:
     segment = max((directory / "data" / "log").iterdir())
     os.truncate(segment, segment.stat().st_size * 3 // 4)
     with gimmal.open(directory, timeout=LONG_S) as db:
-        wait_until(lambda: db.cluster().partitions[0].returned, "the node is registered")
+        wait_until(lambda: bool(db.cluster().partitions[0].returned), "the node is registered")
         with pytest.raises(gimmal.GimmalError, match="the log on n1 is damaged or cut"):
             db.get("key1", timeout=1.0)

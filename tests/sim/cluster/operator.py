@@ -140,7 +140,10 @@ class Operator:
             self.recovered_without_loss.add(number)
 
     def _set_replication_factor(self) -> None:
-        number = self._rng.choice((2, 4))
+        self.set_replication_factor(self._rng.choice((2, 4)))
+
+    def set_replication_factor(self, number: int) -> None:
+        """Request a number of replicas until the table has it."""
         self._world.counts["replication_factors"] += 1
         self._order((commands.SET_REPLICATION_FACTOR, number), lambda table: table.replication_factor == number)
 

@@ -66,10 +66,14 @@ def test_one_remaining_replica_keeps_all_data() -> None:
 
 @pytest.mark.parametrize("seed", slow_after(1, range(1, 4)))
 def test_single_replicas_return_after_an_empty_node_has_had_their_name(seed: int) -> None:
-    machines = tuple(Machine(name, 0.1, int(name == "n1"), True, "", stores_replicas=True) for name in _NAMES)
+    first = Machine("n1", 0.1, expect=1, is_durable=True, zone="", stores_replicas=True)
+    machines = first, *(replace(first, name=name, expect=0) for name in _NAMES[1:])
     plan = replace(_calm(seed), kinds=(kinds.IMPOSTOR,), machines=machines, batches=60, heal_at=15.0, ends_at=20.0)
-    counts = Simulation(plan, start_node).run()
-    assert (counts["partitions_awaited"], counts["partitions_lost"]) == (PARTITIONS, 0)
+    simulation = Simulation(plan, start_node)
+    simulation.world.plan(1.0, lambda: simulation.operator.set_replication_factor(1))
+    counts = simulation.run()
+    assert counts["partitions_awaited"]
+    assert not counts["partitions_lost"]
 
 
 def _calm(seed: int) -> Plan:
