@@ -67,9 +67,10 @@ def recover(
         texts.append(f"{started} of {counted(len(ends), 'partition')} continued with the best live replica")
         texts += ["the others have no live node, or have changed: run gimmal recover again"] * (started < len(ends))
     elif ends:
+        advice = "To continue with the live replicas that have the most writes: gimmal recover --accept-loss"
         if any(report.cluster.partitions[number].is_lost for number in ends):
-            texts.append("If a node has started without its data directory, restart it with that: nothing is lost then")
-        texts.append("To continue with the live replicas that have the most writes: gimmal recover --accept-loss")
+            advice = f"If a node has started without its data directory, restart it with that. {advice}"
+        texts.append(advice)
     waiting = partitions_on_failed_nodes(report.cluster, excluded=ends)
     texts = [*texts, *waiting] or ["no partition is lost"]
     status = DONE if started == len(ends) and not (waiting or report.divergence) else FAILED
