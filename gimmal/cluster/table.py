@@ -192,7 +192,13 @@ class Table:
         since = since if since >= self.removed_at else 0  # changes cannot show that a row was removed
         nodes = tuple(row for row in self.nodes if row.changed_at > since)
         partitions = tuple((number, *row) for number, row in enumerate(self.partitions) if row.changed_at > since)
-        settings = (self.replication_factor, self.rebalancing, self.removed_at, self.first_number, *self.calendar.changes)
+        settings = (
+            self.replication_factor,
+            self.rebalancing,
+            self.removed_at,
+            self.first_number,
+            *self.calendar.changes,
+        )
         return (self.cluster, self.version, since, self.voters, nodes, partitions, *settings)
 
     @classmethod
@@ -240,7 +246,16 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
             raise ValueError("partitions are doubled")
         partitions = _merged_partitions(rows, before if since else None)
         table = Table(
-            cluster, version, voters, nodes, partitions, replication_factor, rebalancing, removed_at, calendar, first_number
+            cluster,
+            version,
+            voters,
+            nodes,
+            partitions,
+            replication_factor,
+            rebalancing,
+            removed_at,
+            calendar,
+            first_number,
         )
         _check_leaders(table, rows)
         if before is not None:
