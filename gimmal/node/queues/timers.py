@@ -224,13 +224,16 @@ class IdleQueues:
             use = self._uses[place]
             if self._is_in_use(partition, key, shard):
                 self.on_used(partition, key, shard, now)
+            marked_for_ms = shard.used_until_ms - now.unix_ms
+            ahead_ms = max(shard.settings.idle_ttl_ms // _MARKS_PER_TTL, _MARK_MS_MIN)
+            if marked_for_ms > ahead_ms:  # only a restore marks a queue for so long
+                use.ends_at_s = max(use.ends_at_s, now.seconds + marked_for_ms / 1000)
             if use.ends_at_s <= now.seconds:
                 self._checks.set(place, now.seconds + _RETRY_AFTER_S)
                 yield partition, (queue_commands.DELETE_IDLE, key, shard.last)
             elif use.last_ms >= shard.used_until_ms:
                 use.marked_at_s = now.seconds
                 self._checks.set(place, min(use.ends_at_s, now.seconds + _RETRY_AFTER_S))
-                ahead_ms = max(shard.settings.idle_ttl_ms // _MARKS_PER_TTL, _MARK_MS_MIN)
                 yield partition, (queue_commands.MARK_USED, key, ahead_ms)
             else:
                 self._checks.set_by(place, use.ends_at_s)

@@ -41,6 +41,9 @@ _MESSAGE_ITEMS: Final = 12
 _PLACE_ITEMS: Final = 12
 _FAILURE_ITEMS: Final = 5
 
+_IN_USE_FOR_MS: Final = 3_600_000
+"""For this time a new shard counts as used. Otherwise a short `idle_ttl` would delete it between two commands."""
+
 _NO_QUEUE: Final = Refused(Refusal.NO_QUEUE, "the queue does not exist: load it first")
 
 PayloadOf: TypeAlias = Callable[[Message], bytes]
@@ -139,7 +142,7 @@ def _place(position: int, group: Group, message: Message) -> Place:
 
 
 def _load_queue(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
-    _, key, given, base, groups = command
+    code, key, given, base, groups = command
     if key in queues.shards:
         return False
     settings = Settings(*given)
@@ -147,6 +150,8 @@ def _load_queue(queues: Queues, seq: int, now_ms: int, command: Command) -> bool
         return Refused(Refusal.INVALID, settings.problem() or f"its base {base} is not below {seq}: SKIP_NUMBERS first")
     shard = queues.shards[key] = Shard(settings, base, queues.footprint)
     shard.last = max(seq, queues.deleted_last)
+    if settings.idle_ttl_ms and code != LOAD_QUEUE_0_1:
+        shard.used_until_ms = min(now_ms + _IN_USE_FOR_MS, limits.INTEGER_MAX)
     for name, is_claimed, totals in groups:
         shard.add_group(name, is_claimed=is_claimed).restore_totals(totals)
     return True

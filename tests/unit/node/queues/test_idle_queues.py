@@ -6,7 +6,7 @@ import pytest
 
 from gimmal.store import footprint
 from gimmal.store.engine import Engine
-from gimmal.store.queues import Settings
+from gimmal.store.queues import Settings, loading
 from gimmal.store.queues import commands as q
 from gimmal.store.snapshot import Assembly, chunks
 from gimmal.wire.messages import Refusal
@@ -104,6 +104,19 @@ def test_clients_get_a_minute_to_return_after_an_outage() -> None:
     skip(queue, 50)
     assert is_there(queue)
     skip(queue, 20)
+    assert not is_there(queue)
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_a_restore_has_an_hour_to_fill_a_queue(queue: ReplicatedQueue, fails_over: bool) -> None:
+    code, _, *arguments = loading.queue_command(SHARD, queue.planes.replica("n1", SHARD).engine.queues.shards[SHARD])
+    queue.call(q.DELETE_QUEUE)
+    assert queue.call(code, *arguments) is True
+    if fails_over:
+        queue.fail_over()
+    skip(queue, 3_500)
+    assert is_there(queue)
+    skip(queue, 200)
     assert not is_there(queue)
 
 
