@@ -70,9 +70,9 @@ class Voters:
         """
         nodes = [row for row in table.nodes if row.effective_weight > 0]
         wanted = voters_wanted(sum(not self._is_long_fenced(row, now) for row in nodes))
-        if len(voters) < wanted == 5 and sum(map(_is_alive, nodes)) < wanted:
-            wanted = 3  # a fifth voter cannot be found, and four tolerate no more failures than three
         is_drained = any(row.voter in voters and row.effective_weight == 0 for row in table.nodes)
+        if wanted == 5 and (len(voters) < 5 or is_drained) and sum(map(_is_alive, nodes)) < 5:
+            wanted = 3  # a fifth voter cannot be found, and four tolerate no more failures than three
         return max(wanted, 3) if len(voters) > 1 and len(nodes) >= 3 and not is_drained else wanted
 
     def _is_long_fenced(self, row: NodeRow, now: float) -> bool:

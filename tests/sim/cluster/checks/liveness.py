@@ -40,12 +40,21 @@ def unmet_conditions(world: "World") -> list[str]:
     if known != names:  # the rows of lost nodes are removed later
         found.append(f"the table has nodes {known}, expected {names}")
     found += world.checks.replicas.unmet_conditions(table)
-    voters = {row.voter for row in table.nodes if row.status == ALIVE and row.effective_weight}
-    candidates = [row.name for row in table.nodes if row.status == ALIVE and row.effective_weight]
-    wanted = voters_wanted(len(candidates))
-    if len(table.voters) != wanted or not voters.issuperset(table.voters):
+    if not _has_wanted_voters(table):
         found.append(f"the voters are {table.voters}")
     return found
+
+
+def _has_wanted_voters(table: Table) -> bool:
+    """Return whether the voters are as many as wanted, and alive.
+
+    If four nodes are left, a failed fifth voter stays until the operator gives it up, or for longer than a schedule.
+    """
+    candidates = {row.voter for row in table.nodes if row.effective_weight}
+    alive = {row.voter for row in table.nodes if row.effective_weight and row.status == ALIVE}
+    if len(alive) == 4 and len(table.voters) == 5:
+        return alive < set(table.voters) <= candidates
+    return len(table.voters) == voters_wanted(len(alive)) and alive.issuperset(table.voters)
 
 
 def _unmet_conditions_of(host: Host, table: Table) -> list[str]:

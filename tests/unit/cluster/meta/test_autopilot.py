@@ -317,6 +317,13 @@ def test_a_group_does_not_stay_at_four_voters_while_its_fifth_node_has_failed() 
     assert len(group.configuration.voters) == 3
 
 
+def test_a_drained_voter_leaves_five_voters_although_its_only_replacement_has_failed() -> None:
+    group = Group("abcdef", "abcde")
+    group.meta.fence("f")
+    group.drain("e")
+    assert group.steps()[-1] == "a/1 b/1 c/1"
+
+
 def test_five_voters_become_three_live_ones_after_a_long_failure() -> None:
     group = Group("abcde", "abcde")
     group.meta.fence("b", "c")
