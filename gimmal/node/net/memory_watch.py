@@ -10,6 +10,9 @@ from collections.abc import Callable
 from typing import Final
 
 GROWTH_BYTES: Final = 4 * 1024 * 1024
+FLOOD_BYTES: Final = 16 * 1024 * 1024
+"""Growth that ends a pause early. A fast network would deliver over 100 MB in a whole one."""
+
 _EVERY_S: Final = 0.01
 _PAUSE_FACTOR: Final = 3
 """With many connections a call takes long. The pause after it leaves three quarters of the time to the event loop."""
@@ -28,10 +31,10 @@ class MemoryWatch:
     def _run(self) -> None:
         lowest_bytes, pause_s = 0, 0.0
         while not self._is_closed:
-            time.sleep(max(_EVERY_S, pause_s))  # takes a third less CPU time than to wait for an event
+            time.sleep(_EVERY_S)  # takes a third less CPU time than to wait for an event
             resident_bytes = self._resident_bytes()
-            lowest_bytes, pause_s = min(lowest_bytes, resident_bytes), 0.0
-            if resident_bytes >= lowest_bytes + GROWTH_BYTES:
+            lowest_bytes, pause_s = min(lowest_bytes, resident_bytes), pause_s - _EVERY_S
+            if resident_bytes >= lowest_bytes + (FLOOD_BYTES if pause_s > 0 else GROWTH_BYTES):
                 lowest_bytes, began_s = resident_bytes, time.thread_time()
                 self._on_grown()
                 pause_s = _PAUSE_FACTOR * (time.thread_time() - began_s)
