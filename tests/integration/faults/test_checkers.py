@@ -30,9 +30,9 @@ def node(name: str, *, role: str = "", led: int = 0) -> NodeInfo:
 
 
 def cluster_of_five(*in_sync: tuple[str, ...]) -> Cluster:
-    nodes = tuple(node(name, role="voter" if name in NAMES[:3] else "") for name in NAMES)
+    nodes = tuple(node(name, role="voter") for name in NAMES)
     partitions = tuple(PartitionInfo(names[0], names, names) for names in in_sync)
-    return Cluster("", 1, NAMES[:3], nodes, partitions)
+    return Cluster("", 1, NAMES, nodes, partitions)
 
 
 def test_a_cluster_is_healthy_when_all_replicas_are_in_sync() -> None:
@@ -44,7 +44,7 @@ def test_a_cluster_is_healthy_when_all_replicas_are_in_sync() -> None:
     fenced = replace(seen, nodes=(replace(seen.nodes[0], state="fenced"), *seen.nodes[1:]))
     assert unhealthy_reason(fenced, INCARNATIONS) == "n1 is fenced"
     without = replace(seen, nodes=(node("n1"), *seen.nodes[1:]))
-    assert unhealthy_reason(without, INCARNATIONS) == "the meta group has 2 voters"
+    assert unhealthy_reason(without, INCARNATIONS) == "the meta group has 4 voters"
 
 
 # --- client scripts
