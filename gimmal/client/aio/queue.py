@@ -338,7 +338,7 @@ class AsyncQueue(ProcessBound):
 
         Example:
             ```python
-            events = db.queue("events", retention=86_400)
+            events = db.queue("events", retention=86_400, log_only=True)
             first, _, _ = await events.produce_many(["a", "b", "c"])
             assert [message.payload for message in await events.read(after=first)] == ["b", "c"]
             ```
@@ -592,7 +592,7 @@ class AsyncQueue(ProcessBound):
 
         Example:
             ```python
-            events = db.queue("events", retention=86_400)
+            events = db.queue("events", retention=86_400, log_only=True)
             await events.produce("signed up")
             await events.create_group("audit", since=0)
             assert (await events.consume(group="audit")).payload == "signed up"

@@ -337,7 +337,7 @@ class Queue(ProcessBound):
 
         Example:
             ```python
-            events = db.queue("events", retention=86_400)
+            events = db.queue("events", retention=86_400, log_only=True)
             first, _, _ = events.produce_many(["a", "b", "c"])
             assert [message.payload for message in events.read(after=first)] == ["b", "c"]
             ```
@@ -587,7 +587,7 @@ class Queue(ProcessBound):
 
         Example:
             ```python
-            events = db.queue("events", retention=86_400)
+            events = db.queue("events", retention=86_400, log_only=True)
             events.produce("signed up")
             events.create_group("audit", since=0)
             assert (events.consume(group="audit")).payload == "signed up"
