@@ -53,12 +53,16 @@ def with_reinstated(
 ) -> PartitionRow:
     """Return the row after the process `uuid` has registered with a displaced replica, which it reports as `restored`.
 
-    A lost partition that was given to other nodes meanwhile comes back: all their replicas are empty.
+    A lost partition may have been given to other nodes meanwhile. The replica then takes the place of an empty one,
+    unless the partition has had a leader since.
     """
     if restored.name not in row.assigned:
-        if not row.is_lost:
+        returned = {replica.name for replica in row.returned}
+        empty = [name for name in row.replicas if name not in returned]
+        if row.in_sync or row.eligible or not empty or not returned.issubset(row.replicas):
             return row
-        row = row._replace(replicas=(restored.name, *row.replicas[1:]), adding=(), removing=())
+        replicas = tuple(restored.name if name == empty[0] else name for name in row.replicas)
+        row = row._replace(replicas=replicas, adding=(), removing=())
     if uuid != displaced.uuid:
         return row._replace(returned=(*row.returned, restored._replace(state=max(restored.state, displaced.state))))
     # The process has never ended, so it gets its place back. It reports the end that its log had at its start.

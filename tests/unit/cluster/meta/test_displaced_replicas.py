@@ -111,6 +111,17 @@ def test_a_lost_partition_comes_back_from_the_node_to_which_it_was_given() -> No
     assert (meta.row(0).leader, meta.row(0).replicas, meta.row(0).reset_epoch) == ("a", ("a",), 0)
 
 
+def test_a_complete_replica_comes_back_also_if_a_damaged_one_was_faster() -> None:
+    meta = Meta("abcdef", ("abc",))
+    meta.fence("a", "b", "c")
+    for name in "abc":
+        start(meta, name, 2)
+    assert meta.do(commands.REASSIGN, ((0, meta.row(0).version, ("d", "e", "f")),)).value == 1
+    start(meta, "a", 1, 3, last=3, state=DAMAGED)
+    start(meta, "b", 1, 3, last=7)
+    assert (meta.row(0).leader, meta.row(0).replicas, meta.row(0).reset_epoch) == ("b", ("a", "b", "f"), 0)
+
+
 def test_the_registrations_of_the_first_release_have_the_effect_that_they_had() -> None:
     meta = Meta("ab", ("a",), START_SINGLE_EMPTY)
     meta.fence("a")
