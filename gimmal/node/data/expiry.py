@@ -117,9 +117,12 @@ class Expiry(Component):
                 self.leadership.propose(partition, command)
 
     def _next_heap(self) -> _Heap:
-        """Return the heap that has the first item."""
+        """Return the heap that has the first item.
+
+        If both have it, that is the replaced one. `due` skips all equal items but the last, which must outlive it.
+        """
         heap, replaced = self._heap, self._replaced
-        return replaced if replaced and (not heap or _is_before(replaced[0], heap[0])) else heap
+        return heap if not replaced or (heap and _is_before(heap[0], replaced[0])) else replaced
 
     def next_ms(self) -> float:
         """Return the next expiry time in Unix milliseconds; infinity if there is none."""

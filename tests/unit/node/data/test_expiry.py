@@ -163,6 +163,17 @@ def test_keys_expire_on_time_and_once_during_a_rebuild() -> None:
     assert [command[1] for _, command in leader.expiry.due(10**7, 10**6)] == names[-2::-1]
 
 
+def test_a_key_expires_if_a_rebuild_ends_between_two_ticks() -> None:
+    leader = Leader()
+    leader.set(b"k", 10)
+    while leader.expiry._work.is_done:
+        leader.set(b"busy", 10**9)
+    leader.expiry._work.run(2)
+    expired = leader.expire(2_000, count_max=1)
+    leader.expiry._work.run(10**6)
+    assert expired + leader.expire(2_000) == [b"k"]
+
+
 def test_a_partition_that_is_led_again_and_again_takes_bounded_memory() -> None:
     leader = Leader()
     for number in range(500):
