@@ -266,7 +266,7 @@ class ClusterClock:
         return majority_range(list(walls_ms.values()), len(counted.union(walls_ms)))
 
     def _choose_first_time(self, table: Table, now: Instant, *, is_loading: bool) -> Command | None:
-        """Set the time from the wall clocks. If these are before the end of the logs, correct the date first."""
+        """Set the time from the wall clocks. If these were set back, or have returned, correct the date first."""
         walls_ms = self._wall_clocks(table, now)
         may_know_time = any(row.status == ALIVE and row.name not in walls_ms for row in table.nodes)
         if is_loading:  # a wall clock counts only together with the logs of its node
@@ -282,7 +282,11 @@ class ClusterClock:
         logged_date_ms = logged_ms + calendar.offset_ms
         if dates_ms[-1] < logged_date_ms - FAR_MS:
             return self._set_date(logged_ms + 1, dates_ms[-1] - logged_ms, now)
-        self._set(now, max(logged_ms, nearest_to_logs(dates_ms, logged_date_ms) - calendar.offset_ms), table.version)
+        date_ms = nearest_to_logs(dates_ms, logged_date_ms)
+        offset_ms = calendar.offset_after_stop(date_ms, logged_ms - FAR_MS)
+        if offset_ms != calendar.offset_ms:
+            return self._set_date(logged_ms + 1, offset_ms, now)
+        self._set(now, max(logged_ms, date_ms - offset_ms), table.version)
         return None
 
     def _waits_for_more(self, walls_ms: list[int], node_count: int, now: Instant) -> bool:

@@ -44,6 +44,14 @@ class Calendar(NamedTuple):
         """The time of the last change; 0 without one."""
         return self.changes[-1][0] if self.changes else 0
 
+    def offset_after_stop(self, date_ms: int, stopped_ms: int) -> int:
+        """Return the offset by which the least time has passed between a stop at a time, and a start at a date.
+
+        Wall clocks that have gone back may have been wrong, and be right again. Then an earlier offset applies.
+        """
+        offsets_ms = 0, *(offset_ms for _, offset_ms in self.changes)
+        return max([self.offset_ms, *(offset_ms for offset_ms in offsets_ms if date_ms - offset_ms >= stopped_ms)])
+
     def with_offset(self, from_ms: int, offset_ms: int) -> "Calendar":
         """Return the calendar with another offset from a time on. If it is full, the oldest times get a later one."""
         changes = (*self.changes, (max(from_ms, self.changed_ms), offset_ms))

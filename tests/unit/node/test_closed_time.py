@@ -54,6 +54,20 @@ def test_closed_time_counts_after_the_clock_was_a_year_ahead_once() -> None:
     assert 0 < next_ms - store.instant().unix_ms <= DAY_MS
 
 
+@pytest.mark.parametrize("wrong_starts", [1, 3])
+def test_starts_with_a_clock_that_is_behind_expire_nothing(wrong_starts: int) -> None:
+    store = Store()
+    store.ask(set_(b"kept", ttl_ms=DAY_MS))
+    store.ask(set_(b"token", ttl_ms=200_000))
+    for number in range(wrong_starts):  # as on a machine without a battery, before it has reached a time server
+        store.reopen(10, -(365 + number) * DAY_MS)
+    store.reopen(10, 0)
+    assert [store.has(b"token"), store.has(b"kept")] == [True, True]
+    assert abs(int(store.core.status(store.instant())["clock_offset_ms"])) < 100
+    store.reopen(200, 0)
+    assert [store.has(b"token"), store.has(b"kept")] == [False, True]
+
+
 @pytest.mark.parametrize("step_ms", [-DAY_MS, DAY_MS])
 def test_a_clock_that_is_set_while_the_node_runs_changes_no_duration_also_after_restarts(step_ms: int) -> None:
     store = Store()
