@@ -119,7 +119,7 @@ def run_node(config: NodeConfig, faults_file: Path | None = None, *open_services
     with closing(journal) if journal is not None else nullcontext():  # it holds the lock on the directory
         with asyncio.Runner(loop_factory=NodeLoop) as runner:
             runner.run(_serve(server, services))
-        if log is not None and journal is not None:
+        if log is not None and journal is not None and journal.is_in_place():
             confirm_sync(journal, uuid, log.synced_frame)
     return config.name
 

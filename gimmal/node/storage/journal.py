@@ -84,6 +84,13 @@ class JournalFile(DurableFiles):
             ) from None
         os.pwrite(self._lock, b"%-20d\n" % os.getpid(), 0)  # of one length: overwriting needs no space
 
+    def is_in_place(self) -> bool:
+        """Return whether the path still leads to the locked directory. Otherwise it may be that of another node."""
+        try:
+            return os.path.samestat(os.fstat(self._lock), (self.directory / LOCK).stat())
+        except OSError:
+            return False
+
     def read(self) -> bytes:
         """Return the content of the journal.
 

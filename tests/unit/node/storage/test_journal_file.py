@@ -6,6 +6,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -161,6 +162,7 @@ def test_a_journal_that_is_truncated_while_it_is_read_is_an_error(
 
 HOLD = """
 import sys
+from contextlib import closing
 from pathlib import Path
 from gimmal.node.storage.journal import JournalFile
 
@@ -196,3 +198,12 @@ def test_a_failed_start_leaves_no_file_open(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="Is a directory"):
         JournalFile(tmp_path)
     assert os.listdir("/proc/self/fd") == before
+
+
+def test_a_journal_knows_that_its_directory_was_moved(tmp_path: Path) -> None:
+    with closing(JournalFile(tmp_path / "data")) as journal:
+        assert journal.is_in_place()
+        (tmp_path / "data").rename(tmp_path / "old")
+        assert not journal.is_in_place()
+        with closing(JournalFile(tmp_path / "data")):
+            assert not journal.is_in_place()
