@@ -171,8 +171,18 @@ _GROUPS: Final = Many(Row(GROUP, BOOL, TOTALS), low=0, high=limits.GROUPS_MAX)
 
 
 def _queue_row(code: int, name: str, settings: Shape) -> int:
-    shapes = SHARD, settings, NATURAL, _GROUPS
-    return PART.write(code, name, _load_queue, *shapes, right=ADMIN, growth=_queue_growth, rule=_groups_differ)
+    return PART.write(
+        code,
+        name,
+        _load_queue,
+        SHARD,
+        settings,
+        NATURAL,
+        _GROUPS,
+        right=ADMIN,
+        growth=_queue_growth,
+        rule=_groups_differ,
+    )
 
 
 LOAD_QUEUE: Final = _queue_row(59, "load shard", STORED)

@@ -230,7 +230,8 @@ LIST_SCHEDULES: Final = PART.scan(144, "list schedules", _list, SHARD, right=QUE
 
 
 def _load_without_dates(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
-    return _load_schedule(queues, seq, now_ms, (*command, ()))
+    code, key, name, rule, template, last_ms, next_ms = command
+    return _load_schedule(queues, seq, now_ms, (code, key, name, rule, template, last_ms, next_ms, ()))
 
 
 _LOAD_WITHOUT_DATES: Final = PART.write(
