@@ -83,7 +83,7 @@ down: ## stop that cluster, and remove its containers, volumes and network
 	@$(COMPOSE) down --volumes --remove-orphans
 
 test: ## run the tests for every change, in five minutes (ARGS="-k queue" selects tests)
-test-all: ## run all tests, in about an hour (TESTS=tests/contrib runs only these, one by one; ARGS=--full at full size)
+test-all: ## run all tests, in about 45 minutes (TESTS=tests/contrib runs only these, one by one; ARGS=--full at full size)
 test test-all: $(VENV)/.dev $(PACKAGE) $(if $(TESTS),,.base-image)
 
 test:
