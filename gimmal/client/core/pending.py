@@ -292,7 +292,7 @@ class PendingOperations:
                 self._table_refresh.request(now)
         elif action is RetryAction.SHORT:
             self._table_refresh.request_elsewhere(address, now)
-        elif action is RetryAction.OVERLOADED:
+        elif action in (RetryAction.OVERLOADED, RetryAction.BLOCKED):
             self._counters["overloaded"] += 1
 
     def _delay_retry(self, call: Call[Any], number: int, action: RetryAction, now: float) -> list[Call[Any]]:
@@ -301,7 +301,7 @@ class PendingOperations:
         if record.attempts >= ATTEMPTS_MAX:
             assert record.why is not None, "it was refused"
             return [] if record.is_uncertain else self.fail(number, record.why)  # a reply may still arrive
-        pause_s = self._retries.pause_s(record, None if action is RetryAction.OVERLOADED else call.deadline - now)
+        pause_s = self._retries.pause_s(record, action, call.deadline - now)
         if action is RetryAction.FINAL_ALONE:
             left_s = call.deadline - now  # until then, the replies to other attempts may arrive
             pause_s = max(pause_s, min(call.timeout - left_s, left_s / 2))

@@ -8,7 +8,8 @@ Most operations succeed at the first attempt and have no record here.
   are as many refusals as attempts.
 - Pauses after refusals are random ("full jitter"), up to 10 ms at first and up to 1 s later. After five attempts, if
   the reason may last longer (no leader, too few in-sync replicas), the remaining attempts are spread over the time
-  left. A new leader gets one more early attempt.
+  left. A new leader gets one more early attempt. For an overloaded node, these pauses double instead, because most
+  overloads are short. The last attempt then comes after more than a third of the timeout.
 
 `ACTION_BY_REFUSAL` maps the refusals of nodes to retries and errors. `ErrorBuilder` builds the errors of operations
 that have no result. An error names the operation, its partition and its leader, then the reason, then what to do.
@@ -115,13 +116,15 @@ class Retries:
         record = self.record_by_number.get(number)
         return record.attempts if record is not None else 1
 
-    def pause_s(self, record: Attempts, seconds_left: float | None) -> float:
-        """Return the pause before the next attempt in seconds, spread over `seconds_left` if given."""
+    def pause_s(self, record: Attempts, action: "RetryAction", seconds_left: float) -> float:
+        """Return the pause before the next attempt in seconds. The call ends after `seconds_left`."""
         attempts = record.attempts
         pause_s = self._rng.uniform(0, backoff_s(attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S))
-        if seconds_left is None or not record.quick_attempts <= attempts < ATTEMPTS_MAX:
+        if action is RetryAction.BLOCKED or not record.quick_attempts <= attempts < ATTEMPTS_MAX:
             return pause_s
-        return max(pause_s, self._rng.uniform(0.5, 1.0) * seconds_left / (ATTEMPTS_MAX - attempts))
+        attempts_left = ATTEMPTS_MAX - attempts
+        shares = 1 << attempts_left if action is RetryAction.OVERLOADED else attempts_left
+        return max(pause_s, self._rng.uniform(0.5, 1.0) * seconds_left / shares)
 
     def forget_finished(self, under_way: Container[int]) -> None:
         """Drop the records of operations that are not under way."""
@@ -149,6 +152,7 @@ class RetryAction(Enum):
     UNDECIDED = auto()  # the same; this attempt may still be applied
     SHORT = auto()  # retry at the same leader, and ask other nodes whether it was replaced
     OVERLOADED = auto()  # retry at the same leader, after longer pauses
+    BLOCKED = auto()  # retry at the same leader within a second: a lock or a backup may end at any time
 
 
 ACTION_BY_REFUSAL: Final[dict[int, tuple[RetryAction, type[GimmalError]]]] = {
@@ -176,8 +180,8 @@ ACTION_BY_REFUSAL: Final[dict[int, tuple[RetryAction, type[GimmalError]]]] = {
     Refusal.MOVED: (RetryAction.MOVED, NoRoute),
     Refusal.UNDECIDED: (RetryAction.UNDECIDED, NoRoute),
     Refusal.NOT_ENOUGH_REPLICAS: (RetryAction.SHORT, NotEnoughReplicas),
-    Refusal.PAUSED: (RetryAction.OVERLOADED, Overloaded),
-    Refusal.LOCKED: (RetryAction.OVERLOADED, Overloaded),
+    Refusal.PAUSED: (RetryAction.BLOCKED, Overloaded),
+    Refusal.LOCKED: (RetryAction.BLOCKED, Overloaded),
     Refusal.OVERLOADED: (RetryAction.OVERLOADED, Overloaded),
 }
 UNKNOWN_REFUSAL: Final = (RetryAction.OVERLOADED, Overloaded)

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from gimmal.client.core.retry import ATTEMPTS_MAX, Retries
+from gimmal.client.core.retry import ATTEMPTS_MAX, Retries, RetryAction
 from gimmal.cluster.table import ALIVE
 from gimmal.errors import NotEnoughReplicas, OperationTimeout, Overloaded, Unavailable
 from gimmal.store import keys as kv
@@ -428,9 +428,9 @@ def test_a_new_leader_gets_an_early_second_attempt() -> None:
     retries = Retries(Random(1))
     record = retries.record(1)
     record.attempts = 6
-    assert retries.pause_s(record, 30.0) > 3.0
+    assert retries.pause_s(record, RetryAction.MOVED, 30.0) > 3.0
     record.on_new_leader()
-    assert retries.pause_s(record, 30.0) < 1.0
+    assert retries.pause_s(record, RetryAction.MOVED, 30.0) < 1.0
 
 
 def test_not_enough_replicas_does_not_end_a_write_of_unknown_outcome(trio: Trio) -> None:

@@ -121,8 +121,8 @@ def test_requests_to_an_overloaded_node_are_retried_with_growing_pauses(world: W
             return 0.0
 
         world.fate = fate
-        outcome = client.incr("key", timeout=60.0)
-        world.run(59.0)
+        outcome = client.incr("key", timeout=5.0)
+        world.run(4.9)
         error = outcome.error()
         assert isinstance(error, Overloaded)
         assert "incr 'key'" in str(error)
@@ -132,8 +132,20 @@ def test_requests_to_an_overloaded_node_are_retried_with_growing_pauses(world: W
     means = [sum(column) / len(pauses) for column in zip(*pauses, strict=True)]
     assert means[0] < 0.03
     assert means[4] > 3 * means[0]
-    assert 0.2 < means[-1] < 0.8
-    assert max(map(max, pauses)) <= 1.0
+    assert means[-1] > 3 * means[4]
+
+
+@pytest.mark.parametrize("overload_s", [0.5, 4.0, 20.0])
+def test_a_long_timeout_outlasts_a_long_overload(overload_s: float) -> None:
+    for seed in range(15):
+        world = World(seed)
+        client = world.writer()
+        world.refuse = lambda number: Refusal.OVERLOADED
+        outcome = client.incr("key", timeout=60.0)
+        world.run(overload_s)
+        world.refuse = lambda number: None
+        world.run(2.0 + 2 * overload_s)
+        assert outcome.result() == 1, f"seed {seed}"
 
 
 def test_each_operation_of_a_call_has_ten_attempts(world: World) -> None:
