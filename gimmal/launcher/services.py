@@ -70,7 +70,7 @@ def _serve_store(
     openings = lock.read_openings()
     # A permanent node may have clients that are no users. For them, the store was not closed.
     is_first_node = lock.claim_opening(openings) and not record.is_permanent
-    core.data.closed_store = ClosedStore(openings.has_ended, is_first_node=is_first_node)
+    core.data.closed_store = ClosedStore(openings.has_ended, closed=lock.read_closed(), is_first_node=is_first_node)
     return partial(_report, config, core, lock, record)
 
 

@@ -132,6 +132,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
             raise
         if self._store is not None:
             network_client.deliveries.client = self._store.client_id(network_client.deliveries.client)
+            network_client.keepalive.on_close = self._store.record_close
         self._commands_of_cluster = Commands(partitions, self._values)
         self._queue_cache.attach(network_client.deliveries)
         self._network_client = network_client

@@ -52,7 +52,7 @@ class AsyncNetworkClient:
         self._timer_at = math.inf
         self._table_arrived: asyncio.Future[None] = self._loop.create_future()
         self._why_closed: str | None = None
-        self._keepalive = Keepalive(key)
+        self.keepalive = Keepalive(key)
         self._on_close: list[Callable[[], None]] = []
         self.deliveries: Deliveries
 
@@ -87,9 +87,9 @@ class AsyncNetworkClient:
         self._table_arrived.result()
         while not first_table.is_done():
             await asyncio.sleep(first_table.check() - time.monotonic())
-        self.deliveries = Deliveries(self.partitions, os.urandom(CLIENT_BYTES), self._keepalive.start)
+        self.deliveries = Deliveries(self.partitions, os.urandom(CLIENT_BYTES), self.keepalive.start)
         self._transport.deliveries = self.deliveries
-        self._keepalive.watch(self.deliveries, self.core)
+        self.keepalive.watch(self.deliveries, self.core)
         return self.partitions
 
     async def run(self, call: Call[T], timeout: float) -> T:
@@ -202,7 +202,7 @@ class AsyncNetworkClient:
             self._loop.call_soon_threadsafe(self.close, why)
             return
         self._why_closed = why
-        self._keepalive.stop()
+        self.keepalive.stop()
         for callback in self._on_close:
             callback()
         if self._loop.is_closed():  # and with it all futures

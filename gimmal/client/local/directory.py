@@ -7,7 +7,8 @@ The kernel releases both locks when a process ends. A child process inherits a l
 takes `node.lock` on behalf of its node, and unlocks each lock that it takes for a test.
 
 A user that finds no other one begins a new *opening* of the store, and counts it in `users.lock`. So a node can tell
-which of the consumers in its data have ended: `Openings`.
+which of the consumers in its data have ended: `Openings`. A consumer that ends in order appends its id to that file,
+because its node may end before it has logged this. The others have crashed.
 """
 
 import fcntl
@@ -31,6 +32,12 @@ _NUMBER_BYTES: Final = 6
 
 _CLAIMED_AT: Final = 2 * _NUMBER_BYTES
 """The offset in `users.lock`, behind the `Openings`, of the last opening in which a node has started."""
+
+_CLOSED_AT: Final = _CLAIMED_AT + _NUMBER_BYTES
+"""The offset in `users.lock` of the ids of the consumers that have ended in order."""
+
+_CLOSED_BYTES_MAX: Final = 65_536
+"""A new opening keeps the last 4,096 of these ids. Each is needed only until the next node has started."""
 
 
 class NodeRecord(NamedTuple):
@@ -86,6 +93,12 @@ class StoreDirectory:
                     return owner
         return None
 
+    def record_close(self, client: bytes) -> None:
+        """Record that a consumer ends in order, before its user releases the lock. Errors are ignored."""
+        with suppress(OSError), open(os.open(self.users_lock, os.O_WRONLY | os.O_APPEND), "ab") as file:
+            if file.tell() >= _CLOSED_AT:  # else the id would pass for the numbers of the openings
+                file.write(client)
+
     def find_node(self) -> NodeRecord | None:
         """Return the record of the running node, which is empty at its start and its end; None if no node runs."""
         with _opened(self.node_lock) as descriptor:
@@ -130,7 +143,12 @@ class UserLock:
         if not first:
             first = present = 1 + int.from_bytes(os.urandom(_NUMBER_BYTES)) // 2  # half of the numbers stay free
         with suppress(OSError):  # on a full disk, the node finds lost consumers by its timeouts
-            os.pwrite(self._descriptor, _packed(first) + _packed(present + 1), 0)
+            claimed = os.pread(self._descriptor, _NUMBER_BYTES, _CLAIMED_AT).ljust(_NUMBER_BYTES, b"\0")
+            kept_at = max(_CLOSED_AT, os.fstat(self._descriptor).st_size - _CLOSED_BYTES_MAX)
+            closed = os.pread(self._descriptor, _CLOSED_BYTES_MAX, kept_at)
+            content = _packed(first) + _packed(present + 1) + claimed + closed
+            os.pwrite(self._descriptor, content, 0)
+            os.ftruncate(self._descriptor, len(content))
 
     def is_open(self) -> bool:
         """Return whether this process still has the descriptor. A daemon closes all that it has inherited."""
@@ -179,6 +197,12 @@ class NodeLock:
         with suppress(OSError), _opened(self._directory.users_lock) as descriptor:
             return _read_openings(descriptor)
         return Openings()
+
+    def read_closed(self) -> bytes:
+        """Return the ids of the consumers that have ended in order before the present opening, one after the other."""
+        with suppress(OSError), _opened(self._directory.users_lock) as descriptor:
+            return os.pread(descriptor, _CLOSED_BYTES_MAX, _CLOSED_AT)
+        return b""
 
     def claim_opening(self, openings: Openings) -> bool:
         """Record that a node has started in the present opening. Return whether it is the first one."""

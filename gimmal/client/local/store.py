@@ -67,6 +67,7 @@ class LocalStore:
     def __init__(self, path: Path, key: KeySource = None) -> None:
         self.on_moved: Callable[[str], None] = lambda address: None
         self._directory = StoreDirectory(path)
+        self.record_close = self._directory.record_close  # whoever keeps this does not keep the lock of the user
         self._key = key
         self._record = NodeRecord()
         self._has_served = True  # a node has served since this process has started one

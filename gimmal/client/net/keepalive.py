@@ -50,9 +50,13 @@ _ENDS_WITHIN_S: Final = 0.5
 
 
 class Keepalive:
-    """The keepalives of one client. The thread ends with `stop`, or when the client is garbage-collected."""
+    """The keepalives of one client. The thread ends with `stop`, or when the client is garbage-collected.
+
+    `stop` calls `on_close` with the id of the client, if that has ever consumed.
+    """
 
     def __init__(self, key: ClientKey | None = None) -> None:
+        self.on_close: Callable[[bytes], None] = lambda client: None
         self._key = key
         self._lock = threading.Lock()
         self._stopped = threading.Event()
@@ -76,6 +80,10 @@ class Keepalive:
 
     def stop(self) -> None:
         """Stop the thread. It ends before its next keepalive."""
+        if self._thread is not None and self._watched is not None and not self._stopped.is_set():
+            deliveries = self._watched[0]()
+            if deliveries is not None:
+                self.on_close(deliveries.client)
         self._stopped.set()
 
     def join(self, timeout: float) -> None:

@@ -91,6 +91,7 @@ class Client(Operations, ProcessBound):
     def _follow_store(self) -> None:
         if self._store is not None:
             self._store.on_moved = self._network_client.add_seed
+            self._network_client.keepalive.on_close = self._store.record_close
             deliveries = self._network_client.deliveries
             deliveries.client = self._store.client_id(deliveries.client)
 

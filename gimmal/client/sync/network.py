@@ -153,15 +153,15 @@ class NetworkClient:
         self._poller = Poller()
         self._why_closed: str | None = None
         self._background = BackgroundCalls(self)
-        self._keepalive = Keepalive(key)
+        self.keepalive = Keepalive(key)
         try:
             self._find_table(seeds, timeout)
         except BaseException:
             self.close("the client could not connect")
             raise
-        self.deliveries = Deliveries(self.partitions, os.urandom(CLIENT_BYTES), self._keepalive.start)
+        self.deliveries = Deliveries(self.partitions, os.urandom(CLIENT_BYTES), self.keepalive.start)
         self._transport.deliveries = self.deliveries
-        self._keepalive.watch(self.deliveries, self.core)
+        self.keepalive.watch(self.deliveries, self.core)
 
     @property
     def table(self) -> Table | None:
@@ -449,7 +449,7 @@ class NetworkClient:
             if self._why_closed is not None:
                 return
             self._why_closed = why
-            self._keepalive.stop()
+            self.keepalive.stop()
             self._release(self._transport.abort(why))
             if self._reader is not None:
                 self._poller.wake()  # the reader closes the sockets when it leaves

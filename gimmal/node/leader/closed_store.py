@@ -11,17 +11,25 @@ class ClosedStore:
     """The facts that the launcher has read from the directory of a store. By default, nothing is known.
 
     - `has_ended` returns whether a client, by its id, was a user of the store before that was last closed.
+    - `closed` has the ids of those that have ended in order, one after the other.
     - `is_first_node`: the store had no user until this node was started.
     """
 
-    def __init__(self, has_ended: Callable[[bytes], bool] | None = None, *, is_first_node: bool = False) -> None:
+    def __init__(
+        self, has_ended: Callable[[bytes], bool] | None = None, *, closed: bytes = b"", is_first_node: bool = False
+    ) -> None:
         self._has_ended = has_ended
+        self._closed = closed
         self._is_first_node = is_first_node
         self._led: set[int] = set()
 
     def has_ended(self, client: bytes) -> bool:
         """Return whether a client is known to have ended."""
         return self._has_ended is not None and self._has_ended(client)
+
+    def has_closed(self, client: bytes) -> bool:
+        """Return whether a client is known to have ended in order."""
+        return client in self._closed
 
     def on_led(self, partition: int) -> bool:
         """Record that a partition is led. Return whether it had no leader because the store was closed."""

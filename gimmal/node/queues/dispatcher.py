@@ -106,6 +106,7 @@ class QueueDispatcher(Component):
                 self._now_s,
                 unwritten_s=self._unwritten_s(replica),
                 has_ended=closed_store.has_ended,
+                has_closed=closed_store.has_closed,
             )
             self._suspects.on_led(partition)
             self._idle_queues.on_led(partition, self.leadership.now, was_closed=was_closed)

@@ -12,7 +12,8 @@ planned leadership transfer, the silence that the old leader has observed counts
 A new leader does not wait that long for a client of which it knows more:
 
 - As a follower, it has seen the connection of the client end. The time to reconnect then counts from that end.
-- The client has ended before a local store was closed (`ClosedStore`). It is lost at once.
+- The client has ended before a local store was closed (`ClosedStore`). It is lost at once, and that counts unless it
+  has ended in order.
 """
 
 import math
@@ -188,10 +189,11 @@ class ConsumerLiveness:
         *,
         unwritten_s: float = 0.0,
         has_ended: Callable[[bytes], bool] = _never,
+        has_closed: Callable[[bytes], bool] = _never,
     ) -> None:
         """Watch the clients with messages in flight in a partition that this node leads from now on.
 
-        The last entry of the previous leader is `unwritten_s` old at least. `has_ended` is that of `ClosedStore`.
+        The last entry of the previous leader is `unwritten_s` old at least. The functions are those of `ClosedStore`.
         """
         self._start_checks(now_s)
         last_seen, written_at_s = self._last_seen.pop(partition, None), now_s - unwritten_s
@@ -204,7 +206,7 @@ class ConsumerLiveness:
         for client, shard in self._consumers_of(partition):
             watch = _Watch(since_s.get(client, now_s), now_s)
             if has_ended(client):
-                watch = _lost_at(now_s, is_counted=True)
+                watch = _lost_at(now_s, is_counted=not has_closed(client))
             elif (end := self._end_of(client, since_s.get(client, -math.inf), written_at_s, now_s)) is not None:
                 # A client without messages closes that connection. After a GRANT, it needs time to open the next one.
                 lost_at_s = max(now_s, max(end.at_s, written_at_s) + RECONNECT_S)

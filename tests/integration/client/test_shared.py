@@ -97,7 +97,7 @@ from gimmal.client.net import sockets
 db = gimmal.shared({url!r})
 jobs, events = db.queue({key!r}), db.subscribe({key!r})
 network = db._network_client
-owners = network, network.deliveries, network._keepalive, db._subscriptions, sockets._shared_context.get()
+owners = network, network.deliveries, network.keepalive, db._subscriptions, sockets._shared_context.get()
 holder = threading.Thread(target=lambda: [owner._lock.acquire() for owner in owners])
 holder.start()
 holder.join()

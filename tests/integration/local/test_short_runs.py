@@ -5,6 +5,8 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -23,27 +25,38 @@ async def consume():
     return db, await db.queue("jobs").consume(timeout=60)
 
 if sys.argv[2] == "asyncio":
-    db, message = asyncio.new_event_loop().run_until_complete(consume())
+    loop = asyncio.new_event_loop()
+    db, message = loop.run_until_complete(consume())
 else:
     db = gimmal.open(sys.argv[1], timeout=60)
     message = db.queue("jobs").consume(timeout=60)
 print(message.payload, flush=True)
-sys.stdin.read()
+if sys.stdin.read() == "close":
+    closing = db.close(timeout=0.0)
+    if sys.argv[2] == "asyncio":
+        loop.run_until_complete(closing)
 """
 
 
-def crash(directory: Path, kind: str, *, with_node: bool) -> None:
-    """Run a program that is killed while it holds the first message."""
+@contextmanager
+def holding(directory: Path, kind: str) -> Iterator["subprocess.Popen[str]"]:
+    """Run a program that holds the first message until its input ends. It is killed at the end of the block."""
     command = [sys.executable, "-c", _CONSUME, str(directory), kind]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
             assert process.stdout.readline() == "first\n"
-            if with_node:
-                process.send_signal(signal.SIGSTOP)  # it would start another node
-                os.kill(serving_node(directory), signal.SIGKILL)
+            yield process
         finally:
             process.kill()
+
+
+def crash(directory: Path, kind: str, *, with_node: bool) -> None:
+    """Run a program that is killed while it holds the first message."""
+    with holding(directory, kind) as process:
+        if with_node:
+            process.send_signal(signal.SIGSTOP)  # it would start another node
+            os.kill(serving_node(directory), signal.SIGKILL)
     wait_until(lambda: not node_processes(directory), "the node has ended")
 
 
@@ -69,6 +82,28 @@ def test_a_run_that_closes_with_a_message_causes_no_failure(tmp_path: Path) -> N
             if not run:
                 jobs.produce("first")
             assert jobs.consume(timeout=10.0) is not None
+
+
+@pytest.mark.parametrize(("kind", "how"), [("asyncio", "close"), ("threads", "exit")])
+def test_a_run_that_ends_in_order_causes_no_failure_although_its_node_hangs(
+    tmp_path: Path, kind: str, how: str
+) -> None:
+    with gimmal.open(tmp_path, timeout=60) as db:
+        db.queue("jobs", lease=600.0, max_lost_consumers=1).produce("first")
+    with holding(tmp_path, kind) as process:
+        node = serving_node(tmp_path)
+        os.kill(node, signal.SIGSTOP)
+        try:
+            process.communicate(how, timeout=60)
+            time.sleep(2.5)  # a node that notices such a pause waits for keepalives before it loses any client
+        finally:
+            os.kill(node, signal.SIGCONT)
+        assert process.returncode == 0
+    wait_until(lambda: not node_processes(tmp_path), "the node has ended")
+    with gimmal.open(tmp_path, timeout=60) as db:
+        jobs = db.queue("jobs")
+        assert list(jobs.dead_letters()) == []
+        assert jobs.consume(timeout=10.0) is not None
 
 
 def test_a_user_keeps_its_message_when_the_node_fails(tmp_path: Path) -> None:

@@ -96,6 +96,23 @@ def test_a_node_knows_the_clients_that_have_ended_before_the_store_was_closed(tm
     os.close(node._descriptor)
 
 
+def test_a_node_knows_the_last_consumers_that_have_ended_in_order(tmp_path: Path) -> None:
+    directory = StoreDirectory(tmp_path)
+    node = NodeLock(directory)
+    ids = [os.urandom(16) for _ in range(4_097)]
+    first, _ = joined(directory)
+    for client in ids:
+        directory.record_close(client)
+    first.release()
+    second, client = joined(directory)
+    assert node.claim_opening(node.read_openings())
+    assert directory.users_lock.stat().st_size == 18 + 16 * 4_096
+    directory.record_close(client)
+    assert node.read_closed() == b"".join(ids[1:])
+    second.release()
+    os.close(node._descriptor)
+
+
 @pytest.mark.parametrize("content", [b"", b"short", bytes(18), b"\xff" * 18, bytes(5) + b"\1" + b"\xff" * 6])
 def test_a_damaged_count_of_openings_begins_anew(tmp_path: Path, content: bytes) -> None:
     directory = StoreDirectory(tmp_path)

@@ -102,11 +102,17 @@ def test_a_client_that_has_lost_only_a_follower_gets_the_full_time(how: str) -> 
     assert losses(queue) is None
 
 
-@pytest.mark.parametrize(("ended", "expected"), [(ANNA, 1), (BEN, None)], ids=["its consumer", "another client"])
-def test_a_client_that_has_ended_with_its_store_is_lost_at_once(ended: bytes, expected: int | None) -> None:
+@pytest.mark.parametrize(
+    ("ended", "closed", "expected"),
+    [(ANNA, BEN, 1), (ANNA, BEN + ANNA, 0), (BEN, b"", None)],
+    ids=["its consumer", "its consumer in order", "another client"],
+)
+def test_a_client_that_has_ended_with_its_store_is_lost_at_once(
+    ended: bytes, closed: bytes, expected: int | None
+) -> None:
     queue = ReplicatedQueue()
     queue.produce(b"one")
     queue.consume()
-    queue.planes["n2"].serving.leadership.closed_store = ClosedStore(ended.__eq__)
+    queue.planes["n2"].serving.leadership.closed_store = ClosedStore(ended.__eq__, closed=closed)
     queue.fail_over()
     assert losses(queue) == expected
