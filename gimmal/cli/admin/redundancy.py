@@ -269,6 +269,8 @@ def _unwritable_at(node: "NodeReport", report: "ClusterReport") -> str:
     led = report.numbers(lambda row: row.leader == node.name)
     if led and not node.is_registered:
         return f"{_named(led)} cannot be written from here: {leader} does not reply"
+    if led and node.status.get("time_ms") == 0:
+        return f"{_named(led)} cannot be written: {leader} waits for the time of the cluster"
     if led and node.disk_refusal:
         return f"{_named(led)} cannot be written: {leader} has a full disk, and accepts no new data"
     return ""

@@ -386,6 +386,7 @@ def test_partitions_that_cannot_be_written_are_named(nodes: Nodes, capsys: pytes
         (status_of("n2", stalled_partitions="partition 3"), ("n2", "n3"), "gets no reply from an in-sync follower"),
         (status_of("n2", unleased_partitions="partition 3"), ("n2", "n3"), "has no lease"),
         (status_of("n2", disk_refusal="the disk is full"), ("n2", "n3"), "has a full disk"),
+        (status_of("n2", time_ms=0), ("n2", "n3"), "waits for the time of the cluster"),
         (status_of("n2", incarnation=0), ("n2", "n3"), "does not reply"),
         ({}, ("n2", "n3"), "does not reply"),
     ],
