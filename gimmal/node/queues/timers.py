@@ -156,6 +156,21 @@ _RETURN_WITHIN_S: Final = 60.0
 """A new leader deletes no queue before this time or its `idle_ttl`: its clients may have waited for a leader."""
 
 
+def _mark_ms(shard: Shard) -> int:
+    """Return for how long a MARK_USED of a leader lets a queue count as used."""
+    return max(shard.settings.idle_ttl_ms // _MARKS_PER_TTL, _MARK_MS_MIN)
+
+
+def _reserved_for_restore_ms(shard: Shard, now: Instant) -> int:
+    """Return how long a queue is still kept for the restore that has created it; 0 if it is not.
+
+    Two commands set `used_until_ms` ahead, and the state does not record which one did. MARK_USED sets it by
+    `_mark_ms`, so a longer rest is from LOAD_QUEUE. Only that one delays the deletion: other uses are in `_Use`.
+    """
+    rest_ms = shard.used_until_ms - now.unix_ms
+    return rest_ms if rest_ms > _mark_ms(shard) else 0
+
+
 class _Use:
     """The use of one queue. `last_ms` is the time of the logs at its last use; -1 if this leader has seen none."""
 
@@ -224,16 +239,14 @@ class IdleQueues:
             use = self._uses[place]
             if self._is_in_use(partition, key, shard):
                 self.on_used(partition, key, shard, now)
-            marked_for_ms = shard.used_until_ms - now.unix_ms
-            ahead_ms = max(shard.settings.idle_ttl_ms // _MARKS_PER_TTL, _MARK_MS_MIN)
-            if marked_for_ms > ahead_ms:  # only a restore marks a queue for so long
-                use.ends_at_s = max(use.ends_at_s, now.seconds + marked_for_ms / 1000)
+            if reserved_ms := _reserved_for_restore_ms(shard, now):
+                use.ends_at_s = max(use.ends_at_s, now.seconds + reserved_ms / 1000)
             if use.ends_at_s <= now.seconds:
                 self._checks.set(place, now.seconds + _RETRY_AFTER_S)
                 yield partition, (queue_commands.DELETE_IDLE, key, shard.last)
             elif use.last_ms >= shard.used_until_ms:
                 use.marked_at_s = now.seconds
                 self._checks.set(place, min(use.ends_at_s, now.seconds + _RETRY_AFTER_S))
-                yield partition, (queue_commands.MARK_USED, key, ahead_ms)
+                yield partition, (queue_commands.MARK_USED, key, _mark_ms(shard))
             else:
                 self._checks.set_by(place, use.ends_at_s)
