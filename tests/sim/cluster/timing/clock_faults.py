@@ -2,8 +2,14 @@
 
 A wall clock is set while the nodes run, or while all of them restart. It stays so until the schedule ends.
 
-A monotonic clock stops only when the lease of its paused node has ended. Leases assume a clock that runs
-(docs/explanation/replication.md), so an earlier stop would break them by design.
+A monotonic clock stops only when the lease of its paused node has ended. No store that reads under leases survives an
+earlier stop. The others cannot tell the paused node from a dead one, so they wait for the end of its lease, elect
+another leader, and acknowledge writes. The node then resumes with clocks that show no pause, and the first message that
+it gets may be a read. Nothing that it can observe differs from a run without the pause, so it returns the old value.
+Only asking other replicas for each read prevents that, and a lease exists to avoid it. A stop that is short enough
+to be safe is an error of the rate within `DRIFT_MAX`, which the kind `CLOCKS` draws.
+
+No monotonic clock jumps forward. All nodes would follow it: docs/explanation/time.md names that limit.
 """
 
 from collections.abc import Callable

@@ -4,15 +4,18 @@ Clients write keys with a time to live, and read them again. A key may be missin
 decision 0035 allow:
 
 - Clocks drift, and a node takes the time from a message that has travelled.
-- A node whose clock has stopped is behind until it hears from the others.
+- A node whose clock has stopped is behind until it hears from the others. A time to live that it sets until then is too
+  short by as much. That excuses no key whose write has ended before, or begins when all nodes have caught up.
 - After a restart, the time comes from the wall clocks. It jumps only if several are wrong, or if there are fewer than
   three voters. If it is earlier than before, a node that returns with a later log advances it.
 """
 
+from dataclasses import dataclass
 from functools import partial
+from math import inf
 from random import Random
 from statistics import median_high, median_low
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
@@ -41,10 +44,14 @@ _TIMES_WITHIN_S: Final = 0.5
 _DATES_WITHIN_S: Final = 1.5
 
 
-class _Written(NamedTuple):
+@dataclass
+class _Written:
+    """A key. `behind_s` is how far a stopped clock may have put the node behind that has set its time to live."""
+
     key: str
     began_at: float
     ttl_s: float
+    behind_s: float
 
 
 class TimeChecks:
@@ -59,7 +66,9 @@ class TimeChecks:
         self._written: list[_Written] = []
         self._may_lose: set[int] = set()
         self._excused_s = 2 * _TIMES_WITHIN_S
+        self._lost_s = 0.0  # by all stopped clocks together
         self._ahead_s: float | None = None  # how far the latest time of any node was ahead of virtual time
+        self._ahead_max_s = -inf  # the highest value that it has had
         self._may_jump_s: float | None = None  # as of the last observation; None while all nodes had the time
 
     def begin(self) -> None:
@@ -74,7 +83,7 @@ class TimeChecks:
 
     def on_stopped_clock(self, lost_s: float) -> None:
         """Note that a monotonic clock has lost time."""
-        self._excused_s += lost_s
+        self._lost_s += lost_s
 
     # -- keys -------------------------------------------------------------------------------------------------
 
@@ -82,9 +91,9 @@ class TimeChecks:
         world, rng = self._world, self._rng
         machine = rng.choice(self._clients.machines)
         if machine.core.table is not None:
-            new = _Written(f"lasting:{world.now}", world.now, rng.choice(_TTLS_S))
+            new = _Written(f"lasting:{world.now}", world.now, rng.choice(_TTLS_S), self._behind_s())
             write = self._commands.set(new.key, 1, new.ttl_s)
-            write.waiter = partial(self._on_written, new)
+            write.waiter = partial(self._on_written, new, self._lost_s)
             calls: list[Call[Any]] = [write] if world.now < self._plan.heal_at else []
             self._written = [one for one in self._written if world.now < one.began_at + one.ttl_s]
             if self._written:
@@ -95,11 +104,12 @@ class TimeChecks:
         if world.now < self._plan.ends_at - 2 * _TIMEOUT_S:
             world.plan_in(_CALL_EVERY_S, self._call)
 
-    def _on_written(self, written: _Written, call: Call[Any], now: float) -> None:
+    def _on_written(self, written: _Written, lost_before_s: float, call: Call[Any], now: float) -> None:
         try:
             call.outcome()
         except GimmalError:
             return
+        written.behind_s += self._lost_s - lost_before_s
         self._written.append(written)
 
     def _on_read(self, written: _Written, call: Call[Any], now: float) -> None:
@@ -113,7 +123,7 @@ class TimeChecks:
         self._observe()
         drift = self._plan.drift
         # Nodes without a leader of the meta group drift apart, and then take the latest time.
-        excused_s = self._excused_s + written.ttl_s * (drift + _SLEW) + 2 * drift * now
+        excused_s = self._excused_s + written.behind_s + written.ttl_s * (drift + _SLEW) + 2 * drift * now
         early_s = written.began_at + written.ttl_s - now
         if early_s > excused_s:
             raise Violation(NOT_EARLY, f"{written} is missing {early_s:.1f} s early; {excused_s:.1f} s are excused")
@@ -126,6 +136,16 @@ class TimeChecks:
 
     def _wall_s(self, host: Host) -> float:
         return host.clock.instant(self._world.now, 0.0).unix_ms / 1000
+
+    def _behind_s(self) -> float:
+        """Return how far stopped clocks keep any node behind now.
+
+        The latest time ever seen counts, because a node that is down may return with it.
+        """
+        times_s = [time_s for host in members(self._world) if (time_s := self._time_s(host))]
+        if not times_s:
+            return self._lost_s
+        return min(self._lost_s, max(0.0, self._world.now + self._ahead_max_s - min(times_s)))
 
     def _keep_observing(self) -> None:
         self._observe()
@@ -141,7 +161,7 @@ class TimeChecks:
                 jump_s = ahead_s - self._ahead_s
                 if abs(jump_s) > _TIMES_WITHIN_S:
                     self._excused_s += min(jump_s, self._may_jump_s) if jump_s > 0 else -jump_s
-            self._ahead_s = ahead_s
+            self._ahead_s, self._ahead_max_s = ahead_s, max(ahead_s, self._ahead_max_s)
         self._may_jump_s = None if all(times_s) else self._allowed_jump_s()
 
     def _allowed_jump_s(self) -> float:
