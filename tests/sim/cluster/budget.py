@@ -16,10 +16,12 @@
   store their replicas. Its disk then counts as the one that may fail. A single replica does not survive that
   (docs/explanation/durability.md), so its files are damaged only if the schedule `may_lose` partitions.
 - A second node may take the name of a single replica that is on a disk. The first node has to return with its data.
+  While partitions wait for that disk, it may be their only copy. So only the files of other machines are damaged then.
 
 `tests/sim/cluster/recovery` has the faults beyond this budget, each with the way out that the documentation names.
 """
 
+from collections.abc import Container
 from typing import TYPE_CHECKING
 
 from gimmal.cluster.table import ALIVE, PartitionRow
@@ -57,12 +59,13 @@ class Budget:
         """Return whether the process of a machine may end now, and lose any part of its files."""
         if self.damaged not in (None, host):
             return False
-        if self._world.checks.replicas.awaited:
+        awaited = self._world.checks.replicas.awaited
+        if awaited and self._has_had_twin(host):
             return False
         if self.has_single_replica(host) and not self._may_lose:
             return False  # also between its restart and its registration, when the table does not name this process
         is_only_disk = self._stores_replicas() and not self._has_twins()
-        keeps_data = self._may_lose or is_only_disk or self._keeps_replicas_without(host)
+        keeps_data = self._may_lose or is_only_disk or self._keeps_replicas_without(host, awaited)
         return self._has_cluster() and keeps_data and self._keeps_few_outside(host) and self._can_elect_without(host)
 
     def has_forgotten(self, before: Host, after: Host) -> bool:
@@ -100,6 +103,9 @@ class Budget:
 
     def _has_twins(self) -> bool:
         return any(host.is_impostor and not host.retired for host in self._world.hosts)
+
+    def _has_had_twin(self, host: Host) -> bool:
+        return any(other.is_impostor and other.name == host.name for other in self._world.hosts if other is not host)
 
     def may_retire(self, host: Host) -> bool:
         """Return whether a machine may be removed permanently, with its disk."""
@@ -166,12 +172,14 @@ class Budget:
         is_waiting = any(host.retired and host.name in complete for host in hosts)
         return not is_waiting and all(host.stored_log is not None for host in hosts)
 
-    def _keeps_replicas_without(self, victim: Host) -> bool:
+    def _keeps_replicas_without(self, victim: Host, awaited: Container[int] = ()) -> bool:
         """Return whether each partition keeps a replica with all data if this process loses its memory.
 
         The newest table may be outdated: in-sync replicas may be about to leave the set, but at least two remain. So
         one of them may be down and not yet replaced, but never two. A node counts as down if another machine has its
         name, even one that has not started yet: it may replace the node at any time.
+
+        The `awaited` partitions are on a displaced disk. They do not need the nodes that they were being copied to.
         """
         checks = self._world.checks
         table = checks.tables.newest(HOME)
@@ -185,7 +193,9 @@ class Budget:
             if row is not None and is_member and names.count(host.name) == 1:
                 host_by_incarnation[host.name, row.incarnation] = host
         running = {host.name: host for host in host_by_incarnation.values()}
-        for partition in table.partitions:
+        for number, partition in enumerate(table.partitions):
+            if number in awaited and victim.name not in complete_names(partition):
+                continue
             members = (*partition.in_sync, *partition.eligible)
             holders = [host_by_incarnation.get((member.name, member.number)) for member in members]
             holders += [

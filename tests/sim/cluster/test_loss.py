@@ -76,6 +76,18 @@ def test_single_replicas_return_after_an_empty_node_has_had_their_name(seed: int
     assert not counts["partitions_lost"]
 
 
+@pytest.mark.slow
+def test_single_replicas_return_although_another_disk_was_damaged_meanwhile() -> None:
+    first = Machine("n1", 0.05, expect=1, is_durable=True, zone="", stores_replicas=True)
+    machines = first, *(replace(first, name=f"n{number}", expect=0) for number in range(2, 6))
+    seeds = (kinds.address_of("n1"),)
+    plan = replace(_calm(0), kinds=(kinds.IMPOSTOR, kinds.DAMAGE), machines=machines, seeds=seeds, batches=60)
+    # A change of the product changes which seeds have the case.
+    schedules = (Simulation(replace(plan, seed=seed), start_node).run() for seed in range(1, 11))
+    counts = next(one for one in schedules if one["damages_while_awaited"])
+    assert not counts["partitions_lost"]
+
+
 def _calm(seed: int) -> Plan:
     return Plan(
         seed=seed,

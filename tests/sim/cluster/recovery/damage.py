@@ -128,6 +128,7 @@ class Damage:
             world.inspect(host)
         else:
             world.counts[event] += 1
+            world.counts["damages_while_awaited"] += bool(world.checks.replicas.awaited)
             world.note(f"the files of {host.name} change: {event}")
             if is_disaster:
                 self._on_old_voter()
