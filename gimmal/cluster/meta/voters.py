@@ -73,6 +73,8 @@ class Voters:
         is_drained = any(row.voter in voters and row.effective_weight == 0 for row in table.nodes)
         if wanted == 5 and (len(voters) < 5 or is_drained) and sum(map(_is_alive, nodes)) < 5:
             wanted = 3  # a fifth voter cannot be found, and four tolerate no more failures than three
+        if wanted == 5 and sum(not self._has_to_leave(row, now) for row in nodes) <= 3:
+            wanted = 3  # three live voters tolerate another failure only without the two that nobody can replace
         return max(wanted, 3) if len(voters) > 1 and len(nodes) >= 3 and not is_drained else wanted
 
     def _is_long_fenced(self, row: NodeRow, now: float) -> bool:

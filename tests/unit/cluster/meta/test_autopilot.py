@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Iterable
+from itertools import permutations
 from math import inf
 
 import pytest
@@ -324,11 +325,34 @@ def test_a_drained_voter_leaves_five_voters_although_its_only_replacement_has_fa
     assert group.steps()[-1] == "a/1 b/1 c/1"
 
 
-def test_five_voters_become_three_live_ones_after_a_long_failure() -> None:
+def test_five_voters_keep_one_failed_voter_until_its_failure_is_long() -> None:
+    group = Group("abcde", "abcde")
+    group.meta.fence("b")
+    assert group.steps(0.0) == group.steps(100.0) == ["a/1 b/1 c/1 d/1 e/1"], "a rolling restart changes no voter"
+    assert group.steps(PARAMETERS.forget_after_s)[-1] == "a/1 c/1 d/1"
+
+
+@pytest.mark.parametrize("names", ["abcde", "abcdef"])
+def test_the_group_keeps_its_majority_while_all_nodes_but_two_fail_one_after_the_other(names: str) -> None:
+    for failures in permutations(names[1:], len(names) - 2):
+        group = Group(names, "abcde")
+        for number, name in enumerate(failures):
+            group.meta.fence(name)
+            group.silent.add(f"{name}/1")
+            voters = group.configuration.voters
+            assert 2 * len({*voters} - group.silent) > len(voters), failures
+            group.steps(20.0 * number)
+            group.steps(20.0 * number + PARAMETERS.replace_after_s)
+
+
+def test_five_voters_become_three_while_two_nodes_are_away() -> None:
     group = Group("abcde", "abcde")
     group.meta.fence("b", "c")
-    assert group.steps(0.0) == group.steps(100.0) == ["a/1 b/1 c/1 d/1 e/1"]
-    assert group.steps(PARAMETERS.forget_after_s)[-1] == "a/1 d/1 e/1"
+    assert group.steps(0.0) == group.steps(PARAMETERS.replace_after_s - 0.1) == ["a/1 b/1 c/1 d/1 e/1"]
+    assert group.steps(PARAMETERS.replace_after_s) == ["a/1 c/1 d/1 e/1", "a/1 d/1 e/1"]
+    for name, voters in (("b", "a/1 d/1 e/1"), ("c", "a/1 d/1 e/1 b/1 c/1")):
+        group.meta.do(commands.UNFENCE, name, group.meta.incarnation(name))
+        assert group.steps(PARAMETERS.replace_after_s)[-1] == voters
 
 
 def test_a_voter_that_lost_its_disk_is_replaced_by_a_new_voter() -> None:
