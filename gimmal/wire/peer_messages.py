@@ -244,11 +244,15 @@ define(AppendReply, 51, FROM_NODES, is_accepted=BOOL, index=INDEX, index_term=TE
 
 @dataclass(slots=True)
 class InstallSnapshot(RaftMessage):
-    """Raft's InstallSnapshot: the state after entry (`index`, `index_term`), and the (voters, learners) then."""
+    """Raft's InstallSnapshot: the state after entry (`index`, `index_term`), and the (voters, learners) then.
+
+    `mark` is the mark of `index_term`, as in `AppendEntries`.
+    """
 
     index: int
     index_term: int
     round: int
+    mark: int
     configuration: tuple[tuple[str, ...], tuple[str, ...]]
     state: Wire
 
@@ -261,6 +265,7 @@ define(
     index=INDEX,
     index_term=TERM,
     round=NATURAL,
+    mark=NATURAL,
     configuration=CONFIGURATION,
     state=TREE,
 )

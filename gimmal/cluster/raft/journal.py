@@ -6,7 +6,7 @@ A record is `length u32, CRC-32 u32, payload`, big-endian. The payload is a msgp
     SYNCED      length                          follows the sync of an append: the length of the file before it
     IDENTITY    cluster id, voter id, starts    the starts of the node's process: `gimmal.node.control.meta_member`
     HARD_STATE  term, vote
-    SNAPSHOT    index, term, configuration, state
+    SNAPSHOT    index, term, configuration, state, mark (not in 0.1.0)
     ENTRY       index, term, kind, payload      replaces the entry at this index and all later ones
 
 FORMAT and SYNCED distinguish an incomplete write from damage: `docs/explanation/consensus.md`.
@@ -20,7 +20,7 @@ from zlib import crc32
 
 from gimmal.cluster.raft.configuration import read_configuration
 from gimmal.cluster.raft.events import HardState, Unsaved
-from gimmal.cluster.raft.log import Entry, Log, Snapshot, Stored, read_entries
+from gimmal.cluster.raft.log import MARK_MAX, Entry, Log, Snapshot, Stored, read_entries
 from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
@@ -266,9 +266,11 @@ class _Reader:
             self._log.truncate_from(index)
         self._log.append(entry)
 
-    def _take_snapshot(self, index: Any, term: Any, configuration: Any, state: Any) -> None:
+    def _take_snapshot(self, index: Any, term: Any, configuration: Any, state: Any, mark: Any = 0) -> None:
         if not (NATURAL.accepts(index) and NATURAL.accepts(term)):
             raise ValueError("a snapshot must have an index and a term")
+        if type(mark) is not int or not 0 <= mark <= MARK_MAX:
+            raise ValueError("the mark of a snapshot is out of range")
         if index < self._log.snapshot.index:
             raise ValueError(f"snapshot {index} after snapshot {self._log.snapshot.index}")
-        self._log = Log(Snapshot(index, term, read_configuration(configuration), state))
+        self._log = Log(Snapshot(index, term, read_configuration(configuration), state, mark))

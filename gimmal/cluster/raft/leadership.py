@@ -320,5 +320,7 @@ class Leadership:
         )
 
     def _install(self, target: str) -> InstallSnapshot:
-        index, term, configuration, state = self._log.snapshot
-        return InstallSnapshot(*RAFT_BLANK, self._me, target, self._term, index, term, self.round, configuration, state)
+        index, term, configuration, state, mark = self._log.snapshot
+        return InstallSnapshot(
+            *RAFT_BLANK, self._me, target, self._term, index, term, self.round, mark, configuration, state
+        )

@@ -52,12 +52,16 @@ class Entry(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The state of the state machine after entry `index`, with that entry's term and the configuration in force."""
+    """The state of the state machine after entry `index`, with that entry's term and the configuration in force.
+
+    `mark` is that of the term (see `NOOP`), or 0 if it has none.
+    """
 
     index: int  # type: ignore[assignment]  # hides tuple.index
     term: int
     configuration: Configuration
     state: Wire
+    mark: int = 0
 
 
 EMPTY: Final = Snapshot(0, 0, NO_MEMBERS, ())
@@ -105,6 +109,7 @@ class Log:
         self.snapshot = snapshot
         self.base_index = snapshot.index
         self._base_term = snapshot.term
+        self._base_mark = snapshot.mark
         self._entries: list[Entry] = []  # the entry at `index` has position `index - base_index - 1`
         # Never empty, in the order of the log. The first is in force at the base, and truncation never removes it.
         self._configurations = [_Change(snapshot.index, snapshot.configuration)]
@@ -160,7 +165,9 @@ class Log:
         return self.base_index + 1 + bisect_left(self._entries, term, key=lambda entry: entry.term)
 
     def mark_of(self, term: int) -> int:
-        """Return the mark of a term, or 0 if the log does not have its no-op."""
+        """Return the mark of a term, or 0 if it has none, or if the log has no entry of it from the base on."""
+        if term == self._base_term:
+            return self._base_mark
         index = self.first_index_of(term)
         return self.entry(index).mark if self.term_at(index) == term else 0
 
@@ -212,10 +219,11 @@ class Log:
         """Make the state after entry `index` the new snapshot, and keep only the last `kept` entries before it."""
         term = self.term_at(index)
         assert term is not None, f"entry {index} is not in the log"
-        self.snapshot = Snapshot(index, term, self.configuration_at(index), state)
+        self.snapshot = Snapshot(index, term, self.configuration_at(index), state, self.mark_of(term))
         base_index = max(self.base_index, index - kept)
         base_term = self.term_at(base_index)
         assert base_term is not None
+        self._base_mark = self.mark_of(base_term)
         at_base = _Change(base_index, self.configuration_at(base_index))
         self._configurations = [at_base, *(change for change in self._configurations if change.since > base_index)]
         del self._entries[: base_index - self.base_index]

@@ -521,12 +521,12 @@ class Raft:
             configuration = read_configuration(install.configuration)
         except (ValueError, TypeError):
             return
-        if not 0 < install.index_term <= install.term:
+        if not 0 < install.index_term <= install.term or install.mark > MARK_MAX:
             return
         if install.term < self.term:
             self._reply_to_leader(install, _OUTDATED)
         elif self._follow(install.voter, install.term, now):
-            snapshot = Snapshot(install.index, install.index_term, configuration, install.state)
+            snapshot = Snapshot(install.index, install.index_term, configuration, install.state, install.mark)
             result, events = self._raft_log.install(snapshot)
             self._events += events
             self._reply_to_leader(install, result)

@@ -84,7 +84,7 @@ class RaftLog:
         foreign = self._first_foreign_index([(prev_term, prev_mark), *[(entry.term, entry.mark) for entry in entries]])
         if foreign is not None:
             if foreign <= self.commit_index:
-                return AppendResult(is_accepted=True, upto_index=self.commit_index, upto_term=_FOREIGN_TERM)
+                return self._diverged()
             self._truncate_from(foreign)
         if prev_index < self.commit_index:
             return self._agreed(self.commit_index)  # all later leaders have the committed entries
@@ -101,7 +101,8 @@ class RaftLog:
         """Return where this log has entries of another leader of a term; `marks` are the sender's (term, mark)."""
         for term, mark in marks:
             if mark and self.log.mark_of(term) not in (0, mark):
-                return self.log.first_index_of(term)
+                base_index = self.log.base_index
+                return base_index if self.log.term_at(base_index) == term else self.log.first_index_of(term)
         return None
 
     def _put(self, index: int, entry: Entry) -> None:
@@ -118,7 +119,8 @@ class RaftLog:
     def install(self, snapshot: Snapshot) -> tuple[AppendResult, list[Event]]:
         """Replace the log by a snapshot, unless the log has its last entry; return the reply and the events."""
         events: list[Event] = []
-        if self.log.term_at(snapshot.index) == snapshot.term:
+        foreign = self._first_foreign_index([(snapshot.term, snapshot.mark)])
+        if foreign is None and self.log.term_at(snapshot.index) == snapshot.term:
             # The log matches up to there. It stays, because the leader may count on the entries after the snapshot.
             events += self.commit_up_to(snapshot.index)
         elif snapshot.index > self.commit_index:
@@ -126,7 +128,12 @@ class RaftLog:
             self.commit_index = snapshot.index
             self._durability.on_changed_from(snapshot.index)
             events.append(Installed(snapshot))
+        elif foreign is not None:
+            return self._diverged(), events
         return self._agreed(self.commit_index), events
+
+    def _diverged(self) -> AppendResult:
+        return AppendResult(is_accepted=True, upto_index=self.commit_index, upto_term=_FOREIGN_TERM)
 
     def _agreed(self, index: int) -> AppendResult:
         term = self.log.term_at(index)

@@ -119,8 +119,8 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
         "04339dc410000102030405060708090a0b0c0d0e0fcd012c0007a26e31a3683a31a46e312f61a46e322f6205c228044d",
     ),
     "snapshot": (
-        InstallSnapshot(*HEADER, *VOTERS, 40, 4, 78, CONFIGURATION, (None, 1, "empty", (), ())),
-        "04349ec410000102030405060708090a0b0c0d0e0fcd012c0007a26e31a3683a31a46e312f61a46e322f620528044e9292a46e31"
+        InstallSnapshot(*HEADER, *VOTERS, 40, 4, 78, 9, CONFIGURATION, (None, 1, "empty", (), ())),
+        "04349fc410000102030405060708090a0b0c0d0e0fcd012c0007a26e31a3683a31a46e312f61a46e322f620528044e099292a46e31"
         "2f61a46e322f6291a46e332f6395c001a5656d7074799090",
     ),
     "meta request": (
@@ -483,7 +483,7 @@ def test_the_largest_table_can_be_encoded() -> None:
     for message in (
         Rows(*header, "n1", tree),
         TableRows(*header, tree),
-        InstallSnapshot(*header, "n1", *VOTERS, 40, 4, 78, CONFIGURATION, (tree, 3, "empty", table.voters, ())),
+        InstallSnapshot(*header, "n1", *VOTERS, 40, 4, 78, 9, CONFIGURATION, (tree, 3, "empty", table.voters, ())),
     ):
         assert 2**20 < passes(message) < limits.MESSAGE_BYTES_MAX // 2
     assert Table.from_wire(unpack_tree(pack_tree(tree))) == table

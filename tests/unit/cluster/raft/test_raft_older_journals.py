@@ -71,13 +71,13 @@ def test_a_follower_keeps_committed_entries_that_the_leader_lacks(entries: int) 
     assert (group[leader].match_index("b"), group[leader].voters_behind) == (0, ["b"])
 
 
-def with_two_leaders_of_a_term(*, elections: int) -> Group:
+def with_two_leaders_of_a_term(*, elections: int, entries: int = 3) -> Group:
     """Return a group in which b has committed entries, and a and c have used its term again without it."""
     group = Group("abc")
     copy = group.voters["a"].disk
     group.crash("c")
     group.elect("b")
-    for number in range(3):
+    for number in range(entries):
         group.propose("b", "first", number)
     group.run(0.5)
     put_back(group, "a", copy)
@@ -108,6 +108,36 @@ def test_a_restarted_follower_replaces_the_entries_of_another_leader_of_the_same
 def test_a_follower_keeps_the_committed_entries_of_another_leader_of_the_same_term(elections: int) -> None:
     group = with_two_leaders_of_a_term(elections=elections)
     state, committed = group.voters["b"].state, group["b"].commit_index
+    assert faults_within(group, 2) == {FollowerDiverged("b", committed)}
+    assert group.voters["b"].state == state
+
+
+def compact(group: Group, *names: str) -> None:
+    """Compact the logs, and restart the members, which then have no entries before their snapshots."""
+    for name in names:
+        group[name].compact(group[name].commit_index, group.voters[name].state)
+    group.run(3, lambda packet: "b" not in (packet.source, packet.target))
+    for name in names:
+        group.crash(name)
+        group.start(name)
+    group.run(3, lambda packet: "b" not in (packet.source, packet.target))
+
+
+@pytest.mark.parametrize("entries", [3, 5, 8])
+def test_a_snapshot_replaces_the_entries_of_another_leader_of_the_same_term(entries: int) -> None:
+    group = with_two_leaders_of_a_term(elections=0, entries=entries)
+    compact(group, "a", "c")
+    group.crash("b")
+    group.start("b")
+    group.run(1)
+    assert group.voters["b"].state == group.voters["a"].state == tuple(("second", number) for number in range(5))
+
+
+@pytest.mark.parametrize("compacted", ["ac", "b", "abc"])
+def test_compacted_entries_of_another_leader_of_the_same_term_are_detected(compacted: str) -> None:
+    group = with_two_leaders_of_a_term(elections=0, entries=5)
+    state, committed = group.voters["b"].state, group["b"].commit_index
+    compact(group, *compacted)
     assert faults_within(group, 2) == {FollowerDiverged("b", committed)}
     assert group.voters["b"].state == state
 
