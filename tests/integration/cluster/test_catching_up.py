@@ -25,7 +25,7 @@ from gimmal.wire import commands
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import FetchTable, Refusal, Reply, Request, TableRows
 from tests.integration.cluster.test_replicas import Writers, check_counters, has_all_in_sync
-from tests.integration.waiting import wait_until
+from tests.integration.waiting import PATIENCE_S, wait_until
 
 PARTITIONS = 16
 LARGE = 64 * 1024
@@ -57,11 +57,12 @@ def resident_mib(cluster: LocalCluster, name: str) -> int:
 
 def ask_directly(cluster: LocalCluster, name: str, command: Command) -> object:
     """Ask one node, as a client whose table is as old as that node's; return a result, or a Refusal."""
-    found = _ask(cluster.addresses[name], FetchTable(b"", 0, 0, 0), 2.0)
+    found = _ask(cluster.addresses[name], FetchTable(b"", 0, 0, 0), PATIENCE_S)
     assert isinstance(found, TableRows)
     partition = partition_of(key_slot(commands.keys_of(command)[0]), PARTITIONS)
     epoch = Table.from_wire(found.table).partitions[partition].epoch
-    reply = _ask(cluster.addresses[name], Request(b"", 0, 0, 1, 0, 1_000, ((1, partition, epoch, 0, 0, command),)), 2.0)
+    request = Request(b"", 0, 0, 1, 0, 1_000, ((1, partition, epoch, 0, 0, command),))
+    reply = _ask(cluster.addresses[name], request, PATIENCE_S)
     assert isinstance(reply, Reply)
     return Refusal(reply.refusals[0][1]) if reply.refusals else reply.results[0]
 

@@ -14,6 +14,7 @@ from gimmal.cli import main
 from gimmal.client.admin.requests import ask_status
 from gimmal.hashing import key_slot, partition_of
 from gimmal.testing import LocalCluster
+from tests.integration.cluster.test_replicas import has_all_in_sync
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 AHEAD_S = 600
@@ -62,6 +63,7 @@ def test_nodes_that_come_back_ten_minutes_ahead_expire_nothing(set_clock: SetClo
             set_clock(name, AHEAD_S)
             cluster.restart(name)
             cluster.wait_healthy()
+            wait_until(lambda: has_all_in_sync(cluster), f"{name} has its replicas, before the next node fails")
 
         restart_ahead("n3")
         wait_until(lambda: "ahead of the time of the cluster" in cluster.logs("n3"), "n3 warns")
@@ -70,7 +72,9 @@ def test_nodes_that_come_back_ten_minutes_ahead_expire_nothing(set_clock: SetClo
         restart_ahead("n2")
         wait_until(lambda: abs(offset_s(cluster, "n1") + AHEAD_S) < 30, "the date follows most clocks")
         cluster.kill("n1")
-        wait_until(lambda: "n1" not in {cluster.leader_of(key) for key in keys}, "the others lead everything")
+        wait_until(
+            lambda: {row.leader for row in db.cluster().partitions} <= {"n2", "n3"}, "the others lead everything"
+        )
         assert db.get_many(keys) == keys
         assert all(200 < db.ttl(key) <= 303 for key in keys)
         assert queue.consume("me", timeout=0) is None

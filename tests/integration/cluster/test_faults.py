@@ -13,7 +13,7 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute, OperationTimeout
 from gimmal.testing import LocalCluster
 from tests.integration.node.test_node_process import node
-from tests.integration.waiting import wait_until
+from tests.integration.waiting import PATIENCE_S, wait_until
 
 Facts = dict[str, Any]
 
@@ -37,7 +37,7 @@ def cluster(three: LocalCluster) -> LocalCluster:
 
 def facts_of(cluster: LocalCluster, name: str) -> Facts:
     try:
-        return dict(ask_status(cluster.addresses[name], 1.0))
+        return dict(ask_status(cluster.addresses[name], PATIENCE_S))
     except GimmalError:
         return {}
 

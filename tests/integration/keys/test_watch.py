@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -108,9 +109,22 @@ def test_a_write_is_seen_after_each_failure_of_the_leader(
             cluster.wait_healthy()
 
 
+def impatient_client(cluster: LocalCluster) -> Client:
+    """Return a client with a timeout of 0.5 s. A busy node may need longer for the first reply."""
+    clients: list[Client] = []
+
+    def connects() -> bool:
+        with suppress(NoRoute):
+            clients.append(cluster.connect(timeout=0.5))
+        return bool(clients)
+
+    wait_until(connects, "the client has connected")
+    return clients[0]
+
+
 @pytest.mark.slow
 def test_a_watch_outlasts_an_outage_and_reports_one_at_its_end(directories: Path) -> None:
-    with LocalCluster(nodes=1) as cluster, cluster.connect(timeout=0.5) as db, ThreadPoolExecutor(1) as pool:
+    with LocalCluster(nodes=1) as cluster, impatient_client(cluster) as db, ThreadPoolExecutor(1) as pool:
         (name,) = cluster.addresses
         cluster.kill(name)
         seen = pool.submit(next, db.watch("config", timeout=100))

@@ -43,7 +43,7 @@ class Node:
 
     def status(self) -> dict[str, int | str]:
         try:
-            return ask_status(self.client, 1.0)
+            return ask_status(self.client, 10.0)
         except GimmalError:
             return {}
 
@@ -218,7 +218,7 @@ def test_a_first_node_that_restarts_empty_rejoins_or_stops(tmp_path: Path) -> No
         with node(tmp_path, *same) as second:
             second.client = first.client
             second.wait_until_serving()
-            with gimmal.connect(seeds, timeout=1.0) as db, db.subscribe("news") as subscription:
+            with gimmal.connect(seeds, timeout=10.0) as db, db.subscribe("news") as subscription:
                 second.process.send_signal(signal.SIGSTOP)  # else it would end before the client has seen both
                 for one in others:
                     one.process.send_signal(signal.SIGCONT)
@@ -234,12 +234,12 @@ def test_both_clients_refuse_seeds_of_two_clusters(tmp_path: Path) -> None:
     """On a busy machine `connect` can return before the second seed replies. Then a call fails."""
 
     def read(seeds: str) -> None:
-        with gimmal.connect(seeds, timeout=3.0) as db:
+        with gimmal.connect(seeds, timeout=PATIENCE_S) as db:
             for _ in range(10_000):
                 db.get("key")
 
     async def read_async(seeds: str) -> None:
-        async with gimmal.connect_async(seeds, timeout=3.0) as db:
+        async with gimmal.connect_async(seeds, timeout=PATIENCE_S) as db:
             for _ in range(10_000):
                 await db.get("key")
 

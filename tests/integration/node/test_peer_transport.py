@@ -50,6 +50,11 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
+def has_given_up(links: PeerLinks, address: str) -> bool:
+    """Return whether the last attempt to connect has ended without a connection."""
+    return not links._tasks and links._peer_by_address[address].link is None
+
+
 class Receiver:
     """A listening socket that keeps what it received."""
 
@@ -134,6 +139,7 @@ def test_frames_for_a_name_wait_until_it_is_looked_up(context: Context, monkeypa
             links.send("name.invalid:1", b"early")
             await until(lambda: links._peer_by_address["name.invalid:1"].attempts == 1)
             await asyncio.sleep(0.2)
+            await until(lambda: has_given_up(links, "name.invalid:1"))
             links.send("name.invalid:1", b"first")
             links.send("name.invalid:1", b"second")
             await until(lambda: receiver.received() == [b"first", b"second"])
@@ -171,7 +177,7 @@ def test_what_makes_no_sense_as_an_address_is_dropped_and_never_the_end(context:
     async def scenario(links: PeerLinks, _refused: list[str]) -> None:
         for _ in range(3):
             links.send(address, b"frame")
-        await until(lambda: not links._tasks and links._peer_by_address[address].link is None)
+        await until(lambda: has_given_up(links, address))
 
     run_with_links(context, scenario)
 
@@ -186,7 +192,7 @@ def test_a_process_that_was_killed_is_reported_and_another_one_is_reached_withou
         process = start_listener(address)
         links.send(address, b"to the first")
         link = links._peer_by_address[address].link
-        await asyncio.sleep(0.2)
+        await until(lambda: links._peer_by_address[address].is_connected)
         process.kill()
         process.communicate()
         await until(lambda: refused == [address])
@@ -195,6 +201,7 @@ def test_a_process_that_was_killed_is_reported_and_another_one_is_reached_withou
         for _ in range(5):  # nobody is there, and nothing of this may arrive later
             links.send(address, b"to nobody")
             await asyncio.sleep(0.1)
+        await until(lambda: has_given_up(links, address))
         with Receiver(context, address) as receiver:
 
             def has_arrived() -> bool:

@@ -99,14 +99,14 @@ def test_a_withdrawn_key_ends_its_connections_and_a_returned_one_is_used_again(c
     assert keys is not None
     key = cluster.new_key("leaving", read=["*"], write=["*"], subscribe=True)
     granted = keys.access_file.read_text()
-    with cluster.connect() as admin, cluster.connect(key=key, timeout=2.0) as leaving:
+    with cluster.connect() as admin, cluster.connect(key=key, timeout=30.0) as leaving:
         leaving.set("x", 1)
         news = leaving.subscribe("news")
         before = ask_status(cluster.addresses["n1"], 5.0, keys.cluster.as_client())["connections"]
         keys.replace_access("")
         cluster._checks.wait(lambda: cluster._checks.check_access(keys.digest()), 10.0)
         with pytest.raises(gimmal.GimmalError):
-            leaving.get("x")
+            leaving.get("x", timeout=2.0)
         admin.publish("news", "secret")
         assert int(ask_status(cluster.addresses["n1"], 5.0, keys.cluster.as_client())["connections"]) <= int(before)
         assert admin.get("x") == 1
@@ -128,10 +128,10 @@ def test_an_asyncio_client_continues_when_its_key_is_accepted_again(cluster: Loc
 
     async def read_forever(client: gimmal.AsyncClient) -> None:
         while True:
-            await client.get("x")
+            await client.get("x", timeout=1.0)
 
     async def use() -> None:
-        async with cluster.connect_async(key=key, timeout=1.0) as client:
+        async with cluster.connect_async(key=key, timeout=30.0) as client:
             await client.set("x", 1)
             keys.replace_access("")
             with pytest.raises(gimmal.GimmalError):

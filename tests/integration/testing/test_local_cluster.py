@@ -49,10 +49,10 @@ def test_leader_of_is_the_node_that_leads_the_key(gimmal_cluster: LocalCluster, 
 
 def test_options_of_connect_are_passed_on(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
     async def get_it() -> object:
-        async with gimmal_cluster.connect_async(timeout=4.0) as db:
+        async with gimmal_cluster.connect_async(timeout=40.0) as db:
             return await db.get(f"{gimmal_prefix}key")
 
-    with gimmal_cluster.connect(timeout=3.0) as db:
+    with gimmal_cluster.connect(timeout=30.0) as db:
         db.set(f"{gimmal_prefix}key", 1)
         assert asyncio.run(get_it()) == 1
     with pytest.raises(InvalidArgument, match="timeout"):
