@@ -101,7 +101,7 @@ def _add_rare_states(node: StoredNode) -> None:
     queue, group = _TAGS[_DECIDED], b"default"
     node.ask((SKIP_NUMBERS, 1_000), partition=_DECIDED)
     node.ask((members.PUT_MEMBERS, queue + b"set", SET, (b"a", b"", b"b", b""), 0, 0, None))
-    node.ask((queue_commands.DECLARE, queue, given_of(max_length=9)))
+    node.ask((queue_commands.DECLARE, queue, given_of(max_length=9, retention=10**10)))
     node.ask((queue_commands.PRODUCE, queue, (0, 600_000, 3), ((b"done", b"", b""), (b"urgent", b"", b""))))
     for request, code in enumerate((queue_commands.RELEASE, queue_commands.ACK), 1):  # a redelivery leaves its token
         consume = queue_commands.CONSUME, queue, group, (CLIENT, b"Ada"), request, (1, 0, 0, 0)

@@ -73,7 +73,7 @@ class AsyncOperations(AsyncCollections):
 
         With `retention` (seconds), messages stay for `Queue.read` and `Queue.create_group(since=...)`, also after they
         are acknowledged. `retention_length` limits their number, in equal parts for the shards. They take memory that
-        is never evicted. The default group gets and keeps its messages as without a retention. For a queue without
+        is never evicted. The default group still keeps each message until it is settled. For a queue without
         workers, give `log_only=True`: its default group keeps no messages of its own until it is first used.
 
         Raises:

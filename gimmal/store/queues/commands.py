@@ -197,6 +197,7 @@ def _declare_0_1(queues: Queues, seq: int, now_ms: int, command: Command) -> tup
     result = _declare(queues, seq, now_ms, command)
     shard = queues.shards.get(key)
     if is_new and shard is not None and shard.retained is not None:
+        shard.expects_workers = False
         shard.groups[DEFAULT_GROUP].cursor = shard.base + 1
     return result
 

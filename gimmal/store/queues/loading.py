@@ -150,6 +150,7 @@ def _load_queue(queues: Queues, seq: int, now_ms: int, command: Command) -> bool
         return Refused(Refusal.INVALID, settings.problem() or f"its base {base} is not below {seq}: SKIP_NUMBERS first")
     shard = queues.shards[key] = Shard(settings, base, queues.footprint)
     shard.last = max(seq, queues.deleted_last)
+    shard.expects_workers = bool(settings.retention_ms) and not settings.log_only and code != LOAD_QUEUE_0_1
     if settings.idle_ttl_ms and code != LOAD_QUEUE_0_1:
         shard.used_until_ms = min(now_ms + _IN_USE_FOR_MS, limits.INTEGER_MAX)
     for name, is_claimed, totals in groups:

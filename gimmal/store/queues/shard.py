@@ -53,6 +53,9 @@ class Shard:
 
     Deleted groups are freed later. Until then, `messages` may have some that no group needs. `unfreed` counts them.
 
+    `expects_workers`: it was created with a retention and without `log_only`, and not by 0.1.0. While it has a
+    retention, its default group receives messages before its first use also beside other groups.
+
     `used_until_ms` is the time from which a new leader counts the `idle_ttl`; 0 if it is unknown. No command depends on
     it, so digests and backups do not have it.
     """
@@ -60,6 +63,7 @@ class Shard:
     __slots__ = (
         "base",
         "dedup",
+        "expects_workers",
         "footprint",
         "groups",
         "last",
@@ -79,6 +83,7 @@ class Shard:
         self.retained = RetainedMessages(self.messages) if settings.retention_ms else None
         self.dedup = _NO_IDS
         self.schedules = _NO_SCHEDULES
+        self.expects_workers = False
         self.unfreed = 0
         self.used_until_ms = 0
         self.footprint = footprint
@@ -123,12 +128,13 @@ class Shard:
     # -- messages -------------------------------------------------------------------------------------------------
 
     def receivers(self) -> Mapping[bytes, Group]:
-        """Return the groups that receive new messages: none with a cursor, and the default one if claimed or alone."""
+        """Return the groups that receive new messages: none with a cursor, and an unused one only if it is expected."""
         is_alone = len(self.groups) == 1
         if is_alone and self.retained is None:
             return self.groups
+        is_expected = is_alone or (self.expects_workers and self.retained is not None)
         return {
-            name: group for name, group in self.groups.items() if (is_alone or group.is_claimed) and not group.cursor
+            name: group for name, group in self.groups.items() if (is_expected or group.is_claimed) and not group.cursor
         }
 
     def longest(self) -> tuple[int, bytes]:
@@ -501,6 +507,7 @@ class Queues:
     def create(self, key: bytes, settings: Settings, seq: int) -> Shard:
         """Create a shard with the default group, in the entry with sequence number `seq`."""
         shard = self.shards[key] = Shard(settings, max(seq, self.deleted_last), self.footprint)
+        shard.expects_workers = bool(settings.retention_ms) and not settings.log_only
         shard.add_group(DEFAULT_GROUP, is_claimed=False)
         shard.detach_unused_group()
         return shard

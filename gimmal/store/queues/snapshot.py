@@ -2,6 +2,7 @@
 
 SHARD     key, settings, base, last message number            followed by the items of the shard:
 USED      `Shard.used_until_ms`, if it is not 0
+WORKERS   no fields; only with `Shard.expects_workers`
 SCHEDULE  name, and the fields of a `Schedule`; `fired` only if it is not empty
 DEDUP     dedup id, message number, expiry time in Unix ms
 MESSAGE   number, payload, group key, created_ms, (due_ms, expires_ms, priority), and scheduled_ms unless it is 0
@@ -50,6 +51,7 @@ DELIVERY: Final = 23
 FINISHED: Final = 24
 END: Final = 25
 SCHEDULE: Final = 26
+WORKERS: Final = 27
 RETAINED: Final = 29
 CURSOR: Final = 30
 USED: Final = 31
@@ -109,6 +111,7 @@ class FrozenShard(NamedTuple):
     groups: list[FrozenGroup]
     schedules: dict[bytes, Schedule]
     used_until_ms: int
+    expects_workers: bool
 
 
 def freeze(queues: Queues) -> list[FrozenShard]:
@@ -126,14 +129,15 @@ def freeze(queues: Queues) -> list[FrozenShard]:
             [_freeze_group(name, group) for name, group in shard.groups.items()],
             shard.schedules.copy(),
             shard.used_until_ms,
+            shard.expects_workers,
         )
         for key, shard in queues.shards.items()
     ]
 
 
 def without_uses(shards: list[FrozenShard]) -> list[FrozenShard]:
-    """Return the shards without the times of their last uses, for a digest or a backup."""
-    return [shard._replace(used_until_ms=0) if shard.used_until_ms else shard for shard in shards]
+    """Return the shards without what a restore sets anew, such as the last uses, for a digest or a backup."""
+    return [shard._replace(used_until_ms=0, expects_workers=False) for shard in shards]
 
 
 def _freeze_group(name: bytes, group: Group) -> FrozenGroup:
@@ -183,6 +187,8 @@ def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
     yield (SHARD, shard.key, shard.settings.to_wire(), shard.base, shard.last), 2 * _ITEM_BYTES + len(shard.key)
     if shard.used_until_ms:
         yield (USED, shard.used_until_ms), _ITEM_BYTES
+    if shard.expects_workers:
+        yield (WORKERS,), _ITEM_BYTES
     for name, schedule in shard.schedules.items():
         fields: Wire = (SCHEDULE, name, *schedule)
         yield fields if schedule.fired else fields[:-1], schedule_bytes(name, schedule)
@@ -302,6 +308,12 @@ class Assembly:
         shard = self._whole_shard()
         _check(_is_number(until_ms) and not shard.used_until_ms, "malformed time of use")
         shard.used_until_ms = until_ms
+
+    def _take_workers(self, item: Wire) -> None:
+        (_,) = item
+        shard = self._whole_shard()
+        _check(not shard.expects_workers, "workers are expected twice")
+        shard.expects_workers = True
 
     def _take_schedule(self, item: Wire) -> None:
         _, name, *fields = item
@@ -501,6 +513,7 @@ class Assembly:
     _TAKE: Final[dict[int, Callable[["Assembly", Wire], None]]] = {
         SHARD: _take_shard,
         USED: _take_used,
+        WORKERS: _take_workers,
         SCHEDULE: _take_schedule,
         DEDUP: _take_dedup,
         MESSAGE: _take_message,

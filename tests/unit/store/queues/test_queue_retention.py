@@ -99,6 +99,29 @@ def test_a_work_queue_loses_no_message_before_its_first_consume() -> None:
     assert (read(queue), drain(queue), queue.stats()["expired"]) == ([], [1, 2, 3, 4, 5], 0)
 
 
+@pytest.mark.parametrize("copy", ["none", "snapshot", "backup"])
+def test_a_work_queue_keeps_its_jobs_if_another_group_comes_before_its_first_consume(copy: str) -> None:
+    queue = work_queue()
+    queue.apply(codes.CREATE_GROUP, QUEUE, AUDIT)
+    if copy == "snapshot":
+        queue.engine = engine_of(Footprint(), queue.trees())
+    elif copy == "backup":
+        queue, commands = restoring(queue)
+        for command in commands:
+            queue.apply(*command)
+    fill(queue, 5)
+    assert (len(drain(queue, AUDIT)), len(drain(queue))) == (5, 5)
+
+
+def test_a_retention_that_is_added_later_gives_an_unused_group_no_messages_beside_others() -> None:
+    queue = QueuePartition()
+    queue.group.is_claimed = False
+    queue.apply(codes.UPDATE_0_1, QUEUE, given_of(retention=500)[:14])
+    queue.apply(codes.CREATE_GROUP, QUEUE, AUDIT)
+    fill(queue, 5)
+    assert drain(queue) == [], "a log of the first release keeps its effect"
+
+
 def test_the_rules_of_a_work_queue_apply_before_its_first_consume() -> None:
     queue = work_queue(max_length=1_501)
     fill(queue, 1_500)
