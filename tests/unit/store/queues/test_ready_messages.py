@@ -34,3 +34,12 @@ def test_ready_messages_match_a_set(steps: list[tuple[str, int]]) -> None:
                 model.add(number)
             assert (len(ready), sorted(ready), ready.oldest()) == (len(model), sorted(model), min(model, default=0))
             assert list(ready_numbers(frozen)) == before
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_removal_moves_few_numbers_also_in_a_long_queue(order: int) -> None:
+    ready = ReadyMessages()
+    for number in range(1, 20_000)[::order]:
+        ready.add(number, 0)
+    (blocks,) = ready.freeze()
+    assert max(map(len, blocks)) <= 1_000, "a removal shifts the rest of its block, so expiry would be quadratic"
