@@ -242,7 +242,7 @@ define(Status, 6, TO_CLIENTS, status=Where(TUPLE, _are_named_values))
 
 @dataclass(slots=True)
 class KeepAlive(Message):
-    """Client to node: a keepalive of a consumer, every second while it has messages in flight. There is no reply.
+    """Client to node: a keepalive of a consumer, every second once it has asked for messages. There is no reply.
 
     `client` is the random id (16 bytes) that the client uses in CONSUME. After `limits.CLIENT_SILENCE_S` without a
     keepalive, the client's messages are redelivered.

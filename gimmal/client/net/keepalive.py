@@ -1,9 +1,11 @@
-"""Sends a keepalive to nodes once a second while a client holds messages or waits for some.
+"""Sends a keepalive to nodes once a second, from the time at which a client holds messages or waits for some.
 
 It names the client to which the connection belongs. While the connection is open, the client is alive. ZeroMQ's own
 heartbeats keep it open, also if no thread of the program can run. A thread with its own sockets sends the keepalives to
 all nodes with replicas of the partitions concerned, because each may be the next leader. Details:
 `docs/explanation/client.md`.
+
+An idle client keeps these connections, because a node cannot tell the end of one from a crash.
 
 When the client or the program ends, the thread sends a `Disconnect` instead. Then nodes redeliver the messages of the
 client at once, without counting a failure.
@@ -110,7 +112,8 @@ def _run(
             has_ended = stopped.is_set() or deliveries is None or core is None
             if deliveries is not None and core is not None and core.table is not None:
                 partitions = deliveries.partitions()
-                _connect(sockets, core.addresses_of_replicas(partitions) if partitions else [])
+                kept = [address for address in sockets.by_address if address in core.links]
+                _connect(sockets, kept + (core.addresses_of_replicas(partitions) if partitions else []))
                 fields = core.table.cluster, 0, 0, core.table.version, deliveries.client
                 keepalive, disconnect = encode(KeepAlive(*fields)), encode(Disconnect(*fields))
             for address in list(sockets.by_address):

@@ -11,7 +11,8 @@ planned leadership transfer, the silence that the old leader has observed counts
 
 A new leader does not wait that long for a client of which it knows more:
 
-- As a follower, it has seen the connection of the client end. The time to reconnect then counts from that end.
+- As a follower, it has seen the connection of the client end. The time to reconnect then counts from that end. A live
+  client does not close that connection, also while it is idle.
 - The client has ended before a local store was closed (`ClosedStore`). It is lost at once, and that counts unless it
   has ended in order.
 """
@@ -208,7 +209,7 @@ class ConsumerLiveness:
             if has_ended(client):
                 watch = _lost_at(now_s, is_counted=not has_closed(client))
             elif (end := self._end_of(client, since_s.get(client, -math.inf), written_at_s, now_s)) is not None:
-                # A client without messages closes that connection. After a GRANT, it needs time to open the next one.
+                # The last entry may be a GRANT, which shows that the client has lived after that end.
                 lost_at_s = max(now_s, max(end.at_s, written_at_s) + RECONNECT_S)
                 watch = _lost_at(min(lost_at_s, watch.since_s + limits.CLIENT_SILENCE_S), is_counted=end.is_counted)
             self._watch(client, (partition, shard), watch)

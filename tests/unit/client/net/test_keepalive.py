@@ -28,6 +28,10 @@ class FakeSession:
         self.addresses = addresses
         self.requested: list[frozenset[int]] = []
 
+    @property
+    def links(self) -> dict[str, None]:
+        return dict.fromkeys(self.addresses)
+
     def addresses_of_replicas(self, partitions: frozenset[int]) -> list[str]:
         self.requested.append(partitions)
         return self.addresses
@@ -76,17 +80,25 @@ def test_a_client_with_deliveries_sends_a_keepalive_every_second(router: tuple[A
     assert ends(thread)
 
 
-def test_a_client_without_deliveries_sends_no_keepalive(router: tuple[Any, str]) -> None:
+def test_an_idle_client_keeps_its_connection_while_the_node_is_in_the_cluster(router: tuple[Any, str]) -> None:
     socket, address = router
     keepalive, session = Keepalive(), FakeSession([address])
     at = Deliveries(64, CLIENT, keepalive.start)
     keepalive.watch(at, session)  # type: ignore[arg-type]
     at.consume_started([3])
-    at.consume_ended([3])
     (thread,) = threads()
-    received(socket, 0.3)
-    assert received(socket, 1.5 * EVERY_S) is None
-    keepalive.stop()
+    try:
+        peers = set()
+        for number in range(4):
+            assert socket.poll(10_000), "a follower would take the end of the connection for a crash"
+            peers.add(socket.recv_multipart()[0])
+            if not number:
+                at.consume_ended([3])
+        assert len(peers) == 1
+        session.addresses = []
+        assert any(received(socket, 1.5 * EVERY_S) is None for _ in range(20))
+    finally:
+        keepalive.stop()
     assert ends(thread)
 
 
