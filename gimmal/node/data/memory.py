@@ -117,7 +117,7 @@ class MemoryLimiter(Component):
         self.tracks_use = self.is_limited and self._evicts
         self.follows = codes_of(kv.PART) if self.tracks_use else []
         self._order = UseOrder(leadership.keys)
-        self._skipped = 0  # the steps of this turn that have found no key to evict
+        self._steps = 0  # the keys that this turn has evicted or skipped
         self._has_stopped = False  # whether the last turn had too many of them
 
     @property
@@ -237,7 +237,7 @@ class MemoryLimiter(Component):
         return -inf if self._has_stopped else inf
 
     def end_turn(self) -> None:
-        self._has_stopped, self._skipped = self._skipped >= background.STEPS_PER_TURN, 0
+        self._has_stopped, self._steps = self._steps >= background.STEPS_PER_TURN, 0
 
     def _evict(self) -> None:
         if self.tracks_use:
@@ -247,23 +247,23 @@ class MemoryLimiter(Component):
     def victims(self) -> Iterator[tuple[int, Command]]:
         """Yield (partition, EVICT command) for the least recently used keys, while they exceed this leader's share.
 
-        The caller proposes each command before it takes the next. A key counts as evicted from then on. If the
-        search for a key takes long, it continues in the next turn.
+        The caller proposes each command before it takes the next. A key counts as evicted from then on. If there
+        are many keys, or the search for one takes long, the next turn continues.
         """
-        while self._skipped < background.STEPS_PER_TURN and self._exceeds_share():
+        while self._steps < background.STEPS_PER_TURN and self._exceeds_share():
             victim = self._next_victim()
             if victim is None:
                 return
             yield victim
 
     def _next_victim(self) -> tuple[int, Command] | None:
-        while self._skipped < background.STEPS_PER_TURN and (taken := self._order.take()) is not None:
+        while self._steps < background.STEPS_PER_TURN and (taken := self._order.take()) is not None:
             partition, key = taken
             keys = self._led.get(partition)  # None if this node does not lead it any more
             record = keys.records.get(key) if keys is not None else None
+            self._steps += 1
             if record is not None:
                 return partition, (kv.EVICT, key, version_of(record))
-            self._skipped += 1
         return None
 
     def _exceeds_share(self) -> bool:

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from gimmal.node.data import use_order
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits, Policy
+from gimmal.node.leader.background import STEPS_PER_TURN
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Footprint
@@ -474,3 +475,15 @@ def test_a_new_queue_or_group_needs_memory_and_an_existing_one_does_not(policy: 
     assert isinstance(leader.write(queue_commands.DECLARE, b"other", (None,) * 9), str)
     assert leader.write(queue_commands.DELETE_GROUP, b"q", b"audit") is True
     assert leader.footprint == Footprint(0, QUEUE, QUEUE)
+
+
+def test_many_evictions_are_spread_over_turns() -> None:
+    leader = lru(entries=10)
+    for number in range(2 * STEPS_PER_TURN):
+        leader.commit(0, (kv.SET, b"%d" % number, ONE, 0, 0, None))
+    counts: list[int] = []
+    while not counts or leader.memory.next_deadline() < 0:
+        counts.append(sum(leader.commit(partition, evict) for partition, evict in leader.memory.victims()))
+        leader.memory.end_turn()
+    assert max(counts) <= STEPS_PER_TURN
+    assert len(leader.held()) == 10
