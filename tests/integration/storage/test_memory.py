@@ -3,11 +3,13 @@
 import os
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from gimmal.client.admin.requests import ask_status
+from gimmal.errors import OutOfMemory
 from gimmal.testing import LocalCluster
 from tests.integration.cluster.test_catching_up import resident_mib
 from tests.integration.cluster.test_replicas import has_all_in_sync
@@ -61,26 +63,31 @@ def test_nodes_send_receive_and_load_a_long_queue_within_their_memory(report: Ca
 
 
 def test_a_full_node_that_returns_does_not_hold_its_old_queue_beside_the_new_one() -> None:
-    limit_mib = 96
-    with LocalCluster(3, data_dir=True, partitions=4, max_memory=f"{limit_mib}mb") as cluster:
+    limit_mib = 128
+    payloads = [os.urandom(_PAYLOAD_BYTES)] * _BATCH
+    with (
+        LocalCluster(3, data_dir=True, partitions=16, max_memory=f"{limit_mib}mb") as cluster,
+        cluster.connect(timeout=60.0) as client,
+    ):
+        queue = client.queue("jobs")
 
-        def replace_messages() -> None:
-            with cluster.connect(timeout=60.0) as client:
-                queue = client.queue("jobs")
-                queue.produce(b"first")
-                queue.purge()
-                for _ in range(limit_mib * 2**20 * 9 // 10 // (_PAYLOAD_BYTES * _BATCH)):
-                    queue.produce_many([bytes(_PAYLOAD_BYTES)] * _BATCH)
+        def fill_to_the_limit() -> None:
+            with suppress(OutOfMemory):
+                while True:
+                    queue.produce_many(payloads)
 
-        empty_mib = peak_mib(cluster, "n3")
-        replace_messages()
+        fill_to_the_limit()
         wait_until(lambda: has_all_in_sync(cluster), "all replicas are in sync")
-        cluster.kill("n3")
-        replace_messages()
-        cluster.start("n3")
+        away = next(name for name in cluster.names if name != cluster.leader_of_queue("jobs"))
+        cluster.stop(away)
+        for _ in range(45):  # more than a leader keeps in its log, so the node needs a snapshot
+            queue.ack_many(queue.consume_many(_BATCH))
+            queue.produce_many(payloads[:-1])
+        fill_to_the_limit()
+        cluster.start(away)
         cluster.wait_healthy(120.0)
         wait_until(lambda: has_all_in_sync(cluster), "all replicas are in sync")
-        assert peak_mib(cluster, "n3") - empty_mib < 1.5 * limit_mib
+        assert peak_mib(cluster, away) < 2 * limit_mib
 
 
 def test_memory_and_disk_space_return_after_a_purge() -> None:
