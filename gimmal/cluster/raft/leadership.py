@@ -18,7 +18,7 @@ from math import inf
 from typing import NamedTuple
 
 from gimmal.cluster.raft.events import Event, FollowerDiverged, FollowerLostEntries
-from gimmal.cluster.raft.log import Entry, Log
+from gimmal.cluster.raft.log import FOREIGN_TERM, Entry, Log
 from gimmal.cluster.raft.parameters import RaftParameters
 from gimmal.cluster.raft.quorum import Value, reached_by_quorum
 from gimmal.wire.peer_messages import RAFT_BLANK, AppendEntries, AppendReply, InstallSnapshot, RaftMessage
@@ -229,12 +229,18 @@ class Leadership:
         self._confirm()
         if not reply.is_accepted:
             return self._on_refusal(reply, follower, acked_round)
-        if reply.index > self._log.last_index or self._log.term_at(reply.index) not in (None, reply.index_term):
+        if self._has_diverged(reply):
             return [FollowerDiverged(reply.voter, reply.index)]
         follower.on_accepted(reply.index, acked_round, self.round)
         if follower.match >= commit:
             follower.caught_up_at = now
         return []
+
+    def _has_diverged(self, reply: AppendReply) -> bool:
+        """Return whether a follower has accepted up to an entry that is not this leader's."""
+        if reply.index > self._log.last_index or (reply.index and reply.index_term == FOREIGN_TERM):
+            return True
+        return self._log.term_at(reply.index) not in (None, reply.index_term)
 
     def _on_refusal(self, reply: AppendReply, follower: Progress, acked_round: int) -> list[Event]:
         match_max = self._log.find_conflict_by_term(reply.index, reply.index_term)

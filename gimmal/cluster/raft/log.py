@@ -33,6 +33,10 @@ CONFIGURATION: Final = 2
 
 MARK_MAX: Final = 2**32
 
+FOREIGN_TERM: Final = 0
+"""In a reply, the term of a committed entry that another leader of its term has written. No entry has this term, so the
+leader sees that the follower has diverged, also if it has compacted that entry."""
+
 
 class Entry(NamedTuple):
     """A log entry: the term of the leader that appended it, its kind, and its payload.

@@ -4,15 +4,11 @@ Invariants: `log.snapshot.index <= commit_index <= log.last_index`; committed en
 after the snapshot is returned as `Committed` once, in order.
 """
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from gimmal.cluster.raft.events import Committed, Event, HardState, Installed, Unsaved
-from gimmal.cluster.raft.log import Entry, Log, Snapshot, Stored
+from gimmal.cluster.raft.log import FOREIGN_TERM, Entry, Log, Snapshot, Stored
 from gimmal.wire.messages import Wire
-
-_FOREIGN_TERM: Final = 0
-"""In a reply, the term of a committed entry that another leader of its term has written. No entry has this term, so the
-leader sees that the follower has diverged."""
 
 
 class Durability:
@@ -120,6 +116,8 @@ class RaftLog:
         """Replace the log by a snapshot, unless the log has its last entry; return the reply and the events."""
         events: list[Event] = []
         foreign = self._first_foreign_index([(snapshot.term, snapshot.mark)])
+        if foreign is not None and min(foreign, snapshot.index) <= self.commit_index:
+            return self._diverged(), events
         if foreign is None and self.log.term_at(snapshot.index) == snapshot.term:
             # The log matches up to there. It stays, because the leader may count on the entries after the snapshot.
             events += self.commit_up_to(snapshot.index)
@@ -128,12 +126,10 @@ class RaftLog:
             self.commit_index = snapshot.index
             self._durability.on_changed_from(snapshot.index)
             events.append(Installed(snapshot))
-        elif foreign is not None:
-            return self._diverged(), events
         return self._agreed(self.commit_index), events
 
     def _diverged(self) -> AppendResult:
-        return AppendResult(is_accepted=True, upto_index=self.commit_index, upto_term=_FOREIGN_TERM)
+        return AppendResult(is_accepted=True, upto_index=self.commit_index, upto_term=FOREIGN_TERM)
 
     def _agreed(self, index: int) -> AppendResult:
         term = self.log.term_at(index)

@@ -133,9 +133,10 @@ def test_a_snapshot_replaces_the_entries_of_another_leader_of_the_same_term(entr
     assert group.voters["b"].state == group.voters["a"].state == tuple(("second", number) for number in range(5))
 
 
+@pytest.mark.parametrize("entries", [3, 5, 8])
 @pytest.mark.parametrize("compacted", ["ac", "b", "abc"])
-def test_compacted_entries_of_another_leader_of_the_same_term_are_detected(compacted: str) -> None:
-    group = with_two_leaders_of_a_term(elections=0, entries=5)
+def test_compacted_entries_of_another_leader_of_the_same_term_are_detected(compacted: str, entries: int) -> None:
+    group = with_two_leaders_of_a_term(elections=0, entries=entries)
     state, committed = group.voters["b"].state, group["b"].commit_index
     compact(group, *compacted)
     assert faults_within(group, 2) == {FollowerDiverged("b", committed)}
