@@ -54,11 +54,12 @@ _ENDS_WITHIN_S: Final = 0.5
 class Keepalive:
     """The keepalives of one client. The thread ends with `stop`, or when the client is garbage-collected.
 
-    `stop` calls `on_close` with the id of the client, if that has ever consumed.
+    Either of them calls `on_close` with the id of the client, if that has ever consumed.
     """
 
     def __init__(self, key: ClientKey | None = None) -> None:
         self.on_close: Callable[[bytes], None] = lambda client: None
+        self._report_close: Callable[[], object] = lambda: None
         self._key = key
         self._lock = threading.Lock()
         self._stopped = threading.Event()
@@ -76,22 +77,32 @@ class Keepalive:
                 if self._thread is None:
                     _started.get().add(self)
                     _watch_end_of_process()
+                    if (deliveries := self._watched[0]()) is not None:
+                        self._report_close = _on_end_of(deliveries, self.on_close)
                     arguments = self._stopped, self._key, *self._watched
                     self._thread = threading.Thread(target=_run, args=arguments, name="gimmal-keepalive", daemon=True)
                     self._thread.start()
 
     def stop(self) -> None:
         """Stop the thread. It ends before its next keepalive."""
-        if self._thread is not None and self._watched is not None and not self._stopped.is_set():
-            deliveries = self._watched[0]()
-            if deliveries is not None:
-                self.on_close(deliveries.client)
+        self._report_close()
         self._stopped.set()
 
     def join(self, timeout: float) -> None:
         """Wait up to `timeout` seconds until the thread has ended."""
         if self._thread is not None and self._thread.is_alive():
             self._thread.join(timeout)
+
+
+def _on_end_of(deliveries: Deliveries, on_close: Callable[[bytes], None]) -> Callable[[], object]:
+    """Call `on_close` once: when the deliveries are garbage-collected, or when the result is called."""
+    client, pid = deliveries.client, os.getpid()
+
+    def report() -> None:
+        if os.getpid() == pid:  # after a fork, the client still lives in the parent
+            on_close(client)
+
+    return weakref.finalize(deliveries, report)
 
 
 def _run(

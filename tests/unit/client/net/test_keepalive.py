@@ -152,6 +152,24 @@ def test_a_garbage_collected_client_sends_no_keepalive() -> None:
     assert ends(thread)
 
 
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_the_orderly_end_of_a_consumer_is_reported_once(*, is_stopped: bool) -> None:
+    keepalive, session = Keepalive(), FakeSession([])
+    closed: list[bytes] = []
+    keepalive.on_close = closed.append
+    at = Deliveries(64, CLIENT, keepalive.start)
+    keepalive.watch(at, session)  # type: ignore[arg-type]
+    at.consume_started([3])
+    (thread,) = threads()
+    if is_stopped:
+        keepalive.stop()
+        assert closed == [CLIENT]
+    del at
+    gc.collect()
+    assert ends(thread)
+    assert closed == [CLIENT]
+
+
 def test_a_client_that_never_consumes_has_no_thread() -> None:
     keepalive = Keepalive()
     keepalive.start()
