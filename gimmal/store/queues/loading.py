@@ -31,7 +31,7 @@ from gimmal.wire.commands import ENTRY_BYTES, VALUE
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import STORED, STORED_0_1, Settings
 from gimmal.wire.rights import ADMIN
-from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row, Shape
+from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row
 
 _COMMAND_BYTES: Final = 1024 * 1024
 _ITEMS_MAX: Final = 4_000
@@ -58,7 +58,7 @@ Place: TypeAlias = tuple[int, int, tuple[int, ...], tuple[Any, ...]]
 def queue_command(key: bytes, shard: Shard) -> Command:
     """Return the command that creates a shard with its groups."""
     groups = tuple((name, group.is_claimed, group.totals()) for name, group in shard.groups.items())
-    return LOAD_QUEUE, key, tuple(shard.settings), shard.base, groups
+    return LOAD_QUEUE, key, tuple(shard.settings), shard.base, groups, shard.expects_workers
 
 
 def content_commands(key: bytes, shard: Shard, payload_of: PayloadOf = _OWN_PAYLOAD) -> Iterator[Command]:
@@ -142,52 +142,71 @@ def _place(position: int, group: Group, message: Message) -> Place:
 
 
 def _load_queue(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
-    code, key, given, base, groups = command
+    _, key, given, base, groups, expects_workers = command
+    result = _create_shard(queues, seq, key, Settings(*given), base, groups)
+    if result is True:
+        shard = queues.shards[key]
+        shard.expects_workers = expects_workers
+        if shard.settings.idle_ttl_ms:
+            shard.used_until_ms = min(now_ms + _IN_USE_FOR_MS, limits.INTEGER_MAX)
+    return result
+
+
+def _load_queue_0_1(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
+    _, key, given, base, groups = command
+    return _create_shard(queues, seq, key, Settings(*given), base, groups)
+
+
+def _create_shard(queues: Queues, seq: int, key: bytes, settings: Settings, base: int, groups: Any) -> bool | Refused:
+    """Create a shard with its groups. Return False if it exists."""
     if key in queues.shards:
         return False
-    settings = Settings(*given)
     if base > seq or settings.problem():
         return Refused(Refusal.INVALID, settings.problem() or f"its base {base} is not below {seq}: SKIP_NUMBERS first")
     shard = queues.shards[key] = Shard(settings, base, queues.footprint)
     shard.last = max(seq, queues.deleted_last)
-    shard.expects_workers = bool(settings.retention_ms) and not settings.log_only and code != LOAD_QUEUE_0_1
-    if settings.idle_ttl_ms and code != LOAD_QUEUE_0_1:
-        shard.used_until_ms = min(now_ms + _IN_USE_FOR_MS, limits.INTEGER_MAX)
     for name, is_claimed, totals in groups:
         shard.add_group(name, is_claimed=is_claimed).restore_totals(totals)
     return True
 
 
 def _queue_growth(queues: Queues, command: Command) -> tuple[int, int]:
-    _, key, _, _, groups = command
+    _, key, _, _, groups = command[:5]
     return 0, 0 if key in queues.shards else SHARD_BYTES + GROUP_BYTES * len(groups)
 
 
 def _groups_differ(command: Command) -> bool:
-    _, _, _, _, groups = command
+    _, _, _, _, groups = command[:5]
     return len({name for name, _, _ in groups}) == len(groups)
 
 
 _GROUPS: Final = Many(Row(GROUP, BOOL, TOTALS), low=0, high=limits.GROUPS_MAX)
 
-
-def _queue_row(code: int, name: str, settings: Shape) -> int:
-    return PART.write(
-        code,
-        name,
-        _load_queue,
-        SHARD,
-        settings,
-        NATURAL,
-        _GROUPS,
-        right=ADMIN,
-        growth=_queue_growth,
-        rule=_groups_differ,
-    )
-
-
-LOAD_QUEUE: Final = _queue_row(59, "load shard", STORED)
-LOAD_QUEUE_0_1: Final = _queue_row(53, "load queue", STORED_0_1)
+LOAD_QUEUE: Final = PART.write(
+    59,
+    "load shard",
+    _load_queue,
+    SHARD,
+    STORED,
+    NATURAL,
+    _GROUPS,
+    BOOL,
+    right=ADMIN,
+    growth=_queue_growth,
+    rule=_groups_differ,
+)
+LOAD_QUEUE_0_1: Final = PART.write(
+    53,
+    "load queue",
+    _load_queue_0_1,
+    SHARD,
+    STORED_0_1,
+    NATURAL,
+    _GROUPS,
+    right=ADMIN,
+    growth=_queue_growth,
+    rule=_groups_differ,
+)
 
 
 def _load_cursor(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:

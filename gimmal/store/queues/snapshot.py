@@ -136,8 +136,8 @@ def freeze(queues: Queues) -> list[FrozenShard]:
 
 
 def without_uses(shards: list[FrozenShard]) -> list[FrozenShard]:
-    """Return the shards without what a restore sets anew, such as the last uses, for a digest or a backup."""
-    return [shard._replace(used_until_ms=0, expects_workers=False) for shard in shards]
+    """Return the shards without the times of their last uses, for a digest or a backup."""
+    return [shard._replace(used_until_ms=0) if shard.used_until_ms else shard for shard in shards]
 
 
 def _freeze_group(name: bytes, group: Group) -> FrozenGroup:

@@ -36,7 +36,7 @@ EXAMPLES: tuple[Command, ...] = (
     (codes.UPDATE, Q, (3, None, 500, None, 1, 0, 60_000, None, None)),
     (codes.DELETE_QUEUE, Q),
     (codes.PURGE, Q, G),
-    (LOAD_QUEUE, Q, (3, 1, 500, 0, 1, 0, 0, 9, 5), 4, ((G, True, (0, 0, 0)),)),
+    (LOAD_QUEUE, Q, (3, 1, 500, 0, 1, 0, 0, 9, 5), 4, ((G, True, (0, 0, 0)),), False),
     (LOAD_MESSAGES, Q, (G,), LOADED),
     (LOAD_DEDUP_IDS, Q, (b"id", 6, 1_000)),
     (codes.CANCEL_MESSAGE, Q, 5),

@@ -133,6 +133,7 @@ SHAPES |= {
         st.tuples(*[st.integers(1, limits.SHARDS_MAX)] * 9),
         NATURALS,
         st.lists(KEYS, unique=True, max_size=3).map(lambda names: tuple((name, True, (0, 5, 0)) for name in names)),
+        st.booleans(),
     ),
     LOAD_MESSAGES: st.tuples(
         st.just(LOAD_MESSAGES),

@@ -138,6 +138,6 @@ def test_loaded_numbers_are_not_above_those_of_the_partition() -> None:
     high = (queue.seq + 5).to_bytes(8, "big") + b"\1"
     assert refusal_of(queue.apply(kv.LOAD, (b"new", high, 0))) == Refusal.INVALID
     settings = tuple(queue.shard.settings)
-    assert refusal_of(queue.apply(LOAD_QUEUE, b"new", settings, queue.seq + 5, ())) == Refusal.INVALID
+    assert refusal_of(queue.apply(LOAD_QUEUE, b"new", settings, queue.seq + 5, (), False)) == Refusal.INVALID
     row = queue.shard.last + 1, b"payload", b"", 1, (0, 0, 0), ((0, 0, (), ()),)
     assert queue.apply(LOAD_MESSAGES, QUEUE, (DEFAULT,), (row,)) == 0

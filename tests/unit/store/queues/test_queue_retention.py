@@ -113,11 +113,16 @@ def test_a_work_queue_keeps_its_jobs_if_another_group_comes_before_its_first_con
     assert (len(drain(queue, AUDIT)), len(drain(queue))) == (5, 5)
 
 
-def test_a_retention_that_is_added_later_gives_an_unused_group_no_messages_beside_others() -> None:
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_retention_that_is_added_later_gives_an_unused_group_no_messages_beside_others(*, is_restored: bool) -> None:
     queue = QueuePartition()
     queue.group.is_claimed = False
     queue.apply(codes.UPDATE_0_1, QUEUE, given_of(retention=500)[:14])
     queue.apply(codes.CREATE_GROUP, QUEUE, AUDIT)
+    if is_restored:
+        queue, commands = restoring(queue)
+        for command in commands:
+            queue.apply(*command)
     fill(queue, 5)
     assert drain(queue) == [], "a log of the first release keeps its effect"
 
