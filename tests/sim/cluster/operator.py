@@ -135,8 +135,12 @@ class Operator:
             self._send((commands.RECOVER, table.version, tuple(choices)))
 
     def _expect_no_loss(self, number: int, row: PartitionRow, alive: Collection[str]) -> None:
-        """Note a partition that continues with a replica which was in sync, and has returned intact."""
-        if any(replica.state == COMPLETE and replica.name in alive for replica in row.returned):
+        """Note a partition that continues with a log which is at least as long as a complete one.
+
+        That is of a replica which has returned intact, or of an eligible one whose node runs and is still fenced.
+        """
+        complete = [replica.name for replica in row.returned if replica.state == COMPLETE]
+        if any(name in alive for name in (*complete, *(member.name for member in row.eligible))):
             self.recovered_without_loss.add(number)
 
     def _set_replication_factor(self) -> None:
