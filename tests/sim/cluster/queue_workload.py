@@ -47,8 +47,12 @@ TICKS: Final = b"{ticks/0}"
 _LEASE_S: Final = 6.0  # longer than the keepalive timeout, so that some clients are lost before their leases expire
 _SETTINGS: Final = {"lease": int(_LEASE_S * 1000), "backoff": 100, "backoff_max": 1_000}
 _SHORT_RETENTION_MS: Final = 2_000
-_RETENTIONS_MS: Final = (0, 0, _SHORT_RETENTION_MS, 86_400_000)
-"""With the short one, messages are dropped during the faults. With the long one, the group begins with a cursor."""
+_RETENTIONS_MS: Final = (0, 0, _SHORT_RETENTION_MS, 10 * 365 * 86_400_000)
+"""With the short one, messages are dropped during the faults. With the long one, the group begins with a cursor.
+
+The long one outlasts all steps of wall clocks together. Nodes cannot tell a step of all their clocks during a restart
+from a stop of that length, so a retention rightly ends by it.
+"""
 
 _LIMITS: Final[tuple[dict[str, int], ...]] = ({}, {}, {"rate": 10 * RATE_PERIOD_S}, {"max_in_flight": 8})
 _TICK_MS: Final = 1_300
