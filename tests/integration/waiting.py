@@ -8,7 +8,6 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 
 PATIENCE_S = 30.0
-_ATTEMPTS = 3
 
 
 def wait_until(condition: Callable[[], bool], what: str, patience_s: float = PATIENCE_S) -> None:
@@ -17,20 +16,6 @@ def wait_until(condition: Callable[[], bool], what: str, patience_s: float = PAT
     while not condition():
         assert time.monotonic() < give_up_at_s, f"waited {patience_s:g} s in vain until {what}"
         time.sleep(0.02)
-
-
-def expect_without_stall(attempt: Callable[[int], object], expected: object) -> None:
-    """Fail unless one of three attempts returns what is expected. Each gets its number. An error fails at once.
-
-    This is for results that a stall rightly changes, such as a short lease that has to be kept. Use it only if the
-    fault that the test looks for spoils every attempt.
-    """
-    results = []
-    for number in range(_ATTEMPTS):
-        results.append(attempt(number))
-        if results[-1] == expected:
-            return
-    raise AssertionError(f"expected {expected!r}, and the attempts returned {results!r}")
 
 
 def watches_waiting(cluster: LocalCluster) -> int:

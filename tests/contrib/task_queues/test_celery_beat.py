@@ -17,7 +17,7 @@ import pytest
 
 import gimmal
 from gimmal.contrib.celery.beat import Scheduler
-from tests.integration.waiting import PATIENCE_S, expect_without_stall, wait_until
+from tests.integration.waiting import PATIENCE_S, wait_until
 
 HOUR_MS = 3_600_000
 
@@ -80,20 +80,7 @@ def test_a_scheduler_that_cannot_read_the_stored_runs_releases_the_lock(
 def test_two_beat_processes_send_each_time_once_while_one_is_killed(
     url: str, db: gimmal.Client, name: str, tmp_path: Path, report: Callable[[str], None]
 ) -> None:
-    def sends_once(number: int) -> bool:
-        """A second task for one time would follow at once. So does the next task after one that a stall has delayed."""
-        folder = tmp_path / str(number)
-        folder.mkdir()
-        gaps = gaps_of_two_processes(url, db, f"{name}{number}", folder)
-        report(f"two beat processes, one killed: seconds between tasks: {[round(gap, 1) for gap in gaps]}")
-        return min(gaps) > 0.1
-
-    expect_without_stall(sends_once, True)
-
-
-def gaps_of_two_processes(url: str, db: gimmal.Client, name: str, folder: Path) -> list[float]:
-    """Run two beat processes, kill the active one, and return the seconds between their tasks."""
-    (folder / "tasks.py").write_text(
+    (tmp_path / "tasks.py").write_text(
         "import celery, gimmal.contrib.celery\n"
         f"app = celery.Celery(broker={url!r})\n"
         f"app.conf.broker_transport_options = {{'global_keyprefix': {name!r}}}\n"
@@ -104,14 +91,16 @@ def gaps_of_two_processes(url: str, db: gimmal.Client, name: str, folder: Path) 
     queue.create_group("default")
     with ExitStack() as stack:
         command = [sys.executable, "-m", "celery", "-A", "tasks", "beat"]
-        processes = [stack.enter_context(subprocess.Popen(command, cwd=folder)) for _ in range(2)]
+        processes = [stack.enter_context(subprocess.Popen(command, cwd=tmp_path)) for _ in range(2)]
         for process in processes:
             stack.callback(process.kill)
         wait_until(lambda: sent(db, name) >= 4, "tasks are sent")
         holder = db.get(f"lock:{name}celery-beat")
         next(process for process in processes if holder.endswith(f" {process.pid}")).kill()
         wait_until(lambda: sent(db, name) >= 8, "the other process sends tasks")
-    return [later.created_at - earlier.created_at for earlier, later in pairwise(queue.consume_many(100))]
+    gaps = [later.created_at - earlier.created_at for earlier, later in pairwise(queue.consume_many(100))]
+    report(f"two beat processes, one killed: seconds between tasks: {[round(gap, 1) for gap in gaps]}")
+    assert min(gaps) > 0.1, "a second task for one time would follow at once"
 
 
 def test_the_limits_in_queue_settings_hold_for_all_connections(url: str, db: gimmal.Client, name: str) -> None:

@@ -1,12 +1,10 @@
 """The prefetcher keeps order, limit and leases, and ends with its client."""
 
-from contextlib import suppress
-
 import pytest
 
 import gimmal
 from gimmal.contrib.prefetch import Delivery, Prefetcher
-from tests.integration.waiting import PATIENCE_S, expect_without_stall, wait_until
+from tests.integration.waiting import PATIENCE_S, wait_until
 
 
 def take(prefetcher: Prefetcher) -> Delivery:
@@ -47,20 +45,16 @@ def test_without_a_limit_any_number_of_messages_can_be_unsettled(db: gimmal.Clie
 
 @pytest.mark.slow
 def test_the_lease_of_a_polled_message_is_renewed(db: gimmal.Client, name: str) -> None:
-    def hold(number: int) -> object:
-        queue = db.queue(f"{name}{number}", lease=1.5, backoff=0)
-        queue.produce_many(["first", "second"])
-        prefetcher = Prefetcher(queue, 1.5, None)
-        delivery = prefetcher.poll()
-        assert delivery is not None
-        with suppress(gimmal.StaleLease):  # it is not completed then
-            queue.ack(queue.consume_many(2)[0])
-        redelivered = queue.consume(timeout=3.0)
-        delivery.ack()
-        prefetcher.stop()
-        return redelivered, queue.stats()["completed"]
-
-    expect_without_stall(hold, (None, 2))
+    queue = db.queue(name, lease=1.5, backoff=0)
+    queue.produce_many(["first", "second"])
+    prefetcher = Prefetcher(queue, 1.5, None)
+    delivery = prefetcher.poll()
+    assert delivery is not None
+    queue.ack(queue.consume_many(2)[0])
+    assert queue.consume(timeout=3.0) is None
+    delivery.ack()
+    prefetcher.stop()
+    assert queue.stats()["completed"] == 2
 
 
 def test_a_client_sends_the_acks_when_it_closes_and_reports_that(url: str, db: gimmal.Client, name: str) -> None:

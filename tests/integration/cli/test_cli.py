@@ -18,7 +18,7 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.errors import NoRoute
 from gimmal.testing import LocalCluster
 from tests.integration.shell import Shell
-from tests.integration.waiting import expect_without_stall, wait_until
+from tests.integration.waiting import wait_until
 
 NO_NODE = "127.0.0.1:1"
 """An address without a node."""
@@ -290,23 +290,15 @@ def test_a_node_that_does_not_answer_is_unreachable(capsys: pytest.CaptureFixtur
     gimmal = Shell(capsys)
     with LocalCluster(nodes=2) as cluster:
         paused, node = cluster.addresses["n2"], ["--timeout", "0.5"]
-
-        def pause_anew() -> None:
-            cluster.resume("n2")  # after 2 s without heartbeats, its state is "failed"
-            cluster.wait_healthy()
-            cluster.pause("n2")
-
-        def states(_: int) -> object:
-            pause_anew()
-            status, shown = gimmal.json("status", "--seeds", cluster.addresses["n1"], *node)
-            return status, {row["name"]: (row["state"], row["entries"]) for row in shown.get("nodes", [])}
-
-        def is_printed(_: int) -> bool:
-            pause_anew()
-            return f"n2    {paused}  unreachable" in gimmal("status", "--seeds", cluster.addresses["n1"], *node)[1]
-
-        expect_without_stall(states, (1, {"n1": ("serving", 0), "n2": ("unreachable", None)}))
-        expect_without_stall(is_printed, True)
+        cluster.pause("n2")
+        status, shown = gimmal.json("status", "--seeds", cluster.addresses["n1"], *node)
+        states = {row["name"]: (row["state"], row["entries"]) for row in shown["nodes"]}
+        assert (status, states) == (1, {"n1": ("serving", 0), "n2": ("unreachable", None)})
+        cluster.resume("n2")  # after 2 s without heartbeats, its state is "failed"
+        cluster.wait_healthy()
+        cluster.pause("n2")
+        output = gimmal("status", "--seeds", cluster.addresses["n1"], *node)[1]
+        assert f"n2    {paused}  unreachable" in output
         status, _, error = gimmal("health", "--node", paused, *node)
         assert (status, error.startswith(f"NoRoute: no reply from {paused} within")) == (1, True)
 

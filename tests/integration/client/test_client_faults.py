@@ -20,7 +20,7 @@ import pytest
 import gimmal
 from gimmal.errors import ClientClosed, GimmalError, NoRoute, OperationTimeout
 from gimmal.testing import LocalCluster
-from tests.integration.waiting import expect_without_stall, wait_until
+from tests.integration.waiting import wait_until
 
 TIMEOUT_S = 2.0
 LONG_S = 60.0
@@ -165,19 +165,13 @@ def test_keys_of_a_dead_node_have_no_route_and_others_are_served(gimmal_prefix: 
         last_seen = r"no leader: its only replica is on failed node n3\)"
         with pytest.raises(NoRoute, match=rf"'{min(dead)}' \(partition \d+, {last_seen}"):
             db.get(min(dead), timeout=0.2)
-
-        def read(_: int) -> object:
-            with pytest.raises((NoRoute, OperationTimeout)) as caught:
-                db.get_many(mapping, timeout=TIMEOUT_S)
-            return caught.type, set(caught.value.failed), caught.value.done
-
-        def write(_: int) -> object:
-            with pytest.raises((NoRoute, OperationTimeout)) as caught:
-                db.set_many(mapping, timeout=0.5)
-            return caught.type, set(caught.value.done)
-
-        expect_without_stall(read, (NoRoute, dead, {key: i for key, i in mapping.items() if key not in dead}))
-        expect_without_stall(write, (NoRoute, set(mapping) - dead))
+        with pytest.raises(NoRoute) as caught:
+            db.get_many(mapping, timeout=TIMEOUT_S)
+        assert set(caught.value.failed) == dead
+        assert caught.value.done == {key: i for key, i in mapping.items() if key not in dead}
+        with pytest.raises(NoRoute) as caught:
+            db.set_many(mapping, timeout=0.5)
+        assert set(caught.value.done) == set(mapping) - dead
 
         async def use() -> None:
             async with cluster.connect_async() as other:  # n3 is a dead seed now

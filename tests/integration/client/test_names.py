@@ -2,9 +2,8 @@
 
 import asyncio
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,7 @@ from gimmal.client.net import sockets
 from gimmal.errors import NoRoute, OperationTimeout, Unavailable
 from gimmal.testing import LocalCluster
 from tests.integration.node.test_node_process import free_addresses, node
-from tests.integration.waiting import expect_without_stall, wait_until
+from tests.integration.waiting import wait_until
 from tests.unit.client.net.name_service import Names
 
 LONG_S = 30.0
@@ -98,16 +97,13 @@ def test_the_error_has_the_reason_for_each_seed(tmp_path: Path, names: Names) ->
         async def use() -> None:
             await gimmal.connect_async(seeds, timeout=1)
 
-        def reasons(connect: Callable[[], object], _: int) -> object:
+        for attempt in (lambda: gimmal.connect(seeds, timeout=1), lambda: asyncio.run(use())):
             with pytest.raises(NoRoute) as caught:
-                connect()
+                attempt()
             first, second, third = str(caught.value).partition(" within 1 s: ")[2].split("; ")
-            return first, second, third.startswith("unknown.invalid:1: cannot resolve 'unknown.invalid': ")
-
-        wrong_port = f"{one.peer}: this is the peer address of node node1: use its client address, {one.client}"
-        for connect in (lambda: gimmal.connect(seeds, timeout=1), lambda: asyncio.run(use())):
-            # The node has 0.3 s to say which of its ports this is.
-            expect_without_stall(partial(reasons, connect), (f"{refused}: Connection refused", wrong_port, True))
+            assert first == f"{refused}: Connection refused"
+            assert second == f"{one.peer}: this is the peer address of node node1: use its client address, {one.client}"
+            assert third.startswith("unknown.invalid:1: cannot resolve 'unknown.invalid': ")
 
 
 @pytest.mark.slow

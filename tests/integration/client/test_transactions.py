@@ -18,7 +18,6 @@ from gimmal import (
     Conflict,
     InvalidArgument,
     Message,
-    OperationTimeout,
     PermissionDenied,
     StaleLease,
     TooLarge,
@@ -27,7 +26,7 @@ from gimmal import (
 )
 from gimmal.client.admin.requests import ask_status
 from gimmal.testing import LocalCluster
-from tests.integration.waiting import expect_without_stall, wait_until
+from tests.integration.waiting import wait_until
 
 CALL_S = 30.0
 
@@ -82,12 +81,8 @@ def test_a_changed_key_is_a_conflict_and_transact_raises_it_at_the_timeout(db: C
         tx.check(names[0], 0)
         tx.set(names[1], 1)
 
-    def give_up(_: int) -> object:
-        with pytest.raises((Conflict, OperationTimeout)) as caught:
-            db.transact(slow, timeout=1.0)
-        return caught.type, "attempts within 1 s" in str(caught.value)
-
-    expect_without_stall(give_up, (Conflict, True))
+    with pytest.raises(Conflict, match="attempts within 1 s"):
+        db.transact(slow, timeout=1.0)
     assert db.get(names[1]) is None
 
 

@@ -10,7 +10,7 @@ from gimmal.client.admin.requests import ask_status, send_admin_command
 from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
-from tests.integration.waiting import PATIENCE_S, wait_until
+from tests.integration.waiting import wait_until
 
 KEYS = 16
 
@@ -20,7 +20,7 @@ def roles(cluster: LocalCluster) -> dict[str, str]:
     found = {}
     for name, address in cluster.addresses.items():
         try:
-            found[name] = str(dict(ask_status(address, PATIENCE_S))["meta_role"])
+            found[name] = str(dict(ask_status(address, 1.0))["meta_role"])
         except GimmalError:
             found[name] = "unknown"
     return found
@@ -37,7 +37,7 @@ class Writer(threading.Thread):
         self._cluster, self._has_ended = cluster, stop
 
     def run(self) -> None:
-        with self._cluster.connect(timeout=PATIENCE_S) as db:
+        with self._cluster.connect() as db:
             while not self._has_ended.is_set():
                 for number in range(KEYS):
                     started_at = time.monotonic()

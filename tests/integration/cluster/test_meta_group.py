@@ -8,7 +8,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -84,8 +83,7 @@ def test_a_node_that_hangs_is_fenced_and_comes_back_without_a_restart(cluster: L
         paused_at = time.monotonic()
         wait_until(lambda: facts_of(cluster, leader)["nodes_alive"] == 4, f"{name} is fenced")
         while time.monotonic() - paused_at < 10.0:
-            # Another node that stalls is fenced too, until it continues.
-            wait_until(lambda: is_alone_fenced(cluster, leader), f"only {name} is fenced")
+            assert facts_of(cluster, leader)["nodes_alive"] == 4
             time.sleep(0.2)
     finally:
         cluster.resume(name)
@@ -93,12 +91,6 @@ def test_a_node_that_hangs_is_fenced_and_comes_back_without_a_restart(cluster: L
     after = facts_of(cluster, name)
     assert (after["state"], after["incarnation"]) == ("serving", before["incarnation"])
     assert after["uptime_s"] >= 10
-
-
-def is_alone_fenced(cluster: LocalCluster, asked: str) -> bool:
-    alive: int = facts_of(cluster, asked)["nodes_alive"]
-    assert alive <= 4, "the node that hangs stays fenced"
-    return alive == 4
 
 
 def test_a_hanging_leader_is_replaced_and_comes_back_as_a_follower(cluster: LocalCluster) -> None:
@@ -190,7 +182,7 @@ def test_a_node_of_another_cluster_is_refused_and_both_sides_say_so(
     refusal = f"of node 'stranger' from cluster {foreign}"
     wait_until(lambda: any(refusal in cluster.logs(name) for name in cluster.names), "the cluster says so")
     wait_until(lambda: f"from cluster {ours}" in strangers[-1].log(), "the node says so")
-    wait_until(lambda: facts_of(cluster, "n1")["nodes_alive"] == 5, "the five members are alive, and no other")
+    assert facts_of(cluster, "n1")["nodes_alive"] == 5
     guest = Guest(bytes.fromhex(foreign), list(cluster.peers.values()))
     try:
         with pytest.raises(AssertionError, match="no registration"):
@@ -218,7 +210,7 @@ def test_an_address_that_is_taken_is_a_clear_error(
     late = Stranger(tmp_path, name="late", join=",".join(cluster.peers.values()), advertise_client=taken)
     strangers.append(late)
     wait_until(lambda: f"node 'n3' already has the client (default) address {taken}" in late.log(), "it says so")
-    wait_until(lambda: facts_of(cluster, "n1")["nodes_alive"] == 5, "the five members are alive, and no other")
+    assert facts_of(cluster, "n1")["nodes_alive"] == 5
 
 
 # -- founding ------------------------------------------------------------------------------
@@ -249,14 +241,10 @@ def test_nodes_started_in_any_order_found_one_cluster(
         measured.append(seconds_until_all_serve(nodes, seed))
         facts = [one.status() for one in nodes]
         assert len({fact["cluster"] for fact in facts}) == 1, f"two clusters: seed {seed}"
-        wait_until(partial(see_five_nodes, nodes), f"all see five nodes (seed {seed})")
+        assert {fact["nodes_alive"] for fact in facts} == {5}
         for one in nodes:
             one.kill()
     report(f"\n  five nodes in any order found one cluster: {told(measured)} after the last start")
-
-
-def see_five_nodes(nodes: list[Stranger]) -> bool:
-    return {one.status()["nodes_alive"] for one in nodes} == {5}
 
 
 def seconds_until_all_serve(nodes: list[Stranger], seed: int) -> float:

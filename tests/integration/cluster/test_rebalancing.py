@@ -20,7 +20,6 @@ from gimmal.client.sync.client import Client
 from gimmal.cluster.meta import commands
 from gimmal.errors import GimmalError, InvalidArgument
 from gimmal.testing import LocalCluster
-from tests.integration.waiting import expect_without_stall
 from tests.integration.writes import COUNTERS, Writes
 
 WITHIN_S = 120.0
@@ -280,15 +279,12 @@ def test_replicas_follow_weights_and_the_replication_factor(size: Size, report: 
         for count in (3, 2, 3):
             ask(cluster, commands.SET_REPLICATION_FACTOR, count)
             wait_until(partial(is_whole, client, count))
-
-        def settle(_: int) -> object:
-            cluster.wait_balanced()
-            was_fair, version = is_fair(), client.cluster().table_version
-            time.sleep(size.stable_s)
-            return was_fair, client.cluster().table_version - version
-
-        expect_without_stall(settle, (True, 0))  # a node that stalls changes the table
+        cluster.wait_balanced()
+        assert is_fair()
         report(f"\n  the longest write took {1000 * writes.longest_s:.0f} ms")
+        version = client.cluster().table_version
+        time.sleep(size.stable_s)
+        assert client.cluster().table_version == version
 
 
 @pytest.mark.slow

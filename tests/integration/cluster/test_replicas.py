@@ -35,7 +35,7 @@ class Writers:
             thread.join()
 
     def _run(self, key: str) -> None:
-        with self._cluster.connect(timeout=PATIENCE_S) as client:
+        with self._cluster.connect() as client:
             while not self._is_over.is_set():
                 try:
                     client.incr(key)

@@ -4,7 +4,7 @@ import pytest
 
 from gimmal.errors import OutOfMemory
 from gimmal.testing import LocalCluster
-from tests.integration.waiting import PATIENCE_S, expect_without_stall
+from tests.integration.waiting import PATIENCE_S
 
 
 def test_messages_of_one_group_key_are_delivered_one_at_a_time(
@@ -45,14 +45,10 @@ def test_a_full_node_refuses_writes_and_keeps_its_keys() -> None:
 
 
 def test_a_stopped_node_transfers_its_leaderships_before_it_exits() -> None:
-    def stop_leader(_: int) -> object:
-        with LocalCluster(nodes=3, partitions=16) as cluster, cluster.connect(timeout=PATIENCE_S) as db:
-            db.set("key", 1)
-            leader = cluster.leader_of("key")
-            cluster.stop(leader)
-            has_given_up = "stops before all leaderships were transferred" in cluster.logs(leader)
-            is_replaced = not has_given_up and cluster.leader_of("key") != leader
-            assert db.get("key") == 1
-            return has_given_up, is_replaced
-
-    expect_without_stall(stop_leader, (False, True))  # the node waits only briefly for the others
+    with LocalCluster(nodes=3, partitions=16) as cluster, cluster.connect(timeout=PATIENCE_S) as db:
+        db.set("key", 1)
+        leader = cluster.leader_of("key")
+        cluster.stop(leader)
+        assert "stops before all leaderships were transferred" not in cluster.logs(leader)
+        assert cluster.leader_of("key") != leader
+        assert db.get("key") == 1

@@ -14,19 +14,15 @@ from gimmal import Client, Queue
 from gimmal.client.admin.backup import back_up
 from gimmal.client.admin.restore import restore_backup
 from gimmal.testing import LocalCluster
-from tests.integration.waiting import expect_without_stall, wait_until
+from tests.integration.waiting import wait_until
 
 TIMEOUT_S = 30.0
 Report = Callable[[str], None]
 
 
-def new_cluster() -> LocalCluster:
-    return LocalCluster(nodes=3, partitions=4, data_dir=True)
-
-
 @pytest.fixture
 def cluster(directories: Path) -> Iterator[LocalCluster]:
-    with new_cluster() as started:
+    with LocalCluster(nodes=3, partitions=4, data_dir=True) as started:
         yield started
 
 
@@ -167,46 +163,35 @@ def ticking(db: Client) -> Queue:
 
 
 @pytest.mark.slow
-def test_a_schedule_fires_without_a_client_while_its_leader_is_killed(directories: Path, report: Report) -> None:
-    """A stall skips times, as the failover does."""
-
-    def fail_over(_: int) -> object:
-        with new_cluster() as cluster:
-            with cluster.connect(timeout=TIMEOUT_S) as db:
-                ticking(db)
-            leader = cluster.leader_of_queue("ticks")
-            time.sleep(2.0)
-            cluster.kill(leader)
-            time.sleep(5.0)
-            with cluster.connect(timeout=TIMEOUT_S) as db:
-                connected_at = time.time()
-                times = fired_times(db.queue("ticks"))
-        gaps = gaps_of(times)
-        report(f"every=1, leader killed: {len(times)} messages, seconds between them: {gaps}")
-        assert min(gaps) == 1
-        return sum(gap > 1 for gap in gaps) <= 1, sum(at_s < connected_at for at_s in times) > 4
-
-    expect_without_stall(fail_over, (True, True))
+def test_a_schedule_fires_without_a_client_while_its_leader_is_killed(cluster: LocalCluster, report: Report) -> None:
+    with cluster.connect(timeout=TIMEOUT_S) as db:
+        ticking(db)
+    leader = cluster.leader_of_queue("ticks")
+    time.sleep(2.0)
+    cluster.kill(leader)
+    time.sleep(5.0)
+    with cluster.connect(timeout=TIMEOUT_S) as db:
+        connected_at = time.time()
+        times = fired_times(db.queue("ticks"))
+    gaps = gaps_of(times)
+    report(f"every=1, leader killed: {len(times)} messages, seconds between them: {gaps}")
+    assert min(gaps) == 1
+    assert sum(gap > 1 for gap in gaps) <= 1
+    assert sum(at_s < connected_at for at_s in times) > 4
 
 
 @pytest.mark.slow
-def test_the_times_of_an_outage_give_one_message(directories: Path, report: Report) -> None:
-    """A stall skips times, as the outage does."""
-
-    def count_skips(number: int) -> list[int]:
-        backup = directories / f"backup{number}"
-        with new_cluster() as cluster, cluster.connect(timeout=TIMEOUT_S) as db:
-            queue = ticking(db)
-            back_up(db, backup, TIMEOUT_S)
-            restart_all(cluster, down_s=5.0)
-            restarted = gaps_of(fired_times(queue))
-        with LocalCluster(nodes=1, partitions=2) as other, other.connect(timeout=TIMEOUT_S) as db:
-            restore_backup(db, backup, TIMEOUT_S)
-            restored = gaps_of(fired_times(db.queue("ticks")))
-        report(f"every=1, seconds between messages: all nodes down for 5 s {restarted}, restored {restored}")
-        for gaps in (restarted, restored):
-            assert max(gaps) >= 4
-            assert min(gaps) >= 1
-        return [sum(gap > 1 for gap in gaps) for gaps in (restarted, restored)]
-
-    expect_without_stall(count_skips, [1, 1])
+def test_the_times_of_an_outage_give_one_message(cluster: LocalCluster, tmp_path: Path, report: Report) -> None:
+    with cluster.connect(timeout=TIMEOUT_S) as db:
+        queue = ticking(db)
+        back_up(db, tmp_path / "backup", TIMEOUT_S)
+        restart_all(cluster, down_s=5.0)
+        after_restart = gaps_of(fired_times(queue))
+    cluster.kill(*cluster.names)
+    with LocalCluster(nodes=1, partitions=2) as other, other.connect(timeout=TIMEOUT_S) as db:
+        restore_backup(db, tmp_path / "backup", TIMEOUT_S)
+        after_restore = gaps_of(fired_times(db.queue("ticks")))
+    report(f"every=1, seconds between messages: all nodes down for 5 s {after_restart}, restored {after_restore}")
+    for gaps in (after_restart, after_restore):
+        assert max(gaps) >= 4
+        assert sorted(gaps)[:-1] == [1] * (len(gaps) - 1)

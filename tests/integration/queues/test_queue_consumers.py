@@ -6,7 +6,6 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
 import pytest
@@ -14,7 +13,7 @@ import pytest
 import gimmal
 from gimmal.errors import ClientClosed
 from gimmal.testing import LocalCluster
-from tests.integration.waiting import expect_without_stall, wait_until
+from tests.integration.waiting import wait_until
 
 LONG_S = 60.0  # the longest timeout: for calls that are to succeed on a machine however slow
 
@@ -102,21 +101,18 @@ def test_what_a_handler_raises_is_the_error_of_its_message(
 
 
 def test_the_lease_is_renewed_while_a_handler_works(db: gimmal.Client, name: str) -> None:
-    def deliveries(number: int) -> list[int]:
-        queue = db.queue(f"{name}{number}", lease=0.6, backoff=0.0)
-        attempts: list[int] = []
+    queue = db.queue(name, lease=0.6, backoff=0.0)
+    attempts: list[int] = []
 
-        def handle(message: gimmal.Message) -> None:
-            attempts.append(message.attempts)
-            time.sleep(2.0)
+    def handle(message: gimmal.Message) -> None:
+        attempts.append(message.attempts)
+        time.sleep(2.0)
 
-        consumer = queue.start_consumer("me", handle, pass_message=True)
-        queue.produce("slow")
-        wait_until(lambda: counts(queue) == (0, 0, 1, 0), "the counts are right")
-        assert consumer.stop(10.0)
-        return attempts
-
-    expect_without_stall(deliveries, [1])
+    consumer = queue.start_consumer("me", handle, pass_message=True)
+    queue.produce("slow")
+    wait_until(lambda: counts(queue) == (0, 0, 1, 0), "the counts are right")
+    assert consumer.stop(10.0)
+    assert attempts == [1]
 
 
 def test_a_consumer_may_have_a_lease_of_its_own(db: gimmal.Client, name: str) -> None:
@@ -215,20 +211,16 @@ def test_a_handler_may_stop_its_own_consumer(db: gimmal.Client, name: str) -> No
 
 
 def test_an_idle_consumer_stops_at_once_and_leaves_nobody_waiting(db: gimmal.Client, name: str) -> None:
-    def stops_at_once(shards: int, number: int) -> bool:
-        queue = db.queue(f"{name}{shards}.{number}", shards=shards)
+    for shards in (1, 4):
+        queue = db.queue(f"{name}{shards}", shards=shards)
         consumer = queue.start_consumer("me", print, concurrency=4)
         wait_until(lambda: bool(db._network_client.deliveries.partitions()), "a consume waits")
         started_at = time.monotonic()
         assert consumer.stop(10.0)
-        took_s = time.monotonic() - started_at
+        assert time.monotonic() - started_at < 2.0
         queue.produce("a")
         time.sleep(0.1)
         assert counts(queue) == (1, 0, 0, 0)
-        return took_s < 2.0
-
-    for shards in (1, 4):
-        expect_without_stall(partial(stops_at_once, shards), True)
 
 
 def test_closing_a_client_finishes_the_messages_of_its_consumers(
@@ -395,10 +387,8 @@ def test_closing_an_async_client_stops_its_consumers(
 ) -> None:
     async def check() -> None:
         seen: list[Any] = []
-        begun = asyncio.Event()
 
         async def handle(payload: Any) -> None:
-            begun.set()
             await asyncio.sleep(0.3)
             seen.append(payload)
 
@@ -406,7 +396,7 @@ def test_closing_an_async_client_stops_its_consumers(
             queue = client.queue(name)
             consumer = await queue.start_consumer("me", handle, concurrency=2)
             await queue.produce("a")
-            await asyncio.wait_for(begun.wait(), LONG_S)
+            await asyncio.sleep(0.1)
         assert seen == ["a"]
         assert await consumer.join(1.0)
         with pytest.raises(ClientClosed):
@@ -447,7 +437,7 @@ def test_a_loop_that_ends_with_a_consumer_running_gives_its_message_back(
     gimmal_cluster: LocalCluster, db: gimmal.Client, name: str
 ) -> None:
     async def check() -> None:
-        async with gimmal_cluster.connect_async(timeout=10.0) as client:
+        async with gimmal_cluster.connect_async(timeout=1.0) as client:
             queue = client.queue(name)
             begun = asyncio.Event()
 
@@ -469,23 +459,23 @@ def test_a_loop_that_ends_with_a_consumer_running_gives_its_message_back(
 def test_a_loop_that_ends_waits_for_handlers_in_threads_and_acknowledges_their_messages(
     gimmal_cluster: LocalCluster, db: gimmal.Client, name: str
 ) -> None:
-    async def check(number: int) -> object:
-        begun, may_end = threading.Event(), threading.Event()
+    begun, may_end = threading.Event(), threading.Event()
 
-        def handle(payload: Any) -> None:
-            begun.set()
-            may_end.wait(LONG_S)
+    def handle(payload: Any) -> None:
+        begun.set()
+        may_end.wait(LONG_S)
 
+    async def check() -> None:
         async with gimmal_cluster.connect_async(timeout=LONG_S) as client:
-            queue = client.queue(f"{name}{number}", lease=0.5)
+            queue = client.queue(name, lease=0.5)
             await queue.start_consumer("me", handle)
             await queue.produce("a")
             await asyncio.to_thread(begun.wait)
             for task in asyncio.all_tasks() - {asyncio.current_task()}:  # as `asyncio.run` does
                 task.cancel()
             await asyncio.sleep(1.5)  # three leases
-            while_handling = counts(db.queue(queue.name))
+            assert counts(db.queue(name)) == (0, 1, 0, 0)
             may_end.set()
-        return while_handling, counts(db.queue(queue.name))
 
-    expect_without_stall(lambda number: asyncio.run(check(number)), ((0, 1, 0, 0), (0, 0, 1, 0)))
+    asyncio.run(check())
+    assert counts(db.queue(name)) == (0, 0, 1, 0)
