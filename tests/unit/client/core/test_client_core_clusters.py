@@ -105,6 +105,34 @@ def test_a_client_leaves_its_cluster_only_15_s_after_it_has_lost_the_connection_
         world.run(seconds - 0.5)
 
 
+@pytest.mark.parametrize(
+    ("third", "cluster"),
+    [
+        (StaticNode("n4", "h4:1", "h4:2", "h4:3"), CLUSTER),
+        (StaticNode("n3", "h4:1", "h4:2", "h4:3"), OTHER),
+        (StaticNode("n4", "h3:1", "h3:2", "h3:3"), OTHER),
+    ],
+    ids=["is down", "has another address", "has another name"],
+)
+def test_a_client_leaves_a_cluster_with_disks_only_if_each_node_is_in_the_new_one(
+    third: StaticNode, cluster: bytes
+) -> None:
+    table = three_nodes()
+    world = World(table=replace(table, nodes=tuple(node._replace(stores_replicas=True) for node in table.nodes)))
+    client = world.writer(["h1:1"])
+    world.disconnected.add("h3:1")
+    client.core.on_unready("h3:1")
+    others = [StaticNode(f"n{i}", f"h{i}:1", f"h{i}:2", f"h{i}:3") for i in (1, 2)]
+    world.become(static_table(OTHER, [*others, third], PARTITIONS), ("n1", "n2"))
+    world.run(20.0)
+    read = client.get(world.keys_of("h1:1", 1)[0])
+    world.run(6.0)
+    assert client.core.table is not None
+    assert client.core.table.cluster == cluster
+    if cluster == CLUSTER:
+        assert "connect a new client" in str(read.error())
+
+
 def test_only_the_seeds_of_a_client_lead_to_a_new_cluster() -> None:
     world = begun_anew()
     client = world.writer(["h1:1"])
