@@ -81,6 +81,9 @@ _EXCESS_ENTRIES_MAX: Final = 1_000
 _EXCESS_BYTES_MAX: Final = 8 * 1024 * 1024
 """What policy `lru` accepts above the limits before keys have been evicted: about the writes of one turn."""
 
+_STEPS_PER_EVICTION: Final = 8
+"""An eviction is an entry of the log, so it takes much longer than the other steps of `background`."""
+
 
 @dataclass(frozen=True, slots=True)
 class MemoryLimits:
@@ -117,7 +120,7 @@ class MemoryLimiter(Component):
         self.tracks_use = self.is_limited and self._evicts
         self.follows = codes_of(kv.PART) if self.tracks_use else []
         self._order = UseOrder(leadership.keys)
-        self._steps = 0  # the keys that this turn has evicted or skipped
+        self._steps = 0  # the work of this turn for keys that it has evicted or skipped
         self._has_stopped = False  # whether the last turn had too many of them
 
     @property
@@ -261,7 +264,7 @@ class MemoryLimiter(Component):
             partition, key = taken
             keys = self._led.get(partition)  # None if this node does not lead it any more
             record = keys.records.get(key) if keys is not None else None
-            self._steps += 1
+            self._steps += 1 if record is None else _STEPS_PER_EVICTION
             if record is not None:
                 return partition, (kv.EVICT, key, version_of(record))
         return None

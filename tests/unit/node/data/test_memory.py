@@ -485,5 +485,5 @@ def test_many_evictions_are_spread_over_turns() -> None:
     while not counts or leader.memory.next_deadline() < 0:
         counts.append(sum(leader.commit(partition, evict) for partition, evict in leader.memory.victims()))
         leader.memory.end_turn()
-    assert max(counts) <= STEPS_PER_TURN
+    assert max(counts) <= STEPS_PER_TURN // 8
     assert len(leader.held()) == 10
