@@ -332,6 +332,7 @@ class NodeCore:
         """Return the status of the node."""
         status = {"name": self.name, **self.control.status(), **self.data.status()}
         status |= self.control.majority_status(now.seconds)
+        status["shut_out"] = self.control.meta.shut_out.report(now.seconds)
         status["version"], status["protocol"] = PROGRAM_VERSION, VERSION
         status["uptime_s"] = int(now.seconds - self._started_at_s)
         status["time_ms"] = self._cluster_clock.time_ms(now)

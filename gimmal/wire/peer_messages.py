@@ -312,13 +312,17 @@ define(VotersFound, 54, FROM_NODES, addresses=rows_of(NAME, TEXT, high=limits.VO
 
 @dataclass(slots=True)
 class MetaRequest(PeerMessage):
-    """Request to commit a command (`gimmal.cluster.meta.commands`). The reply repeats `number`."""
+    """Request to commit a command (`gimmal.cluster.meta.commands`). The reply repeats `number`.
+
+    `has_replicas`: the disk of the sender may have acknowledged writes (`gimmal.node.control.shut_out`).
+    """
 
     number: int
     command: tuple[Any, ...]
+    has_replicas: bool = False
 
 
-define(MetaRequest, 64, FROM_NODES, items_max=limits.TABLE_ITEMS_MAX, number=NATURAL, command=TREE)
+define(MetaRequest, 64, FROM_NODES, items_max=limits.TABLE_ITEMS_MAX, number=NATURAL, command=TREE, has_replicas=BOOL)
 
 
 @dataclass(slots=True)

@@ -46,7 +46,7 @@ def recover(
 
     Their in-sync replicas have restarted without data, have not all returned, or were given up with `gimmal forget`.
     --accept-loss continues each with the live replica that has the most writes, which may be empty. Exit status 0:
-    no partition waits for a failed node or for a decision, and no replica has diverged.
+    no partition waits for a failed node or for a decision, no replica has diverged, and no node is shut out.
     """
     report = fetch_for_decision(seeds, timeout)
     if report.outage:
@@ -59,7 +59,7 @@ def recover(
         )
     ends = _fetch_ends(report, timeout)
     situations = _situations(report.cluster, ends)
-    texts = [report.divergence] if report.divergence else []
+    texts = [text for text in (report.divergence, report.shut_out) if text]
     texts += [situation.described(numbers) for situation, numbers in situations.items()]
     started = 0
     if accept_loss and ends:
@@ -73,7 +73,7 @@ def recover(
         texts.append(advice)
     waiting = partitions_on_failed_nodes(report.cluster, excluded=ends)
     texts = [*texts, *waiting] or ["no partition is lost"]
-    status = DONE if started == len(ends) and not (waiting or report.divergence) else FAILED
+    status = DONE if started == len(ends) and not (waiting or report.divergence or report.shut_out) else FAILED
     if as_json:
         groups = [{"partitions": numbers, **situation._asdict()} for situation, numbers in situations.items()]
         fields = {"without_leader": groups, "started": started, "divergence": report.divergence}

@@ -143,6 +143,11 @@ class ClusterReport:
         return f"replicas diverged: the leaders lack acknowledged writes of {'; of '.join(found)}. {DIVERGED_ADVICE}"
 
     @property
+    def shut_out(self) -> str:
+        """Which node cannot register with its stored replicas, and what to do; else empty."""
+        return next((str(text) for node in self.nodes if (text := node.status.get("shut_out"))), "")
+
+    @property
     def clock_faults(self) -> list[str]:
         """Lines about the nodes that disagree about the date, or about the time that measures durations."""
         from gimmal.node.cluster_clock import FAR_MS  # noqa: PLC0415
@@ -167,6 +172,7 @@ class ClusterReport:
         return {
             "outage": self.outage,
             "divergence": self.divergence,
+            "shut_out": self.shut_out,
             "cluster": cluster.id if cluster else None,
             "table_version": cluster.table_version if cluster else 0,
             "voters": cluster.voters if cluster else (),

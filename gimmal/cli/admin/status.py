@@ -66,8 +66,8 @@ def status(
 
     A node that does not reply within the timeout is shown as unreachable. A narrow terminal shows fewer columns. With
     --watch and --json, each report is one line. Exit status 1: no node replied, the nodes have not formed a cluster
-    yet, none of them has a lease, a partition has no leader or cannot be written, replicas have diverged, or a node of
-    another cluster replied.
+    yet, none of them has a lease, a partition has no leader or cannot be written, replicas have diverged, a node is
+    shut out with its replicas, or a node of another cluster replied.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -88,7 +88,7 @@ def status(
         output = console()
         output.print(rendered(report, output.width))
     is_available = report.cluster is not None and not _needs_recovery(report) and not unwritable(report)
-    return DONE if is_available and not report.foreign else FAILED
+    return DONE if is_available and not (report.foreign or report.shut_out) else FAILED
 
 
 def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, as_json: bool) -> int:
@@ -192,7 +192,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
 
     Times are estimates for 20 MiB/s to each node, from the moment at which the cluster gives up the lost node. Exit
     status 1: the cluster has no majority, a partition has no leader, or the loss of a node would stop writes or lose
-    data. Stop no node then. It is also 1 while the clocks of the nodes disagree.
+    data. Stop no node then. It is also 1 while the clocks of the nodes disagree, or a node is shut out.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -216,7 +216,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
             print_text(text)
         for text in clocks:
             print_text(f"{text}. Check the time synchronisation (NTP) and the connections of the nodes")
-    return DONE if is_safe and not clocks else FAILED
+    return DONE if is_safe and not (clocks or report.shut_out) else FAILED
 
 
 def _needs_recovery(report: ClusterReport) -> bool:

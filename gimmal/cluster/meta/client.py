@@ -51,12 +51,14 @@ class _Request:
 class MetaClient:
     """The client of one node. `addresses` returns the peer addresses to try if the leader is unknown.
 
-    `replicas_max` is sent in heartbeats. `voters_behind` is that of the last reply that granted a lease.
+    `replicas_max` is sent in heartbeats, and `has_replicas` in requests. `voters_behind` is that of the last reply
+    that granted a lease.
     """
 
     def __init__(self, addresses: Callable[[], Sequence[str]], rng: "Random", now: float) -> None:
         self.lease = Lease()
         self.replicas_max = limits.PARTITIONS_MAX
+        self.has_replicas = False
         self.voters_behind = 0
         self._addresses = addresses
         self._rng = rng
@@ -132,7 +134,7 @@ class MetaClient:
                 request.send_at = now + self._rng.uniform(_REPEAT_AFTER_S / 2, _REPEAT_AFTER_S)
                 if now - self._heard_at > _LOST_AFTER_S:
                     self._leader = ""
-                self._send(MetaRequest(*BLANK, number, request.command))
+                self._send(MetaRequest(*BLANK, number, request.command, self.has_replicas))
 
     def receive(self, message: MetaReply | HeartbeatReply, source: str, now: float) -> list[RequestCompleted]:
         """Handle a reply from the node with peer address `source`; return the requests that it decides."""

@@ -228,6 +228,7 @@ class NodeLifecycle:
             for partition, replica in sorted(replicas.items())
             if replica.last
         )
+        self.meta_client.has_replicas = bool(self._ends)
         self._meta.on_restored(is_damaged=is_damaged)
         self.loaded_percent = None
         if self.cluster:
@@ -510,6 +511,7 @@ class NodeLifecycle:
             return []
         self.incarnation, self._refusal = incarnation, ""
         self._meta.on_registered(self.cluster)
+        self.meta_client.has_replicas = self._config.stores_replicas  # it may get writes, and then lose its name
         self.meta_client.start_heartbeats(now)
         self._event_log.log("info", f"node {self.me.name} was registered as incarnation {incarnation}")
         return [Registered(incarnation)]

@@ -31,6 +31,7 @@ from gimmal.cluster.raft import (
 from gimmal.cluster.raft.parameters import DiskGrace
 from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, UNSYNCED, NodeRow, Table
 from gimmal.errors import RemoteProtocolError
+from gimmal.node.control.shut_out import ShutOutNodes
 from gimmal.types import Incarnation
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import (
@@ -135,6 +136,7 @@ class MetaMember:
         self.group = MetaGroup(self.voter, found.stored, self._parameters, rng, now)
         self.autopilot = Autopilot(AutopilotParameters(lost_after_s=config.lost_after_s, disk_grace=self.disk_grace))
         self.replicas_max: dict[str, int] = {}
+        self.shut_out = ShutOutNodes()
         self._grants = LeaseGrants()
         self._name = config.name
         self._peer = config.advertised_peer
@@ -311,6 +313,9 @@ class MetaMember:
                 result = self._on_own_fencing(Incarnation(message.sender, message.source), now)
             elif command[0] == commands.REGISTER:
                 self._on_restarted(command)
+                may_be_shut_out = is_up_to_date and message.has_replicas
+                if may_be_shut_out and (text := self.shut_out.on_register(self.group.state.nodes, command, now)):
+                    result = Result(Outcome.REFUSED, 0, text)
             result = result or self.group.request(ticket, command, now)
         if result is not None:
             self._reply(ticket, result, leader)

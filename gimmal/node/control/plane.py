@@ -498,6 +498,8 @@ class ControlPlane:
     def _on_meta_request(self, message: messages.MetaRequest, now: float) -> None:
         address = peer_of(message) or self.addresses.of_node(message.sender)  # a new node is in no table yet
         self.meta.on_request(message, address, self.addresses.of_meta_leader(now), now)
+        if report := self.meta.shut_out.report(now):
+            self.event_log.log_limited("error", "shut out", report, now)
 
     def _on_suggest_transfers(self, message: messages.SuggestTransfers, now: float) -> None:
         self._suggested_transfers = message.changes  # earlier ones were for an older table

@@ -334,6 +334,17 @@ def test_each_of_four_nodes_may_fail(monkeypatch: pytest.MonkeyPatch, capsys: py
     assert lines[0].endswith("no: the other nodes have room for 117.0 MiB of 120.0 MiB")
 
 
+def test_doctor_fails_while_a_node_is_shut_out(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    report = reported(cluster_of(*map(node, ("n1", "n2", "n3", "n4")), partitions=[partition("n1", "n2", "n3")]))
+    monkeypatch.setattr(doctor, "fetch_report", lambda addresses, timeout: report)
+    assert run(capsys, "doctor")[0] == 0
+    report.nodes[0].status["shut_out"] = "node n3 at old:7701 is shut out"
+    status, lines, _ = run(capsys, "doctor")
+    assert (status, "node n3 at old:7701 is shut out" in lines) == (1, True)
+
+
 @pytest.mark.parametrize(
     ("facts", "text"),
     [

@@ -29,7 +29,7 @@ class Nodes:
         self.meta.fence("c")
         self.meta.fence("a", "b")
         self.ends: dict[str, tuple[int, int]] = {}
-        self.silent = self.starting = self.diverged = ""
+        self.silent = self.starting = self.diverged = self.refusing = ""
 
     def start(self, name: str, end: tuple[int, int] = (0, 0), **options: int) -> None:
         self.ends[name] = end
@@ -40,6 +40,7 @@ class Nodes:
         client.receive("a:7700", TableRows(CLUSTER, 0, 0, table.version, table.to_wire()), 0.0)
         cluster = cluster_info(client)
         statuses: dict[str, Any] = {self.diverged: {"diverged_partitions": "partition 3"}}
+        statuses[self.refusing] = {"shut_out": "node c at old:7701 is shut out"}
         return ClusterReport(
             cluster, tuple(NodeReport(row.name, row, statuses.get(row.name, {})) for row in cluster.nodes)
         )
@@ -146,6 +147,14 @@ def test_diverged_replicas_are_reported_with_the_way_out(nodes: Nodes, gimmal: S
     assert status == 1
     assert "acknowledged writes of b in partition 3" in output + errors
     assert WAY_OUT in output + errors
+
+
+def test_a_node_that_is_shut_out_is_reported(nodes: Nodes, gimmal: Shell) -> None:
+    nodes.meta.unfence("a")
+    nodes.refusing = "a"
+    status, output, _ = gimmal("recover")
+    assert status == 1
+    assert "node c at old:7701 is shut out" in output
 
 
 def test_a_node_reports_the_ends_of_its_logs() -> None:

@@ -357,6 +357,13 @@ def test_diverged_replicas_fail_the_checks(nodes: Nodes, capsys: pytest.CaptureF
     assert "--from-data-dir" in output
 
 
+def test_a_node_that_is_shut_out_fails_the_check(nodes: Nodes, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["status"]) == 0
+    nodes.statuses["n2:1"] = status_of("n2", shut_out="node n3 at old:7701 is shut out")
+    assert main(["status"]) == 1
+    assert "node n3 at old:7701 is shut out" in capsys.readouterr().out
+
+
 def test_a_node_of_another_cluster_is_reported_and_not_taken_for_a_member(
     nodes: Nodes, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -125,7 +125,7 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
     ),
     "meta request": (
         MetaRequest(*HEADER, 12, (3, "n2", 300)),
-        "044097c410000102030405060708090a0b0c0d0e0fcd012c0007a26e310c9303a26e32cd012c",
+        "044098c410000102030405060708090a0b0c0d0e0fcd012c0007a26e310c9303a26e32cd012cc2",
     ),
     "meta reply": (
         MetaReply(*HEADER, 12, 2, 0, "ask the leader", "h:7701"),
@@ -395,9 +395,10 @@ def test_deep_nesting_inside_a_tree_is_refused(name: str) -> None:
     message = GOLDEN[name][0]
     frame = encode(message)
     last = {"rows": b"\x90", "meta request": b"\xcd\x01\x2c", "snapshot": b"\x90"}[name]
-    assert frame.endswith(last)
+    after = b"\xc2" if name == "meta request" else b""  # the field behind the tree
+    assert frame.endswith(last + after)
     for levels in (limits.TREE_DEPTH_MAX, 300, 600, 1_100, 50_000):
-        refusal_of(frame[: -len(last)] + b"\x91" * levels + b"\x90")
+        refusal_of(frame[: -len(last + after)] + b"\x91" * levels + b"\x90" + after)
 
 
 @pytest.mark.parametrize("packed", [b"\x80", b"\x81\xc0\xc0", b"\xc7\x00\x05", b"\xd4\x05\x00"], ids=bytes.hex)

@@ -3,6 +3,7 @@
 - Most voters lose their disks, or their journals are damaged. The other nodes must lose their leases.
 - The journal of a voter goes back while another voter is away. Raft is not safe then, so its invariants and those that
   rest on them are no longer checked. No node may fail, and a node must report it if an acknowledged write is missing.
+  If the cluster reports that a node is shut out, the operator first stops the process that the report names.
 
 Then the operator stops all nodes, and takes the way out: `tests/sim/cluster/recovery/way_out.py`.
 """
@@ -12,7 +13,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from tests.sim.cluster import plan as kinds
-from tests.sim.cluster.checks.history import DONE
+from tests.sim.cluster.checks.history import DONE, Operation
 from tests.sim.cluster.checks.liveness import members
 from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.host import HOME, Host
@@ -38,6 +39,7 @@ _SETTLES_IN_S: Final = 45.0
 _READS_END_IN_S: Final = 6.0
 _COPY_AGE_MAX_S: Final = 5.0
 _DIVERGED_VOTER: Final = re.compile(r"node (\S+) (has committed entry \d+|is a second leader) of the meta group")
+_NAME_TAKEN: Final = re.compile(r"node \S+ at \S+ is shut out, .* another process, at (\S+), has its name")
 
 
 class Disasters:
@@ -153,15 +155,35 @@ class Disasters:
         world.run(world.now + _SETTLES_IN_S)
         self._faults.heal()
         world.run(world.now + _SETTLES_IN_S)
-        reads = self._workload.read_receipts()
-        world.run(world.now + _READS_END_IN_S)
-        missing = [read for read in reads if read.result is None and read.key not in self._unknown_to_nodes]
-        missing = [read for read in missing if read.outcome == DONE or not self._is_leaderless(read.key)]
+        missing = self._read_missing()
+        if missing and not self._diverged() and self._free_taken_name():
+            world.run(world.now + _SETTLES_IN_S)
+            missing = self._read_missing()
         if not missing:
             return
         world.counts["losses_reported"] += 1
         if not self._diverged():
             raise Violation("a loss is reported", f"{len(missing)} acknowledged writes are missing: {missing[0]}")
+
+    def _read_missing(self) -> list[Operation]:
+        """Return the reads that do not find an acknowledged write."""
+        reads = self._workload.read_receipts()
+        self._world.run(self._world.now + _READS_END_IN_S)
+        missing = [read for read in reads if read.result is None and read.key not in self._unknown_to_nodes]
+        return [read for read in missing if read.outcome == DONE or not self._is_leaderless(read.key)]
+
+    def _free_taken_name(self) -> bool:
+        """Do what the last report about a node that is shut out says; return whether there is one.
+
+        That report does not count as one of a loss. The cluster has to find the loss when the node has registered.
+        """
+        addresses = [found[1] for text in self._world.errors if (found := _NAME_TAKEN.match(text))]
+        hosts = [host for host in members(self._world) if host.address in addresses[-1:]]
+        self._stop(hosts)
+        for host in hosts:
+            host.retired = True
+            self._world.counts["taken_names_freed"] += 1
+        return bool(hosts)
 
     def _is_leaderless(self, key: str) -> bool:
         """Return whether all nodes show that the partition of a key has no leader. The tools report that outage."""

@@ -1,0 +1,72 @@
+"""Reports the nodes that have stored replicas of this cluster, and that the meta group refuses to register.
+
+Such a node is *shut out*, usually because another process has taken its name. The cluster sends everything for that
+name to the other process. So no leader compares the logs of the node with its own, and none can notice that it lacks
+acknowledged writes. The requests to register are the only sign of these replicas.
+
+The leader of the meta group cannot tell from a request whether the replicas have such writes, so it reports each of
+these nodes. It stores nothing: the nodes repeat their requests, and the next leader learns of them in the same way.
+"""
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from gimmal.cluster.meta.commands import read_registration, read_restored, registration_conflict
+from gimmal.cluster.table import FENCED, NodeRow
+from gimmal.types import Command
+
+REPORTED_AFTER_S: Final = 5.0
+"""A shorter refusal is normal: a failed node that had the name or an address is not fenced yet."""
+
+FORGOTTEN_AFTER_S: Final = 5.0
+"""A refused node repeats its request once a second, so several may be lost."""
+
+
+class _Refusal(NamedTuple):
+    text: str
+    first_at: float
+    last_at: float
+
+
+class ShutOutNodes:
+    """The nodes with stored replicas that this member of the meta group has refused recently, as its leader."""
+
+    def __init__(self) -> None:
+        self._refusal_by_peer: dict[str, _Refusal] = {}
+
+    def on_register(self, nodes: Mapping[str, NodeRow], command: Command, now: float) -> str:
+        """Note the REGISTER of a node with stored replicas. Return why it is shut out, and what to do; else empty."""
+        peer, text = read_registration(command[1]).peer, _shut_out_text(nodes, command)
+        self._refusal_by_peer = self._recent(now)
+        earlier = self._refusal_by_peer.get(peer)
+        if text:
+            self._refusal_by_peer[peer] = _Refusal(text, now if earlier is None else earlier.first_at, now)
+        elif earlier is not None:
+            del self._refusal_by_peer[peer]
+        return text
+
+    def report(self, now: float) -> str:
+        """Return a text for operators about the node that has been shut out for longest; empty if there is none."""
+        texts = [one.text for one in self._recent(now).values() if one.last_at - one.first_at >= REPORTED_AFTER_S]
+        if len(texts) > 1:  # all texts together could be too long for a status
+            return f"{len(texts)} nodes are shut out. The first: {texts[0]}"
+        return texts[0] if texts else ""
+
+    def _recent(self, now: float) -> dict[str, _Refusal]:
+        return {peer: one for peer, one in self._refusal_by_peer.items() if now - one.last_at < FORGOTTEN_AFTER_S}
+
+
+def _shut_out_text(nodes: Mapping[str, NodeRow], command: Command) -> str:
+    member, restored = read_registration(command[1]), read_restored(command)
+    known = nodes.get(member.name)
+    if known is None or known.status == FENCED:
+        reason = registration_conflict(nodes, member, restored)
+    elif known.uuid in dict(restored.starts):
+        return ""  # the registered process is this one, or has written this directory: the cluster knows its writes
+    else:
+        reason = f"another process, at {known.peer}, has its name; stop that process"
+    return reason and (
+        f"node {member.name} at {member.peer} is shut out, and its replicas may have acknowledged writes that the "
+        f"cluster lacks: {reason}. Keep the data directory at {member.peer}. When that node has registered, the "
+        "cluster uses its replicas, or reports that they have diverged. See docs/how-to/recovery.md"
+    )
