@@ -5,6 +5,7 @@ arguments or settings. With `--json`, each result and each error is one JSON obj
 """
 
 import base64
+import copy
 import io
 import json
 import math
@@ -170,17 +171,35 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return FAILED
 
 
+def _narrowed_to(name: str) -> typer.Typer:
+    """Return the application with only the command or the group of this name; the whole one if it has none.
+
+    typer builds the parsers of all commands before it reads a word, which takes longer than most commands do.
+    """
+    narrowed = copy.copy(app)
+    narrowed.registered_commands = [
+        command
+        for command in app.registered_commands
+        if command.callback and (command.name or command.callback.__name__) == name
+    ]
+    narrowed.registered_groups = [
+        group for group in app.registered_groups if group.typer_instance and group.typer_instance.info.name == name
+    ]
+    return narrowed if narrowed.registered_commands or narrowed.registered_groups else app
+
+
 def _run(arguments: Sequence[str] | None) -> int:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # print values that the terminal cannot show
     words = list(sys.argv[1:] if arguments is None else arguments) or ["--help"]
     options = words[: words.index("--")] if "--" in words else words
     as_json = "--json" in options
-    if "--help" in options and (text := help_for(app, options)) is not None:
+    narrowed = _narrowed_to(words[0])
+    if "--help" in options and (text := help_for(narrowed, options)) is not None:
         print_lines(text)
         return DONE
     try:
-        status = app(words, prog_name="gimmal", standalone_mode=False)
+        status = narrowed(words, prog_name="gimmal", standalone_mode=False)
     except GimmalError as error:
         _print_error(type(error).__name__, str(error), as_json=as_json)
         return MISUSED if isinstance(error, ConfigError | InvalidArgument) else FAILED

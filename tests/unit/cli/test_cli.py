@@ -5,12 +5,14 @@ import socket
 import subprocess
 import sys
 from itertools import chain
+from typing import Any
 
 import pytest
+import typer
 from rich.console import Console
 
 from gimmal import __version__
-from gimmal.cli import app, keys, main
+from gimmal.cli import app, application, keys, main
 from gimmal.cli.app import jsonable
 from gimmal.cli.demo import command as demo
 from gimmal.cli.demo.report import CheckFailed, Report
@@ -66,6 +68,13 @@ def test_the_help_of_gimmal_lists_the_commands(words: list[str], capsys: pytest.
     sections = sections_in(capsys.readouterr().out)
     assert sections == {**COMMANDS_BY_SUBJECT, "General": ("--version", "--help")}, "each command has a subject"
     assert sorted(chain(*COMMANDS_BY_SUBJECT.values())) == sorted([*COMMANDS, "queue", "keys"])
+
+
+@pytest.mark.parametrize("name", [*COMMANDS, "queue", "keys"])
+def test_only_the_parser_of_the_named_command_is_built(name: str) -> None:
+    application()
+    group: Any = typer.main.get_command(app._narrowed_to(name))
+    assert list(group.commands) == [name]
 
 
 def sections_in(text: str) -> dict[str, tuple[str, ...]]:
