@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.compiled import is_compiled, skip_replacements
-from tests.tiers import SHARDS, TIERS, Kind, kind_of
+from tests.tiers import LONGEST, SHARDS, TIERS, Kind, is_within, kind_of
 
 settings.register_profile(
     "default",
@@ -24,6 +24,10 @@ settings.register_profile(
 settings.register_profile("quick", settings.get_profile("default"), max_examples=20)
 settings.register_profile("thorough", settings.get_profile("default"), max_examples=5_000)
 settings.load_profile("default")
+
+# By default, Python looks for reference cycles after 700 new objects. That took a third of the time of collecting the
+# tests, and an eighth of the time of running them.
+gc.set_threshold(20_000)
 
 _REPORTED = "reported"
 
@@ -71,7 +75,7 @@ def pytest_report_header() -> str:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the tests of other tiers, and skip those that cannot run on compiled modules."""
+    """Select and order the tests of a tier, and skip those that cannot run on compiled modules."""
     options = config.option
     if options.tier:
         selected: list[pytest.Item] = []
@@ -81,7 +85,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             runs = TIERS[options.tier].selects(item.nodeid, is_slow=is_slow, shard=options.shard, stage=options.stage)
             (selected if runs else others).append(item)
         config.hook.pytest_deselected(items=others)
-        items[:] = selected
+        items[:] = sorted(selected, key=lambda item: not is_within(item.nodeid, LONGEST))
     skip_replacements(items)
 
 

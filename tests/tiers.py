@@ -22,6 +22,8 @@ import pytest
 ROOT: Final = Path(__file__).resolve().parent.parent
 SHARDS: Final = range(2)
 """The parts into which CI divides the slow tests with processes. Both together would not fit into its 35 minutes."""
+LONGEST: Final = "tests/integration/test_conformance.py"
+"""This file runs first. Near the end of a stage, the other workers would be idle for half a minute."""
 
 
 class Kind(Enum):
@@ -110,6 +112,7 @@ class Tier(NamedTuple):
 
 _ON_EACH_CORE: Final = ("-n", "2", "--dist", "worksteal")
 _WHILE_OTHERS_WAIT: Final = ("-n", "3", "--dist", "worksteal")  # these tests mostly wait for their processes
+_WHILE_MORE_WAIT: Final = ("-n", "4", "--dist", "worksteal")  # those that are not slow put little load on their nodes
 
 _RULES: Final = Stage("rules", (Kind.RULES,))
 _PURE: Final = Stage("pure", (Kind.PURE, Kind.MUTANTS, Kind.COMPILED), _ON_EACH_CORE)
@@ -130,7 +133,7 @@ _ON_THE_WHEEL: Final = Stage(
 
 TIERS: Final = {
     "rules": Tier((_RULES,), slow=(Kind.RULES,)),
-    "quick": Tier((_PURE, _PROCESSES)),
+    "quick": Tier((_PURE, _PROCESSES._replace(options=_WHILE_MORE_WAIT))),
     "ci": Tier(
         (_PURE, _PROCESSES, Stage("alone", (Kind.ALONE, Kind.PACKAGES))),
         slow=(Kind.PURE,),

@@ -1,11 +1,12 @@
 """Cluster tables of static nodes, with one replica of each partition."""
 
+import functools
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 from gimmal.cluster.table import ALIVE, Addresses, NodeRow, PartitionRow, Table
-from gimmal.hashing import Member, plan
+from gimmal.hashing import Assignment, Member, plan
 from gimmal.types import Incarnation
 
 DEFAULT_NETWORK = "default"
@@ -26,11 +27,15 @@ def static_nodes(*names: str) -> list[StaticNode]:
     return [StaticNode(name, f"{name}:1", f"{name}:2", f"{name}:3") for name in names]
 
 
+@functools.cache
+def _assignment_of(members: tuple[Member, ...], partitions: int) -> Assignment:
+    """Return the plan for a new cluster. Thousands of tests ask for the same few."""
+    return plan(members, partitions=partitions, replication_factor=1)
+
+
 def static_table(cluster: bytes, nodes: Sequence[StaticNode], partitions: int = 1_024) -> Table:
     """Return version 1 of the table of these nodes. Incarnations are 1, 2, 3, ... in the order of the list."""
-    assignment = plan(
-        [Member(node.name, node.weight, node.zone) for node in nodes], partitions=partitions, replication_factor=1
-    )
+    assignment = _assignment_of(tuple(Member(node.name, node.weight, node.zone) for node in nodes), partitions)
     rows = tuple(
         NodeRow(
             name=node.name,
