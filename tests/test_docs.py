@@ -26,7 +26,7 @@ PAGES += sorted([*(ROOT / "docs").rglob("*.md"), *(ROOT / "compose").rglob("*.md
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
 """It shows shapes, which are Python, but no examples that run."""
 EXAMPLES = [path for path in PAGES if re.search(r"^ *(```|~~~)\s*(python|console)", path.read_text(), re.MULTILINE)]
-FIRST_PAGES = ("README.md", "docs/tutorial/first-cluster.md", "docs/tutorial/first-worker.md")
+FIRST_PAGES = ("README.md", "docs/tutorial/first-worker.md")
 """Only their examples run in `make test`."""
 EXPORTED = {
     "gimmal.testing",

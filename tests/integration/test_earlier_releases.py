@@ -89,6 +89,7 @@ def test_a_data_directory_loads_takes_writes_and_survives_two_restarts(release: 
             assert db.get_many(TRANSFER) == {key: unpack_value(value) for key, value in TRANSFER.items()}
 
 
+@pytest.mark.slow
 @ALL
 def test_a_backup_loads_takes_writes_and_survives_two_restarts(release: Path, tmp_path: Path) -> None:
     with LocalCluster(1, partitions=2 * PARTITIONS, data_dir=True) as cluster:

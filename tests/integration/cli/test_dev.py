@@ -39,6 +39,7 @@ def next_event(process: "subprocess.Popen[str]") -> Any:
     return json.loads(next_line(process))
 
 
+@pytest.mark.slow
 def test_a_cluster_runs_until_ctrl_c_and_a_killed_node_returns() -> None:
     host = unused_host()
     with dev("--listen", host, "--restart-after=0") as process:

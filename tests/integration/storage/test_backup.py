@@ -56,7 +56,8 @@ def assert_restored(client: Client, before: Client) -> None:
     assert {message.payload for message in messages} <= set(range(100))
 
 
-@pytest.mark.parametrize("nodes", [1, pytest.param(5, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [1, 5])
 def test_a_cluster_is_restored_into_one_of_another_size(
     directories: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], nodes: int
 ) -> None:

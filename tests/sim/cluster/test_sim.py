@@ -33,6 +33,7 @@ def test_a_few_schedules_hold_and_produce_all_events(report: Callable[[str], Non
         assert counts["batches"] >= 300 or counts["schedules_with_disasters"], f"the clients of seed {seed} stop early"
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_for_any_hash_seed() -> None:
     assert SCHEDULES.digest_elsewhere(265, "1") == SCHEDULES.digest_elsewhere(265, "2")
 

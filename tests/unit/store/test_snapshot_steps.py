@@ -24,6 +24,7 @@ def filled(kind: str, count: int = COUNT) -> Partition:
     return partition
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_step_runs_fewer_lines_than_there_are_messages(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_snapshot, "_NUMBERS_PER_ITEM", 8)

@@ -135,6 +135,7 @@ def test_requests_to_an_overloaded_node_are_retried_with_growing_pauses(world: W
     assert means[-1] > 3 * means[4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overload_s", [0.5, 4.0, 20.0])
 def test_a_long_timeout_outlasts_a_long_overload(overload_s: float) -> None:
     for seed in range(15):

@@ -80,6 +80,7 @@ def test_a_client_with_deliveries_sends_a_keepalive_every_second(router: tuple[A
     assert ends(thread)
 
 
+@pytest.mark.slow
 def test_an_idle_client_keeps_its_connection_while_the_node_is_in_the_cluster(router: tuple[Any, str]) -> None:
     socket, address = router
     keepalive, session = Keepalive(), FakeSession([address])
@@ -102,6 +103,7 @@ def test_an_idle_client_keeps_its_connection_while_the_node_is_in_the_cluster(ro
     assert ends(thread)
 
 
+@pytest.mark.slow
 def test_a_missing_node_does_not_stop_keepalives_to_the_others(router: tuple[Any, str]) -> None:
     socket, address = router
     keepalive, session = Keepalive(), FakeSession(["127.0.0.1:1", "no address", address])

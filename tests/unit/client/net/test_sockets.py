@@ -37,6 +37,7 @@ def node_sockets(stack: ExitStack) -> NodeSockets:
     return sockets
 
 
+@pytest.mark.slow
 def test_the_reconnect_interval_of_a_client_does_not_grow(stack: ExitStack) -> None:
     """With growing intervals, a client that starts before the node would find it after twice the time."""
     attempts = node_sockets(stack).open(silent_address(stack))

@@ -26,6 +26,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> StoredNode:
     return node
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_power", [False, True])
 @pytest.mark.parametrize("calls", range(1, 9))
 def test_interrupted_starts_do_not_fill_the_disk(node: StoredNode, calls: int, loses_power: bool) -> None:
