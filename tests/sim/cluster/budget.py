@@ -21,10 +21,10 @@
 `tests/sim/cluster/recovery` has the faults beyond this budget, each with the way out that the documentation names.
 """
 
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from typing import TYPE_CHECKING
 
-from gimmal.cluster.table import ALIVE, PartitionRow
+from gimmal.cluster.table import ALIVE, PartitionRow, ReturnedReplica
 from tests.sim.cluster.host import FOREIGN, HOME, Host
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ class Budget:
         self._may_lose = may_lose
         self._cleared_members = 0
         self.damaged: Host | None = None  # the machine whose files have been damaged
+        self._ends_before_older_log: dict[int, tuple[int, int]] = {}  # of its replicas, by partition
 
     def may_crash(self, host: Host) -> bool:
         """Return whether the process of a machine may crash now."""
@@ -81,6 +82,19 @@ class Budget:
         others = [host for host in self._world.hosts if host.voter in before.voters and host is not after]
         lacking = [host for host in others if _log_end(host) < max(_log_end(before), (before.raft.term, 0))]
         return bool(lacking) or len(others) < len({*before.voters} - {before.voter})
+
+    def record_older_log(self, ends: Mapping[int, tuple[int, int]]) -> None:
+        """Record where the replicas of the damaged machine ended before its log went back."""
+        for partition, end in ends.items():
+            self._ends_before_older_log[partition] = max(end, self._ends_before_older_log.get(partition, end))
+
+    def may_lack_writes(self, partition: int, replica: ReturnedReplica) -> bool:
+        """Return whether a replica has returned from an older log, in a schedule that may destroy the others too.
+
+        Its node cannot notice what it lacks, and reports it as complete: docs/how-to/recovery.md names that exception.
+        """
+        is_damaged = self.damaged is not None and self.damaged.name == replica.name
+        return self._may_lose and is_damaged and replica.end < self._ends_before_older_log.get(partition, (0, 0))
 
     def may_have_disaster(self) -> bool:
         """Return whether each acknowledged write is on the disks of the cluster, so that the way out can return it."""

@@ -139,7 +139,11 @@ class Operator:
 
         That is of a replica which has returned intact, or of an eligible one whose node runs and is still fenced.
         """
-        complete = [replica.name for replica in row.returned if replica.state == COMPLETE]
+        complete = [
+            replica.name
+            for replica in row.returned
+            if replica.state == COMPLETE and not self._budget.may_lack_writes(number, replica)
+        ]
         if any(name in alive for name in (*complete, *(member.name for member in row.eligible))):
             self.recovered_without_loss.add(number)
 

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 _STEP_EVERY_S: Final = 1.5
 _COPY_SHARE: Final = 0.4
+_OLDER_LOGS: Final = ("directories_older", "logs_older", "logs_cut")
+"""After a crash, these leave a log that looks intact: see "Cut or deleted files" in docs/explanation/durability.md."""
 
 
 class DirectoryCopy(NamedTuple):
@@ -113,6 +115,7 @@ class Damage:
     def _strike(self, host: Host, older: DirectoryCopy) -> None:
         world = self._world
         changes = self._changes(host, older)
+        ends = {partition: (state.last_epoch, state.last) for partition, state in host.replicas.items()}
         world.kill(host)
         self._budget.damaged = host
         event = self._rng.choice(list(changes))
@@ -130,6 +133,8 @@ class Damage:
             world.counts[event] += 1
             world.counts["damages_while_awaited"] += bool(world.checks.replicas.awaited)
             world.note(f"the files of {host.name} change: {event}")
+            if event in _OLDER_LOGS:
+                self._budget.record_older_log(ends)
             if is_disaster:
                 self._on_old_voter()
         self._faults.restart_later(host)
