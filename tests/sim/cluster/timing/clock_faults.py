@@ -9,6 +9,8 @@ it gets may be a read. Nothing that it can observe differs from a run without th
 Only asking other replicas for each read prevents that, and a lease exists to avoid it. A stop that is short enough
 to be safe is an error of the rate within `DRIFT_MAX`, which the kind `CLOCKS` draws.
 
+Stops of one machine may overlap. Its clocks lose the common time once, because a monotonic clock never goes back.
+
 No monotonic clock jumps forward. All nodes would follow it: docs/explanation/time.md names that limit.
 """
 
@@ -93,13 +95,14 @@ class ClockFaults:
     def _stop_one(self) -> None:
         """Pause a machine as a hypervisor does. Its wall clock stops too, unless a time server corrects it at once."""
         world, host = self._world, self._rng.choice(members(self._world))
-        lost_s = self._rng.choice((0.5, 3.0, 15.0))
-        lost_s = min(lost_s, self._plan.heal_at - world.now - _STOPS_AFTER_S - 0.1)
-        generation, until, is_corrected = host.generation, world.now + _STOPS_AFTER_S + lost_s, self._rng.random() < 0.5
+        lasts_s = self._rng.choice((0.5, 3.0, 15.0))
+        lasts_s = min(lasts_s, self._plan.heal_at - world.now - _STOPS_AFTER_S - 0.1)
+        stops_at = world.now + _STOPS_AFTER_S
+        generation, until, is_corrected = host.generation, stops_at + lasts_s, self._rng.random() < 0.5
 
         def resume() -> None:
             if host.is_up and host.generation == generation and host.stopped_until > until:
-                host.clock.lose(lost_s)
+                lost_s = host.clock.stand_still(stops_at, until)
                 host.clock.shift_wall(int(lost_s * 1000) if is_corrected else 0)
                 self._on_stopped(lost_s)
                 world.poke(host)
