@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
+from gimmal.cluster.meta.rows import min_in_sync
 from gimmal.cluster.table import ALIVE, PartitionRow, Table
 from gimmal.types import Entry, Incarnation
 from tests.sim.cluster.host import HOME
@@ -49,7 +50,8 @@ class ReplicaChecks:
     """Checks the replicas of one cluster.
 
     `awaited` are the partitions that the table shows as lost, although a node that has lost its name has their data on
-    its disk: `may_return` says so for their last row before. They have to continue with all committed entries.
+    its disk: `may_return` says so for one of their rows since they could last commit. They have to continue with all
+    committed entries.
     """
 
     def __init__(self, counts: "Counter[str]") -> None:
@@ -59,6 +61,7 @@ class ReplicaChecks:
         self.on_lost: Callable[[int], None] = lambda partition: None
         self.may_return: Callable[[PartitionRow], bool] = lambda row: False
         self.awaited: set[int] = set()
+        self._on_displaced_disk: set[int] = set()  # also those that still have other complete replicas
 
     def history(self, partition: int) -> PartitionHistory:
         found = self._histories.get(partition)
@@ -84,7 +87,11 @@ class ReplicaChecks:
     def _detect_loss(self, number: int, old: PartitionRow, new: PartitionRow) -> None:
         history = self.history(number)
         is_reset = new.reset_epoch > old.reset_epoch
-        if new.is_lost and not is_reset and not history.is_lost and (number in self.awaited or self.may_return(old)):
+        if is_reset or len(new.in_sync) >= min_in_sync(new):
+            self._on_displaced_disk.discard(number)  # the partition can commit without that disk
+        elif self.may_return(old):
+            self._on_displaced_disk.add(number)
+        if new.is_lost and not history.is_lost and number in self._on_displaced_disk:
             self._counts["partitions_awaited"] += number not in self.awaited
             self.awaited.add(number)
             return

@@ -1,6 +1,7 @@
 """Each check of replicas detects its violation."""
 
 from collections import Counter
+from itertools import pairwise
 
 import pytest
 
@@ -163,3 +164,20 @@ def test_a_lost_partition_is_not_checked(checks: Checks) -> None:
     assert checks.counts["partitions_lost"] == 1
     FakeReplica("n2").show(checks, [entry(1, b"x")], 1)
     assert not checks.replicas.unmet_conditions(after)
+
+
+@pytest.mark.parametrize("commits_again", [False, True])
+def test_a_displaced_replica_is_awaited_unless_its_partition_could_commit_without_it(
+    checks: Checks, commits_again: bool
+) -> None:
+    lost: list[int] = []
+    one, two, three = (Incarnation(name, 1) for name in ("n1", "n2", "n3"))
+    checks.replicas.on_lost = lost.append
+    checks.replicas.may_return = lambda row: one in row.eligible
+    row = PartitionRow("n3", 1, 1, ("n1", "n2", "n3"), (three,))
+    rows = [row._replace(eligible=(one,)), row]
+    rows += [row._replace(in_sync=(two, three))] if commits_again else []
+    rows += [row._replace(leader=None, in_sync=())]
+    for before, after in pairwise(table(version, partitions=[row]) for version, row in enumerate(rows, 1)):
+        checks.replicas.on_table(before, after)
+    assert (lost, checks.replicas.awaited) == (([0], set()) if commits_again else ([], {0}))
