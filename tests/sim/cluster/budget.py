@@ -112,8 +112,13 @@ class Budget:
 
     def has_single_replica(self, host: Host) -> bool:
         """Return whether a machine has the only replica of a partition."""
+        return bool(self.single_replicas(host))
+
+    def single_replicas(self, host: Host) -> list[int]:
+        """Return the partitions of which a machine has the only replica."""
         table = self._world.checks.tables.newest(HOME)
-        return table is not None and any(row.replicas == (host.name,) for row in table.partitions)
+        rows = table.partitions if table is not None else ()
+        return [number for number, row in enumerate(rows) if row.replicas == (host.name,)]
 
     def _has_twins(self) -> bool:
         return any(host.is_impostor and not host.retired for host in self._world.hosts)

@@ -127,7 +127,7 @@ class Simulation:
         world, plan = self.world, self.plan
         self.run_faults()
         if self.disasters.kind:
-            self.disasters.end(self.transactions.check_state)
+            self.disasters.end(self.transactions.check_state, self.damage.destroyed)
             return self._finish()
         if plan.half_heal_s:
             self._half_heal()

@@ -14,6 +14,7 @@ from gimmal.cluster.raft import JournalCorrupt, read_journal
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.disk import Disk, SegmentDisk
 from tests.sim.cluster.host import HOME, Host
+from tests.sim.cluster.recovery.way_out import stored_keys
 from tests.sim.cluster.segment_log import SegmentLog
 
 if TYPE_CHECKING:
@@ -93,6 +94,7 @@ class Damage:
         self._faults = faults
         self._on_old_voter = on_old_voter
         self._rng = Random(f"damage {plan.seed}")
+        self.destroyed: set[bytes] = set()  # the keys that single replicas have lost
         self._copy: DirectoryCopy | None = None
 
     def begin(self) -> None:
@@ -120,6 +122,8 @@ class Damage:
         self._budget.damaged = host
         event = self._rng.choice(list(changes))
         intact, before = DirectoryCopy.of(host), copy.copy(host)
+        singles = self._budget.single_replicas(host)
+        keys = stored_keys(host, singles)
         changes[event]()
         if is_refused(host) or self._mixes_clusters(host):
             world.counts["damaged_journals_refused"] += 1
@@ -130,6 +134,7 @@ class Damage:
             intact.put_back(host)
             world.inspect(host)
         else:
+            self.destroyed |= keys - stored_keys(host, singles)
             world.counts[event] += 1
             world.counts["damages_while_awaited"] += bool(world.checks.replicas.awaited)
             world.note(f"the files of {host.name} change: {event}")

@@ -24,7 +24,7 @@ from tests.sim.cluster.workload import partition_of
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from tests.sim.cluster.budget import Budget
     from tests.sim.cluster.faults import Faults
@@ -199,8 +199,10 @@ class Disasters:
 
     # -- the end ----------------------------------------------------------------------------------------------
 
-    def end(self, check_states: CheckStates) -> None:
+    def end(self, check_states: CheckStates, destroyed: "Collection[bytes]") -> None:
         """End the schedule after its disaster. `check_states` gets a backup that should have all data.
+
+        `destroyed` are the keys that damage has removed from single replicas.
 
         Raises:
             Violation: a check failed.
@@ -215,4 +217,12 @@ class Disasters:
         diverged, receipts = self._diverged(), self._workload.receipts()
         self._stop(hosts)
         has_all_disks = self.kind != kinds.DISKS_LOST
-        check_way_out(self._world, hosts, receipts, check_states, has_all_disks=has_all_disks, diverged=diverged)
+        check_way_out(
+            self._world,
+            hosts,
+            receipts,
+            check_states,
+            has_all_disks=has_all_disks,
+            diverged=diverged,
+            destroyed=destroyed,
+        )

@@ -1,6 +1,7 @@
 """The way out of docs/how-to/recovery.md: a backup from the data directories of the stopped nodes.
 
 - It has each acknowledged write that one of the disks has. If replicas have diverged, a second backup has the rest.
+- Each acknowledged write is on a disk, unless disks are lost, or damage has removed it from a single replica.
 - A partition that lacks an acknowledged write is named, unless the backup says that the table may be outdated.
 - It does not take the directories of stopped nodes for copies of different moments, unless one has gone back.
 - With all disks, or if it says that it is complete, it has all of each transaction or nothing.
@@ -43,6 +44,14 @@ class _Directory:
         return replica is not None and encode_key(key) in final_state(replica).keys.records
 
 
+def stored_keys(host: Host, partitions: Collection[int]) -> set[bytes]:
+    """Return the keys that the log of a stopped machine has in these partitions."""
+    if host.stored_log is None or not partitions:
+        return set()
+    replicas = host.stored_log.read()[1].replicas
+    return {key for number in partitions if number in replicas for key in final_state(replicas[number]).keys.records}
+
+
 def only_on_lost_machines(hosts: list[Host], receipts: list[str]) -> set[str]:
     """Return the receipts that are on the disk of a machine that is lost for good, and on no other disk."""
     lost = [_Directory(host) for host in hosts if host.retired and host.stored_log is not None]
@@ -59,14 +68,21 @@ def check_way_out(
     *,
     has_all_disks: bool,
     diverged: Collection[str],
+    destroyed: Collection[bytes],
 ) -> None:
     """Check the backups of stopped machines. `diverged` are the nodes that the cluster has named.
+
+    `destroyed` are the keys that damage has removed from single replicas.
 
     Raises:
         Violation: a backup lacks a write that it should have, or does not say so.
     """
     directories = [_Directory(host) for host in hosts if host.stored_log is not None]
-    stored = receipts if has_all_disks else [key for key in receipts if any(one.has(key) for one in directories)]
+    stored = [
+        key
+        for key in receipts
+        if (has_all_disks and encode_key(key) not in destroyed) or any(one.has(key) for one in directories)
+    ]
     if not any(one.replicas for one in directories):
         return
     salvage, returned = _backup(directories, receipts)
