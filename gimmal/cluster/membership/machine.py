@@ -242,7 +242,11 @@ class Membership:
         member = self._members.all.get(name)
         if member is not None and name != self.name:
             self._prober.abandon(name)
-            self._accuse(name, now)
+            # An accusation pings the member, and a ping that fails leads here again. That ends only if this node is
+            # recorded as an accuser.
+            suspicion = self._suspicions.get(name)
+            if suspicion is None or not suspicion.has_enough_accusers():
+                self._accuse(name, now)
         return self._take_events()
 
     def on_lag(self, seconds: float, now: float) -> None:

@@ -57,7 +57,7 @@ class Suspicion:
 
     def confirm(self, accuser: str, now: float, *, is_own: bool) -> bool:
         """Add an accuser; return False if it is known, or if there are enough."""
-        if accuser in self.accusers or len(self.accusers) > self._terms.confirmations:
+        if accuser in self.accusers or self.has_enough_accusers():
             return False
         self.accusers += (accuser,)
         if is_own:
@@ -66,6 +66,10 @@ class Suspicion:
         self._schedule()
         self.due_at = max(self.due_at, now)
         return True
+
+    def has_enough_accusers(self) -> bool:
+        """Return whether the suspicion has its shortest duration, and records no further accuser."""
+        return len(self.accusers) > self._terms.confirmations
 
     def has_expired(self, now: float) -> bool:
         """Return whether the member is to be declared dead."""

@@ -102,6 +102,18 @@ def test_a_broken_connection_causes_a_suspicion_at_once_and_the_member_is_inform
     assert machine.on_unreachable("n1", cluster.now) == []
 
 
+def test_a_broken_connection_causes_no_ping_if_the_member_has_enough_accusers() -> None:
+    cluster = Cluster(*FIVE)
+    cluster.run(2)
+    machine = cluster.machines["n1"]
+    accusers = ("n2", "n4", "n5", "n6")
+    cluster.deliver("n1", Gossip(*BLANK, tuple(suspicion("n3", accuser=name) for name in accusers)))
+    machine.drain()
+    assert machine.on_unreachable("n3", cluster.now) == []
+    assert machine.accusers("n3") == accusers
+    assert machine.drain() == [], "a ping would fail too, and cause the next one"
+
+
 def test_another_accuser_is_added_and_only_a_refutation_ends_a_suspicion() -> None:
     cluster = Cluster(*FIVE)
     machine = cluster.machines["n1"]
