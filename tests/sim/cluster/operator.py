@@ -86,8 +86,20 @@ class Operator:
         is_needed = 0 in self._weights.values()  # without the drained node, no other one may replace this one
         is_slow = self._plan.lost_after_s > _LOST_SOON_S
         if is_needed or is_slow or kinds.FACTOR in self._plan.kinds or self._rng.random() < 0.5:
-            self._set_weight(host.name, 0)
+            self._give_up(host.name)
         self._elect_replicas()
+
+    def _give_up(self, name: str) -> None:
+        """Give up a lost node as soon as the table has it: its registration may commit after its end."""
+        table = self._world.checks.tables.newest(HOME)
+        if table is not None and table.node(name) is None:
+            self._world.plan_in(_RETRY_AFTER_S, lambda: self._give_up_unless_replaced(name))
+        else:
+            self._set_weight(name, 0)
+
+    def _give_up_unless_replaced(self, name: str) -> None:
+        if all(host.retired for host in self._world.hosts if host.name == name):
+            self._give_up(name)
 
     def _elect_replicas(self) -> None:
         """Elect a replica where the complete ones cannot return. Repeat this, because other machines may crash."""
