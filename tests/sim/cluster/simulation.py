@@ -137,6 +137,7 @@ class Simulation:
         self.operator.recover()
         self._eventually("recovery", plan.settles_in_s, lambda: unmet_conditions(world))
         if kinds.BROKEN_LINKS in plan.kinds and plan.batches:
+            self._await_drains()
             check_broken_links(world, self.faults, self.workload, Random(f"links {plan.seed}"))
         self._check_join()
         world.run(max(plan.ends_at, world.now))
@@ -187,6 +188,16 @@ class Simulation:
             if world.now >= deadline:
                 raise Violation(check, f"not reached within {within_s:.0f} s: {'; '.join(found)}")
             world.run(world.now + _POLL_EVERY_S)
+
+    def _await_drains(self) -> None:
+        """Run until the drains that the operator still requests have taken effect, and the cluster is healthy again.
+
+        A drained node gives up the leadership of the meta group. If that happened while links are broken, its successor
+        would rightly fence the nodes that it cannot reach, and replace their replicas.
+        """
+        if self.operator.pending_drains():
+            find_unmet = lambda: self.operator.pending_drains() + unmet_conditions(self.world)  # noqa: E731
+            self._eventually("recovery", self.plan.settles_in_s, find_unmet)
 
     def _check_join(self) -> None:
         """Check that a new node can join, and gets replicas."""
