@@ -7,7 +7,7 @@ A client takes its first table from any seed, and then asks the other seeds for 
 - A node that has belonged to the client's cluster, and now names another one or none, has lost its data or its address.
   The client stays while it is connected to a node of its cluster, and for `_ENDED_AFTER_S` afterwards.
 - A cluster ends when all its nodes have lost their data. The client then follows its seeds to the new one.
-- A node with replicas on a disk keeps its data while it is down. Only its return in the new cluster shows the loss.
+- A cluster on disks may be down for any time. It has ended only if too few of its voters are left outside the new one.
 
 Reasons: `docs/explanation/client.md`. Times are monotonic seconds.
 """
@@ -96,11 +96,15 @@ def may_succeed(table: Table, previous: Table) -> bool:
     """Return whether a cluster may replace another one, whose nodes may only be unreachable.
 
     It has to be large enough. Fenced nodes count: a node that has restarted empty and split off is fenced in the
-    cluster that it has left. It also needs each node that had replicas on a disk, by its name or by its address.
+    cluster that it has left. And the other cluster must be unable to continue from its disks, for which it needs a
+    majority of its voters. A voter has lost its disk if the new cluster has a node with its name and its address.
     """
     if len(table.nodes) < min(_SUCCESSOR_NODES, len(previous.nodes)):
         return False
-    names, peers = {node.name for node in table.nodes}, {node.peer for node in table.nodes}
-    with_replicas = {name for row in previous.partitions for name in row.assigned}
-    with_data = (node for node in previous.nodes if node.stores_replicas and node.name in with_replicas)
-    return all(node.name in names or node.peer in peers for node in with_data)
+    emptied = {(node.name, node.peer) for node in table.nodes}
+    may_return = [
+        node
+        for node in previous.nodes
+        if node.voter in previous.voters and node.stores_replicas and (node.name, node.peer) not in emptied
+    ]
+    return 2 * len(may_return) <= len(previous.voters)

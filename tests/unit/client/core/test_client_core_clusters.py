@@ -7,7 +7,7 @@ import pytest
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.core.cluster_check import may_succeed
-from gimmal.cluster.table import FENCED
+from gimmal.cluster.table import FENCED, Table
 from gimmal.errors import NoRoute, OperationTimeout, RemoteProtocolError, Unavailable
 from gimmal.store.queues import commands as wire
 from gimmal.wire.messages import Request
@@ -105,32 +105,47 @@ def test_a_client_leaves_its_cluster_only_15_s_after_it_has_lost_the_connection_
         world.run(seconds - 0.5)
 
 
-@pytest.mark.parametrize(
-    ("third", "cluster"),
-    [
-        (StaticNode("n4", "h4:1", "h4:2", "h4:3"), CLUSTER),
-        (StaticNode("n3", "h4:1", "h4:2", "h4:3"), OTHER),
-        (StaticNode("n4", "h3:1", "h3:2", "h3:3"), OTHER),
-    ],
-    ids=["is down", "has another address", "has another name"],
-)
-def test_a_client_leaves_a_cluster_with_disks_only_if_each_node_is_in_the_new_one(
-    third: StaticNode, cluster: bytes
-) -> None:
-    table = three_nodes()
-    world = World(table=replace(table, nodes=tuple(node._replace(stores_replicas=True) for node in table.nodes)))
+def on_disks(count: int) -> Table:
+    """Return the table of a cluster whose nodes all store their replicas, and vote."""
+    table = static_table(CLUSTER, [static_node(i, i) for i in range(1, count + 1)], PARTITIONS)
+    nodes = tuple(node._replace(stores_replicas=True) for node in table.nodes)
+    return replace(table, nodes=nodes, voters=tuple(node.voter for node in nodes))
+
+
+def static_node(name: int, host: int) -> StaticNode:
+    return StaticNode(f"n{name}", f"h{host}:1", f"h{host}:2", f"h{host}:3")
+
+
+def test_a_client_waits_for_a_cluster_that_can_continue_from_its_disks() -> None:
+    world = World(table=on_disks(3))
     client = world.writer(["h1:1"])
-    world.disconnected.add("h3:1")
-    client.core.on_unready("h3:1")
-    others = [StaticNode(f"n{i}", f"h{i}:1", f"h{i}:2", f"h{i}:3") for i in (1, 2)]
-    world.become(static_table(OTHER, [*others, third], PARTITIONS), ("n1", "n2"))
+    for address in ("h2:1", "h3:1"):
+        world.disconnected.add(address)
+        client.core.on_unready(address)
+    world.become(static_table(OTHER, [static_node(i, i) for i in (1, 4, 5)], PARTITIONS), ("n1",))
     world.run(20.0)
     read = client.get(world.keys_of("h1:1", 1)[0])
     world.run(6.0)
     assert client.core.table is not None
-    assert client.core.table.cluster == cluster
-    if cluster == CLUSTER:
-        assert "connect a new client" in str(read.error())
+    assert client.core.table.cluster == CLUSTER
+    assert "connect a new client" in str(read.error())
+
+
+@pytest.mark.parametrize(
+    ("count", "names_and_hosts", "has_ended"),
+    [
+        pytest.param(3, [(1, 1), (2, 2), (4, 4)], True, id="two of three are emptied"),
+        pytest.param(5, [(1, 1), (2, 2), (3, 3)], True, id="three of five are emptied"),
+        pytest.param(5, [(1, 1), (2, 2), (6, 6)], False, id="two of five are emptied"),
+        pytest.param(3, [(1, 4), (2, 5), (3, 6)], False, id="others have their names"),
+        pytest.param(3, [(4, 1), (5, 2), (6, 3)], False, id="others have their addresses"),
+    ],
+)
+def test_a_cluster_on_disks_has_ended_when_no_majority_of_its_voters_can_return(
+    count: int, names_and_hosts: list[tuple[int, int]], has_ended: bool
+) -> None:
+    table = static_table(OTHER, [static_node(*one) for one in names_and_hosts], PARTITIONS)
+    assert may_succeed(table, on_disks(count)) == has_ended
 
 
 def test_only_the_seeds_of_a_client_lead_to_a_new_cluster() -> None:
