@@ -77,7 +77,7 @@ def recover(
     if as_json:
         groups = [{"partitions": numbers, **situation._asdict()} for situation, numbers in situations.items()]
         fields = {"without_leader": groups, "started": started, "divergence": report.divergence}
-        print_json({**fields, "message": "; ".join(texts)})
+        print_json({**fields, "shut_out": report.shut_out, "message": "; ".join(texts)})
     else:
         for text in texts:
             (print_text if status == DONE or not accept_loss else print_problem)(text)

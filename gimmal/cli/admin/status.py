@@ -207,7 +207,8 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
     clocks = report.clock_faults
     if as_json:
         nodes = [loss.as_fields() for loss in found]
-        print_json({"safe": is_safe, "outage": report.outage, "nodes": nodes, "clocks": clocks, "notes": notes(report)})
+        fields = {"safe": is_safe, "outage": report.outage, "nodes": nodes, "clocks": clocks}
+        print_json({**fields, "shut_out": report.shut_out, "notes": notes(report)})
     else:
         if report.outage:
             print_text(report.outage)

@@ -59,12 +59,17 @@ class ShutOutNodes:
 def _shut_out_text(nodes: Mapping[str, NodeRow], command: Command) -> str:
     member, restored = read_registration(command[1]), read_restored(command)
     known = nodes.get(member.name)
+    if known is not None and known.uuid == member.uuid:
+        return ""  # this process is registered, and only repeats its request
     if known is None or known.status == FENCED:
         reason = registration_conflict(nodes, member, restored)
     elif known.uuid in dict(restored.starts):
-        return ""  # the registered process is this one, or has written this directory: the cluster knows its writes
+        return ""  # the registered process has written this directory, so the cluster knows its writes
     else:
-        reason = f"another process, at {known.peer}, has its name; stop that process"
+        reason = (
+            f"another process, at {known.peer}, has its name; stop that process. If it has replaced this node on "
+            f"purpose, stop the node at {member.peer} instead"
+        )
     return reason and (
         f"node {member.name} at {member.peer} is shut out, and its replicas may have acknowledged writes that the "
         f"cluster lacks: {reason}. Keep the data directory at {member.peer}. When that node has registered, the "

@@ -415,7 +415,7 @@ def test_recover_and_unsafe_elect_reach_the_meta_group_by_way_of_any_node(
     gimmal: Shell, gimmal_cluster: LocalCluster
 ) -> None:
     assert gimmal("recover") == (0, "no partition is lost\n", "")
-    nothing = {"without_leader": [], "started": 0, "divergence": "", "message": "no partition is lost"}
+    nothing = {"without_leader": [], "started": 0, "divergence": "", "shut_out": "", "message": "no partition is lost"}
     assert gimmal.json("recover", "--accept-loss") == (0, nothing)
     with gimmal_cluster.connect() as db:
         leader = db.cluster().partitions[0].leader

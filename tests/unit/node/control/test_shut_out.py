@@ -55,6 +55,7 @@ def test_the_leader_reports_a_node_with_replicas_until_it_has_its_name_again() -
     cluster.run(LONG_S, ORIGINAL)
     assert cluster.report.startswith("node b at b:7701 is shut out")
     assert "another process, at twin:7701, has its name; stop that process" in cluster.report
+    assert "on purpose, stop the node at b:7701 instead" in cluster.report
     assert cluster.leader.log.count(cluster.report) == 1
     assert cluster.register(ORIGINAL).text == cluster.report, "the node itself is not told to use another name"
     cluster.run(4, ORIGINAL, has_twin=False)
@@ -79,6 +80,13 @@ def test_an_empty_node_is_not_reported() -> None:
 
 def test_a_node_that_waits_for_the_fencing_of_its_earlier_process_is_not_shut_out() -> None:
     assert "is not fenced yet" in Cluster().register(ORIGINAL, TWIN.uuid).text
+
+
+def test_a_fenced_process_that_repeats_its_request_is_not_shut_out_by_a_taken_address() -> None:
+    cluster = Cluster()
+    cluster.run(4, has_twin=False)
+    assert cluster.register(registration("c")._replace(networks=TWIN.networks), has_replicas=False).value
+    assert cluster.register(TWIN).value == cluster.twin
 
 
 def stored_node(meta: Meta, replicas: dict[int, StoredReplica]) -> Node:
