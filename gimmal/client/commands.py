@@ -162,7 +162,7 @@ class Commands:
         return self.one((kv.DELETE, encode_key(key), _condition(if_version)))
 
     def check(self, key: object, version: object) -> Call[int]:
-        """Return the call for the version of a key. As a step of a transaction, it requires `version`."""
+        """Return the step of a transaction that requires a version of a key."""
         return self.one((kv.CHECK, encode_key(key), integer("version", version, 0, limits.INTEGER_MAX)))
 
     def exists(self, key: object, consistency: object) -> Call[bool]:

@@ -113,6 +113,7 @@ class Engine:
             self.numbers.epoch_starts,
             collections=keys.freeze_collections(),
             transactions=freeze_transactions(self.transactions),
+            changes=None if keys.changes is None else keys.changes.freeze(),
         )
 
     @classmethod
@@ -179,7 +180,7 @@ _NO_CLIENT: Final = bytes(CLIENT_BYTES)
 
 def backup_chunks(engine: Engine, bytes_max: int, items_max: int) -> Iterator[Wire]:
     """Yield the chunks of the present state, as `snapshot.chunks` does. `snapshot.Assembly` reads them."""
-    frozen = _without_hints(engine.freeze())._replace(write_sessions={}, transactions=None)
+    frozen = _without_hints(engine.freeze())._replace(write_sessions={}, transactions=None, changes=None)
     for position, items in snapshot.chunks(frozen, bytes_max, items_max):
         yield position, tuple([_without_client(item) if item[0] == DELIVERY else item for item in items])
 

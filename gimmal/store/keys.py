@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
+from gimmal.store.changes import Changes
 from gimmal.store.collection import KIND_NAMES, Collection
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Deleted, Footprint
 from gimmal.types import Command
@@ -71,6 +72,7 @@ class Keys:
     """
 
     __slots__ = (
+        "changes",
         "collections",
         "deleted",
         "expires_at_ms",
@@ -91,6 +93,7 @@ class Keys:
         self.generation = 0  # a snapshot may read the collections of earlier generations, so a write copies them first
         self.deleted = Deleted()  # shared with the queues of the partition
         self.removals = 0  # never decreases, except in `discard`
+        self.changes: Changes | None = None  # those that versions do not show; None until a transaction needs them
         self.footprint = footprint  # shared with the queues of the partition
         # Called with each key whose record is stored or removed. Only a leader with watches sets it; it is not state.
         self.on_change: Callable[[bytes], None] | None = None
@@ -102,6 +105,10 @@ class Keys:
             self.remove(key)
             return None
         return record
+
+    def has_expired(self, key: bytes, now_ms: int) -> bool:
+        """Return whether a key is still stored, although its time has come."""
+        return self.expires_at_ms.get(key, _NEVER_MS) <= now_ms
 
     def put(self, key: bytes, old: bytes | None, record: bytes) -> None:
         """Store a record in place of `old`. The key's expiry time does not change."""
@@ -122,10 +129,17 @@ class Keys:
         self.footprint.entries -= 1
         self.footprint.size_bytes -= record_bytes(key, record)
         self.clear_expiry(key)
+        if self.changes is not None:
+            self.changes.removed.add(key)
         if self.on_change is not None:
             self.on_change(key)
         if self.collections:
             self.drop_members(key)
+
+    def on_amended(self, key: bytes) -> None:
+        """Record that a key has changed without a new version. Transactions that have read it must notice that."""
+        if self.changes is not None:
+            self.changes.amended.add(key)
 
     def size_of(self, key: bytes) -> int:
         """Return the memory of an existing key in bytes, with its members and its expiry time."""
@@ -198,13 +212,14 @@ class Keys:
         """Take the keys of a snapshot, which have a footprint of their own, into an empty state. Nothing is copied."""
         assert not self.records, "only an empty state can load a snapshot"
         self.records, self.expires_at_ms, self.removals = other.records, other.expires_at_ms, other.removals
-        self.collections, self.generation = other.collections, other.generation
+        self.collections, self.generation, self.changes = other.collections, other.generation, other.changes
         self.footprint.add(other.footprint)
 
     def discard(self) -> Iterator[None]:
         """Remove all keys and reset `removals`. The steps of the result free them (`gimmal.store.footprint`)."""
         steps = self._free(self.records, self.expires_at_ms, self.collections)
         self.records, self.expires_at_ms, self.collections, self.removals = {}, {}, {}, 0
+        self.changes = None
         return steps
 
     def _free(
@@ -340,6 +355,7 @@ def _load(keys: Keys, seq: int, now_ms: int, command: Command) -> int | Refused:
     for key, record, at_ms in zip(rows[::3], rows[1::3], rows[2::3], strict=True):
         if (not at_ms or at_ms > now_ms) and keys.live(key, now_ms) is None:
             keys.put(key, None, record)
+            keys.on_amended(key)  # it may have had this version before it was deleted
             if at_ms:
                 keys.set_expiry(key, at_ms)
             loaded += 1
@@ -407,6 +423,7 @@ def _set_ttl(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
     if record is None or not has_version(record, if_version):
         return False
     keys.set_expiry(key, now_ms + ttl_ms)
+    keys.on_amended(key)
     return True
 
 
@@ -422,7 +439,11 @@ SET_TTL: Final = PART.write(
 
 def _persist(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
     """Return whether the key had an expiry time."""
-    return keys.live(command[1], now_ms) is not None and keys.clear_expiry(command[1])
+    _, key = command
+    if keys.live(key, now_ms) is None or not keys.clear_expiry(key):
+        return False
+    keys.on_amended(key)
+    return True
 
 
 PERSIST: Final = PART.write(21, "persist", _persist, KEY, right=WRITE, growth=None)

@@ -262,6 +262,7 @@ def _load(keys: Keys, seq: int, now_ms: int, command: Command) -> int | Refused:
     if 0 < at_ms <= now_ms or keys.live(key, now_ms) is not None:
         return 0
     _write(keys, key, kind, dict(zip(pairs[::2], pairs[1::2], strict=True)), version, at_ms)
+    keys.on_amended(key)
     return 1
 
 

@@ -11,6 +11,7 @@ its first item, items)`. Items have the order of the state, so scan positions st
     SESSION   session, floor, highest number, last_ms, replies       replies: (number, refusal | 0, value | text), ...
     OFFSET    `Numbers.offset`, if it is not 0
     EPOCHS    `Numbers.epoch_starts`, if there are any
+    CHANGES   position and checksums of the removed keys, and of the amended ones    if `Keys.changes` are recorded
 
 `gimmal.replication.snapshot_transfer` checks the sender, the log position and the checksum.
 """
@@ -21,6 +22,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from gimmal.store import collection
+from gimmal.store.changes import CHECKSUMS_BYTES_MAX, Changes, FrozenChanges
 from gimmal.store.collection import Collection
 from gimmal.store.footprint import Deleted, Footprint
 from gimmal.store.keys import VERSION_BYTES, Keys, Refused
@@ -32,6 +34,7 @@ from gimmal.store.transactions import snapshot as transactions
 from gimmal.store.transactions.snapshot import FrozenTransactions
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal, Wire
+from gimmal.wire.schema import POSITIVE, Bytes, Row
 
 HEAD: Final = 1
 RECORD: Final = 2
@@ -40,12 +43,14 @@ OFFSET: Final = 4
 EPOCHS: Final = 5
 COLLECTION: Final = 40
 MEMBER: Final = 41
+CHANGES: Final = 42
 
 _ITEM_BYTES: Final = 24  # upper bound of the size of an item without keys, values and replies
 _REPLY_BYTES: Final = 20  # the same for a reply
 _MEMBER_BYTES: Final = 256  # more than a member takes: the receiver has to sort it, so a chunk gets fewer of them
 _RECORD_BYTES_MAX: Final = VERSION_BYTES + limits.VALUE_BYTES_MAX
 _TIME_MS_MAX: Final = limits.INTEGER_MAX + limits.TTL_MS_MAX
+_CHANGES: Final = Row(POSITIVE, Bytes(0, CHECKSUMS_BYTES_MAX), POSITIVE, Bytes(0, CHECKSUMS_BYTES_MAX))
 
 
 class Frozen(NamedTuple):
@@ -67,6 +72,7 @@ class Frozen(NamedTuple):
     collections: Mapping[bytes, Collection] = MappingProxyType({})
     is_summary: bool = False
     transactions: FrozenTransactions | None = None
+    changes: FrozenChanges | None = None
 
 
 # -- sending ----------------------------------------------------------------------------------------------------
@@ -97,6 +103,8 @@ def _items(frozen: Frozen) -> Iterator[tuple[Wire, int]]:
         yield (OFFSET, frozen.offset), _ITEM_BYTES
     if frozen.epoch_starts:
         yield (EPOCHS, frozen.epoch_starts), 2 * _ITEM_BYTES * len(frozen.epoch_starts)
+    if frozen.changes is not None:
+        yield (CHANGES, *frozen.changes), _ITEM_BYTES + len(frozen.changes[1]) + len(frozen.changes[3])
     if frozen.transactions is not None:
         yield from frozen.transactions.items()
     expires_at_ms, collections = frozen.expires_at_ms.get, frozen.collections
@@ -194,6 +202,10 @@ class Assembly:
         )
         self._frozen = self._frozen._replace(epoch_starts=starts)
 
+    def _take_changes(self, item: Wire) -> None:
+        _check(_CHANGES.accepts(item[1:]) and self.keys.changes is None, "malformed changes")
+        self.keys.changes = Changes.thawed(item[1:])
+
     def _take_record(self, item: Wire) -> None:
         _, key, record, at_ms = item
         _check(
@@ -270,6 +282,7 @@ class Assembly:
         SESSION: _take_session,
         OFFSET: _take_offset,
         EPOCHS: _take_epochs,
+        CHANGES: _take_changes,
         **dict.fromkeys(queues.Assembly.KINDS, _take_of_queue),
         **dict.fromkeys(transactions.KINDS, _take_of_transaction),
     }

@@ -231,6 +231,9 @@ TRANSACTION_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 1024 * 1024
 TRANSACTION_HOLD_MS_MAX: Final = 8_000
 """Longest time for which a transaction may hold its locks without a decision."""
 
+RECENT_CHANGES_MAX: Final = 2_048
+"""Removals of keys, and changes of expiry times, that a partition remembers for the checks of transactions."""
+
 TRANSACTION_COMMANDS_MAX: Final = 1_000
 """Commands in one TransactionCommands."""
 

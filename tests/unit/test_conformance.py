@@ -38,6 +38,7 @@ from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.store.queues.snapshot import without_uses
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.commands import PREPARE
+from gimmal.store.transactions.stamps import EXACT_CHECK, TRACK_CHANGES, stamp_of
 from gimmal.types import Command
 from gimmal.wire import rights
 from gimmal.wire.codec import decode, encode, pack_integer, pack_tree, unpack_tree
@@ -97,6 +98,7 @@ class Target:
     def prepare(self) -> None:
         self._numbers = count(1)
         default, audit, _ = GROUPS
+        self.plane.serving.leadership.propose(HOME, (TRACK_CHANGES,))
         *_, version = [self.send(command) for command in KEY_WRITES]
         self.send((queue_commands.DECLARE, SHARD, (None,) * 9))
         for group in (default, audit):
@@ -546,6 +548,27 @@ def test_a_changed_value_gets_the_version_of_its_entry(spec: Spec) -> None:
     for_many_entries(spec, check)
 
 
+@pytest.mark.parametrize("spec", LOGGED_ON_KEYS, ids=name_of)
+def test_a_changed_key_fails_the_check_of_its_stamp(spec: Spec) -> None:
+    def check(command: Command) -> None:
+        engine = with_keys()
+        apply_to(engine, (TRACK_CHANGES,))
+        before, _ = contents_of(engine, _NOW_MS)
+        checks = {key: (EXACT_CHECK, key, *stamp_of(engine.keys, key)) for key in KEYS}
+        apply_to(engine, command)
+        after, _ = contents_of(engine, _NOW_MS)
+        for key in KEYS:
+            is_noticed = not engine.read(_NOW_MS, checks[key])
+            assert is_noticed or before.get(key) == after.get(key), f"call `Keys.on_amended` for {key!r}"
+
+    for_many_entries(spec, check)
+
+
+def _hides_expiry(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> None:
+    if keys.live(command[1], now_ms):
+        keys.set_expiry(command[1], now_ms + 1)
+
+
 def _forgets_expiry(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> bool:
     return command[1] in keys.records
 
@@ -565,6 +588,7 @@ def _keeps_version(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> No
         (_forgets_expiry, test_a_write_treats_an_expired_key_as_missing),
         (_leaves_members, test_only_the_key_of_a_collection_has_members),
         (_keeps_version, test_a_changed_value_gets_the_version_of_its_entry),
+        (_hides_expiry, test_a_changed_key_fails_the_check_of_its_stamp),
     ],
 )
 def test_a_handler_that_breaks_a_rule_is_detected(handler: Write, test: Callable[[Spec], None]) -> None:

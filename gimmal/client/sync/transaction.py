@@ -21,6 +21,7 @@ from gimmal.client.queues.settle import receipt_of
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.sync.queue import Queue
 from gimmal.client.transactions.draft import Draft
+from gimmal.client.transactions.stamps import stamped
 from gimmal.errors import Conflict, InvalidArgument
 from gimmal.store.collection import HASH, SET, SORTED_SET
 from gimmal.store.transactions.commands import ID_BYTES
@@ -113,7 +114,8 @@ class Transaction(ProcessBound):
     def check(self, key: Key, version: int | None = None) -> None:
         """Commit only if a key has this version before the transaction; 0 stands for a missing key.
 
-        Without a version, commit only if the key stays as it is now. The key may also be a collection.
+        Without a version, commit only if the key stays as it is now. The key may also be a collection. Every
+        change counts: also a new time to live, and a key that is created and deleted again. A version shows neither.
 
         Example:
             ```python
@@ -126,8 +128,10 @@ class Transaction(ProcessBound):
         """
         draft = self._draft
         if version is None:
-            version = self._client.run(_one(self._commands.check(key, 0)), self._timeout)
-        draft.check(self._commands.check(key, version))
+            found = self._client.run(_one(stamped(self._commands.exists(key, "linearizable"))), self._timeout)
+            draft.depend_on(found.checks)
+        else:
+            draft.check(self._commands.check(key, version))
 
     # -- writes on keys ---------------------------------------------------------------------------------------
 

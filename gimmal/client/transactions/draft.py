@@ -1,6 +1,6 @@
 """Collects the steps of a transaction until its commit. Both clients use it; it checks the limits of each new step."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from gimmal.client.arguments import name_text
@@ -30,6 +30,7 @@ class Draft:
 
     def __init__(self) -> None:
         self._checks: dict[PlacedStep, None] = {}
+        self._exact_checks: dict[tuple[bytes, int], PlacedStep] = {}  # by key and version
         self._writes: list[PlacedStep] = []
         self._written: set[bytes] = set()
         self._messages: list[_Message] = []
@@ -43,6 +44,14 @@ class Draft:
         if step not in self._checks:
             self._reserve(step[1])
             self._checks[step] = None
+
+    def depend_on(self, checks: Iterable[PlacedStep]) -> None:
+        """Add the `checks` of a stamped read. For one key and version, the earliest check covers the others."""
+        for check in checks:
+            _, key, version, _ = step = check[1]
+            if (key, version) not in self._exact_checks:
+                self._reserve(step)
+            self._exact_checks[key, version] = min(check, self._exact_checks.get((key, version), check))
 
     def write(self, call: Call[Any]) -> None:
         """Add the write of a call on one key."""
@@ -87,10 +96,11 @@ class Draft:
     def commit(self, new_id: Callable[[], bytes]) -> Flow[None]:
         """Apply all steps or none. Queues are declared first, and again if one was deleted."""
         acks = [shards.part(one.shard, (ACK, *_ack_arguments(one))) for one, shards in self._acks.items()]
+        checks = [*self._checks, *self._exact_checks.values()]
         for attempts_left in reversed(range(ATTEMPTS_MAX)):
             infos = yield from self._declare()
             try:
-                yield from commit([*self._checks, *self._writes, *self._placed_messages(infos), *acks], new_id)
+                yield from commit([*checks, *self._writes, *self._placed_messages(infos), *acks], new_id)
                 break
             except QueueNotFound:
                 if not attempts_left:

@@ -2,6 +2,7 @@
 
 - A read is answered from committed state: at once under a lease, else when the followers have confirmed the leader.
 - It waits while a transaction has locked one of its keys, and until the EXPIRE of an expired key has committed.
+- The first stamped read of a partition waits until TRACK_CHANGES has committed.
 - A read under leader epoch 0 accepts stale data. It needs no confirmation, and a follower may answer it.
 
 The commands that a component executes take the same way, as far as their `Runs` asks for it.
@@ -17,12 +18,15 @@ from gimmal.node.leader.leadership import Leadership, Resumed, Ticket
 from gimmal.node.leader.refusals import TOO_MANY_SCANS, TOO_MANY_WRITES
 from gimmal.node.queues.dates import with_dates
 from gimmal.replication.replica import Replica
+from gimmal.store.transactions.stamps import STAMPED, TRACK_CHANGES
 from gimmal.types import Command, Operation
 from gimmal.wire.commands import COMMANDS, Kind, Spec, keys_of
 
+_STAMPED_READS: Final = frozenset(STAMPED.values())
+
 
 class WaitingRead(Ticket):
-    """A read that waits for an EXPIRE to commit, or for the followers to confirm the leader."""
+    """A read that waits for a command of the leader to commit, or for the followers to confirm the leader."""
 
     def __init__(self, caller: Caller, operation: Operation) -> None:
         self.caller = caller
@@ -130,6 +134,8 @@ class Reads:
         number, _, _, _, _, command = operation
         if self._waits_for_keys(replica, caller, operation):
             return True
+        if command[0] in _STAMPED_READS and self._waits_for_tracking(replica, caller, operation):
+            return True
         if self._memory.tracks_use:
             self._memory.on_read(replica.partition, command)
         self._reply(replica, caller, number, command)
@@ -161,18 +167,28 @@ class Reads:
 
     def _waits_for_expiry(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
         """Propose EXPIRE for the expired keys of a read. Return whether the read is answered later, or was refused."""
-        leadership = self._leadership
-        number, partition, epoch, _, _, read = operation
-        now_ms = max(leadership.now.unix_ms, replica.log.now_ms)  # a key that has expired by the log stays expired
+        _, _, _, _, _, read = operation
+        now_ms = max(
+            self._leadership.now.unix_ms, replica.log.now_ms
+        )  # a key that has expired by the log stays expired
         found = [expire_if_due(replica.engine.keys, key, now_ms) for key in keys_of(read)]
         expiries = [command for command in found if command and command[1] not in replica.engine.locks]
-        if not expiries:
-            return False
+        return bool(expiries) and self._waits_for_commit(replica, caller, operation, expiries)
+
+    def _waits_for_tracking(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
+        """Return whether a stamped read is answered later, or was refused, because no changes are recorded yet."""
+        is_tracked = replica.engine.keys.changes is not None
+        return not is_tracked and self._waits_for_commit(replica, caller, operation, [(TRACK_CHANGES,)])
+
+    def _waits_for_commit(self, replica: Replica, caller: Caller, operation: Operation, needed: list[Command]) -> bool:
+        """Propose the commands that a read needs. Return whether the read is answered later, or was refused."""
+        leadership = self._leadership
+        number, partition, epoch, _, _, _ = operation
         may_write = leadership.may_write(replica)
         if may_write and not leadership.is_congested:  # else the log would fill with commands that cannot commit
-            for command in expiries[:-1]:
+            for command in needed[:-1]:
                 leadership.propose(partition, command)
-            leadership.propose(partition, expiries[-1], WaitingRead(caller, operation))
+            leadership.propose(partition, needed[-1], WaitingRead(caller, operation))
         elif not epoch:
             return False  # the client accepts stale data
         elif may_write:

@@ -10,6 +10,7 @@ from gimmal.store import keys as kv
 from gimmal.store.keys import Keys, Refused
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.transactions.stamps import EXACT_CHECK, is_unchanged
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -30,6 +31,8 @@ def first_failure(keys: Keys, queues: Queues, now_ms: int, steps: Steps) -> tupl
     for index, step in enumerate(steps):
         if step[0] == kv.CHECK and not kv.has_version(scratch.live(step[1], now_ms), step[2]):
             return index, _CHANGED
+        if step[0] == EXACT_CHECK and not is_unchanged(keys, now_ms, step):
+            return index, _CHANGED
     trial = _QueueTrial(queues, now_ms, steps)
     for index, step in enumerate(steps):
         write = COMMANDS[step[0]].write
@@ -49,6 +52,8 @@ def outdated_check(keys: Keys, steps: Steps) -> tuple[int, Refused] | None:
     """Return a check that fails in this state and in all later ones, as `first_failure` does. Versions only rise."""
     for index, step in enumerate(steps):
         if step[0] == kv.CHECK and 0 < step[2] < kv.version_of(keys.records.get(step[1], b"")):
+            return index, _CHANGED
+        if step[0] == EXACT_CHECK and not is_unchanged(keys, 0, step):  # only the log can say that a key has expired
             return index, _CHANGED
     return None
 

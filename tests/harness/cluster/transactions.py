@@ -8,9 +8,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Self
 
+from gimmal.client.core.calls import Call
+from gimmal.client.flows import Flow
 from gimmal.client.queues import produce
 from gimmal.client.queues.settle import receipt_of
 from gimmal.client.transactions.draft import Draft
+from gimmal.client.transactions.stamps import Stamped, stamped
 from gimmal.store.engine import Engine
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.wire.messages import Message, Request
@@ -29,6 +32,18 @@ class Steps:
     def check(self, key: str, version: int) -> Self:
         self.draft.check(self._commands.check(key, version))
         return self
+
+    def read(self, call: Call[Any]) -> Any:
+        """Return the result of a read, and depend on it. This takes 0.05 s."""
+
+        def flow() -> Flow[Stamped[Any]]:
+            found: Stamped[Any] = yield stamped(call)
+            return found
+
+        running = RunningFlow(self.client, flow(), 5.0, 0.0)
+        self.client.world.run(0.05)
+        self.draft.depend_on(running.result().checks)
+        return running.result().result()
 
     def set(self, key: str, value: Any, ttl: float | None = None) -> Self:
         self.draft.write(self._commands.set(key, value, ttl))

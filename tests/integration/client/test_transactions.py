@@ -86,6 +86,22 @@ def test_a_changed_key_is_a_conflict_and_transact_raises_it_at_the_timeout(db: C
     assert db.get(names[1]) is None
 
 
+def test_a_check_notices_changes_that_leave_the_version(db: Client, names: list[str]) -> None:
+    def commit_around(change: Any) -> None:
+        with db.transaction() as tx:
+            tx.check(names[0])
+            change()
+            tx.incr(names[1])
+
+    with pytest.raises(Conflict):
+        commit_around(lambda: (db.sadd(names[0], "member"), db.srem(names[0], "member")))
+    db.set(names[0], "trial", ttl=600)
+    with pytest.raises(Conflict):
+        commit_around(lambda: db.persist(names[0]))
+    commit_around(lambda: None)
+    assert db.get(names[1]) == 1
+
+
 def test_an_error_of_the_function_or_of_a_step_applies_nothing(db: Client, names: list[str]) -> None:
     def write(tx: Transaction, last: Any) -> None:
         tx.set(names[0], 1)

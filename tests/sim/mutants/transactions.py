@@ -8,15 +8,18 @@ from typing import Any, Final
 
 from gimmal.client.transactions import commit, draft
 from gimmal.node.data.plane import DataPlane
+from gimmal.node.data.reads import Reads
 from gimmal.node.transactions import leader, lock_waits
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.node.transactions.lock_waits import LockWaits
 from gimmal.store import engine
-from gimmal.store.keys import Refused
+from gimmal.store.changes import RecentKeys
+from gimmal.store.keys import Keys, Refused
 from gimmal.store.transactions import commands
 from gimmal.store.transactions.commands import ABORT, FINISH, FORGET, RESOLVE
 from gimmal.store.transactions.state import Transactions
 from gimmal.types import Command, Instant
+from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from tests.changes import Change
 from tests.harness.cluster.queue_world import QueueWorld
@@ -26,7 +29,9 @@ from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.transactions.workload import ATOMIC, SERIALIZABLE, UNLOCKED
 from tests.sim.mutants.mutant import Mutant, always
+from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_protocol as protocol
+from tests.unit.store import test_stamps as stamps
 
 _SAFETY: Final = (ATOMIC, SERIALIZABLE)
 _SKEW_MS: Final = 3_000
@@ -126,6 +131,14 @@ def _at_the_present_time(original: Any) -> Any:
     return lambda *arguments, tried_ms, now_ms: original(*arguments, tried_ms=now_ms, now_ms=now_ms)
 
 
+def _trusting_forgotten_positions(original: Any) -> Any:
+    return lambda recent, key, since: original(recent, key, max(since, recent.position - limits.RECENT_CHANGES_MAX))
+
+
+def _without_changes(original: Any) -> Any:
+    return lambda state: original(state)._replace(changes=None)
+
+
 def _of_schedules(name: str, change: Change, checks: tuple[str, ...] = _SAFETY) -> Mutant:
     setup = _Skew().changes
     return Mutant(name, (change,), detected_by=checks, workload=_transaction_faults, setup=setup)
@@ -204,5 +217,37 @@ TRANSACTIONS: Final = (
         (commands, "apply_steps", _at_the_present_time),
         protocol.test_a_key_that_expires_under_a_lock_is_removed_afterwards,
         commits=True,
+    ),
+    _of_test(
+        "a check compares only versions",
+        (RecentKeys, "may_have", always(False)),
+        stamped_reads.test_a_stamp_outlasts_its_leader,
+        is_changed=True,
+    ),
+    _of_test(
+        "a stamp ignores the time to live",
+        (Keys, "on_amended", always(None)),
+        stamps.test_a_time_to_live_that_is_set_and_removed_fails_a_check_and_keeps_the_version,
+    ),
+    _of_test(
+        "a stamp outlasts the expiry of its key",
+        (Keys, "has_expired", always(False)),
+        stamps.test_a_key_that_has_expired_and_is_still_stored_fails_a_check,
+    ),
+    _of_test(
+        "a check trusts forgotten changes",
+        (RecentKeys, "may_have", _trusting_forgotten_positions),
+        stamps.test_a_check_fails_when_the_changes_since_its_read_are_forgotten,
+    ),
+    _of_test(
+        "a snapshot lacks the recent changes",
+        (engine.Engine, "freeze", _without_changes),
+        stamps.test_a_snapshot_has_the_changes_and_a_backup_does_not,
+    ),
+    _of_test(
+        "stamps before changes are recorded",
+        (Reads, "_waits_for_tracking", always(False)),
+        stamped_reads.test_a_stamp_outlasts_its_leader,
+        is_changed=False,
     ),
 )

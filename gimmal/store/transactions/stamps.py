@@ -1,0 +1,99 @@
+"""Stamps: how a transaction learns that a key has not changed at all since a read. Decision 0039 has the reasons.
+
+A stamp is `(version, position)`: the version of a key, 0 if it is missing, and the position that the partition's recent
+changes (`gimmal.store.changes`) had at the read. Each read of keys has a stamped form, which returns the stamps of its
+keys together with its result. The step EXACT_CHECK requires that a stamp is still valid.
+
+A partition records changes only after TRACK_CHANGES, which its leader logs before it answers the first stamped read.
+"""
+
+from typing import Final, TypeAlias
+
+from gimmal.store import keys as kv
+from gimmal.store import members
+from gimmal.store.changes import Changes, RecentKeys
+from gimmal.store.keys import PART, Keys, Refused
+from gimmal.types import Command
+from gimmal.wire.commands import COMMANDS, KEY, as_step
+from gimmal.wire.rights import WRITE
+from gimmal.wire.schema import NATURAL
+
+Stamp: TypeAlias = tuple[int, int]
+
+StampedResult: TypeAlias = tuple[tuple[Stamp, ...], int, object]
+"""(a stamp for each key of the read, 0, its result), or (stamps, refusal, reason): a refusal depends on the key too."""
+
+
+def _track_changes(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
+    """Begin to record changes. Return False if that has begun before.
+
+    Positions begin at the number of the entry. So a partition that has lost its data accepts no earlier stamp.
+    """
+    if keys.changes is not None:
+        return False
+    keys.changes = Changes(RecentKeys(seq), RecentKeys(seq))
+    return True
+
+
+TRACK_CHANGES: Final = PART.internal(180, "track changes (leader)", _track_changes, may_free=False)
+
+
+def _version_of(keys: Keys, key: bytes) -> int:
+    """Return 0 exactly for a missing key. LOAD accepts any version, also 0."""
+    record = keys.records.get(key)
+    return 0 if record is None else max(1, kv.version_of(record))
+
+
+def stamp_of(keys: Keys, key: bytes) -> Stamp:
+    """Return the present stamp of a key. Before TRACK_CHANGES it is one that is never valid."""
+    version = _version_of(keys, key)
+    return version, 0 if keys.changes is None else keys.changes.of_version(version).position
+
+
+def is_unchanged(keys: Keys, now_ms: int, command: Command) -> bool:
+    """Return whether a stamp is still valid. As a step of a transaction, this is a condition."""
+    _, key, version, position = command
+    return (
+        keys.changes is not None
+        and _version_of(keys, key) == version  # also of an expired record: it was created meanwhile
+        and not keys.has_expired(key, now_ms)
+        and not keys.changes.of_version(version).may_have(key, position)
+    )
+
+
+EXACT_CHECK: Final = PART.read(181, "exact check", is_unchanged, KEY, NATURAL, NATURAL, right=WRITE)  # it locks its key
+
+as_step(EXACT_CHECK)
+
+
+def _add_stamped(code: int, plain_code: int) -> int:
+    """Add the row of the stamped form of a read. It has the same arguments, and returns a `StampedResult`."""
+    plain = COMMANDS[plain_code]
+    read = plain.read
+    assert read is not None, "only a read has a stamped form"
+
+    def read_stamped(keys: Keys, now_ms: int, command: Command) -> StampedResult:
+        stamps = tuple([stamp_of(keys, key) for key in plain.keys(command)])
+        result = read(keys, now_ms, command)
+        return (stamps, int(result.refusal), result.text.encode()) if type(result) is Refused else (stamps, 0, result)
+
+    name = f"stamped {plain.name}"
+    if plain.steps is None:
+        return PART.read(code, name, read_stamped, *plain.shapes, right=plain.rights)
+    return PART.scan(code, name, read_stamped, *plain.shapes, right=plain.rights, steps=plain.steps)
+
+
+STAMPED: Final = {
+    plain_code: _add_stamped(code, plain_code)
+    for code, plain_code in (
+        (182, kv.GET),
+        (183, kv.GET_MANY),
+        (184, kv.EXISTS),
+        (185, kv.TTL),
+        (186, members.KIND),
+        (187, members.GET_MEMBERS),
+        (188, members.RANGE),
+        (189, members.RANK),
+    )
+}
+"""The code of the stamped form of each read of keys."""
