@@ -139,7 +139,10 @@ class Overloaded(Unavailable):
 
 
 class Conflict(GimmalError):
-    """A key that a transaction has read or checked has changed. Nothing was applied; another attempt may succeed."""
+    """A key that a transaction has read or checked has changed. Nothing was applied; another attempt may succeed.
+
+    A read of more than 100,000 members also raises it, if their collection keeps changing.
+    """
 
 
 class OperationTimeout(GimmalError):

@@ -322,18 +322,38 @@ def _fitting(sizes_bytes: list[int]) -> int:
     return len(sizes_bytes)
 
 
-def _range(keys: Keys, now_ms: int, command: Command) -> object:
-    """Return (number of members in a window, sort keys of the first ones, their values if the key is a hash)."""
-    _, key, kind, window, limit = command
-    found = _find(keys, key, kind)
+def window_items(keys: Keys, command: Command, start: int, stop: int) -> tuple[int, list[bytes], list[bytes]] | Refused:
+    """Return (number of members, sort keys `[start:stop]`, their values if it is a hash) for the window of a read."""
+    kind: int = command[2]
+    found = _find(keys, command[1], kind)
     if isinstance(found, Refused):
         return found
-    ranks = _ranks(found, window)
-    sort_keys, values = _page(found, ranks[:limit])
-    if kind != HASH:
-        return len(ranks), tuple(sort_keys), ()
+    ranks = _ranks(found, command[3])
+    sort_keys, values = _page(found, ranks[start:stop])
+    return len(ranks), sort_keys, values if kind == HASH else []
+
+
+def first_page(sort_keys: list[bytes], values: list[bytes]) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+    """Return the first sort keys and values that fit into a reply. Sort keys alone always fit."""
+    if not values:
+        return tuple(sort_keys), ()
     count = _fitting([len(field) + len(value) for field, value in zip(sort_keys, values, strict=True)])
-    return len(ranks), tuple(sort_keys[:count]), tuple(values[:count])
+    return tuple(sort_keys[:count]), tuple(values[:count])
+
+
+def _range(keys: Keys, now_ms: int, command: Command) -> object:
+    """Return (number of members in a window, sort keys of the first ones, their values if the key is a hash)."""
+    _, _, _, _, limit = command
+    found = window_items(keys, command, 0, limit)
+    if isinstance(found, Refused):
+        return found
+    sort_keys, values = first_page(found[1], found[2])
+    return found[0], sort_keys, values
+
+
+def _rank_steps(keys: Keys, command: Command) -> int:
+    found = keys.collections.get(command[1])
+    return 0 if found is None else found.order.block_count // _BLOCKS_PER_STEP
 
 
 def _range_steps(keys: Keys, command: Command) -> int:
@@ -344,6 +364,44 @@ def _range_steps(keys: Keys, command: Command) -> int:
 
 _LIMIT: Final = Int(0, limits.MEMBERS_MAX)
 RANGE: Final = PART.scan(127, "range of members", _range, KEY, _KIND, _WINDOW, _LIMIT, right=READ, steps=_range_steps)
+
+
+def _window_steps(keys: Keys, command: Command) -> int:
+    found = keys.collections.get(command[1])
+    return _rank_steps(keys, command) + (0 if found is None else min(limits.MEMBERS_MAX, found.members.length))
+
+
+_VERSION: Final = NATURAL
+_OFFSET: Final = Int(0, limits.INTEGER_MAX - limits.MEMBERS_MAX)
+READ_WINDOW: Final = PART.on_leader(
+    129, "read members", KEY, _KIND, _WINDOW, _VERSION, _OFFSET, right=READ, steps=_window_steps
+)
+"""One page of a window: (version of the key, number of members in the window, sort keys, values if it is a hash).
+
+The page begins at `offset`. A later page names the version of the first, and its result is None if the leader no longer
+has the members of that version: `gimmal.node.data.windows`.
+"""
+
+
+def _scan(keys: Keys, now_ms: int, command: Command) -> object:
+    """Return (whether more follow, members, values) for the first members from `low` on, in the order of their names.
+
+    Unlike its score, the name of a member never changes. So no member can move to a page that was read.
+    """
+    _, key, kind, low = command
+    found = _find(keys, key, kind)
+    if isinstance(found, Refused):
+        return found
+    by_name = found.members
+    start = by_name.rank(low)
+    if start == by_name.length:
+        return False, (), ()
+    all_names, all_values = by_name.between(start, min(start + limits.MEMBERS_MAX, by_name.length))
+    names, values = first_page(all_names, all_values)
+    return start + len(names) < by_name.length, names, values
+
+
+SCAN_MEMBERS: Final = PART.scan(130, "scan members", _scan, KEY, _KIND, _BOUND, right=READ, steps=_window_steps)
 
 
 def _rank(keys: Keys, now_ms: int, command: Command) -> object:
@@ -357,11 +415,6 @@ def _rank(keys: Keys, now_ms: int, command: Command) -> object:
         return None
     rank = found.order.rank(value + member if kind == SORTED_SET else member)
     return rank, found.order.length - 1 - rank, value
-
-
-def _rank_steps(keys: Keys, command: Command) -> int:
-    found = keys.collections.get(command[1])
-    return 0 if found is None else found.order.block_count // _BLOCKS_PER_STEP
 
 
 RANK: Final = PART.scan(128, "rank of member", _rank, KEY, _KIND, _MEMBER, right=READ, steps=_rank_steps)

@@ -68,6 +68,9 @@ MEMBER_BYTES_MAX: Final = 1_024
 MEMBERS_MAX = 1_000
 """Members of a hash, set or sorted set that one command writes, removes or reads."""
 
+SNAPSHOT_MEMBERS_MAX = 100_000
+"""Members that a leader keeps for a read of several commands, so that writers cannot disturb it: about 5 ms."""
+
 PAGE_BYTES_MAX = 4 * 1024 * 1024
 """Bytes of fields and values that one command reads from a hash, unless it is a single field."""
 

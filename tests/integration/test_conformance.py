@@ -294,6 +294,9 @@ COLLECTION_SCENARIOS = [
         (True, SET["c"], 2),
         keys=SET,
     ),
+    Scenario("Client.hscan_iter", lambda c: dict(on_hash(c).hscan_iter(c.c)), HASH["c"], keys=HASH),
+    Scenario("Client.sscan_iter", lambda c: set(on_set(c).sscan_iter(c.c)), SET["c"], keys=SET),
+    Scenario("Client.zscan_iter", lambda c: list(on_board(c).zscan_iter(c.c)), BOARD["c"], keys=BOARD),
     Scenario("Client.zincrby", lambda c: c.db.zincrby(c.c, 2, "y"), 2.0, keys=ONLY_Y),
     Scenario("Client.zadd, Client.zrem", lambda c: on_board(c).zrem(c.c, "x"), 1, keys=ONLY_Y),
     Scenario("Client.zremrangebyscore", lambda c: on_board(c).zremrangebyscore(c.c, 0, 1), 1, keys=ONLY_Y),
@@ -460,7 +463,7 @@ class Blocking:
     def __getattr__(self, name: str) -> Callable[..., Any]:
         async def call(*arguments: Any, **options: Any) -> Any:
             result = getattr(self._target, name)(*arguments, **options)
-            if name == "scan":
+            if name == "scan" or name.endswith("scan_iter"):
                 return [key async for key in result]
             if name == "watch":
                 return iter([await anext(result)])

@@ -59,7 +59,7 @@ async def export_keys(prefix: str | bytes, seeds: str, timeout: float, progress:
 async def _line_of(client: AsyncClient, key: str | bytes) -> str | GimmalError | None:
     """Return the line of a key, or the fault of its value; None if the key was deleted or has expired."""
     try:
-        found = await client._run_pages(reads.contents(client._commands, _VALUES, key), None)
+        found = await client._run_pages(reads.scanned_contents(client._commands, _VALUES, key), None)
     except (RemoteProtocolError, TooLarge, WrongType) as error:  # of this key; other errors concern the cluster
         return error
     ttl = await client.ttl(key)

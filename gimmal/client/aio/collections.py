@@ -1,7 +1,7 @@
 """The calls on hashes, sets and sorted sets, for asyncio. Names, arguments and results are those of redis-py."""
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
@@ -26,9 +26,14 @@ class AsyncCollections(AsyncKeys):
     returned as str, or as bytes if they are not UTF-8. A missing key counts as an empty collection, and the removal of
     the last member deletes the key. A key that holds another kind of data raises `WrongType`.
 
-    A write names 1 to 1,000 members and is atomic. Its `ttl`, in seconds, applies only if it creates the key. A read or
-    a removal of more than 1,000 members, or of 4 MiB, takes several commands, and is atomic for each only. `timeout` is
-    for all of them. Without it, the call lasts as long as the nodes reply.
+    A write names 1 to 1,000 members and is atomic. Its `ttl`, in seconds, applies only if it creates the key.
+
+    A read of a whole collection, or of a range, returns the members of one moment. Up to 100,000 members, writers do
+    not disturb it. A larger read raises `Conflict` if the key keeps changing: use `hscan_iter`, `sscan_iter` or
+    `zscan_iter` then.
+
+    A read or a removal of more than 1,000 members, or of 4 MiB, takes several commands. `timeout` is for all of them.
+    Without it, the call lasts as long as the nodes reply.
     """
 
     _values: Values
@@ -39,6 +44,12 @@ class AsyncCollections(AsyncKeys):
     async def _write_members(self, command: Command, timeout: float | None) -> int:
         count: int = await self._run(self._commands.one(command), timeout)
         return count
+
+    async def _scan_members(self, key: Key, kind: int, timeout: float | None) -> AsyncIterator[Any]:
+        scan = reads.Scan(self._commands, self._values, key, kind)
+        while scan.is_open:
+            for item in await self._run(scan.next_call(), timeout):
+                yield item
 
     async def type(self, key: Key, *, timeout: float | None = None) -> KeyType:
         """Return what a key holds, in the words of Redis: "hash", "set", "zset", "string" for any value, or "none"."""
@@ -85,11 +96,15 @@ class AsyncCollections(AsyncKeys):
         return await self._run_pages(reads.hmget(self._commands, self._values, key, fields, more), timeout)
 
     async def hgetall(self, key: Key, *, timeout: float | None = None) -> dict[Any, Any]:
-        """Return all fields with their values, sorted by field. Atomic up to 1,000 fields and 4 MiB.
+        """Return all fields with their values, sorted by field, as they are at one moment.
 
         Fields are str, or bytes if they are not UTF-8.
         """
         return await self._run_pages(reads.hgetall(self._commands, self._values, key), timeout)
+
+    def hscan_iter(self, key: Key, *, timeout: float | None = None) -> AsyncIterator[tuple[Any, Any]]:
+        """Iterate over (field, value) of a hash of any size, with the guarantee of `sscan_iter`."""
+        return self._scan_members(key, HASH, timeout)
 
     async def hdel(self, key: Key, *fields: Key, timeout: float | None = None) -> int:
         """Remove up to 1,000 fields, and return how many existed. The removal of the last one deletes the key."""
@@ -139,8 +154,22 @@ class AsyncCollections(AsyncKeys):
         return await self._run(call, timeout)
 
     async def smembers(self, key: Key, *, timeout: float | None = None) -> Members:
-        """Return the members of a set: str, or bytes if they are not UTF-8. Atomic up to 1,000 members."""
+        """Return the members that a set has at one moment: str, or bytes if they are not UTF-8."""
         return await self._run_pages(reads.smembers(self._commands, key), timeout)
+
+    def sscan_iter(self, key: Key, *, timeout: float | None = None) -> AsyncIterator[Any]:
+        """Iterate over the members of a set of any size, in the order of their bytes. `timeout` is for each page.
+
+        A member that exists during the whole iteration is returned exactly once. One that is added or removed meanwhile
+        is returned once or not at all.
+
+        Example:
+            ```python
+            await db.sadd("tags", "red", "green")
+            assert [tag async for tag in db.sscan_iter("tags")] == ["green", "red"]
+            ```
+        """
+        return self._scan_members(key, SET, timeout)
 
     async def scard(self, key: Key, *, timeout: float | None = None) -> int:
         """Return the number of members of a set."""
@@ -231,7 +260,7 @@ class AsyncCollections(AsyncKeys):
         withscores: bool = False,
         timeout: float | None = None,
     ) -> list[Any]:
-        """Return the members with ranks from `start` to `end`, inclusive. Atomic up to 1,000 members.
+        """Return the members with ranks from `start` to `end`, inclusive, as they are at one moment.
 
         Rank 0 has the lowest score, or the highest with `desc`; rank -1 is the last. With `withscores`, each item is
         (member, score).
@@ -251,7 +280,7 @@ class AsyncCollections(AsyncKeys):
         withscores: bool = False,
         timeout: float | None = None,
     ) -> list[Any]:
-        """Return the members with scores from `min` to `max`, inclusive. Atomic up to 1,000 members.
+        """Return the members with scores from `min` to `max`, inclusive, as they are at one moment.
 
         `start` and `num` are given together: skip `start` members, and return at most `num`, or all if it is negative.
         With `desc`, the highest score comes first, and `min` is still the lower bound. `withscores` is as for `zrange`.
@@ -265,6 +294,13 @@ class AsyncCollections(AsyncKeys):
         """
         window = reads.by_score(min, max, start, num, desc=desc)
         return await self._run_pages(reads.zrange(self._commands, key, window, withscores=withscores), timeout)
+
+    def zscan_iter(self, key: Key, *, timeout: float | None = None) -> AsyncIterator[tuple[Any, float]]:
+        """Iterate over (member, score) of a sorted set of any size, in the order of the members' bytes.
+
+        It has the guarantee of `sscan_iter`, also for a member whose score changes.
+        """
+        return self._scan_members(key, SORTED_SET, timeout)
 
     async def zremrangebyscore(self, key: Key, min: float, max: float, *, timeout: float | None = None) -> int:
         """Remove the members with scores from `min` to `max`, inclusive, and return their number.

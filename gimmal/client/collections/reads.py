@@ -1,7 +1,7 @@
 """The reads of collections, and the removal of ranges. Those that may take several commands are flows.
 
-Each page continues after the last sort key of the one before. So a read returns each member that does not change
-meanwhile exactly once, and the node keeps no cursor.
+All pages of a window show the same version of its key (`gimmal.node.data.windows`). A scan has no such state: each of
+its pages continues after the last member of the one before.
 """
 
 from collections.abc import Callable, Iterable
@@ -14,7 +14,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow
 from gimmal.client.numbers import integer, score
 from gimmal.client.values import Values, unreadable
-from gimmal.errors import GimmalError, InvalidArgument
+from gimmal.errors import Conflict, GimmalError, InvalidArgument
 from gimmal.store import keys as kv
 from gimmal.store import members
 from gimmal.store.collection import HASH, SCORE_BYTES, SET, SORTED_SET, kind_in, pack_score, score_of
@@ -25,6 +25,9 @@ T = TypeVar("T")
 KeyType: TypeAlias = Literal["none", "string", "hash", "set", "zset"]
 TYPES: Final[dict[int | None, KeyType]] = {None: "none", 0: "string", HASH: "hash", SET: "set", SORTED_SET: "zset"}
 """The name that Redis has for each kind of key."""
+
+_ATTEMPTS_MAX: Final = 5
+"""How often a read of a window begins. It begins again if its key has changed, and the leader has not kept it."""
 
 _text: Callable[[bytes], Any] = name_text.__wrapped__  # members would displace the names in its cache
 
@@ -131,18 +134,23 @@ def stored_values(commands: Commands, key: object, kind: int, names: Iterable[ob
 
 
 def stored_items(commands: Commands, key: object, kind: int, window: Window) -> Flow[tuple[list[bytes], list[bytes]]]:
-    """Return the sort keys in a window, and their stored values if the key is a hash."""
-    data = encode_key(key)
-    sort_keys: list[bytes] = []
-    values: list[bytes] = []
-    while True:
-        total, page, its_values = yield commands.one((members.RANGE, data, kind, tuple(window), limits.MEMBERS_MAX))
-        sort_keys += page
-        values += its_values
-        if len(page) == total:
+    """Return the sort keys in a window at one moment, and their stored values if the key is a hash."""
+    front = members.READ_WINDOW, encode_key(key), kind, tuple(window)
+    for _ in range(_ATTEMPTS_MAX):
+        version, total, first_keys, first_values = yield commands.one((*front, 0, 0))
+        sort_keys, values = list(first_keys), list(first_values)
+        while len(sort_keys) < total:
+            page = yield commands.one((*front, version, len(sort_keys)))
+            if page is None or page[1] != total:  # a restore can bring back a version with a part of its members
+                break
+            sort_keys += page[2]
+            values += page[3]
+        else:
             return sort_keys, values
-        window = window._replace(start=0, stop=None if window.stop is None else total - len(page))
-        window = window._replace(high=page[-1]) if window.is_reverse else window._replace(low=page[-1] + b"\0")
+    raise Conflict(
+        f"read of {total:,} members of key {key!r}: it has changed during each of {_ATTEMPTS_MAX} attempts; read at "
+        f"most {limits.SNAPSHOT_MEMBERS_MAX:,} members at once, or use hscan_iter, sscan_iter or zscan_iter"
+    )
 
 
 def hmget(commands: Commands, values: Values, key: object, fields: Any, more: tuple[object, ...]) -> Flow[list[Any]]:
@@ -166,15 +174,9 @@ def smembers(commands: Commands, key: object) -> Flow[set[Any]]:
 
 
 def scored(commands: Commands, key: object, window: Window) -> Flow[dict[Any, float]]:
-    """Return the members in a window with their scores, in its order.
-
-    A member whose score changes between two pages may be on both. It is returned once, at its first place.
-    """
+    """Return the members in a window with their scores, in its order."""
     sort_keys, _ = yield from stored_items(commands, key, SORTED_SET, window)
-    scores: dict[Any, float] = {}
-    for sort_key in sort_keys:
-        scores.setdefault(_text(sort_key[SCORE_BYTES:]), score_of(sort_key))
-    return scores
+    return {_text(sort_key[SCORE_BYTES:]): score_of(sort_key) for sort_key in sort_keys}
 
 
 def zrange(commands: Commands, key: object, window: Window, *, withscores: bool) -> Flow[list[Any]]:
@@ -198,6 +200,20 @@ def contents(commands: Commands, values: Values, key: object) -> Flow[Contents |
     return found._replace(value=value) if value else None
 
 
+def scanned_contents(commands: Commands, values: Values, key: object) -> Flow[Contents | None]:
+    """As `contents`, but a collection that is too large for a snapshot, and changes, is read with a `Scan`."""
+    try:
+        return (yield from contents(commands, values, key))
+    except Conflict:
+        found: Contents | None = yield header(commands, key)
+    if found is None or not found.kind:
+        return found
+    scan, items = Scan(commands, values, key, found.kind), []
+    while scan.is_open:
+        items += yield scan.next_call()
+    return found._replace(value=set(items) if found.kind == SET else dict(items)) if items else None
+
+
 def remove_range(commands: Commands, key: object, window: Window) -> Flow[int]:
     """Remove the members in an ascending window of a sorted set, and return their number."""
     data, total = encode_key(key), 0
@@ -211,3 +227,30 @@ def remove_range(commands: Commands, key: object, window: Window) -> Flow[int]:
         window = window._replace(
             start=start + removed if start < 0 else start, stop=stop - removed if stop and stop > 0 else stop
         )
+
+
+class Scan:
+    """A pass over a collection in the order of its names. It finds each member that exists throughout exactly once."""
+
+    def __init__(self, commands: Commands, values: Values, key: object, kind: int) -> None:
+        self.is_open = True
+        self._commands = commands
+        self._values = values
+        self._key = key
+        self._kind = kind
+        self._low = b""
+
+    def next_call(self) -> Call[list[Any]]:
+        """Return the call for the next page: members of a set, else (field, value) or (member, score) for each."""
+        return self._commands.one((members.SCAN_MEMBERS, encode_key(self._key), self._kind, self._low), self._take)
+
+    def _take(self, results: list[Any]) -> list[Any]:
+        self.is_open, names, stored = results[0]
+        if names:
+            self._low = names[-1] + b"\0"
+        if self._kind == SET:
+            return list(map(_text, names))
+        pairs = zip(map(_text, names), stored, strict=True)
+        if self._kind == HASH:
+            return [(field, field_value(self._values, self._key, field, None, data)) for field, data in pairs]
+        return [(member, score_of(data)) for member, data in pairs]

@@ -2,7 +2,7 @@
 """The calls on hashes, sets and sorted sets, for threads. Names, arguments and results are those of redis-py."""
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
@@ -27,9 +27,14 @@ class Collections(Keys):
     returned as str, or as bytes if they are not UTF-8. A missing key counts as an empty collection, and the removal of
     the last member deletes the key. A key that holds another kind of data raises `WrongType`.
 
-    A write names 1 to 1,000 members and is atomic. Its `ttl`, in seconds, applies only if it creates the key. A read or
-    a removal of more than 1,000 members, or of 4 MiB, takes several commands, and is atomic for each only. `timeout` is
-    for all of them. Without it, the call lasts as long as the nodes reply.
+    A write names 1 to 1,000 members and is atomic. Its `ttl`, in seconds, applies only if it creates the key.
+
+    A read of a whole collection, or of a range, returns the members of one moment. Up to 100,000 members, writers do
+    not disturb it. A larger read raises `Conflict` if the key keeps changing: use `hscan_iter`, `sscan_iter` or
+    `zscan_iter` then.
+
+    A read or a removal of more than 1,000 members, or of 4 MiB, takes several commands. `timeout` is for all of them.
+    Without it, the call lasts as long as the nodes reply.
     """
 
     _values: Values
@@ -40,6 +45,11 @@ class Collections(Keys):
     def _write_members(self, command: Command, timeout: float | None) -> int:
         count: int = self._run(self._commands.one(command), timeout)
         return count
+
+    def _scan_members(self, key: Key, kind: int, timeout: float | None) -> Iterator[Any]:
+        scan = reads.Scan(self._commands, self._values, key, kind)
+        while scan.is_open:
+            yield from self._run(scan.next_call(), timeout)
 
     def type(self, key: Key, *, timeout: float | None = None) -> KeyType:
         """Return what a key holds, in the words of Redis: "hash", "set", "zset", "string" for any value, or "none"."""
@@ -86,11 +96,15 @@ class Collections(Keys):
         return self._run_pages(reads.hmget(self._commands, self._values, key, fields, more), timeout)
 
     def hgetall(self, key: Key, *, timeout: float | None = None) -> dict[Any, Any]:
-        """Return all fields with their values, sorted by field. Atomic up to 1,000 fields and 4 MiB.
+        """Return all fields with their values, sorted by field, as they are at one moment.
 
         Fields are str, or bytes if they are not UTF-8.
         """
         return self._run_pages(reads.hgetall(self._commands, self._values, key), timeout)
+
+    def hscan_iter(self, key: Key, *, timeout: float | None = None) -> Iterator[tuple[Any, Any]]:
+        """Iterate over (field, value) of a hash of any size, with the guarantee of `sscan_iter`."""
+        return self._scan_members(key, HASH, timeout)
 
     def hdel(self, key: Key, *fields: Key, timeout: float | None = None) -> int:
         """Remove up to 1,000 fields, and return how many existed. The removal of the last one deletes the key."""
@@ -140,8 +154,22 @@ class Collections(Keys):
         return self._run(call, timeout)
 
     def smembers(self, key: Key, *, timeout: float | None = None) -> Members:
-        """Return the members of a set: str, or bytes if they are not UTF-8. Atomic up to 1,000 members."""
+        """Return the members that a set has at one moment: str, or bytes if they are not UTF-8."""
         return self._run_pages(reads.smembers(self._commands, key), timeout)
+
+    def sscan_iter(self, key: Key, *, timeout: float | None = None) -> Iterator[Any]:
+        """Iterate over the members of a set of any size, in the order of their bytes. `timeout` is for each page.
+
+        A member that exists during the whole iteration is returned exactly once. One that is added or removed meanwhile
+        is returned once or not at all.
+
+        Example:
+            ```python
+            db.sadd("tags", "red", "green")
+            assert [tag for tag in db.sscan_iter("tags")] == ["green", "red"]
+            ```
+        """
+        return self._scan_members(key, SET, timeout)
 
     def scard(self, key: Key, *, timeout: float | None = None) -> int:
         """Return the number of members of a set."""
@@ -232,7 +260,7 @@ class Collections(Keys):
         withscores: bool = False,
         timeout: float | None = None,
     ) -> list[Any]:
-        """Return the members with ranks from `start` to `end`, inclusive. Atomic up to 1,000 members.
+        """Return the members with ranks from `start` to `end`, inclusive, as they are at one moment.
 
         Rank 0 has the lowest score, or the highest with `desc`; rank -1 is the last. With `withscores`, each item is
         (member, score).
@@ -252,7 +280,7 @@ class Collections(Keys):
         withscores: bool = False,
         timeout: float | None = None,
     ) -> list[Any]:
-        """Return the members with scores from `min` to `max`, inclusive. Atomic up to 1,000 members.
+        """Return the members with scores from `min` to `max`, inclusive, as they are at one moment.
 
         `start` and `num` are given together: skip `start` members, and return at most `num`, or all if it is negative.
         With `desc`, the highest score comes first, and `min` is still the lower bound. `withscores` is as for `zrange`.
@@ -266,6 +294,13 @@ class Collections(Keys):
         """
         window = reads.by_score(min, max, start, num, desc=desc)
         return self._run_pages(reads.zrange(self._commands, key, window, withscores=withscores), timeout)
+
+    def zscan_iter(self, key: Key, *, timeout: float | None = None) -> Iterator[tuple[Any, float]]:
+        """Iterate over (member, score) of a sorted set of any size, in the order of the members' bytes.
+
+        It has the guarantee of `sscan_iter`, also for a member whose score changes.
+        """
+        return self._scan_members(key, SORTED_SET, timeout)
 
     def zremrangebyscore(self, key: Key, min: float, max: float, *, timeout: float | None = None) -> int:
         """Remove the members with scores from `min` to `max`, inclusive, and return their number.

@@ -11,6 +11,7 @@ from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
 from gimmal.node.data.scans import DigestResponder, Scanner, StateReaders
 from gimmal.node.data.sessions import SessionKeeper
 from gimmal.node.data.watches import Watches
+from gimmal.node.data.windows import WindowReaders
 from gimmal.node.leader.component import Component
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.pubsub.broadcaster import Broadcaster
@@ -58,6 +59,7 @@ class Components:
         self.queue_dispatcher = self.add(QueueDispatcher(leadership, self.admission.admits_work))
         self.add(Watches(leadership))
         self.scanner = self.add(Scanner(leadership))
+        self.add(WindowReaders(leadership, self.scanner, self.memory))
         self.add(StateReaders(leadership))
         self.digest_responder = self.add(DigestResponder(leadership))
         self.add(Publisher(leadership, broadcaster))
