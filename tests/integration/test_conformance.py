@@ -181,6 +181,26 @@ def transaction_on_collections(caller: Caller) -> object:
     return found
 
 
+def reads_in_transaction(caller: Caller) -> object:
+    fields, members, scores = names = [caller.prefix + name for name in "hsz"]
+    caller.db.hset(fields, "f", 1)
+    caller.db.sadd(members, "m")
+    caller.db.zadd(scores, {"m": 1, "n": 2})
+    with caller.db.transaction() as tx:
+        tx.hincrby(fields, "g")
+        tx.zincrby(scores, 2, "m")
+        found = [
+            (list(tx.get_many([caller.a, caller.c]).values()), tx.exists(caller.c), tx.ttl(caller.a), tx.type(scores)),
+            (tx.hget(fields, "f"), tx.hmget(fields, "g", "h"), tx.hgetall(fields), tx.hlen(fields)),
+            (tx.sismember(members, "m"), tx.smembers(members), tx.scard(members)),
+            (tx.zscore(scores, "m"), tx.zrank(scores, "m"), tx.zcard(scores), tx.zcount(scores, 0, 2)),
+            (tx.zrange(scores, 0, -1), tx.zrangebyscore(scores, 3, 9)),
+        ]
+        for name in names:
+            tx.delete(name)
+    return found
+
+
 def transact(caller: Caller) -> object:
     async def for_asyncio(tx: Any) -> None:
         tx.incr(caller.a)
@@ -405,6 +425,20 @@ TRANSACTION_SCENARIOS = [
         "Transaction.zadd, Transaction.zincrby, Transaction.zrem",
         transaction_on_collections,
         ({"f": 3}, {"m"}, [("m", 3.0)]),
+    ),
+    Scenario(
+        "Transaction.get_many, Transaction.exists, Transaction.ttl, Transaction.type, Transaction.hget, "
+        "Transaction.hmget, Transaction.hgetall, Transaction.hlen, Transaction.sismember, Transaction.smembers, "
+        "Transaction.scard, Transaction.zscore, Transaction.zrank, Transaction.zcard, Transaction.zcount, "
+        "Transaction.zrange, Transaction.zrangebyscore",
+        reads_in_transaction,
+        [
+            ([1], False, -1, "zset"),
+            (1, [1, None], {"f": 1, "g": 1}, 2),
+            (True, {"m"}, 1),
+            (3.0, 1, 2, 1),
+            (["n", "m"], ["m"]),
+        ],
     ),
     Scenario("Client.transact", transact, None, keys={"a": 2}),
 ]

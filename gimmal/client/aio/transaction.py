@@ -3,7 +3,7 @@
 import asyncio
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from itertools import count
 from random import SystemRandom
@@ -12,22 +12,24 @@ from typing import Any, Final, Self, TypeVar
 
 from gimmal.client.aio.queue import AsyncQueue
 from gimmal.client.arguments import ProcessBound, check_function
-from gimmal.client.collections import writes
-from gimmal.client.commands import Commands, Key, encode_key
+from gimmal.client.collections import reads, writes
+from gimmal.client.collections.reads import KeyType
+from gimmal.client.commands import Commands, Key
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Message
 from gimmal.client.flows import AsyncFlowRunner, Flow, QueueClient
 from gimmal.client.queues import produce
 from gimmal.client.queues.settle import receipt_of
 from gimmal.client.queues.shards import QueueShards
-from gimmal.client.transactions.draft import Draft
 from gimmal.client.transactions.stamps import stamped
+from gimmal.client.transactions.view import View
 from gimmal.errors import Conflict, InvalidArgument
-from gimmal.store.collection import HASH, SET, SORTED_SET
+from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.timing.backoff import backoff_s
 
 T = TypeVar("T")
+Members = set[Any]  # in the class, `set` is a method
 
 _PAUSE_FIRST_S: Final = 0.0005
 _PAUSE_MAX_S: Final = 0.2
@@ -37,13 +39,15 @@ _RNG: Final = SystemRandom()
 class AsyncTransaction(ProcessBound):
     """Steps on any keys and queues that are applied together or not at all. It belongs to one task.
 
-    Made by `AsyncClient.transact` and `AsyncClient.transaction`. Reads ask the cluster at once, and the commit fails
-    with `Conflict` if one of their keys has changed. So their values are consistent with each other only if the commit
-    succeeds. Writes return nothing: they are collected, and sent at the commit.
+    Made by `AsyncClient.transact` and `AsyncClient.transaction`. Writes return nothing: they are collected, and sent at
+    the commit. Reads are those of the client, and see the earlier writes of the transaction. They ask the cluster at
+    once, and the commit fails with `Conflict` if one of their keys has changed. So their values are consistent with
+    each other only if the commit succeeds. A read of a key that an earlier read has seen in another state raises
+    `Conflict` at once.
 
     A transaction has at most 1,000 steps and 15 MiB, in 32 partitions. Each step needs the right of the plain call.
     A read also needs `write`, because the commit locks its key. The commit raises the error of a step that is refused,
-    such as `WrongType`.
+    such as `WrongType`. So does a later read of its key. Each key that is read counts as one step.
 
     Example:
         ```python
@@ -75,41 +79,68 @@ class AsyncTransaction(ProcessBound):
         self._commands = commands
         self._shards_of = shards_of
         self._timeout = timeout
-        self._open_draft: Draft | None = None  # set within the block
+        self._open_view: View | None = None  # set within the block
 
     async def __aenter__(self) -> Self:
-        if self._open_draft is not None:
+        if self._open_view is not None:
             raise InvalidArgument("this transaction is open already: transactions cannot be nested")
-        self._open_draft = Draft()
+        self._open_view = View(self._commands)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        draft, self._open_draft = self._draft, None
+        draft, self._open_view = self._view.draft, None
         if kind is None:
             await self._client.run(draft.commit(partial(os.urandom, ID_BYTES)), self._timeout)
 
     @property
-    def _draft(self) -> Draft:
-        if self._open_draft is None:
+    def _view(self) -> View:
+        if self._open_view is None:
             raise InvalidArgument("this transaction is not open: use it only within its block or function")
-        return self._open_draft
+        return self._open_view
 
-    # -- reads ------------------------------------------------------------------------------------------------
+    async def _read(self, read: Call[T] | Flow[T]) -> T:
+        return await self._client.run(self._view.read(read), self._timeout)
+
+    # -- reads of keys ----------------------------------------------------------------------------------------
 
     async def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of a key, or `default`. The transaction commits only if the key has not changed by then.
 
         Raises:
-            InvalidArgument: this transaction has written the key.
-            WrongType: the key holds a hash, set or sorted set: use `check`.
+            WrongType: the key holds a hash, set or sorted set.
+
+        Example:
+            ```python
+            await db.set("stock", 3)
+            async with db.transaction() as tx:
+                tx.decr("stock")
+                assert await tx.get("stock") == 2
+                assert await db.get("stock") == 3  # until the commit
+            ```
         """
-        self._draft.check_not_written(encode_key(key))
-        found = await self._client.run(_one(self._commands.get_versioned(key)), self._timeout)
-        value, version = found or (default, 0)
-        self._draft.check(self._commands.check(key, version))
-        return value
+        return await self._read(self._commands.get(key, default, "linearizable"))
+
+    async def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
+        """Return a dict of the keys that exist, with their values. The commit depends on the missing ones too."""
+        return await self._read(self._commands.get_many(keys, "linearizable"))
+
+    async def exists(self, key: Key) -> bool:
+        """Return whether a key exists."""
+        return await self._read(self._commands.exists(key, "linearizable"))
+
+    async def type(self, key: Key) -> KeyType:
+        """Return what a key holds, as `AsyncClient.type` does."""
+        return reads.TYPES[await self._read(reads.kind_of(self._commands, key))]
+
+    async def ttl(self, key: Key) -> float:
+        """Return the seconds until a key expires; -1 if it does not expire, -2 if there is no such key.
+
+        Unlike after other reads, a new time to live then causes a `Conflict`. One that this transaction has set is
+        returned in full, because it begins with the commit.
+        """
+        return await self._read(self._commands.ttl(key, "linearizable"))
 
     async def check(self, key: Key, version: int | None = None) -> None:
         """Commit only if a key has this version before the transaction; 0 stands for a missing key.
@@ -126,41 +157,122 @@ class AsyncTransaction(ProcessBound):
             assert await db.smembers("seats") == {"ada"}
             ```
         """
-        draft = self._draft
+        draft = self._view.draft
         if version is None:
             found = await self._client.run(_one(stamped(self._commands.exists(key, "linearizable"))), self._timeout)
             draft.depend_on(found.checks)
         else:
             draft.check(self._commands.check(key, version))
 
+    # -- reads of collections ---------------------------------------------------------------------------------
+
+    async def hget(self, key: Key, field: Key, default: Any = None) -> Any:
+        """Return the value of a field, or `default`. As for all reads, the commit depends on the whole key."""
+        decode = partial(reads.field_value, self._client.values, key, field, default)
+        return await self._read(reads.value_of(self._commands, key, HASH, field, decode))
+
+    async def hmget(self, key: Key, fields: Key | Iterable[Key], *more: Key) -> list[Any]:
+        """Return the values of fields, in their order; None for a missing one."""
+        return await self._read(reads.hmget(self._commands, self._client.values, key, fields, more))
+
+    async def hgetall(self, key: Key) -> dict[Any, Any]:
+        """Return all fields of a hash with their values, sorted by field."""
+        return await self._read(reads.hgetall(self._commands, self._client.values, key))
+
+    async def hlen(self, key: Key) -> int:
+        """Return the number of fields of a hash."""
+        return await self._read(reads.count(self._commands, key, HASH))
+
+    async def sismember(self, key: Key, member: Key) -> bool:
+        """Return whether a set has a member."""
+        return await self._read(reads.value_of(self._commands, key, SET, member, lambda data: data is not None))
+
+    async def smembers(self, key: Key) -> Members:
+        """Return the members of a set."""
+        return await self._read(reads.smembers(self._commands, key))
+
+    async def scard(self, key: Key) -> int:
+        """Return the number of members of a set."""
+        return await self._read(reads.count(self._commands, key, SET))
+
+    async def zscore(self, key: Key, member: Key) -> float | None:
+        """Return the score of a member, or None if there is no such member."""
+        call = reads.value_of(self._commands, key, SORTED_SET, member, lambda data: score_of(data) if data else None)
+        return await self._read(call)
+
+    async def zrank(self, key: Key, member: Key, *, desc: bool = False) -> int | None:
+        """Return the rank of a member, or None. Rank 0 has the lowest score, or the highest with `desc`."""
+        found = await self._read(reads.rank(self._commands, key, member, desc=desc))
+        return None if found is None else found[0]
+
+    async def zcard(self, key: Key) -> int:
+        """Return the number of members of a sorted set."""
+        return await self._read(reads.count(self._commands, key, SORTED_SET))
+
+    async def zcount(self, key: Key, min: float, max: float) -> int:
+        """Return the number of members with scores from `min` to `max`, inclusive."""
+        return await self._read(reads.count(self._commands, key, SORTED_SET, reads.by_score(min, max)))
+
+    async def zrange(
+        self, key: Key, start: int, end: int, *, desc: bool = False, withscores: bool = False
+    ) -> list[Any]:
+        """Return the members with ranks from `start` to `end`, inclusive, as `AsyncClient.zrange` does.
+
+        Example:
+            ```python
+            await db.zadd("todo", {"wash": 1, "dry": 2})
+            async with db.transaction() as tx:
+                (job,) = await tx.zrange("todo", 0, 0)
+                tx.zrem("todo", job)
+                assert await tx.zrange("todo", 0, 0) == ["dry"]
+            ```
+        """
+        window = reads.by_rank(start, end, desc=desc)
+        return await self._read(reads.zrange(self._commands, key, window, withscores=withscores))
+
+    async def zrangebyscore(
+        self,
+        key: Key,
+        min: float,
+        max: float,
+        start: int | None = None,
+        num: int | None = None,
+        *,
+        desc: bool = False,
+        withscores: bool = False,
+    ) -> list[Any]:
+        """Return the members with scores from `min` to `max`, inclusive, as `AsyncClient.zrangebyscore` does."""
+        window = reads.by_score(min, max, start, num, desc=desc)
+        return await self._read(reads.zrange(self._commands, key, window, withscores=withscores))
+
     # -- writes on keys ---------------------------------------------------------------------------------------
 
     def set(self, key: Key, value: Any, *, ttl: float | None = None, keep_ttl: bool = False) -> None:
         """Set a key. `ttl` is in seconds; without it the key does not expire, or keeps its time with `keep_ttl`."""
-        self._draft.write(self._commands.set(key, value, ttl, keep_ttl=keep_ttl))
+        self._view.write(self._commands.set(key, value, ttl, keep_ttl=keep_ttl))
 
     def delete(self, key: Key) -> None:
         """Delete a key, if it exists."""
-        self._draft.write(self._commands.delete(key))
+        self._view.write(self._commands.delete(key))
 
     def incr(self, key: Key, amount: int = 1, *, ttl: float | None = None) -> None:
         """Add to a counter. A missing key counts as 0, and expires in `ttl` seconds.
 
         This reads nothing, so it causes no `Conflict`. The commit may raise `NotAnInteger` or `IntegerOverflow`.
         """
-        self._draft.write(self._commands.incr(key, amount, ttl))
+        self._view.write(self._commands.incr(key, amount, ttl))
 
     def decr(self, key: Key, amount: int = 1, *, ttl: float | None = None) -> None:
         """Subtract from a counter; otherwise as `incr`."""
-        self._draft.write(self._commands.decr(key, amount, ttl))
+        self._view.write(self._commands.decr(key, amount, ttl))
 
     def expire(self, key: Key, ttl: float) -> None:
         """Let a key expire in `ttl` seconds, if it exists."""
-        self._draft.write(self._commands.expire(key, ttl))
+        self._view.write(self._commands.expire(key, ttl))
 
     def persist(self, key: Key) -> None:
         """Remove the time to live of a key, if it has one."""
-        self._draft.write(self._commands.persist(key))
+        self._view.write(self._commands.persist(key))
 
     # -- writes on collections --------------------------------------------------------------------------------
 
@@ -174,28 +286,25 @@ class AsyncTransaction(ProcessBound):
         nx: bool = False,
         ttl: float | None = None,
     ) -> None:
-        """Set fields of a hash, as `AsyncClient.hset` does. Each field or member counts as one step.
-
-        To depend on the content of a collection, `check` its key, and then read it with the client.
-        """
+        """Set fields of a hash, as `AsyncClient.hset` does. Each field or member counts as one step."""
         command = writes.hset(self._client.values, key, field, value, mapping, nx=nx, ttl=ttl)
-        self._draft.write(self._commands.one(command))
+        self._view.write(self._commands.one(command))
 
     def hdel(self, key: Key, *fields: Key) -> None:
         """Remove fields of a hash."""
-        self._draft.write(self._commands.one(writes.remove(key, HASH, fields)))
+        self._view.write(self._commands.one(writes.remove(key, HASH, fields)))
 
     def hincrby(self, key: Key, field: Key, amount: int = 1, *, ttl: float | None = None) -> None:
         """Add to the integer in a field, as `AsyncClient.hincrby` does. The commit may raise its errors."""
-        self._draft.write(self._commands.one(writes.hincrby(key, field, amount, ttl)))
+        self._view.write(self._commands.one(writes.hincrby(key, field, amount, ttl)))
 
     def sadd(self, key: Key, *members: Key, ttl: float | None = None) -> None:
         """Add members to a set. `ttl` is in seconds, and applies only if the step creates the key."""
-        self._draft.write(self._commands.one(writes.sadd(key, members, ttl)))
+        self._view.write(self._commands.one(writes.sadd(key, members, ttl)))
 
     def srem(self, key: Key, *members: Key) -> None:
         """Remove members of a set."""
-        self._draft.write(self._commands.one(writes.remove(key, SET, members)))
+        self._view.write(self._commands.one(writes.remove(key, SET, members)))
 
     def zadd(
         self,
@@ -210,15 +319,15 @@ class AsyncTransaction(ProcessBound):
     ) -> None:
         """Set the scores of members of a sorted set, as `AsyncClient.zadd` does."""
         flags = writes.zadd_flags(nx=nx, xx=xx, gt=gt, lt=lt, ch=False)
-        self._draft.write(self._commands.one(writes.zadd(key, mapping, ttl, flags)))
+        self._view.write(self._commands.one(writes.zadd(key, mapping, ttl, flags)))
 
     def zincrby(self, key: Key, amount: float, member: Key, *, ttl: float | None = None) -> None:
         """Add to the score of a member. A missing member counts as 0. `ttl` is as for `sadd`."""
-        self._draft.write(self._commands.one(writes.zincrby(key, amount, member, ttl)))
+        self._view.write(self._commands.one(writes.zincrby(key, amount, member, ttl)))
 
     def zrem(self, key: Key, *members: Key) -> None:
         """Remove members of a sorted set."""
-        self._draft.write(self._commands.one(writes.remove(key, SORTED_SET, members)))
+        self._view.write(self._commands.one(writes.remove(key, SORTED_SET, members)))
 
     # -- queues -----------------------------------------------------------------------------------------------
 
@@ -240,7 +349,7 @@ class AsyncTransaction(ProcessBound):
         """
         terms = produce.terms_of(delay, expires, priority)
         message = produce.encode_message(self._client.values, payload, group_key, dedup_id, headers)
-        self._draft.produce(self._shards_of(queue), terms, message)
+        self._view.draft.produce(self._shards_of(queue), terms, message)
 
     def ack(self, message: Message) -> None:
         """Acknowledge a message, so that all other steps are applied exactly once for it.
@@ -256,7 +365,7 @@ class AsyncTransaction(ProcessBound):
         if message.queue is None:
             raise InvalidArgument(f"message {message.id!r} cannot be settled: it was not consumed")
         shards = self._shards_of(message.queue)
-        self._draft.ack(shards, receipt_of(shards, message))
+        self._view.draft.ack(shards, receipt_of(shards, message))
 
 
 async def run_transaction(

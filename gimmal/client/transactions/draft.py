@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from gimmal.client.arguments import name_text
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Receipt
 from gimmal.client.flows import Flow
@@ -32,7 +31,6 @@ class Draft:
         self._checks: dict[PlacedStep, None] = {}
         self._exact_checks: dict[tuple[bytes, int], PlacedStep] = {}  # by key and version
         self._writes: list[PlacedStep] = []
-        self._written: set[bytes] = set()
         self._messages: list[_Message] = []
         self._acks: dict[Receipt, QueueShards] = {}
         self._count = 0
@@ -58,15 +56,6 @@ class Draft:
         (step,) = call.parts
         self._reserve(step[1])
         self._writes.append(step)
-        self._written.add(step[1][1])
-
-    def check_not_written(self, key: bytes) -> None:
-        """Raise InvalidArgument if a read of a key would miss a write of this transaction."""
-        if key in self._written:
-            raise InvalidArgument(
-                f"get {name_text(key)!r}: this transaction has written the key, and writes are applied at the commit; "
-                "read the key first"
-            )
 
     def produce(self, shards: QueueShards, terms: Terms, message: EncodedMessage) -> None:
         """Add a message for a queue."""

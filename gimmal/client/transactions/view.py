@@ -1,0 +1,338 @@
+"""The keys as one transaction sees them: the state of the cluster, with the transaction's own writes applied to it.
+
+`View.read` runs any call or flow with which a client reads keys, and answers its commands. So a transaction has no
+reads of its own: arguments, results and errors are those of the client.
+
+- Each command to the cluster returns the versions that it saw, and the commit checks them.
+- A read of a written key first applies the writes to a local `Keys`, with the handlers that the nodes use.
+- A local collection has only the members that writes have named. The member `_REST` stands for all others, so the key
+  exists exactly as long as it would on a node. A read merges the local members with a range of the others.
+
+Reads of one transaction may overlap. So after each reply, a flow looks again at what is known.
+"""
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple, TypeVar
+
+from gimmal.client.arguments import name_text
+from gimmal.client.collections import reads
+from gimmal.client.collections.reads import ALL, Window
+from gimmal.client.commands import Commands
+from gimmal.client.core.calls import Call
+from gimmal.client.core.retry import ACTION_BY_REFUSAL
+from gimmal.client.flows import Flow
+from gimmal.client.transactions.draft import Draft
+from gimmal.client.transactions.stamps import stamped
+from gimmal.errors import Conflict
+from gimmal.store import keys as kv
+from gimmal.store import members
+from gimmal.store.collection import HASH, SCORE_BYTES, SORTED_SET, kind_in
+from gimmal.store.footprint import Footprint
+from gimmal.types import Command
+from gimmal.wire import limits
+from gimmal.wire.commands import COMMANDS, keys_of, name_of
+
+T = TypeVar("T")
+
+_REST: Final = bytes(limits.MEMBER_BYTES_MAX + 1)
+"""Stands for the members that are only in the cluster. It is too long to be the name of a real one."""
+
+_STORED_EXPIRY_MS: Final = 2 * limits.TTL_MS_MAX
+"""Stands for the expiry time that a key has in the cluster, if any. The local time is 0, so no write can set it."""
+
+
+@dataclass
+class _Written:
+    """A key that the transaction has written."""
+
+    pending: deque[Command] = field(default_factory=deque)  # not applied to the local keys yet
+    stored: dict[bytes, bytes | None] = field(default_factory=dict)  # the cluster's value of each named member
+    stored_count: int | None = None  # of all members in the cluster; fetched when a write may remove the last one
+
+
+class _Changes(NamedTuple):
+    """How a collection differs from that in the cluster, between two bounds. All is in the order of the sort keys."""
+
+    removed: list[bytes]
+    added: list[tuple[bytes, bytes]]  # (sort key, value); a changed member is in both lists
+
+
+class View:
+    """The reads and writes on keys of one attempt. `draft` gets their steps."""
+
+    def __init__(self, commands: Commands) -> None:
+        self.draft = Draft()
+        self._commands = commands
+        self._versions: dict[bytes, int] = {}
+        self._written: dict[bytes, _Written] = {}
+        self._local = kv.Keys(Footprint())
+        self._known: set[bytes] = set()  # the keys that `_local` has, or that do not exist
+
+    def write(self, call: Call[Any]) -> None:
+        """Add the write of a call on one key. This fetches nothing."""
+        self.draft.write(call)
+        ((_, command),) = call.parts
+        key = command[1]
+        written = self._written.setdefault(key, _Written())
+        if _replaces_key(command):  # later reads do not depend on the cluster
+            written.pending.clear()
+            self._known.add(key)
+        written.pending.append(command)
+
+    def read(self, read: Call[T] | Flow[T]) -> Flow[T]:
+        """Return the result of a read of the client. The transaction then commits only if that is still right.
+
+        Raises:
+            Conflict: a key has changed since an earlier read.
+            CommandError: the read is refused, or an earlier write to its key would be.
+        """
+        if isinstance(read, Call):
+            return read.decode((yield from self._results([command for _, command in read.parts])))
+        outcome = None
+        while True:
+            try:
+                call = read.send(outcome)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            assert isinstance(call, Call), "a read needs all its replies"
+            outcome = yield from self.read(call)
+
+    def _results(self, commands: list[Command]) -> Flow[list[Any]]:
+        if all(command[0] in (kv.GET, kv.GET_MANY) for command in commands):
+            yield from self._catch_up([key for command in commands for key in keys_of(command)])
+            return [self._read_local(command) for command in commands]
+        (command,) = commands
+        key = command[1]
+        if key not in self._written and key not in self._known:
+            return [(yield from self._read_stored(command))]
+        yield from self._catch_up([key])
+        return [(yield from self._read_merged(command))]
+
+    # -- the cluster ------------------------------------------------------------------------------------------
+
+    def _fetch(self, call: Call[T]) -> Flow[T]:
+        """Return the result of a call to the cluster, and let the commit depend on what it has seen.
+
+        The version of a key decides all results but its time to live. So only that needs the exact check, which also
+        fails for changes that the other reads would not notice.
+        """
+        found = yield stamped(call)
+        if call.parts[0][1][0] == kv.TTL:
+            self.draft.depend_on(found.checks)
+        for _, (_, key, version, _) in found.checks:
+            self.draft.check(self._commands.check(key, version))
+            if self._versions.setdefault(key, version) != version:
+                raise Conflict(f"read {name_text(key)!r} in a transaction: the key has changed; nothing was applied")
+        result: T = found.result()
+        return result
+
+    def _read_stored(self, command: Command) -> Flow[Any]:
+        """Return the result that a command has without the writes of this transaction."""
+        if command[0] != members.READ_WINDOW:
+            return (yield from self._fetch(self._commands.one(command)))
+        _, key, kind, window, _, _ = command
+        return _as_page(*(yield from self._stored_items(key, kind, Window(*window))))
+
+    def _stored_items(self, key: bytes, kind: int, window: Window) -> Flow[tuple[Sequence[bytes], Sequence[bytes]]]:
+        command = members.RANGE, key, kind, tuple(window), limits.MEMBERS_MAX
+        total, sort_keys, values = yield from self._fetch(self._commands.one(command))
+        if len(sort_keys) < total:  # the key exists, so the check of its version also covers the later pages
+            sort_keys, values = yield from reads.stored_items(self._commands, key, kind, window)
+        return sort_keys, values
+
+    def _stored_count(self, key: bytes, kind: int, window: Window) -> Flow[int]:
+        return self._fetch(reads.count(self._commands, key, kind, window))
+
+    def _stored_values(self, key: bytes, kind: int, names: list[bytes]) -> Flow[dict[bytes, bytes | None]]:
+        found: list[bytes | None] = []
+        while portion := tuple(names[len(found) : len(found) + limits.MEMBERS_MAX]):
+            found += yield from self._fetch(self._commands.one((members.GET_MEMBERS, key, kind, portion)))
+        return dict(zip(names, found, strict=True))
+
+    # -- the local keys ---------------------------------------------------------------------------------------
+
+    def _catch_up(self, keys: list[bytes]) -> Flow[None]:
+        """Make keys known, and apply all their writes."""
+        yield from self._load([key for key in keys if key not in self._known])
+        while key := next((key for key in keys if key in self._written and self._written[key].pending), None):
+            if not (yield from self._load_members(key)):
+                self._apply_pending(key)
+
+    def _load(self, keys: list[bytes]) -> Flow[None]:
+        """Copy the records of keys from the cluster."""
+        by_partition: dict[int, list[bytes]] = {}
+        for key in keys:
+            by_partition.setdefault(self._commands.part((kv.GET, key))[0], []).append(key)
+        if not by_partition:
+            return
+        parts = [(partition, (kv.GET_MANY, tuple(its_keys))) for partition, its_keys in by_partition.items()]
+        results = yield from self._fetch(Call(parts, list))
+        for its_keys, records in zip(by_partition.values(), results, strict=True):
+            for key, record in zip(its_keys, records, strict=True):
+                if record is not None and key not in self._known:
+                    self._local.put(key, None, record)
+                    self._local.set_expiry(key, _STORED_EXPIRY_MS)
+                    if kind := kind_in(record):
+                        self._local.change_members(key, kind, {_REST: bytes(SCORE_BYTES)})
+                self._known.add(key)
+
+    def _load_members(self, key: bytes) -> Flow[bool]:
+        """Fetch something that the pending writes of a key need. Return False if they need nothing more."""
+        written, kind = self._written[key], self._kind_with_rest(key)
+        if not kind or _replaces_key(written.pending[0]):
+            return False
+        named = dict.fromkeys(name for command in written.pending for name in _members_in(command))
+        if missing := [name for name in named if name not in written.stored]:
+            found = yield from self._stored_values(key, kind, missing)
+            new = {name: value for name, value in found.items() if name not in written.stored}
+            written.stored |= new
+            if self._kind_with_rest(key):
+                self._local.change_members(key, kind, {name: value for name, value in new.items() if value is not None})
+            return True
+        if written.stored_count is None and any(command[0] == members.REMOVE_MEMBERS for command in written.pending):
+            written.stored_count = yield from self._stored_count(key, kind, ALL)
+            return True
+        return False
+
+    def _apply_pending(self, key: bytes) -> None:
+        written, kind = self._written[key], self._kind_with_rest(key)
+        if kind and written.stored_count == sum(value is not None for value in written.stored.values()):
+            self._local.change_members(key, kind, {_REST: None})
+        while written.pending:
+            command = written.pending[0]
+            write = COMMANDS[command[0]].write
+            assert write is not None, "a step is logged as it is"
+            _unless_refused(command, write(self._local, 0, 0, command))  # it stays pending: the commit fails too
+            written.pending.popleft()
+
+    def _kind_with_rest(self, key: bytes) -> int:
+        """Return the kind of a local collection that has further members in the cluster; else 0."""
+        found = self._local.collections.get(key)
+        return found.kind if found is not None and found.members.get(_REST) is not None else 0
+
+    def _read_local(self, command: Command) -> Any:
+        if command[0] == members.READ_WINDOW:
+            found = members.window_items(self._local, command, 0, limits.INTEGER_MAX)
+            _, sort_keys, values = _unless_refused(command, found)
+            return _as_page(sort_keys, values)
+        read = COMMANDS[command[0]].read
+        assert read is not None, "a transaction has only reads of keys"
+        return _unless_refused(command, read(self._local, 0, command))
+
+    # -- both -------------------------------------------------------------------------------------------------
+
+    def _read_merged(self, command: Command) -> Flow[Any]:
+        """Return the result of a command on a known key without pending writes."""
+        code, key, *arguments = command
+        if code == kv.TTL and self._local.expires_at_ms.get(key) == _STORED_EXPIRY_MS:
+            return (yield from self._read_stored(command))
+        if not arguments or arguments[0] != self._kind_with_rest(key):
+            return self._read_local(command)
+        kind, argument, *_ = arguments
+        if code == members.GET_MEMBERS:
+            return (yield from self._values(key, kind, argument))
+        if code == members.RANK:
+            return (yield from self._rank(key, kind, argument))
+        window = Window(*argument)
+        if code == members.RANGE:
+            assert not command[4], "the client only counts with it"
+            return len((yield from self._ranks(key, kind, window, self._changes(key, window)))), (), ()
+        return _as_page(*(yield from self._items(key, kind, window)))
+
+    def _named(self, key: bytes) -> dict[bytes, bytes | None]:
+        """Return the cluster's value of each member for which the local collection is complete."""
+        return self._written[key].stored if key in self._written else {}
+
+    def _values(self, key: bytes, kind: int, names: Sequence[bytes]) -> Flow[tuple[bytes | None, ...]]:
+        local, named = self._local.collections[key].members, self._named(key)
+        found = {name: local.get(name) for name in names if name in named}
+        found |= yield from self._stored_values(key, kind, [name for name in names if name not in found])
+        return tuple([found[name] for name in names])
+
+    def _changes(self, key: bytes, window: Window) -> _Changes:
+        local = self._local.collections[key]
+
+        def between_bounds(items: Iterable[tuple[bytes, bytes | None]]) -> list[tuple[bytes, bytes]]:
+            rows = [(_sort_key(local.kind, name, value), value) for name, value in items if value is not None]
+            return sorted(row for row in rows if window.low <= row[0] and (window.high is None or row[0] < window.high))
+
+        removed = between_bounds(self._named(key).items())
+        added = between_bounds(item for item in local.members.items() if item[0] != _REST)
+        return _Changes([sort_key for sort_key, _ in removed], added)
+
+    def _ranks(self, key: bytes, kind: int, window: Window, changes: _Changes) -> Flow[range]:
+        """Return the ranks in a window, in its order. Rank 0 is the first member from its lower bound on."""
+        stored_count = yield from self._stored_count(key, kind, Window(window.low, window.high))
+        ranks = range(stored_count - len(changes.removed) + len(changes.added))
+        return (ranks[::-1] if window.is_reverse else ranks)[window.start : window.stop]
+
+    def _rank(self, key: bytes, kind: int, name: bytes) -> Flow[tuple[int, int, bytes] | None]:
+        changes = self._changes(key, ALL)
+        (value,) = yield from self._values(key, kind, [name])
+        if value is None:
+            return None
+        sort_key = _sort_key(kind, name, value)
+        before = yield from self._stored_count(key, kind, Window(high=sort_key))
+        before += _shift_at(sort_key, changes)
+        total = len((yield from self._ranks(key, kind, ALL, changes)))
+        return before, total - before - 1, value
+
+    def _items(self, key: bytes, kind: int, window: Window) -> Flow[tuple[list[bytes], list[bytes]]]:
+        changes = self._changes(key, window)
+        ranks = yield from self._ranks(key, kind, window, changes)
+        if not ranks:
+            return [], []
+        start, stop = min(ranks[0], ranks[-1]), max(ranks[0], ranks[-1]) + 1
+        # Each change moves a member by at most one rank. So a slightly wider range has all that are needed.
+        first = max(0, start - len(changes.added))
+        wider = Window(window.low, window.high, first, stop + len(changes.removed))
+        sort_keys, values = yield from self._stored_items(key, kind, wider)
+        lowest = sort_keys[0] if first and sort_keys else b""
+        removed = set(changes.removed)
+        stored = zip(sort_keys, values or [b""] * len(sort_keys), strict=True)
+        rows = [row for row in stored if row[0] not in removed] + [row for row in changes.added if row[0] >= lowest]
+        first += _shift_at(lowest, changes)
+        rows = sorted(rows)[start - first : stop - first][:: ranks.step]
+        return [sort_key for sort_key, _ in rows], [value for _, value in rows] if kind == HASH else []
+
+
+def _shift_at(sort_key: bytes, changes: _Changes) -> int:
+    """Return how many more members are below a sort key than in the cluster."""
+    return bisect_left(changes.added, (sort_key, b"")) - bisect_left(changes.removed, sort_key)
+
+
+def _sort_key(kind: int, name: bytes, value: bytes) -> bytes:
+    return value + name if kind == SORTED_SET else name
+
+
+def _as_page(sort_keys: Sequence[bytes], values: Sequence[bytes]) -> tuple[int, int, Sequence[bytes], Sequence[bytes]]:
+    """Return the result of a READ_WINDOW that has all members. No further page needs its version."""
+    return 0, len(sort_keys), sort_keys, values
+
+
+def _replaces_key(command: Command) -> bool:
+    """Return whether a write has the same outcome whatever its key holds: it has neither a flag nor a condition."""
+    return command[0] in (kv.SET, kv.DELETE) and command[-1] is None and (command[0] == kv.DELETE or not command[4])
+
+
+def _members_in(command: Command) -> Sequence[bytes]:
+    """Return the members that a write names."""
+    names: Sequence[bytes] = ()
+    if command[0] == members.PUT_MEMBERS:
+        names = command[3][::2]
+    elif command[0] == members.REMOVE_MEMBERS:
+        names = command[3]
+    elif command[0] == members.INCR_MEMBER:
+        names = (command[3],)
+    return names
+
+
+def _unless_refused(command: Command, result: Any) -> Any:
+    if isinstance(result, kv.Refused):
+        _, kind = ACTION_BY_REFUSAL[result.refusal]
+        raise kind(f"{name_of(command)} {name_text(command[1])!r} in a transaction: {result.text}")
+    return result
