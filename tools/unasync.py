@@ -15,6 +15,7 @@ SOURCES = tuple(CLIENT / "aio" / f"{name}.py" for name in _NAMES)
 HEADER = "# Generated from aio/{name} by `python tools/unasync.py`. Change that file, not this one.\n"
 REPLACEMENTS = (
     (r"\basync (?=def\b|with\b|for\b)", ""),
+    (r" *@must_be_awaited\n", ""),
     (r"\banext\b", "next"),
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r"\b__a(?=enter__|exit__)", "__"),

@@ -139,7 +139,8 @@ class AsyncOperations(AsyncCollections):
 
         The steps may use any keys and queues. Transactions and calls on single keys are strictly serializable. If a key
         that the function has read changes before the commit, the function runs again: it must have no other effects.
-        If it raises an error, nothing is applied.
+        If it raises an error, nothing is applied. It also runs again then, if its reads are outdated: the error may
+        come from a state that never existed.
 
         Each read and each commit may take `timeout` seconds, and no new attempt starts after `timeout`. After an error
         nothing was applied, except after `DataLost`, `ClientClosed` and an `OperationTimeout` with `maybe_applied`.

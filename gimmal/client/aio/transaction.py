@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from gimmal.client.aio.queue import AsyncQueue
-from gimmal.client.arguments import ProcessBound, check_function
+from gimmal.client.arguments import ProcessBound, check_function, check_outcome
 from gimmal.client.collections import reads, writes
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.commands import Commands, Key
@@ -21,9 +21,11 @@ from gimmal.client.flows import AsyncFlowRunner, Flow, QueueClient
 from gimmal.client.queues import produce
 from gimmal.client.queues.settle import receipt_of
 from gimmal.client.queues.shards import QueueShards
+from gimmal.client.transactions.awaiting import StartedReads, must_be_awaited
+from gimmal.client.transactions.draft import Draft
 from gimmal.client.transactions.stamps import stamped
 from gimmal.client.transactions.view import View
-from gimmal.errors import Conflict, InvalidArgument
+from gimmal.errors import CommandError, Conflict, GimmalError, InvalidArgument
 from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.timing.backoff import backoff_s
@@ -44,6 +46,8 @@ class AsyncTransaction(ProcessBound):
     once, and the commit fails with `Conflict` if one of their keys has changed. So their values are consistent with
     each other only if the commit succeeds. A read of a key that an earlier read has seen in another state raises
     `Conflict` at once.
+
+    Before another error leaves the transaction, its reads are checked. If they are outdated, it raises `Conflict`.
 
     A transaction has at most 1,000 steps and 15 MiB, in 32 partitions. Each step needs the right of the plain call.
     A read also needs `write`, because the commit locks its key. The commit raises the error of a step that is refused,
@@ -80,19 +84,35 @@ class AsyncTransaction(ProcessBound):
         self._shards_of = shards_of
         self._timeout = timeout
         self._open_view: View | None = None  # set within the block
+        self._started_reads = StartedReads()
 
     async def __aenter__(self) -> Self:
         if self._open_view is not None:
             raise InvalidArgument("this transaction is open already: transactions cannot be nested")
-        self._open_view = View(self._commands)
+        self._open_view, self._started_reads = View(self._commands), StartedReads()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         draft, self._open_view = self._view.draft, None
-        if kind is None:
-            await self._client.run(draft.commit(partial(os.urandom, ID_BYTES)), self._timeout)
+        if error is not None:
+            await self._check_reads(draft, error)
+            return
+        self._started_reads.check_ended()
+        try:
+            await self._client.run(draft.commit(_new_id), self._timeout)
+        except CommandError as refusal:  # one partition may refuse a step before another has made its checks
+            await self._check_reads(draft, refusal)
+            raise
+
+    async def _check_reads(self, draft: Draft, error: BaseException) -> None:
+        """Raise Conflict in place of an error that may come from a state that never existed."""
+        if draft.may_have_caused(error):
+            try:
+                await self._client.run(draft.check_reads(_new_id), self._timeout)
+            except GimmalError as outdated_or_unknown:
+                raise outdated_or_unknown from error
 
     @property
     def _view(self) -> View:
@@ -105,6 +125,7 @@ class AsyncTransaction(ProcessBound):
 
     # -- reads of keys ----------------------------------------------------------------------------------------
 
+    @must_be_awaited
     async def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of a key, or `default`. The transaction commits only if the key has not changed by then.
 
@@ -122,18 +143,22 @@ class AsyncTransaction(ProcessBound):
         """
         return await self._read(self._commands.get(key, default, "linearizable"))
 
+    @must_be_awaited
     async def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
         """Return a dict of the keys that exist, with their values. The commit depends on the missing ones too."""
         return await self._read(self._commands.get_many(keys, "linearizable"))
 
+    @must_be_awaited
     async def exists(self, key: Key) -> bool:
         """Return whether a key exists."""
         return await self._read(self._commands.exists(key, "linearizable"))
 
+    @must_be_awaited
     async def type(self, key: Key) -> KeyType:
         """Return what a key holds, as `AsyncClient.type` does."""
         return reads.TYPES[await self._read(reads.kind_of(self._commands, key))]
 
+    @must_be_awaited
     async def ttl(self, key: Key) -> float:
         """Return the seconds until a key expires; -1 if it does not expire, -2 if there is no such key.
 
@@ -142,6 +167,7 @@ class AsyncTransaction(ProcessBound):
         """
         return await self._read(self._commands.ttl(key, "linearizable"))
 
+    @must_be_awaited
     async def check(self, key: Key, version: int | None = None) -> None:
         """Commit only if a key has this version before the transaction; 0 stands for a missing key.
 
@@ -166,53 +192,65 @@ class AsyncTransaction(ProcessBound):
 
     # -- reads of collections ---------------------------------------------------------------------------------
 
+    @must_be_awaited
     async def hget(self, key: Key, field: Key, default: Any = None) -> Any:
         """Return the value of a field, or `default`. As for all reads, the commit depends on the whole key."""
         decode = partial(reads.field_value, self._client.values, key, field, default)
         return await self._read(reads.value_of(self._commands, key, HASH, field, decode))
 
+    @must_be_awaited
     async def hmget(self, key: Key, fields: Key | Iterable[Key], *more: Key) -> list[Any]:
         """Return the values of fields, in their order; None for a missing one."""
         return await self._read(reads.hmget(self._commands, self._client.values, key, fields, more))
 
+    @must_be_awaited
     async def hgetall(self, key: Key) -> dict[Any, Any]:
         """Return all fields of a hash with their values, sorted by field."""
         return await self._read(reads.hgetall(self._commands, self._client.values, key))
 
+    @must_be_awaited
     async def hlen(self, key: Key) -> int:
         """Return the number of fields of a hash."""
         return await self._read(reads.count(self._commands, key, HASH))
 
+    @must_be_awaited
     async def sismember(self, key: Key, member: Key) -> bool:
         """Return whether a set has a member."""
         return await self._read(reads.value_of(self._commands, key, SET, member, lambda data: data is not None))
 
+    @must_be_awaited
     async def smembers(self, key: Key) -> Members:
         """Return the members of a set."""
         return await self._read(reads.smembers(self._commands, key))
 
+    @must_be_awaited
     async def scard(self, key: Key) -> int:
         """Return the number of members of a set."""
         return await self._read(reads.count(self._commands, key, SET))
 
+    @must_be_awaited
     async def zscore(self, key: Key, member: Key) -> float | None:
         """Return the score of a member, or None if there is no such member."""
         call = reads.value_of(self._commands, key, SORTED_SET, member, lambda data: score_of(data) if data else None)
         return await self._read(call)
 
+    @must_be_awaited
     async def zrank(self, key: Key, member: Key, *, desc: bool = False) -> int | None:
         """Return the rank of a member, or None. Rank 0 has the lowest score, or the highest with `desc`."""
         found = await self._read(reads.rank(self._commands, key, member, desc=desc))
         return None if found is None else found[0]
 
+    @must_be_awaited
     async def zcard(self, key: Key) -> int:
         """Return the number of members of a sorted set."""
         return await self._read(reads.count(self._commands, key, SORTED_SET))
 
+    @must_be_awaited
     async def zcount(self, key: Key, min: float, max: float) -> int:
         """Return the number of members with scores from `min` to `max`, inclusive."""
         return await self._read(reads.count(self._commands, key, SORTED_SET, reads.by_score(min, max)))
 
+    @must_be_awaited
     async def zrange(
         self, key: Key, start: int, end: int, *, desc: bool = False, withscores: bool = False
     ) -> list[Any]:
@@ -230,6 +268,7 @@ class AsyncTransaction(ProcessBound):
         window = reads.by_rank(start, end, desc=desc)
         return await self._read(reads.zrange(self._commands, key, window, withscores=withscores))
 
+    @must_be_awaited
     async def zrangebyscore(
         self,
         key: Key,
@@ -377,13 +416,19 @@ async def run_transaction(
     for attempts in count(1):
         try:
             async with transaction:
-                return await function(transaction)
+                result = await function(transaction)
+                check_outcome(result, "function of the transaction", "nothing was applied")
+                return result
         except Conflict as conflict:
             pause_s = backoff_s(attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S, _RNG)
             if time.monotonic() + pause_s >= give_up_at:
                 raise Conflict(f"{conflict} in {attempts} attempts within {timeout:g} s") from None
         await asyncio.sleep(pause_s)
     raise AssertionError("the attempts end only by a result or an error")
+
+
+def _new_id() -> bytes:
+    return os.urandom(ID_BYTES)
 
 
 def _one(call: Call[T]) -> Flow[T]:

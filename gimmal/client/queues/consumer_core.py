@@ -1,7 +1,8 @@
 """Shared by the consumers for threads and asyncio: the flows that a `Feed` asks for, leases and retries. No I/O.
 
 A consumer has `concurrency` workers. Each takes a message from the feed and calls the handler. The message is then
-acknowledged, or nacked with the text of the error. Its lease is renewed from its arrival until then.
+acknowledged, or nacked with the text of the error. After a `Conflict` it is released, which counts as no failure. Its
+lease is renewed from its arrival until then.
 
 While the cluster is unavailable the consumer retries, after pauses of up to 1 s. It logs the first failure and the
 recovery. It ends when it is stopped or when its client is closed.
@@ -21,12 +22,13 @@ from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.flows import Flow, FlowCancelled
 from gimmal.client.queues import settle
 from gimmal.client.queues.consume import Consume, consume_request
-from gimmal.client.queues.feed import ACK, PREFETCH, Feed, Wanted, receipt_in
+from gimmal.client.queues.feed import ACK, PREFETCH, RELEASE, Feed, Wanted, receipt_in
 from gimmal.client.queues.settle import Settlements, Verdict
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.values import Values
 from gimmal.errors import (
     ClientClosed,
+    Conflict,
     GimmalError,
     GroupNotFound,
     OperationTimeout,
@@ -53,6 +55,7 @@ _PAUSE_MAX_S: Final = 1.0
 _RENEWALS_PER_LEASE: Final = 3
 _ATTEMPTS_WHEN_STOPPED: Final = 2
 _RETRY_TIMEOUT_S: Final = 0.5
+_CONFLICTS_PER_WARNING: Final = 100
 
 
 class ConsumerOptions:
@@ -251,10 +254,16 @@ class ConsumerCore:
     def verdict_for(self, message: Message, error: BaseException | None) -> Verdict:
         """Return ACK for a handler that has returned, or NACK for one that has raised `error`.
 
-        The queue keeps only the text of the error, so its traceback is logged.
+        The queue keeps only the text of the error, so its traceback is logged. A `Conflict` only says that another
+        transaction was faster. So the message is released, and keeps its retries.
         """
         if error is None:
             return ACK
+        if isinstance(error, Conflict):
+            level = logging.DEBUG if message.attempts % _CONFLICTS_PER_WARNING else logging.WARNING
+            text = "consumer of queue %r: message %s, attempt %d: redelivering after a conflict: %s"
+            logger.log(level, text, self.shards.name, message.id, message.attempts, error)
+            return RELEASE
         text = "consumer of queue %r: message %s, attempt %d: handler raised %s"
         logger.warning(text, self.shards.name, message.id, message.attempts, type(error).__name__, exc_info=error)
         return wire.NACK, (True, None), reason_bytes(error_text(error))

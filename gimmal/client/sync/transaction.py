@@ -10,7 +10,7 @@ from random import SystemRandom
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from gimmal.client.arguments import ProcessBound, check_function
+from gimmal.client.arguments import ProcessBound, check_function, check_outcome
 from gimmal.client.collections import reads, writes
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.commands import Commands, Key
@@ -21,9 +21,11 @@ from gimmal.client.queues import produce
 from gimmal.client.queues.settle import receipt_of
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.sync.queue import Queue
+from gimmal.client.transactions.awaiting import StartedReads
+from gimmal.client.transactions.draft import Draft
 from gimmal.client.transactions.stamps import stamped
 from gimmal.client.transactions.view import View
-from gimmal.errors import Conflict, InvalidArgument
+from gimmal.errors import CommandError, Conflict, GimmalError, InvalidArgument
 from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.timing.backoff import backoff_s
@@ -44,6 +46,8 @@ class Transaction(ProcessBound):
     once, and the commit fails with `Conflict` if one of their keys has changed. So their values are consistent with
     each other only if the commit succeeds. A read of a key that an earlier read has seen in another state raises
     `Conflict` at once.
+
+    Before another error leaves the transaction, its reads are checked. If they are outdated, it raises `Conflict`.
 
     A transaction has at most 1,000 steps and 15 MiB, in 32 partitions. Each step needs the right of the plain call.
     A read also needs `write`, because the commit locks its key. The commit raises the error of a step that is refused,
@@ -80,19 +84,35 @@ class Transaction(ProcessBound):
         self._shards_of = shards_of
         self._timeout = timeout
         self._open_view: View | None = None  # set within the block
+        self._started_reads = StartedReads()
 
     def __enter__(self) -> Self:
         if self._open_view is not None:
             raise InvalidArgument("this transaction is open already: transactions cannot be nested")
-        self._open_view = View(self._commands)
+        self._open_view, self._started_reads = View(self._commands), StartedReads()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         draft, self._open_view = self._view.draft, None
-        if kind is None:
-            self._client.run(draft.commit(partial(os.urandom, ID_BYTES)), self._timeout)
+        if error is not None:
+            self._check_reads(draft, error)
+            return
+        self._started_reads.check_ended()
+        try:
+            self._client.run(draft.commit(_new_id), self._timeout)
+        except CommandError as refusal:  # one partition may refuse a step before another has made its checks
+            self._check_reads(draft, refusal)
+            raise
+
+    def _check_reads(self, draft: Draft, error: BaseException) -> None:
+        """Raise Conflict in place of an error that may come from a state that never existed."""
+        if draft.may_have_caused(error):
+            try:
+                self._client.run(draft.check_reads(_new_id), self._timeout)
+            except GimmalError as outdated_or_unknown:
+                raise outdated_or_unknown from error
 
     @property
     def _view(self) -> View:
@@ -373,13 +393,19 @@ def run_transaction(transaction: Transaction, function: Callable[[Transaction], 
     for attempts in count(1):
         try:
             with transaction:
-                return function(transaction)
+                result = function(transaction)
+                check_outcome(result, "function of the transaction", "nothing was applied")
+                return result
         except Conflict as conflict:
             pause_s = backoff_s(attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S, _RNG)
             if time.monotonic() + pause_s >= give_up_at:
                 raise Conflict(f"{conflict} in {attempts} attempts within {timeout:g} s") from None
         time.sleep(pause_s)
     raise AssertionError("the attempts end only by a result or an error")
+
+
+def _new_id() -> bytes:
+    return os.urandom(ID_BYTES)
 
 
 def _one(call: Call[T]) -> Flow[T]:

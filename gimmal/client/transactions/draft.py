@@ -1,7 +1,7 @@
 """Collects the steps of a transaction until its commit. Both clients use it; it checks the limits of each new step."""
 
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Receipt
@@ -9,11 +9,24 @@ from gimmal.client.flows import Flow
 from gimmal.client.queues.produce import EncodedMessage, Terms, shard_of
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
 from gimmal.client.transactions.commit import PlacedStep, commit, not_applied
-from gimmal.errors import InvalidArgument, OperationTimeout, QueueNotFound, TooLarge
+from gimmal.errors import (
+    ClientClosed,
+    Conflict,
+    DataLost,
+    InvalidArgument,
+    OperationTimeout,
+    QueueNotFound,
+    StaleLease,
+    TooLarge,
+    Unavailable,
+)
 from gimmal.store.queues.commands import ACK, PRODUCE
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, size_of
+
+_NOT_FROM_READS: Final = Conflict, Unavailable, OperationTimeout, ClientClosed, DataLost, StaleLease
+"""Errors that say nothing about the values of keys."""
 
 
 class _Message(NamedTuple):
@@ -85,7 +98,7 @@ class Draft:
     def commit(self, new_id: Callable[[], bytes]) -> Flow[None]:
         """Apply all steps or none. Queues are declared first, and again if one was deleted."""
         acks = [shards.part(one.shard, (ACK, *_ack_arguments(one))) for one, shards in self._acks.items()]
-        checks = [*self._checks, *self._exact_checks.values()]
+        checks = self._all_checks()
         for attempts_left in reversed(range(ATTEMPTS_MAX)):
             infos = yield from self._declare()
             try:
@@ -98,6 +111,23 @@ class Draft:
                     shards.forget(info)
         for receipt, shards in self._acks.items():
             shards.deliveries.remove([receipt])  # so its consumer does not settle it again
+
+    def may_have_caused(self, error: BaseException) -> bool:
+        """Return whether an error may come from reads that do not fit together."""
+        return isinstance(error, Exception) and not isinstance(error, _NOT_FROM_READS) and bool(self._all_checks())
+
+    def check_reads(self, new_id: Callable[[], bytes]) -> Flow[None]:
+        """Raise Conflict unless all reads are right at one moment. This commits the checks alone.
+
+        Plain reads could not show that: a key that is missing before and after another one is read may exist between.
+        """
+        try:
+            yield from commit(self._all_checks(), new_id)
+        except OperationTimeout as error:
+            raise not_applied(error) from None
+
+    def _all_checks(self) -> list[PlacedStep]:
+        return [*self._checks, *self._exact_checks.values()]
 
     def _declare(self) -> Flow[dict[QueueShards, QueueInfo]]:
         infos: dict[QueueShards, QueueInfo] = {}

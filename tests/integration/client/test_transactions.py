@@ -116,6 +116,33 @@ def test_an_error_of_the_function_or_of_a_step_applies_nothing(db: Client, names
     assert not db.exists(names[1])
 
 
+def test_a_function_that_fails_for_outdated_reads_runs_again(db: Client, names: list[str]) -> None:
+    index, old, new, *_ = names
+    db.set_many({index: old, old: {"title": "old"}})
+
+    def publish(tx: Transaction) -> None:
+        tx.delete(old)
+        tx.set(new, {"title": "new"})
+        tx.set(index, new)
+
+    def title(tx: Transaction) -> Any:
+        page = tx.get(index)
+        if page == old:
+            db.transact(publish)
+        return tx.get(page)["title"]
+
+    assert db.transact(title) == "new"
+
+
+def test_a_function_that_returns_a_coroutine_applies_nothing(db: Client, names: list[str]) -> None:
+    async def pay(tx: Transaction) -> None:
+        tx.incr(names[0])
+
+    with pytest.raises(TypeError, match="returned a coroutine"):
+        _ = db.transact(lambda tx: (tx.incr(names[1]), pay(tx))[1])  # type: ignore[func-returns-value]
+    assert db.get_many(names) == {}
+
+
 def test_misuse_is_refused_before_anything_is_sent(db: Client, names: list[str]) -> None:
     with pytest.raises(InvalidArgument, match="not open"):
         db.transaction().set(names[0], 1)

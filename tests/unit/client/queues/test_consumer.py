@@ -23,6 +23,7 @@ from gimmal.client.values import Values
 from gimmal.errors import (
     ClientClosed,
     CommandError,
+    Conflict,
     DataLost,
     GimmalError,
     GroupNotFound,
@@ -282,6 +283,11 @@ def test_a_handler_that_returns_acks_and_one_that_raises_nacks() -> None:
     assert core.verdict_for(message(1), None) == (wire.ACK,)
     assert core.verdict_for(message(1), ValueError("no user")) == (wire.NACK, (True, None), b"ValueError: no user")
     assert core.verdict_for(message(1), SystemExit(3))[2] == b"SystemExit: 3"
+
+
+def test_a_conflict_is_no_failure_of_the_message() -> None:
+    core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
+    assert core.verdict_for(message(1), Conflict("the key has changed")) == (wire.RELEASE,)
 
 
 def test_the_traceback_of_a_handler_is_logged(run: Any, caplog: pytest.LogCaptureFixture) -> None:
