@@ -7,14 +7,19 @@ add.
 
 from collections import Counter, deque
 from dataclasses import replace
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from gimmal.store import keys as kv
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Keys
 from gimmal.store.queues import Queues
+from gimmal.store.queues.commands import CREATE_GROUP, DECLARE, DECLARE_FOR_ACK
+from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS
+
+_DECLARING: Final = frozenset([DECLARE, DECLARE_FOR_ACK, CREATE_GROUP, CREATE_GROUP_SINCE])
+"""What each new worker sends before it consumes."""
 
 
 def growth(keys: Keys, queues: Queues, command: Command) -> tuple[int, int]:
@@ -25,11 +30,11 @@ def growth(keys: Keys, queues: Queues, command: Command) -> tuple[int, int]:
     if spec.part is kv.PART:
         return spec.growth(keys, command)
     _, size_bytes = spec.growth(queues, command)
-    entries, of_steps = _growth_of_steps(keys, queues, command[-1]) if spec.has_steps else (0, 0)
+    entries, of_steps = growth_of_steps(keys, queues, command[-1]) if spec.has_steps else (0, 0)
     return entries, size_bytes + of_steps  # only keys count as entries
 
 
-def _growth_of_steps(keys: Keys, queues: Queues, steps: tuple[Command, ...]) -> tuple[int, int]:
+def growth_of_steps(keys: Keys, queues: Queues, steps: tuple[Command, ...]) -> tuple[int, int]:
     """Return the most that the steps of a transaction add. A PREPARE answers for its FINISH, which has no limit."""
     total_entries = total_bytes = 0
     new: set[bytes] = set()
@@ -46,6 +51,17 @@ def _growth_of_steps(keys: Keys, queues: Queues, steps: tuple[Command, ...]) -> 
             total_entries += entries
         total_bytes += max(0, size_bytes)
     return total_entries, total_bytes
+
+
+def frees_or_keeps(keys: Keys, queues: Queues, command: Command) -> bool:
+    """Return whether a full disk accepts a write: it deletes, settles, or declares what exists.
+
+    A write that replaces a value does not count. It adds no memory, but its repetitions would fill the log.
+    """
+    spec = COMMANDS[command[0]]
+    if spec.has_steps:
+        return all(frees_or_keeps(keys, queues, step) for step in command[-1])
+    return spec.growth is None or (command[0] in _DECLARING and growth(keys, queues, command) == (0, 0))
 
 
 def is_pinned(command: Command) -> bool:

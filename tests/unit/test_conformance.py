@@ -20,6 +20,7 @@ from gimmal.client.admin.restore import collection_commands, key_commands
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
+from gimmal.node.data.reserve import may_use_reserve
 from gimmal.replication.replica import Replica
 from gimmal.security.access import Access
 from gimmal.store import keys as kv
@@ -28,7 +29,7 @@ from gimmal.store.collection import HASH, SORTED_SET, kind_in, pack_score
 from gimmal.store.engine import READ_STATE, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
-from gimmal.store.memory import growth
+from gimmal.store.memory import growth, growth_of_steps
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
@@ -375,6 +376,7 @@ def test_followers_a_new_replica_and_a_new_leader_have_the_state(spec: Spec, way
         planes.change(leader="n3", in_sync=planes.in_sync("n3", "n2"))
         planes.adopt()
         planes.settle()
+        planes.run(0.02)  # it restarts leases, and one of a few milliseconds must not end during the retry
         target.plane = planes["n3"]
         if way != "alone":
             target.check_retry(command, reply)
@@ -396,6 +398,9 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
         target = Replicated()
         before = usage_of(target.engine)
         entries, size_bytes = growth(target.engine.keys, target.engine.queues, command)
+        excess_bytes = before.size_bytes // 10 if may_use_reserve(command) else 0
+        if spec.has_steps and growth_of_steps(target.engine.keys, target.engine.queues, command[-1]) == (0, 0):
+            excess_bytes = size_bytes  # only until the transaction ends
         target.send(command)
         after = usage_of(target.engine)
         assert after.entries - before.entries <= max(0, entries)
@@ -406,7 +411,7 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
             reply = full.send(command)
             usage = usage_of(full.engine)
             assert usage.entries <= (limits.max_entries or _NO_LIMIT)
-            assert usage.size_bytes <= (limits.max_memory_bytes or _NO_LIMIT)
+            assert usage.size_bytes <= (limits.max_memory_bytes or _NO_LIMIT) + excess_bytes
             assert spec.growth is not None or reply != Refusal.OUT_OF_MEMORY, "a full node can be emptied"
 
     for_each_example(spec, check)

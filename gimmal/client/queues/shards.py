@@ -246,8 +246,8 @@ class QueueShards:
 
     # -- declaring ------------------------------------------------------------------------------------------------
 
-    def ensure_declared(self) -> Flow[QueueInfo]:
-        """Declare all shards, if that has not been done; return the information about the queue.
+    def ensure_declared(self, declare: int = wire.DECLARE) -> Flow[QueueInfo]:
+        """Declare all shards with a command, if that has not been done; return the information about the queue.
 
         Raises:
             QueueSettingsMismatch: the queue has other settings than the given ones.
@@ -264,25 +264,25 @@ class QueueShards:
             if name in cache.lost_shards:
                 yield from self._restore(cache.lost_shards[name])
                 cache.lost_shards.pop(name, None)
-            info = cache.add(name, (yield from self._declare_first()))
+            info = cache.add(name, (yield from self._declare_first(declare)))
             info.fresh_until = self.deliveries.clock() + _FRESH_S
         missing = [shard for shard in range(info.count) if shard not in info.shards]
         if missing:
-            yield from self.call([(shard, (wire.DECLARE, tuple(info.settings))) for shard in missing])
+            yield from self.call([(shard, (declare, tuple(info.settings))) for shard in missing])
             info.shards.update(missing)
         self._agreed = info
         return info
 
-    def _declare_first(self) -> Flow[Settings]:
+    def _declare_first(self, declare: int) -> Flow[Settings]:
         """Declare shard 0 with the given settings, and return the stored ones.
 
         If the handle was in use before, another client has created the queue again. Then the handle follows the stored
         settings, as after an update: its consumers would fail until their program is restarted.
         """
-        (reply,) = yield from self.call_each([(0, (wire.DECLARE, self.given))])
+        (reply,) = yield from self.call_each([(0, (declare, self.given))])
         if isinstance(reply, QueueSettingsMismatch) and self._agreed is not None:
             logger.warning("queue %r was created again with other settings, using these: %s", self.name, reply)
-            (reply,) = yield from self.call_each([(0, (wire.DECLARE, (None,) * len(self.given)))])
+            (reply,) = yield from self.call_each([(0, (declare, (None,) * len(self.given)))])
         return Settings(*_raise_first([reply])[0])
 
     def _refresh(self, info: QueueInfo) -> Flow[QueueInfo | None]:

@@ -18,7 +18,7 @@ from gimmal.client.flows import BackgroundStep, Flow
 from gimmal.errors import GimmalError, InvalidArgument, OperationTimeout, Overloaded
 from gimmal.store.queues.commands import ACK
 from gimmal.store.transactions.backups import RESUMED
-from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE, Vote
+from gimmal.store.transactions.commands import ABORT, ACK_MARK, COMMIT, PREPARE, Vote
 from gimmal.store.transactions.state import PAUSED, locks_of
 from gimmal.store.transactions.steps import Steps
 from gimmal.types import Command
@@ -54,7 +54,7 @@ def commit(steps: Sequence[PlacedStep], new_id: Callable[[], bytes]) -> Flow[Non
     plan, late_count = plan_of(steps), 0
     for number in count():
         try:
-            failure = yield from _attempt(plan, new_id(), number)
+            failure = yield from _attempt(plan, id_of(plan, new_id()), number)
         except OperationTimeout as error:
             raise _with_late_attempts(error, late_count) from None
         if failure is None:
@@ -83,6 +83,11 @@ def plan_of(steps: Sequence[PlacedStep]) -> Plan:
         by_partition[home] = [step for step in own if step[0] != ACK]
         own = tuple([step for step in own if step[0] == ACK])
     return Plan(home, own, {partition: tuple(by_partition[partition]) for partition in sorted(by_partition)})
+
+
+def id_of(plan: Plan, secret: bytes) -> bytes:
+    """Return the id of an attempt. It tells full nodes whether the transaction acknowledges a message."""
+    return ACK_MARK + secret[len(ACK_MARK) :] if any(step[0] == ACK for step in plan.own) else secret
 
 
 def may_lock_last(home: int, highest: int, steps: Steps) -> bool:

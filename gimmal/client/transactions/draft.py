@@ -20,7 +20,7 @@ from gimmal.errors import (
     TooLarge,
     Unavailable,
 )
-from gimmal.store.queues.commands import ACK, PRODUCE
+from gimmal.store.queues.commands import ACK, DECLARE, DECLARE_FOR_ACK, PRODUCE
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, size_of
@@ -133,7 +133,7 @@ class Draft:
         infos: dict[QueueShards, QueueInfo] = {}
         try:
             for shards in dict.fromkeys(message.shards for message in self._messages):
-                infos[shards] = yield from shards.ensure_declared()
+                infos[shards] = yield from shards.ensure_declared(DECLARE_FOR_ACK if self._acks else DECLARE)
         except OperationTimeout as error:
             raise not_applied(error) from None
         return infos

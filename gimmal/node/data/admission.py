@@ -1,19 +1,22 @@
-"""Holds back the writes that exceed the memory limits (`MemoryLimiter`) or the work of a turn (`GroupWork`)."""
+"""Holds back the writes that exceed the memory limits (`Reserve`), a full disk, or the work of a turn (`GroupWork`)."""
 
 import math
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 from gimmal.node.clients import Caller
 from gimmal.node.data.group_work import PORTIONED, GroupWork
-from gimmal.node.data.memory import MemoryLimiter, Objection
+from gimmal.node.data.memory import MemoryLimiter
+from gimmal.node.data.reserve import Reserve
 from gimmal.node.leader.component import Component, Write
-from gimmal.node.leader.leadership import Leadership, Resumed
+from gimmal.node.leader.leadership import Leadership, Resumed, WriteTicket
 from gimmal.node.leader.purgatory import FREE_MEMORY, GROUP_WORK
 from gimmal.replication.replica import Replica
 from gimmal.store.members import REMOVE_RANGE, removal_work
+from gimmal.store.memory import frees_or_keeps
 from gimmal.store.queues.commands import CREATE_GROUP
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
+from gimmal.store.transactions.commands import COMMIT, DECLINE, named_partitions
 from gimmal.types import Command, Operation
 from gimmal.wire.messages import Refusal
 
@@ -26,40 +29,71 @@ _TOO_MANY_FOR_MEMORY: Final = "too many writes wait for free memory; retry"
 _TOO_MUCH_WORK: Final = "too many writes wait to change consumer groups or large collections; retry"
 
 
+class _DeclineTicket(WriteTicket):
+    """Answers a COMMIT with the result of its DECLINE."""
+
+    def on_committed(self, leadership: Leadership, partition: int, command: Command | None, result: Any) -> None:
+        if command is None:  # an earlier copy of the COMMIT has decided, and a retry gets its reply
+            self.on_abandoned(leadership, partition)
+        else:
+            super().on_committed(leadership, partition, command, result)
+
+
 class Admission(Component):
     """Delays or refuses writes for which there is no room, and resumes them when there is."""
 
     def __init__(self, leadership: Leadership, memory: MemoryLimiter) -> None:
         super().__init__(leadership)
         self.prepares = [*PORTIONED, *_CREATING_A_GROUP, REMOVE_RANGE]
-        self._memory = memory
+        self._reserve = Reserve(leadership, memory)
         self._group_work = GroupWork()
         self._purgatory = leadership.purgatory
 
-    # -- memory ---------------------------------------------------------------------------------------------------
+    # -- memory and disk ------------------------------------------------------------------------------------------
 
     def admits(self, replica: Replica, caller: Caller, operation: Operation, waited_s: float) -> bool:
         """Return whether a write fits into the memory limits. If not, it is delayed or refused."""
         number, _, _, session, _, command = operation
-        objection = self._objection_to(replica, command, waited_s)
+        objection = self._reserve.objection_to(replica, command, waited_s)
         if objection is None or replica.engine.sessions.is_over(session, number):  # a retry needs only its reply
             return True
         if not objection.may_wait:
-            self.leadership.refuse.at_limit(caller, number, Refusal.OUT_OF_MEMORY, objection.reason)
+            self._refuse(replica, caller, operation, Refusal.OUT_OF_MEMORY, objection.reason)
         elif not self._purgatory.add(FREE_MEMORY, caller, operation, self.leadership.now.seconds):
             self.leadership.refuse.overloaded(caller, number, _TOO_MANY_FOR_MEMORY)
         return False
+
+    def admits_on_full_disk(self, replica: Replica, caller: Caller, operation: Operation, reason: str) -> bool:
+        """Return whether a write is accepted although the disk is full. If not, it is refused."""
+        number, _, _, session, _, command = operation
+        engine = replica.engine
+        if frees_or_keeps(engine.keys, engine.queues, command) or engine.sessions.is_over(session, number):
+            return True
+        self._refuse(replica, caller, operation, Refusal.OUT_OF_DISK, reason)
+        return False
+
+    def _refuse(self, replica: Replica, caller: Caller, operation: Operation, refusal: Refusal, reason: str) -> None:
+        """Refuse a write for which there is no room.
+
+        The refusal of a COMMIT with participants is logged. Otherwise its client could not abort, and each such
+        transaction would keep its keys from the workers until its deadline.
+        """
+        leadership = self.leadership
+        number, _, _, session, floor, command = operation
+        holds_locks = command[0] == COMMIT and bool(named_partitions(command))
+        if holds_locks and leadership.may_write(replica) and not leadership.is_congested:
+            decline = DECLINE, command[1], int(refusal), f"{leadership.me.name}: {reason}".encode()
+            ticket, origin = _DeclineTicket(caller, number), (session, number, floor)
+            leadership.replica_manager.propose(replica, ticket, origin, decline, leadership.now.unix_ms)
+        else:
+            leadership.refuse.at_limit(caller, number, refusal, reason)
 
     def has_room_for(self, partition: int, command: Command) -> bool:
         """Return whether memory and disk have room for a command of the leader, which cannot wait for that."""
         disk = self.leadership.replica_manager.disk
         if disk is not None and disk.refusal:
             return False
-        return self._objection_to(self.leadership.served[partition], command, math.inf) is None
-
-    def _objection_to(self, replica: Replica, command: Command, waited_s: float) -> Objection | None:
-        engine = replica.engine
-        return self._memory.objection_to(engine.keys, engine.queues, command, self.leadership.now.unix_ms, waited_s)
+        return self._reserve.objection_to(self.leadership.served[partition], command, math.inf) is None
 
     def _ready_for_memory(self) -> Iterator[Resumed]:
         """Remove and yield the writes that wait for memory, up to the first one that `admits` would delay again."""
@@ -70,7 +104,7 @@ class Admission(Component):
             replica = self.leadership.served.get(partition)
             is_awaited = now_s < caller.deadline_s
             if replica is not None and is_awaited:
-                objection = self._objection_to(replica, command, now_s - since_s)
+                objection = self._reserve.objection_to(replica, command, now_s - since_s)
                 if objection is not None and objection.may_wait:
                     return
             self._purgatory.pop(FREE_MEMORY)

@@ -346,7 +346,7 @@ class OperationHandler:
     def _admits(self, replica: Replica, caller: Caller, operation: Operation, spec: Spec, memory_wait_s: float) -> bool:
         """Return whether a write passes the checks that apply to all writes. If not, it was refused or delayed."""
         leadership, components = self.leadership, self.components
-        number, _, _, session, _, _ = operation
+        number, _, _, _, _, _ = operation
         lock_waits = components.transactions.lock_waits
         if replica.engine.locks or lock_waits.claims:
             # A write with a prefix is compared with each lock, which takes as long as a scan.
@@ -364,12 +364,9 @@ class OperationHandler:
             self._refuse.overloaded(caller, number, TOO_MANY_WRITES)
             return False
         disk = self.replica_manager.disk
-        if disk is None or not disk.refusal or spec.growth is None:
+        if disk is None or not disk.refusal:
             return True
-        is_retry = replica.engine.sessions.is_over(session, number)  # it needs only its reply
-        if not is_retry:
-            self._refuse.at_limit(caller, number, Refusal.OUT_OF_DISK, disk.refusal)
-        return is_retry
+        return components.admission.admits_on_full_disk(replica, caller, operation, disk.refusal)
 
     def _propose(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Append a write to the log, unless a component that prepares it objects."""

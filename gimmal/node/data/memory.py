@@ -7,6 +7,7 @@ The limits apply to all replicas on the node (`MemoryUsage`), also to those of o
   its partitions, in exact order; reads count as use.
 
 Queue messages are never evicted. Policy `lru` refuses a write that would not fit beside them in a node without keys.
+`gimmal.node.data.reserve` has the exceptions for transactions.
 
 Each leader evicts its own keys only, and at the same time as the others. So each node computes all shares from the
 replicas that it holds, and evicts down to its own. A leader that needs less than its share keeps all that it has, and
@@ -106,6 +107,9 @@ class Objection(NamedTuple):
     may_wait: bool
 
 
+_NOTHING: Final = Footprint()
+
+
 class MemoryLimiter(Component):
     """Decides whether writes fit, and evicts keys. The order of use is tracked only with policy `lru` and a limit."""
 
@@ -130,6 +134,11 @@ class MemoryLimiter(Component):
         entries, size_bytes = (0, total.pinned_bytes) if self._evicts else (total.entries, total.size_bytes)
         return max(entries / (limits.max_entries or inf), size_bytes / (limits.max_memory_bytes or inf))
 
+    def part_of_limits(self, percent: int) -> Footprint:
+        """Return a part of each limit."""
+        limits = self._limits
+        return Footprint((limits.max_entries or 0) * percent // 100, (limits.max_memory_bytes or 0) * percent // 100)
+
     def replicas_max(self, count: int) -> int:
         """Return how many replicas the node has room for. It has `count` now: others are expected to be as large."""
         used = self.used
@@ -138,9 +147,18 @@ class MemoryLimiter(Component):
     # -- writes ---------------------------------------------------------------------------------------------------
 
     def objection_to(
-        self, keys: Keys, queues: Queues, command: Command, now_ms: int, waited_s: float = 0.0
+        self,
+        keys: Keys,
+        queues: Queues,
+        command: Command,
+        now_ms: int,
+        waited_s: float = 0.0,
+        excess: Footprint = _NOTHING,
     ) -> Objection | None:
-        """Return why a write is not accepted, or None if it is. `waited_s` is how long it has waited already."""
+        """Return why a write is not accepted, or None if it is.
+
+        `waited_s` is how long it has waited already, and `excess` by how much it may exceed the limits.
+        """
         entries, size_bytes = growth(_NO_KEYS if self._evicts else keys, queues, command)
         if entries <= 0 and size_bytes <= 0:
             return None
@@ -150,16 +168,16 @@ class MemoryLimiter(Component):
             applied, under_way, reserved = total.entries, upcoming.entries, own.entries + entries
             if self._evicts:
                 applied = under_way = reserved = 0  # all keys can be evicted
-            rest = limits.max_entries - applied - under_way - entries
+            rest = limits.max_entries + excess.entries - applied - under_way - entries
             if not self._fits(entries, rest=rest, reserved=reserved, now_ms=now_ms, waited_s=waited_s):
                 text = f"the node has reached max_entries: it holds {total.entries} of {limits.max_entries} keys"
-                return self._object(text, limits.max_entries, entries + applied, waited_s)
+                return self._object(text, limits.max_entries + excess.entries, entries + applied, waited_s)
         if limits.max_memory_bytes is not None and size_bytes > 0:
             applied, under_way, reserved = total.size_bytes, upcoming.size_bytes, own.size_bytes + size_bytes
             if self._evicts:
                 reserved = own.pinned_bytes + size_bytes if is_pinned(command) else 0
                 applied, under_way = total.pinned_bytes, upcoming.pinned_bytes
-            rest = limits.max_memory_bytes - applied - under_way - size_bytes
+            rest = limits.max_memory_bytes + excess.size_bytes - applied - under_way - size_bytes
             if not self._fits(size_bytes, rest=rest, reserved=reserved, now_ms=now_ms, waited_s=waited_s):
                 used_by = " by queue messages" if self._evicts and applied else ""
                 text = (
@@ -167,7 +185,7 @@ class MemoryLimiter(Component):
                     f"{limits.max_memory_bytes} bytes are in use{used_by}, and {size_bytes} more are needed"
                     f"{_backlog(queues, command)}"
                 )
-                return self._object(text, limits.max_memory_bytes, size_bytes + applied, waited_s)
+                return self._object(text, limits.max_memory_bytes + excess.size_bytes, size_bytes + applied, waited_s)
         if self._evicts and waited_s < WAIT_S_MAX and self._is_flooded():
             return Objection("", may_wait=True)
         return None

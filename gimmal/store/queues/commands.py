@@ -232,6 +232,9 @@ def _declare_row(code: int, name: str, handler: Write, given: Shape) -> int:
 
 
 DECLARE: Final = _declare_row(57, "declare shard", _declare, GIVEN)
+DECLARE_FOR_ACK: Final = _declare_row(104, "declare for ack", _declare, GIVEN)
+"""The DECLARE before a transaction with an ACK. Like that transaction, it may exceed the memory limits."""
+
 DECLARE_0_1: Final = _declare_row(40, "declare", _declare_0_1, GIVEN_0_1)
 
 

@@ -1,6 +1,7 @@
 """The commands of transactions. Each has its row below its handler (`gimmal.wire.commands`).
 
-The first argument is the id of the transaction: 16 random bytes, new for each attempt.
+The first argument is the id of the transaction: 16 bytes, random and new for each attempt. If the transaction has an
+ACK, the first four are `ACK_MARK`: its participants do not see that step, and a full node needs to know of it.
 
 A transaction commits exactly if its COMMIT succeeds. COMMIT fails after the deadline, and RESOLVE aborts only after it,
 both by the time in the log of the home. That time never decreases. So they exclude each other whatever the clocks of
@@ -21,7 +22,7 @@ from gimmal.wire import limits
 from gimmal.wire.commands import STEPS, Name, Part
 from gimmal.wire.messages import Refusal
 from gimmal.wire.rights import ANY_WRITE
-from gimmal.wire.schema import BOOL, NATURAL, Int, Many
+from gimmal.wire.schema import BOOL, NATURAL, Bytes, Int, Many
 
 Vote: TypeAlias = tuple[int, int, bytes]
 """The result of PREPARE and COMMIT: (0, deadline in Unix ms, b""), or (refusal, index of the step, reason)."""
@@ -29,6 +30,7 @@ Vote: TypeAlias = tuple[int, int, bytes]
 PART: Final = Part("transactions")
 
 ID_BYTES: Final = 16
+ACK_MARK: Final = b"ack:"
 ID: Final = Name(ID_BYTES, ID_BYTES)
 PARTITION: Final = Int(0, limits.PARTITIONS_MAX - 1)
 PARTICIPANTS: Final = Many(PARTITION, low=0, high=limits.TRANSACTION_PARTITIONS_MAX)
@@ -109,6 +111,19 @@ def _commit_growth(state: Any, command: Command) -> tuple[int, int]:
 COMMIT: Final = PART.write(
     98, "commit", _commit, ID, NATURAL, PARTICIPANTS, STEPS, right=ANY_WRITE, growth=_commit_growth
 )
+
+
+def _decline(state: Transactions, seq: int, now_ms: int, command: Command) -> Vote:
+    """Fail a COMMIT for which the leader has no room. The leader logs this in its place, in the session of the client.
+
+    The session gives the same result to each copy of the COMMIT, so the client may abort at once.
+    """
+    _, _transaction, refusal, reason = command
+    return refusal, 0, reason
+
+
+_REFUSAL: Final = Int(1, 255)
+DECLINE: Final = PART.internal(103, "decline (leader)", _decline, ID, _REFUSAL, Bytes(0, 4_096), may_free=False)
 
 
 def _abort(state: Transactions, seq: int, now_ms: int, command: Command) -> bool:

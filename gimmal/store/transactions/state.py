@@ -44,6 +44,7 @@ class Transactions:
         "_pinned_bytes",
         "decided_last",
         "decisions",
+        "held_bytes",
         "keys",
         "locks",
         "pauses",
@@ -58,6 +59,7 @@ class Transactions:
         self.locks: Final[dict[Lock, bytes]] = {}  # exactly those of `prepared`, with the id of their transaction
         self._message_counts: Final[dict[bytes, int]] = {}  # of `prepared`, by shard; none is 0
         self._pinned_bytes: Final[dict[bytes, int]] = {}  # of each of `prepared`; groups may change meanwhile
+        self.held_bytes = 0  # their sum
         # Transactions that have committed here, with the participants that may not have finished.
         self.decisions: Final[dict[bytes, tuple[int, ...]]] = {}
         self.decided_last = 0  # the number of the last entry that has added a decision
@@ -77,6 +79,7 @@ class Transactions:
             if shard is not None and shard.groups:
                 size_bytes += count * (len(shard.groups) - 1) * PER_GROUP_BYTES
         self._pinned_bytes[transaction] = size_bytes
+        self.held_bytes += size_bytes
         self.keys.footprint.pin(size_bytes)
 
     def release(self, transaction: bytes) -> Prepared | None:
@@ -89,7 +92,9 @@ class Transactions:
                 self._message_counts[key] -= count
                 if not self._message_counts[key]:
                     del self._message_counts[key]
-            self.keys.footprint.pin(-self._pinned_bytes.pop(transaction))
+            size_bytes = self._pinned_bytes.pop(transaction)
+            self.held_bytes -= size_bytes
+            self.keys.footprint.pin(-size_bytes)
         return prepared
 
     def set_decision(self, transaction: bytes, participants: tuple[int, ...]) -> None:

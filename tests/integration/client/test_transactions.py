@@ -5,8 +5,10 @@ import logging
 import signal
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 from uuid import uuid4
 
@@ -18,6 +20,7 @@ from gimmal import (
     Conflict,
     InvalidArgument,
     Message,
+    OutOfMemory,
     PermissionDenied,
     StaleLease,
     TooLarge,
@@ -84,6 +87,26 @@ def test_a_changed_key_is_a_conflict_and_transact_raises_it_at_the_timeout(db: C
     with pytest.raises(Conflict, match="attempts within 1 s"):
         db.transact(slow, timeout=1.0)
     assert db.get(names[1]) is None
+
+
+@pytest.mark.slow
+def test_a_consumer_that_acknowledges_in_transactions_empties_a_full_node() -> None:
+    def pay(message: Message) -> None:
+        with db.transaction() as tx:
+            tx.incr("revenue")
+            tx.produce("{receipts}", "paid")
+            tx.ack(message)
+        paid.release()
+
+    with LocalCluster(1, partitions=16, max_memory="200kb") as cluster, cluster.connect(timeout=CALL_S) as db:
+        orders, paid, count = db.queue("orders"), threading.Semaphore(0), 0
+        with suppress(OutOfMemory):
+            while True:
+                orders.produce(bytes(1_000))
+                count += 1
+        orders.start_consumer("worker", pay, pass_message=True, concurrency=8)
+        assert all(paid.acquire(timeout=CALL_S) for _ in range(count))
+        assert (orders.stats()["completed"], orders.stats()["dead_letter"], db.get("revenue")) == (count, 0, count)
 
 
 def test_a_check_notices_changes_that_leave_the_version(db: Client, names: list[str]) -> None:

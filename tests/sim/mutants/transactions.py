@@ -7,6 +7,7 @@ from random import Random
 from typing import Any, Final
 
 from gimmal.client.transactions import commit, draft
+from gimmal.node.data import admission, reserve
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.data.reads import Reads
 from gimmal.node.transactions import leader, lock_waits
@@ -20,6 +21,7 @@ from gimmal.store.transactions.commands import ABORT, FINISH, FORGET, RESOLVE
 from gimmal.store.transactions.state import Transactions
 from gimmal.types import Command, Instant
 from gimmal.wire import limits
+from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
 from tests.changes import Change
 from tests.harness.cluster.queue_world import QueueWorld
@@ -29,6 +31,7 @@ from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.transactions.workload import ATOMIC, SERIALIZABLE, UNLOCKED
 from tests.sim.mutants.mutant import Mutant, always
+from tests.unit.node.transactions import test_draining as draining
 from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_protocol as protocol
 from tests.unit.store import test_stamps as stamps
@@ -249,5 +252,42 @@ TRANSACTIONS: Final = (
         (Reads, "_waits_for_tracking", always(False)),
         stamped_reads.test_a_stamp_outlasts_its_leader,
         is_changed=False,
+    ),
+    _of_test(
+        "bookkeeping counts as new data",
+        (reserve.Reserve, "_adds_nothing", always(False)),
+        draining.test_a_transaction_that_adds_nothing_is_accepted_like_a_delete,
+    ),
+    _of_test(
+        "no reserve for acks",
+        (reserve, "may_use_reserve", always(False)),
+        draining.test_workers_empty_their_queue_although_the_memory_is_full,
+        at_once=2,
+    ),
+    _of_test(
+        "a reserve for all transactions",
+        (reserve, "may_use_reserve", always(True)),
+        draining.test_a_transaction_without_an_ack_has_no_reserve_and_leaves_no_lock,
+    ),
+    _of_test(
+        "a larger reserve",
+        (reserve, "RESERVE_PERCENT", lambda _: 15),
+        draining.test_all_transactions_with_an_ack_exceed_the_limit_by_a_tenth_at_most,
+    ),
+    _of_test(
+        "bookkeeping uses up the reserve",
+        (reserve.Reserve, "bookkeeping_bytes", always(0)),
+        draining.test_workers_empty_their_queue_although_the_memory_is_full,
+        at_once=draining.MESSAGES,
+    ),
+    _of_test(
+        "a full node refuses COMMIT without the log",
+        (admission, "named_partitions", always(())),
+        draining.test_a_transaction_without_an_ack_has_no_reserve_and_leaves_no_lock,
+    ),
+    _of_test(
+        "a full disk refuses all transactions",
+        (admission, "frees_or_keeps", lambda _: lambda keys, queues, command: COMMANDS[command[0]].growth is None),
+        draining.test_a_new_worker_empties_its_queue_although_the_disk_is_full,
     ),
 )

@@ -1,0 +1,167 @@
+"""Workers that acknowledge in transactions empty a node whose memory or disk is full."""
+
+from functools import partial
+from typing import Any
+
+import pytest
+
+from gimmal.client.commands import Commands
+from gimmal.client.flows import BackgroundStep
+from gimmal.client.transactions.commit import commit
+from gimmal.errors import OutOfDisk, OutOfMemory
+from gimmal.hashing import key_slot, partition_of
+from gimmal.node.data import reserve
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.storage.wal import WriteAheadLog
+from gimmal.store import keys as kv
+from gimmal.store.queues import commands as queues
+from gimmal.store.transactions.commands import COMMIT, ID_BYTES
+from gimmal.types import Command
+from gimmal.wire.messages import Refusal
+from gimmal.wire.queue_settings import given_of
+from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
+from tests.harness.cluster.replicated_network import three_replicas
+from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
+from tests.harness.cluster.transactions import Steps, has, is_settled, keys_in
+
+LIMIT_BYTES = 60_000
+MESSAGES = 24
+
+
+class FullCluster:
+    """Three nodes at their `max_memory`, with a backlog of orders and a counter for each of them."""
+
+    def __init__(self) -> None:
+        self.world = world = QueueWorld(
+            table=three_replicas(8), memory=dict.fromkeys(("n1", "n2", "n3"), MemoryLimits(max_memory_bytes=10**9))
+        )
+        self.client = world.client()
+        self.orders = self.client.queue("orders", shards=1)
+        self.receipts = self.client.queue("{receipts}")  # it has one shard, and does not exist yet
+        self.counters = [f"revenue:{number}" for number in range(MESSAGES)]
+        self.orders.now(self.orders.produce_many([bytes(500)] * MESSAGES))
+        self.messages = self.orders.now(self.orders.consume(most=MESSAGES, lease=600.0))
+        self.client.call(Commands.set_many, dict.fromkeys([*self.counters, *keys_in(world, 0, 7)], 0), None)
+        world.run(0.2)
+        self.client.call(Commands.set, "ballast", bytes(LIMIT_BYTES - self.used_bytes() - 200))
+        world.run(0.2)
+        for core in world.cores.values():
+            core.serving.components.memory._limits = MemoryLimits(max_memory_bytes=LIMIT_BYTES)
+
+    def used_bytes(self) -> int:
+        return max(core.serving.replica_manager.footprint.size_bytes for core in self.world.cores.values())
+
+    def finish(self, *flows: RunningFlow) -> list[BaseException | None]:
+        """Return the errors of commits, when they have ended."""
+        while not all(flow.is_done for flow in flows):
+            self.world.run(0.02)
+        self.world.run(0.1)  # until the followers have applied them
+        return [flow.failed for flow in flows]
+
+    def pay(self, number: int, receipt: bytes = b"paid") -> RunningFlow:
+        steps = Steps(self.client).incr(self.counters[number]).produce("{receipts}", receipt)
+        return steps.ack(self.messages[number]).commit(timeout=20.0)
+
+
+@pytest.mark.parametrize("at_once", [2, MESSAGES])
+def test_workers_empty_their_queue_although_the_memory_is_full(at_once: int) -> None:
+    """With all messages at once, the prepared increments alone are larger than the reserve."""
+    full = FullCluster()
+    for first in range(0, MESSAGES, at_once):
+        assert full.finish(*map(full.pay, range(first, first + at_once))) == [None] * at_once
+    assert (full.orders.counts(), full.receipts.counts()) == ((0, 0, MESSAGES, 0), (MESSAGES, 0, 0, 0))
+    assert [full.world.value(key) for key in full.counters] == [1] * MESSAGES
+    assert full.used_bytes() < LIMIT_BYTES
+
+
+def test_all_transactions_with_an_ack_exceed_the_limit_by_a_tenth_at_most() -> None:
+    full = FullCluster()
+    errors = full.finish(*[full.pay(number, bytes(1_500)) for number in range(4)])
+    errors += [error for number in range(4, 8) for error in full.finish(full.pay(number, bytes(1_500)))]
+    assert {type(error) for error in errors} == {type(None), OutOfMemory}
+    assert LIMIT_BYTES < full.used_bytes() <= 1.1 * LIMIT_BYTES
+    assert is_settled(full.world)
+
+
+def test_a_transaction_that_adds_nothing_is_accepted_like_a_delete() -> None:
+    full = FullCluster()
+    steps = Steps(full.client).incr(*keys_in(full.world, 0, 7)).check("missing", 0)
+    steps.draft.write(full.world.commands.delete("ballast"))
+    assert full.finish(steps.commit()) == [None]
+    assert full.used_bytes() < LIMIT_BYTES / 2
+
+
+@pytest.mark.source_only
+def test_prepared_transactions_that_add_nothing_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reserve, "HELD_BYTES_MAX", 1)
+    full = FullCluster()
+    low, high = keys_in(full.world, 0, 7)
+    full.world.fate = lambda address, message: 1.0 if has(COMMIT)(message) else 0.001
+    first = Steps(full.client).incr(low, high).commit()
+    full.world.run(0.1)
+    second = Steps(full.client).check(f"{{{low}}}other", 0).incr(high).commit()
+    assert [type(error) for error in full.finish(first, second)] == [type(None), OutOfMemory]
+
+
+def test_a_transaction_without_an_ack_has_no_reserve_and_leaves_no_lock() -> None:
+    full = FullCluster()
+    low, high = keys_in(full.world, 0, 7)
+    (error,) = full.finish(Steps(full.client).incr(low).set(high, bytes(300)).commit())
+    assert isinstance(error, OutOfMemory)
+    assert (is_settled(full.world), full.world.value(low)) == (True, 0)
+
+
+def test_a_late_copy_of_a_declined_commit_is_not_applied() -> None:
+    full = FullCluster()
+    world, (low, high) = full.world, keys_in(full.world, 0, 7)
+    full.finish(Steps(full.client).incr(low, high).set(f"{{{high}}}new", bytes(300)).commit())
+    address, request = next(one for one in full.client.requests if has(COMMIT)(one[1]))
+    full.client.call(Commands.delete, "ballast")
+    world.run(0.2)
+    world.cores[address].receive(full.client.identity, request, world.instant())
+    world.run(0.2)
+    assert (world.value(low), world.value(high)) == (0, 0)
+
+
+# -- a full disk
+
+
+def commit_on(node: StoredNode, *steps: Command) -> None:
+    """Run the flow of the client against a node."""
+    placed = [(partition_of(key_slot(step[1]), PARTITIONS), step) for step in steps]
+    flow, results = commit(placed, partial(node.rng.randbytes, ID_BYTES)), None
+    while True:
+        try:
+            step: Any = flow.send(results)
+        except StopIteration:
+            return
+        replies = []
+        for partition, command in (step.call if isinstance(step, BackgroundStep) else step).parts:
+            reply = node.ask(command, partition=partition)
+            if reply == "nothing":  # the participants have yet to finish
+                node.wait(0.1)
+                reply = node.answers[node.asked]
+            replies.append(OutOfDisk("refused") if reply is Refusal.OUT_OF_DISK else reply)
+        results = replies
+
+
+def test_a_new_worker_empties_its_queue_although_the_disk_is_full() -> None:
+    node, shard, group, client = StoredNode(), b"{orders/0}", b"default", bytes(16)
+    keys = [b"order:%d" % number for number in range(8)]
+    declaring = (queues.DECLARE, shard, given_of()), (queues.CREATE_GROUP, shard, group)
+    producing = queues.PRODUCE, shard, (0, 0, 0), tuple([(key, b"", b"") for key in keys])
+    for command in (*declaring, producing, *[(kv.SET, key, b"\x01", 0, 0, None) for key in keys]):
+        node.ask(command)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(WriteAheadLog, "space", lambda _: (10, 1_000))
+        node.wait(1.1)
+        assert [type(node.ask(command)) for command in declaring] == [tuple, bool]
+        assert node.ask((queues.CREATE_GROUP, shard, b"new")) == Refusal.OUT_OF_DISK
+        for key in keys:
+            with pytest.raises(OutOfDisk):
+                commit_on(node, *[(kv.CHECK, other, 0) for other in (b"a", b"b", b"c")], (kv.INCR, key, 1, 0, 0))
+        for number, token, *_, key in node.ask((queues.CONSUME, shard, group, (client, b"me"), 1, (8, 0, 0, 0))):
+            commit_on(node, (kv.DELETE, key, None), (queues.ACK, shard, group, client, ((number, token),)))
+        node.wait(0.2)
+    assert node.ask((queues.QUEUE_STATS, shard, group))[:4] == (0, 0, len(keys), 0)
+    assert node.core.data.serving.replica_manager.footprint.entries == 0
