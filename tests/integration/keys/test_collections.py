@@ -4,6 +4,7 @@ import re
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +73,31 @@ def test_a_hash_larger_than_a_message_is_read_in_pages(gimmal_cluster: LocalClus
             db.hset(key, name, value)
         assert db.hgetall(key) == fields
         assert db.hmget(key, "c", "none", "a", "b") == [fields["c"], None, fields["a"], fields["b"]]
+        db.delete(key)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_whole_read_lacks_no_member_beside_a_writer(gimmal_cluster: LocalCluster, key: str, full: bool) -> None:
+    count, has_ended = 100_000 if full else 5_000, threading.Event()
+
+    def move_to_the_top(names: list[str]) -> None:
+        for name in cycle(names):
+            db.zincrby(key, 1_000_000, name)
+            if has_ended.is_set():
+                return
+
+    with gimmal_cluster.connect(timeout=PATIENCE_S) as db, ThreadPoolExecutor() as pool:
+        fill(db, key, count)
+        names = db.zrange(key, 0, -1)
+        writer = pool.submit(move_to_the_top, names)
+        try:
+            for _ in range(10):
+                assert sorted(db.zrange(key, 0, -1, desc=True)) == sorted(names)
+            assert [name for name, _ in db.zscan_iter(key)] == sorted(names)
+        finally:
+            has_ended.set()
+        writer.result()
         db.delete(key)
 
 

@@ -14,6 +14,7 @@ from tests.sim.mutants.cluster import CLUSTER
 from tests.sim.mutants.leases import LEASES
 from tests.sim.mutants.mutant import Mutant
 from tests.sim.mutants.queues import QUEUES
+from tests.sim.mutants.reads import READS
 from tests.sim.mutants.reassignments import REASSIGNMENTS
 from tests.sim.mutants.recovery import RECOVERY_RULES
 from tests.sim.mutants.replication import MISSING_ONCE, REPLICATION, SNAPSHOTS
@@ -76,6 +77,7 @@ GROUPS: Final = (
     Group("Time", TIMES, run_cluster),
     Group("Queues", QUEUES, run_cluster),
     Group("Channels", CHANNELS, run_cluster),
+    Group("Reads", READS, run_cluster),
     Group("Transactions", TRANSACTIONS, run_cluster),
 )
 MUTANTS: Final = {mutant.name: mutant for group in GROUPS for mutant in group.mutants}
