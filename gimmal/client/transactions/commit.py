@@ -7,6 +7,7 @@ ascending order and wait. A transaction then only waits for a partition above al
 If a backup has paused the home, the attempt aborts. The next one waits for the end of the pause without a lock.
 """
 
+from binascii import crc32
 from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Final, NamedTuple, TypeAlias
@@ -16,11 +17,12 @@ from gimmal.client.core.calls import Call, GatherCall
 from gimmal.client.core.retry import ACTION_BY_REFUSAL, UNKNOWN_REFUSAL
 from gimmal.client.flows import BackgroundStep, Flow
 from gimmal.errors import GimmalError, InvalidArgument, OperationTimeout, Overloaded
-from gimmal.store.queues.commands import ACK
+from gimmal.store import keys as kv
+from gimmal.store.queues.commands import ACK, PRODUCE
 from gimmal.store.transactions.backups import RESUMED
 from gimmal.store.transactions.commands import ABORT, ACK_MARK, COMMIT, PREPARE, Vote
 from gimmal.store.transactions.state import PAUSED, locks_of
-from gimmal.store.transactions.steps import Steps
+from gimmal.store.transactions.steps import ORDER, Steps
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -76,6 +78,8 @@ def plan_of(steps: Sequence[PlacedStep]) -> Plan:
             f"the transaction uses {len(by_partition)} partitions, and the limit is "
             f"{limits.TRANSACTION_PARTITIONS_MAX}: use fewer keys, or give some of them the same {{tag}}"
         )
+    for partition, step in ordering_steps(steps):
+        by_partition[partition].append(step)
     highest = max(by_partition)
     home = next((partition for partition, step in steps if step[0] == ACK), highest)
     own = tuple(by_partition.pop(home))
@@ -88,6 +92,19 @@ def plan_of(steps: Sequence[PlacedStep]) -> Plan:
 def id_of(plan: Plan, secret: bytes) -> bytes:
     """Return the id of an attempt. It tells full nodes whether the transaction acknowledges a message."""
     return ACK_MARK + secret[len(ACK_MARK) :] if any(step[0] == ACK for step in plan.own) else secret
+
+
+def ordering_steps(steps: Sequence[PlacedStep]) -> list[PlacedStep]:
+    """Return an ORDER for each partition that gets messages. Its own keys need none, because it locks them anyway."""
+    shard_by_partition = {partition: step[1] for partition, step in steps if step[0] == PRODUCE}
+    if not shard_by_partition:
+        return []
+    keys = {(partition, crc32(step[1])) for partition, step in steps if COMMANDS[step[0]].part is kv.PART}
+    ordering: list[PlacedStep] = []
+    for partition, shard in shard_by_partition.items():
+        if checksums := sorted({checksum for other, checksum in keys if other != partition}):
+            ordering.append((partition, (ORDER, shard, tuple(checksums))))
+    return ordering
 
 
 def may_lock_last(home: int, highest: int, steps: Steps) -> bool:

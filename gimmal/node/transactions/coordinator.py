@@ -7,7 +7,8 @@ FINISH, FORGET and ABORT each follow from a committed entry, never from the stat
 without knowing it. So any of them may be lost, late or repeated. FINISH and RESOLVE are sent again every 0.2 s.
 A leader does not log one again before it has committed: the repeats would slow down a slow partition further.
 
-The reply to a COMMIT waits until all participants have finished, for 0.2 s at most. The home logs one FORGET for all.
+The reply to a COMMIT waits until all participants have finished, so that every later call finds all its steps. A leader
+that is replaced meanwhile leaves the reply to the next one, which gets a retry. The home logs one FORGET for all.
 """
 
 import math
@@ -40,7 +41,7 @@ class _Waiting:
 
 @dataclass(slots=True)
 class _Decided:
-    """A transaction that has committed here. `reply` is the ticket and the result of its COMMIT, until it is sent."""
+    """A transaction that has committed here. `reply` is the ticket and the result of its last COMMIT, until sent."""
 
     participants: tuple[int, ...]
     unfinished: list[int]
@@ -78,7 +79,9 @@ class Coordinator:
         for place in [place for place in self._waiting if place[0] == partition]:
             del self._waiting[place]
         for place in [place for place in self._decided if place[0] == partition]:
-            self._reply(self._decided.pop(place))
+            reply = self._decided.pop(place).reply
+            if reply is not None:
+                self._leave_to_next_leader(partition, reply[0])
         for proposal in [proposal for proposal in self._seq_by_proposal if proposal[0] == partition]:
             del self._seq_by_proposal[proposal]
 
@@ -123,11 +126,20 @@ class Coordinator:
 
     def delays_reply(self, partition: int, ticket: WriteTicket, commit: Command, result: Any) -> bool:
         """Return whether the reply to an executed COMMIT is sent later, when all partitions have finished."""
-        has_failed = type(result) is Refused or bool(result[0])
-        decided = None if has_failed else self._decided.get((partition, commit[1]))
-        if decided is not None:
-            decided.reply = ticket, result
-        return decided is not None
+        _, transaction, _, participants, _ = commit
+        if type(result) is Refused or result[0] or not participants:
+            return False
+        if partition not in self._served:
+            self._leave_to_next_leader(partition, ticket)
+            return True
+        decided = self._decided.get((partition, transaction))
+        if decided is None or not decided.unfinished:
+            return False
+        decided.reply = ticket, result
+        return True
+
+    def _leave_to_next_leader(self, partition: int, ticket: WriteTicket) -> None:
+        self._leadership.refuse.undecided(ticket.caller, ticket.number, partition)
 
     def _reply(self, decided: _Decided) -> None:
         if decided.reply is not None:
@@ -199,7 +211,6 @@ class Coordinator:
         for place, decided in self._decided.items():
             if decided.resend_at_s <= now_s:
                 decided.resend_at_s = now_s + RESEND_AFTER_S
-                self._reply(decided)
                 self._send_finish(place, decided)
                 if not decided.unfinished:
                     self._propose(place[0], (FORGET, place[1], decided.participants))

@@ -13,7 +13,7 @@ from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import ACK, Outcome
 from gimmal.store.transactions.commands import ABORT, COMMIT, PART, PREPARE, named_partitions, vote_against
 from gimmal.store.transactions.state import locks_of
-from gimmal.store.transactions.steps import Steps, outdated_check
+from gimmal.store.transactions.steps import ORDER, Steps, outdated_check
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
@@ -21,14 +21,15 @@ from gimmal.wire.peer_messages import TransactionCommands
 
 
 class _CommitTicket(WriteTicket):
-    """Answers a COMMIT when its steps are in place in all partitions, so that the client finds their keys unlocked."""
+    """Answers a COMMIT, or its retry, when its steps are in place in all partitions."""
 
     def __init__(self, write: Write, coordinator: Coordinator) -> None:
         super().__init__(write.caller, write.number)
         self._coordinator = coordinator
+        self._commit = write.command
 
     def on_committed(self, leadership: Leadership, partition: int, command: Command | None, result: Any) -> None:
-        if command is None or not self._coordinator.delays_reply(partition, self, command, result):
+        if not self._coordinator.delays_reply(partition, self, self._commit, result):
             super().on_committed(leadership, partition, command, result)
 
 
@@ -89,7 +90,7 @@ class TransactionLeader(Component):
             self.restart_expiry(partition, steps)
         if command[0] == ABORT:
             steps = tuple([step for step in steps if COMMANDS[step[0]].part is kv.PART])
-        self.leadership.report_steps(partition, [(step, _result_of(step)) for step in steps])
+        self.leadership.report_steps(partition, [(step, _result_of(step)) for step in steps if step[0] != ORDER])
 
     def after_commits(self) -> None:
         self.lock_waits.after_commits()

@@ -1,6 +1,7 @@
 """The prepared transactions of one partition with their locks, and its decisions. Both count as pinned memory.
 
 A lock is a key, or (shard, group key) of a message: messages with one group key keep the order of their transactions.
+So do the messages of transactions with a common key in another partition: their lock is its checksum (`ORDER`).
 """
 
 from collections.abc import Mapping
@@ -12,13 +13,13 @@ from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.shard import PER_GROUP_BYTES
-from gimmal.store.transactions.steps import Steps, message_counts
+from gimmal.store.transactions.steps import ORDER, Steps, message_counts
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, ENTRY_BYTES, size_of
 from gimmal.wire.messages import Refusal
 
-Lock: TypeAlias = bytes | tuple[bytes, bytes]
+Lock: TypeAlias = bytes | tuple[bytes, bytes] | int
 
 LOCKED: Final = Refused(Refusal.LOCKED, "a transaction has locked the key")
 PAUSED: Final = Refused(Refusal.PAUSED, "a backup with --consistent has paused transactions over several partitions")
@@ -153,6 +154,8 @@ def locks_of(commands: Steps) -> list[Lock]:
             locks += spec.keys(command)
         elif spec.code == queue_commands.PRODUCE:
             locks += [(command[1], group_key) for _, group_key, _ in command[3] if group_key]
+        elif spec.code == ORDER:
+            locks += command[2]
     return locks
 
 

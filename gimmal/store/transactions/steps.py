@@ -13,8 +13,10 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.transactions.stamps import EXACT_CHECK, is_unchanged
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS
+from gimmal.wire.commands import COMMANDS, as_step
 from gimmal.wire.messages import Refusal
+from gimmal.wire.rights import PRODUCE
+from gimmal.wire.schema import Int, Many
 
 Steps: TypeAlias = tuple[Command, ...]
 
@@ -23,6 +25,20 @@ _STALE: Final = Refused(Refusal.STALE_DELIVERY, "the message was settled, redeli
 _TOO_MUCH_WORK: Final = Refused(
     Refusal.TOO_LARGE, f"messages times consumer groups exceed {limits.GROUP_WORK_MAX:,}: produce fewer at once"
 )
+
+
+def _order(queues: Queues, now_ms: int, command: Command) -> None:
+    """Do nothing. As a step, this locks the checksums of the keys that a transaction has in other partitions.
+
+    Those partitions may unlock a key before this one has added the messages. The next transaction on the key then waits
+    here, so its messages follow. Transactions on other keys, and plain calls, need none of these locks.
+    """
+
+
+_CHECKSUMS: Final = Many(Int(0, 2**32 - 1), high=limits.TRANSACTION_STEPS_MAX)
+ORDER: Final = queue_commands.PART.read(110, "order messages", _order, queue_commands.SHARD, _CHECKSUMS, right=PRODUCE)
+
+as_step(ORDER)
 
 
 def first_failure(keys: Keys, queues: Queues, now_ms: int, steps: Steps) -> tuple[int, Refused] | None:
@@ -112,7 +128,7 @@ def apply_steps(keys: Keys, queues: Queues, seq: int, steps: Steps, *, tried_ms:
             if step[1] in queues.shards:
                 queue_commands.add_messages(queues, now_ms, step)
         elif spec.write is None:
-            continue  # a check
+            continue  # it only checks or locks
         elif spec.part is kv.PART:
             spec.write(keys, seq, tried_ms, step)
         else:

@@ -160,6 +160,7 @@ class World:
         self.received: Counter[tuple[bytes, int]] = Counter()
         self.refuse: Callable[[int], Refusal | None] = lambda number: None
         self.fate: Fate = lambda address, message: 0.001
+        self.peer_fate: Callable[[str, bytes], float | None] = lambda address, frame: PEER_DELAY_S  # by the receiver
         self._in_flight: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = 0
         self.cores: dict[str, DataPlane] = {}
@@ -271,7 +272,9 @@ class World:
                 core.receive_from_node(peer_message(frame), self.instant())
                 self.settle(to, core)
 
-        self.post(PEER_DELAY_S, deliver)
+        delay = self.peer_fate(to, frame)
+        if delay is not DROP:
+            self.post(delay, deliver)
 
     def _refuse_some(self, core: DataPlane, address: str, client: FakeClient, request: Request) -> Request:
         """Refuse operations for which `refuse` returns an error, and return the rest of the request."""

@@ -17,7 +17,7 @@ from gimmal.client.transactions.stamps import Stamped, stamped
 from gimmal.store.engine import Engine
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.wire.messages import Message, Request
-from tests.harness.cluster.fake_network import DROP, Fate
+from tests.harness.cluster.fake_network import DROP, Fate, World
 from tests.harness.cluster.queue_world import QueueClient, QueueWorld, RunningFlow
 
 
@@ -69,7 +69,7 @@ class Steps:
         return RunningFlow(self.client, flow, timeout, 0.0)
 
 
-def keys_in(world: QueueWorld, *partitions: int, prefix: str = "k") -> list[str]:
+def keys_in(world: World, *partitions: int, prefix: str = "k") -> list[str]:
     """Return one key of each of these partitions."""
     return [
         next(key for number in range(100_000) if world.partition(key := f"{prefix}{number}") == partition)
@@ -95,3 +95,9 @@ def engines(world: QueueWorld) -> list[Engine]:
 def is_settled(world: QueueWorld) -> bool:
     """Return whether no replica has a lock, a prepared transaction or a decision."""
     return not any(one.locks or one.transactions.prepared or one.transactions.decisions for one in engines(world))
+
+
+def led_apart(world: QueueWorld, count: int) -> list[int]:
+    """Return partitions with different leaders, in ascending order."""
+    by_leader = {row.leader: partition for partition, row in enumerate(world.table.partitions)}
+    return sorted(by_leader.values())[:count]

@@ -31,6 +31,7 @@ from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.transactions.workload import ATOMIC, SERIALIZABLE, UNLOCKED
 from tests.sim.mutants.mutant import Mutant, always
+from tests.unit.node.transactions import test_commit_order as order
 from tests.unit.node.transactions import test_draining as draining
 from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_protocol as protocol
@@ -140,6 +141,10 @@ def _trusting_forgotten_positions(original: Any) -> Any:
 
 def _without_changes(original: Any) -> Any:
     return lambda state: original(state)._replace(changes=None)
+
+
+def _answering_at_once(original: Any) -> Any:
+    return lambda coordinator, _, ticket: coordinator._leadership.reply(ticket.caller, ticket.number, (0, 0, b""))
 
 
 def _of_schedules(name: str, change: Change, checks: tuple[str, ...] = _SAFETY) -> Mutant:
@@ -289,5 +294,23 @@ TRANSACTIONS: Final = (
         "a full disk refuses all transactions",
         (admission, "frees_or_keeps", lambda _: lambda keys, queues, command: COMMANDS[command[0]].growth is None),
         draining.test_a_new_worker_empties_its_queue_although_the_disk_is_full,
+    ),
+    _of_test(
+        "COMMIT is answered before FINISH",
+        (Coordinator, "delays_reply", always(False)),
+        order.test_a_produce_after_a_commit_follows_its_message,
+        event="retry",
+    ),
+    _of_test(
+        "a replaced home answers the COMMIT",
+        (Coordinator, "_leave_to_next_leader", _answering_at_once),
+        order.test_a_produce_after_a_commit_follows_its_message,
+        event="early transfer",
+    ),
+    _of_test(
+        "messages ignore common keys",
+        (commit, "ordering_steps", always([])),
+        order.test_transactions_on_one_key_deliver_in_the_order_of_their_commits,
+        second_home="key",
     ),
 )

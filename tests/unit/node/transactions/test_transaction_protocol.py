@@ -238,7 +238,7 @@ def test_a_new_leader_continues_a_transaction(
     assert is_settled(world)
 
 
-def test_a_commit_returns_without_a_slow_participant_whose_reads_wait(world: QueueWorld, client: QueueClient) -> None:
+def test_a_commit_and_reads_wait_for_a_slow_participant(world: QueueWorld, client: QueueClient) -> None:
     low, high = keys_in(world, 0, 7)
     world.fate = delaying(COMMIT, 0.1)
     running = Steps(client).incr(low, high).commit()
@@ -251,10 +251,10 @@ def test_a_commit_returns_without_a_slow_participant_whose_reads_wait(world: Que
     world.run(0.35)
     read = client.get(low)
     world.run(0.5)
-    assert (running.result(), read.is_done, values(world, low, high)) == (None, False, [0, 1])
+    assert (running.is_done, read.is_done, values(world, low, high)) == (False, False, [0, 1])
     del world._send_to_node
     world.run(0.4)
-    assert read.result() == 1
+    assert (running.result(), read.result()) == (None, 1)
     assert is_settled(world)
 
 
