@@ -248,6 +248,9 @@ class ErrorBuilder:
             return NoRoute(f"{text}, nothing was sent; retry when the partition has a leader{after}")
         if link.is_ready and before:
             return NoRoute(f"{text}, nothing was sent: {before}")
+        if link.is_ready:
+            text += ", because the time was over before it could be sent; retry, or use a longer timeout"
+            return OperationTimeout(text, maybe_applied=False)
         node = self._routes.describe_node(link.address)
         return NoRoute(
             f"{text}: {node} is not reachable, nothing was sent; {_advice(link, 'check that it runs')}{after}"

@@ -4,19 +4,22 @@ An attempt sends PREPARE to each participant, and then COMMIT to the home. It is
 its deadline. The first attempt prepares all participants at once, and waits for no lock there. Later ones prepare in
 ascending order and wait. A transaction then only waits for a partition above all that it holds, so none deadlock.
 
+A wait takes only a part of the time that is left (`PrepareCall`, `gimmal.client.core.permits`). Then the attempt fails,
+and the next one queues at the end. So under overload, a lock goes to a transaction that still has the time to commit.
+
 If a backup has paused the home, the attempt aborts. The next one waits for the end of the pause without a lock.
 """
 
+import math
 from binascii import crc32
 from collections.abc import Callable, Sequence
-from itertools import count
 from typing import Final, NamedTuple, TypeAlias
 
 from gimmal.client.arguments import name_text
-from gimmal.client.core.calls import Call, GatherCall
+from gimmal.client.core.calls import UNANSWERED, Call, GatherCall, Permit, PrepareCall
 from gimmal.client.core.retry import ACTION_BY_REFUSAL, UNKNOWN_REFUSAL
 from gimmal.client.flows import BackgroundStep, Flow
-from gimmal.errors import GimmalError, InvalidArgument, OperationTimeout, Overloaded
+from gimmal.errors import GimmalError, InvalidArgument, OperationTimeout, Overloaded, PermissionDenied, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.queues.commands import ACK, PRODUCE
 from gimmal.store.transactions.backups import RESUMED
@@ -32,7 +35,9 @@ PlacedStep: TypeAlias = tuple[int, Command]
 """A step with its partition."""
 
 _HOLD_MS: Final = 2_000
-_WORTH_ANOTHER_ATTEMPT: Final = Refusal.LOCKED, Refusal.TOO_LATE
+_LARGE_STEPS_MIN: Final = 32
+_NOT_APPLIED: Final = Unavailable, PermissionDenied
+"""The client raises these only if each copy of a write was refused, or none was sent. A full node votes."""
 
 
 class Plan(NamedTuple):
@@ -49,23 +54,42 @@ class _Failure(NamedTuple):
     reason: bytes
 
 
+class _History:
+    """What the attempts of a commit have met, for the text of a timeout."""
+
+    def __init__(self) -> None:
+        self.attempts = 0
+        self.late_count = 0
+        self.waited_for = ""
+
+    def explain(self, error: OperationTimeout) -> OperationTimeout:
+        text = f"{error}. Attempts of the transaction: {self.attempts:,}"
+        if self.waited_for:
+            text += f". It has waited for {self.waited_for}"
+        if self.late_count:
+            text += f". Earlier attempts that have missed their deadline (TOO_LATE): {self.late_count:,}"
+            text += ". Run gimmal doctor"
+        return OperationTimeout(text, maybe_applied=error.maybe_applied)
+
+
 def commit(steps: Sequence[PlacedStep], new_id: Callable[[], bytes]) -> Flow[None]:
     """Apply all steps or none. `new_id` returns 16 secret bytes. Raises the error of the step that has failed."""
     if not steps:
         return
-    plan, late_count = plan_of(steps), 0
-    for number in count():
-        try:
-            failure = yield from _attempt(plan, id_of(plan, new_id()), number)
-        except OperationTimeout as error:
-            raise _with_late_attempts(error, late_count) from None
-        if failure is None:
-            return
-        late_count += 1 if failure.refusal == Refusal.TOO_LATE else 0
-        if failure.refusal == Refusal.PAUSED:
-            yield from _wait_for_backup(plan.home)
-        elif failure.refusal not in _WORTH_ANOTHER_ATTEMPT:
-            raise _error_of(failure)
+    plan, history = plan_of(steps), _History()
+    permit = permit_for(plan)
+    try:
+        while (failure := (yield from _attempt(plan, id_of(plan, new_id()), permit, history))) is not None:
+            if failure.refusal == Refusal.PAUSED:
+                yield from _wait_for_backup(plan.home)
+            elif failure.refusal == Refusal.TOO_LATE:
+                history.late_count += 1
+            elif failure.refusal != Refusal.LOCKED:
+                raise _error_of(failure)
+    except OperationTimeout as error:
+        raise history.explain(error) from None
+    finally:
+        permit.has_ended = True
 
 
 def plan_of(steps: Sequence[PlacedStep]) -> Plan:
@@ -127,46 +151,79 @@ def deadline_of(votes: Sequence[Vote]) -> int:
     return min([deadline_ms for _, deadline_ms, _ in votes], default=0)
 
 
+def permit_for(plan: Plan) -> Permit:
+    """Return the permit that the PREPAREs of a plan need."""
+    if not plan.prepared:
+        return Permit((), 0)
+    prepared = tuple([step for steps in plan.prepared.values() for step in steps])
+    step_count = sum([COMMANDS[step[0]].step_count(step) for step in (*prepared, *plan.own)])
+    if step_count >= _LARGE_STEPS_MIN:
+        return Permit((), step_count)
+    return Permit(list(dict.fromkeys(locks_of(prepared))), 0)
+
+
+def lock_wait_s_of(hold_ms: int, votes: Sequence[Vote]) -> float:
+    """Return how long the next PREPARE may wait for locks. Those of the earlier ones are held only for `hold_ms`."""
+    return hold_ms / 1000 if votes else math.inf
+
+
 def has_aborted(outcome: Vote | GimmalError) -> bool:
-    """Return whether the outcome of a COMMIT proves an abort. After an error, a copy of it may still be applied."""
-    return not isinstance(outcome, GimmalError) and outcome[0] != 0
+    """Return whether the outcome of a COMMIT proves an abort. Without a reply, a copy of it may still be applied."""
+    if isinstance(outcome, OperationTimeout):
+        return not outcome.maybe_applied
+    if isinstance(outcome, GimmalError):
+        return isinstance(outcome, _NOT_APPLIED)
+    return outcome[0] != 0
 
 
-def _attempt(plan: Plan, transaction: bytes, number: int) -> Flow[_Failure | None]:
+def _attempt(plan: Plan, transaction: bytes, permit: Permit, history: _History) -> Flow[_Failure | None]:
     """Return why the attempt has aborted, or None if it has committed."""
     asked: list[int] = []
+    history.attempts += 1
     try:
-        votes = yield from _prepare(plan, transaction, number, asked)
+        votes = yield from _prepare(plan, transaction, permit, history.attempts - 1, asked)
     except GeneratorExit:
         raise
     except BaseException:  # also an interrupt or a cancellation: no COMMIT was sent
+        history.waited_for = history.waited_for or "its partitions to lock its keys"
         yield from _abort(transaction, asked)
         raise
     if isinstance(votes, _Failure):
+        if votes.refusal == Refusal.LOCKED:
+            history.waited_for = _holders_of(votes.step, permit)
         yield from _abort(transaction, asked)
         return votes
     (outcome,) = yield GatherCall([(plan.home, (COMMIT, transaction, deadline_of(votes), tuple(asked), plan.own))])
     if has_aborted(outcome):
         yield from _abort(transaction, asked)
+    elif isinstance(outcome, GimmalError):
+        others = f", or for the partitions {asked} to apply it" if asked else ""
+        history.waited_for = f"the commit in partition {plan.home} and the locks that this needs{others}"
     if isinstance(outcome, GimmalError):
         raise outcome
     refusal, index, reason = outcome
     return _Failure(refusal, plan.own[index], reason) if refusal else None
 
 
-def _prepare(plan: Plan, transaction: bytes, number: int, asked: list[int]) -> Flow[list[Vote] | _Failure]:
+def _prepare(
+    plan: Plan, transaction: bytes, permit: Permit, number: int, asked: list[int]
+) -> Flow[list[Vote] | _Failure]:
     """Return the votes of all participants, or the first failure. `asked` gets those that may hold locks."""
-    may_wait, votes = waits_for_locks(number, plan), list[Vote]()
-    front = PREPARE, transaction, plan.home, hold_ms_of(number), may_wait
+    may_wait, hold_ms, votes = waits_for_locks(number, plan), hold_ms_of(number), list[Vote]()
+    front = PREPARE, transaction, plan.home, hold_ms, may_wait
     left = list(plan.prepared)
     while left:
         partitions, left = (left[:1], left[1:]) if may_wait else (left, [])
+        parts = [(partition, (*front, plan.prepared[partition])) for partition in partitions]
         asked += partitions
-        outcomes = yield GatherCall([(partition, (*front, plan.prepared[partition])) for partition in partitions])
+        outcomes = yield PrepareCall(parts, permit, lock_wait_s_of(hold_ms, votes) if may_wait else 0.0)
         failures: list[_Failure] = []
         for partition, outcome in zip(partitions, outcomes, strict=True):
             if isinstance(outcome, GimmalError):
                 raise not_applied(outcome)
+            if outcome is UNANSWERED:
+                asked.clear()  # nothing was sent
+                return _without_permit(plan, permit)
             refusal, index, reason = outcome
             if refusal:
                 asked.remove(partition)
@@ -175,6 +232,22 @@ def _prepare(plan: Plan, transaction: bytes, number: int, asked: list[int]) -> F
             return min(failures, key=lambda failure: failure.refusal != Refusal.CONFLICT)  # it may explain the others
         votes += outcomes
     return votes
+
+
+def _without_permit(plan: Plan, permit: Permit) -> _Failure:
+    steps = [step for steps in plan.prepared.values() for step in steps]
+    busy = (step for step in steps if permit.busy_lock is not None and permit.busy_lock in locks_of((step,)))
+    return _Failure(Refusal.LOCKED, next(busy, steps[0]), b"")
+
+
+def _holders_of(step: Command, permit: Permit) -> str:
+    """Describe the transactions for which a step has waited."""
+    if permit.step_count and not permit.is_granted:
+        return "other large transactions of this client"
+    (name,) = COMMANDS[step[0]].names(step)
+    if step[0] == ORDER:
+        return f"other transactions on one of its keys that produce to {name_text(name)!r} or its partition"
+    return f"other transactions that lock {name_text(name)!r}"
 
 
 def _abort(transaction: bytes, partitions: Sequence[int]) -> Flow[None]:
@@ -199,14 +272,6 @@ def not_applied(error: GimmalError) -> GimmalError:
         operation, _, _ = str(error).partition("; it was sent")
         return OperationTimeout(f"{operation}; the transaction was not applied: retry", maybe_applied=False)
     return error
-
-
-def _with_late_attempts(error: OperationTimeout, late_count: int) -> OperationTimeout:
-    """Return a timeout that also names its cause, if earlier attempts have used up the time."""
-    if not late_count:
-        return error
-    cause = f"Earlier attempts that have missed their deadline (TOO_LATE): {late_count:,}. Run gimmal doctor"
-    return OperationTimeout(f"{error}. {cause}", maybe_applied=error.maybe_applied)
 
 
 def _error_of(failure: _Failure) -> GimmalError:

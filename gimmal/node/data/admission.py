@@ -10,13 +10,13 @@ from gimmal.node.data.memory import MemoryLimiter
 from gimmal.node.data.reserve import Reserve
 from gimmal.node.leader.component import Component, Write
 from gimmal.node.leader.leadership import Leadership, Resumed, WriteTicket
-from gimmal.node.leader.purgatory import FREE_MEMORY, GROUP_WORK
+from gimmal.node.leader.purgatory import DECISION_WORK, FREE_MEMORY, GROUP_WORK
 from gimmal.replication.replica import Replica
 from gimmal.store.members import REMOVE_RANGE, removal_work
 from gimmal.store.memory import frees_or_keeps
 from gimmal.store.queues.commands import CREATE_GROUP
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
-from gimmal.store.transactions.commands import COMMIT, DECLINE, named_partitions
+from gimmal.store.transactions.commands import COMMIT, DECLINE, PREPARE, named_partitions
 from gimmal.types import Command, Operation
 from gimmal.wire.messages import Refusal
 
@@ -137,20 +137,26 @@ class Admission(Component):
 
     def _delays_work(self, write: Write) -> bool:
         """Return whether a write has to wait for room in `GroupWork`. If so, it is delayed or refused."""
-        is_next = self._purgatory.is_next(GROUP_WORK, write.caller.peer, write.number)
+        condition, now_s = work_queue_of(write.command), self.leadership.now.seconds
+        is_next = self._purgatory.is_next(condition, write.caller.peer, write.number)
         if is_next and self._group_work.has_room():  # messages keep their order
             return False
-        if not self._purgatory.add(GROUP_WORK, write.caller, write.operation, self.leadership.now.seconds):
+        if write.command[0] == PREPARE:  # each resend would be logged, and delay the others further
+            is_delayed = self._purgatory.add_once(condition, write.caller, write.operation, now_s)
+        else:
+            is_delayed = self._purgatory.add(condition, write.caller, write.operation, now_s)
+        if not is_delayed:
             self.leadership.refuse.overloaded(write.caller, write.number, _TOO_MUCH_WORK)
         return True
 
     def _ready_for_work(self) -> Iterator[Resumed]:
         """Yield the writes that wait for room in `GroupWork`, while there is some."""
-        while GROUP_WORK in self._purgatory.waiting and self._group_work.has_room():
-            caller, operation, _ = self._purgatory.first(GROUP_WORK)
-            if self.leadership.now.seconds < caller.deadline_s:
-                yield Resumed(caller, operation)
-            self._purgatory.pop(GROUP_WORK)  # only now, so that `_delays_work` has found it at the head of the queue
+        for condition in [DECISION_WORK, GROUP_WORK]:
+            while condition in self._purgatory.waiting and self._group_work.has_room():
+                caller, operation, _ = self._purgatory.first(condition)
+                if self.leadership.now.seconds < caller.deadline_s:
+                    yield Resumed(caller, operation)
+                self._purgatory.pop(condition)  # only now, so that `_delays_work` has found it at the head of the queue
 
     # -- time -----------------------------------------------------------------------------------------------------
 
@@ -158,9 +164,10 @@ class Admission(Component):
         waiting = self._purgatory.waiting
         if not waiting:
             return math.inf
-        if GROUP_WORK in waiting and self._group_work.has_room():
+        has_work = GROUP_WORK in waiting or DECISION_WORK in waiting
+        if has_work and self._group_work.has_room():
             return -math.inf
-        if GROUP_WORK in waiting or FREE_MEMORY in waiting:
+        if has_work or FREE_MEMORY in waiting:
             return self.leadership.now.seconds + _RETRY_EVERY_S
         return math.inf
 
@@ -171,3 +178,8 @@ class Admission(Component):
 
     def end_turn(self) -> None:
         self._group_work.end_turn(self.leadership)
+
+
+def work_queue_of(command: Command) -> str:
+    """Return where a write waits for `GroupWork`. A COMMIT goes first if its participants hold locks for it."""
+    return DECISION_WORK if command[0] == COMMIT and command[3] else GROUP_WORK

@@ -3,8 +3,10 @@
     condition            operations                                         until
     a partition number   all that are for this partition                    its new leader knows what is committed
     (partition, lock)    those that need this lock of a transaction         `LockWaits` finds it free
+    (..., TO_TAKE)       PREPAREs that need it, after those                 the same, or it answers them as too late
     FREE_MEMORY          writes that may fit after the writes under way     `MemoryLimiter` accepts or refuses them
     GROUP_WORK           writes for many groups or large collections        `GroupWork` has room for them
+    DECISION_WORK        such COMMITs with participants, before those       the same
     NEXT_TURN            PUBLISH, once the limit of a turn is used up       a later turn has time for them
 
 Operations with the same condition leave in the order of their arrival. All count towards one memory limit of their
@@ -12,17 +14,19 @@ client. The component that has delayed an operation decides when its condition i
 partition. Consume requests wait elsewhere (`WaitQueue`).
 """
 
-from collections import deque
+from collections import Counter, deque
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from gimmal.node.clients import Caller, Usage
 from gimmal.types import Operation
 
-Condition: TypeAlias = int | str | tuple[int, object]
+Condition: TypeAlias = int | str | tuple[object, ...]
 
 FREE_MEMORY: Final = "free memory"
 GROUP_WORK: Final = "group work"
+DECISION_WORK: Final = "decision work"
 NEXT_TURN: Final = "next turn"
+TO_TAKE: Final = "to take"
 
 OPERATION_BYTES_MIN: Final = 4_096
 """What each operation counts at least. This limits their number, because all of them may run in one turn."""
@@ -46,6 +50,7 @@ class Purgatory:
         # No queue is empty, so `condition in waiting` tells whether an operation waits. Only this class changes it.
         self.waiting: Final[dict[Condition, deque[DelayedOperation]]] = {}
         self._memory = memory  # counts exactly the operations in `waiting`
+        self._copies: Counter[tuple[Condition, bytes, int]] = Counter()  # so does this, by peer and number
         self._check_at_s = 0.0
 
     @property
@@ -58,8 +63,14 @@ class Purgatory:
         if self._memory.is_exceeded_by(caller.peer):
             return False
         self._memory.add(caller.peer, _size_of(operation))
+        self._copies[condition, caller.peer, operation[0]] += 1
         self.waiting.setdefault(condition, deque()).append(DelayedOperation(caller, operation, now_s))
         return True
+
+    def add_once(self, condition: Condition, caller: Caller, operation: Operation, now_s: float) -> bool:
+        """As `add`, but drop a resend of an operation that waits already: the first copy gets the reply."""
+        is_resend = (condition, caller.peer, operation[0]) in self._copies
+        return is_resend or self.add(condition, caller, operation, now_s)
 
     def first(self, condition: Condition) -> DelayedOperation:
         """Return the oldest operation that waits for a condition. There must be one."""
@@ -78,7 +89,7 @@ class Purgatory:
         delayed = queue.popleft()
         if not queue:
             del self.waiting[condition]
-        self._release(delayed)
+        self._release(condition, delayed)
         return delayed
 
     def take(self, condition: Condition) -> list[DelayedOperation]:
@@ -87,8 +98,22 @@ class Purgatory:
             return []
         taken = list(self.waiting.pop(condition))
         for delayed in taken:
-            self._release(delayed)
+            self._release(condition, delayed)
         return taken
+
+    def take_late(self, condition: Condition, now_s: float) -> list[DelayedOperation]:
+        """Remove and return the operations of a condition whose deadline has passed."""
+        kept: deque[DelayedOperation] = deque()
+        late: list[DelayedOperation] = []
+        for delayed in self.waiting.pop(condition):
+            if delayed.caller.deadline_s > now_s:
+                kept.append(delayed)
+            else:
+                late.append(delayed)
+                self._release(condition, delayed)
+        if kept:
+            self.waiting[condition] = kept
+        return late
 
     def tick(self, now_s: float) -> None:
         """Drop the operations that wait for a partition or a lock, and have timed out at their clients.
@@ -99,17 +124,20 @@ class Purgatory:
             return
         self._check_at_s = now_s + _CHECK_EVERY_S
         for condition in [condition for condition in self.waiting if not isinstance(condition, str)]:
-            kept: deque[DelayedOperation] = deque()
-            for delayed in self.waiting.pop(condition):
-                if delayed.caller.deadline_s > now_s:
-                    kept.append(delayed)
-                else:
-                    self._release(delayed)
-            if kept:
-                self.waiting[condition] = kept
+            if not is_to_take(condition):
+                self.take_late(condition, now_s)
 
-    def _release(self, delayed: DelayedOperation) -> None:
+    def _release(self, condition: Condition, delayed: DelayedOperation) -> None:
         self._memory.subtract(delayed.caller.peer, _size_of(delayed.operation))
+        copy = condition, delayed.caller.peer, delayed.operation[0]
+        self._copies[copy] -= 1
+        if not self._copies[copy]:
+            del self._copies[copy]
+
+
+def is_to_take(condition: Condition) -> bool:
+    """Return whether PREPAREs wait for a condition."""
+    return isinstance(condition, tuple) and TO_TAKE in condition[2:]
 
 
 def _size_of(operation: Operation) -> int:

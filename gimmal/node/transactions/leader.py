@@ -101,11 +101,13 @@ class TransactionLeader(Component):
             self._watch_expiry(partition, step)
 
     def next_deadline(self) -> float:
-        return self._coordinator.check_at_s
+        return min(self._coordinator.check_at_s, self.lock_waits.check_at_s)
 
     def tick(self) -> None:
         if self._coordinator.check_at_s <= self.leadership.now.seconds:
             self._coordinator.tick(self.leadership.now)
+        if self.lock_waits.check_at_s <= self.leadership.now.seconds:
+            self.lock_waits.tick()
 
     def end_turn(self) -> None:
         table = self.leadership.table

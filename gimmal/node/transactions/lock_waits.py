@@ -2,19 +2,27 @@
 
 A read waits for the locks of committed PREPAREs: the transaction may have committed at its home already. A write also
 waits for *claims*, the locks of PREPAREs that are only proposed. It would follow them in the log, and be refused there.
+
+PREPAREs have a second queue for each lock. All other operations go first, because they do not take the lock. So a read,
+or a COMMIT that holds locks elsewhere, waits for one transaction and not for all. The deadline of a PREPARE is the time
+after which its transaction could not finish. It gets a vote against it then, and takes no lock.
 """
 
+import math
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from gimmal.node.clients import Caller
 from gimmal.node.leader.leadership import Leadership, Resumed
+from gimmal.node.leader.purgatory import TO_TAKE, Condition, is_to_take
 from gimmal.replication.replica import Replica
 from gimmal.store.transactions.commands import PREPARE, vote_against
 from gimmal.store.transactions.state import LOCKED, Lock, first_locked, locks_of
 from gimmal.types import Command, Operation
 from gimmal.wire.messages import Refusal
+
+_CHECK_EVERY_S: Final = 0.05
 
 
 class Claims(NamedTuple):
@@ -29,6 +37,7 @@ class LockWaits:
 
     def __init__(self, leadership: Leadership) -> None:
         self.claims: Final[dict[int, Claims]] = {}  # by partition; each is served, and has entries
+        self.check_at_s = math.inf  # when to call `tick`
         self._leadership = leadership
         self._served = leadership.served
         self._purgatory = leadership.purgatory
@@ -54,7 +63,7 @@ class LockWaits:
         if may_wait(command):
             self._delay(lock, caller, operation)
         else:
-            self._replies.add(caller.peer, number, vote_against(0, LOCKED))
+            self._vote_locked(lock, caller, operation)
         return True
 
     def count(self, replica: Replica) -> int:
@@ -63,10 +72,32 @@ class LockWaits:
         return len(replica.engine.locks) + (0 if claims is None else len(claims.locks))
 
     def _delay(self, lock: Lock, caller: Caller, operation: Operation) -> None:
-        number, partition, *_ = operation
-        if not self._purgatory.add((partition, lock), caller, operation, self._leadership.now.seconds):
+        number, partition, _, _, _, command = operation
+        now_s = self._leadership.now.seconds
+        if command[0] == PREPARE:  # a second copy could take the lock after the first has got its vote
+            is_delayed = self._purgatory.add_once((partition, lock, TO_TAKE), caller, operation, now_s)
+            self.check_at_s = min(self.check_at_s, now_s + _CHECK_EVERY_S)
+        else:
+            is_delayed = self._purgatory.add((partition, lock), caller, operation, now_s)
+        if not is_delayed:
             text = "too many operations wait for the locks of transactions"
             self._replies.refuse(caller.peer, number, Refusal.OVERLOADED, text)
+
+    def _vote_locked(self, lock: object, caller: Caller, operation: Operation) -> None:
+        """Answer a PREPARE with the step that needs a lock."""
+        number, _, _, _, _, prepare = operation
+        index = next(index for index, step in enumerate(prepare[-1]) if lock in locks_of((step,)))
+        self._replies.add(caller.peer, number, vote_against(index, LOCKED))
+
+    def tick(self) -> None:
+        """Answer the PREPAREs that have waited until their deadline."""
+        now_s = self._leadership.now.seconds
+        conditions = [one for one in self._purgatory.waiting if is_to_take(one)]
+        for condition in conditions:
+            assert isinstance(condition, tuple), "it names a lock"
+            for caller, operation, _ in self._purgatory.take_late(condition, now_s):
+                self._vote_locked(condition[1], caller, operation)
+        self.check_at_s = now_s + _CHECK_EVERY_S if conditions else math.inf
 
     def claim(self, replica: Replica, prepare: Command) -> None:
         """Count the locks of the PREPARE that is the last entry in the log of a replica."""
@@ -95,20 +126,28 @@ class LockWaits:
 
     def on_released(self, partition: int, locks: Iterable[Lock]) -> None:
         """Let `after_commits` look at the operations that wait for these locks."""
-        waiting = self._purgatory.waiting
-        if waiting:
-            self._released += [(partition, lock) for lock in locks if (partition, lock) in waiting]
+        if self._purgatory.waiting:
+            self._released += [(partition, lock) for lock in locks if self._next_queue(partition, lock) is not None]
+
+    def _next_queue(self, partition: int, lock: Lock) -> Condition | None:
+        """Return the condition of the operations that are next for a lock; None if none waits."""
+        if (partition, lock) in self._purgatory.waiting:
+            return partition, lock
+        return (partition, lock, TO_TAKE) if (partition, lock, TO_TAKE) in self._purgatory.waiting else None
 
     def _ready(self) -> Iterator[Resumed]:
         """Remove and yield the operations whose lock is free. Each one may take the lock again."""
         while self._released:
-            condition = self._released[0]
-            if condition not in self._purgatory.waiting or self._is_taken(*condition):
+            partition, lock = self._released[0]
+            condition = self._next_queue(partition, lock)
+            if condition is None or self._is_taken(partition, lock):
                 self._released.popleft()
                 continue
             delayed = self._purgatory.pop(condition)
             if self._leadership.now.seconds < delayed.caller.deadline_s:
                 yield Resumed(delayed.caller, delayed.operation)
+            elif is_to_take(condition):
+                self._vote_locked(lock, delayed.caller, delayed.operation)
 
     def _is_taken(self, partition: int, lock: Lock) -> bool:
         claims = self.claims.get(partition)

@@ -1,15 +1,19 @@
 """Mutants of transactions. Schedules detect those that break safety; a directed test detects each of the others."""
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from inspect import signature
 from random import Random
 from typing import Any, Final
 
+from gimmal.client.core.calls import PrepareCall
+from gimmal.client.core.permits import Permits
 from gimmal.client.transactions import commit, draft
 from gimmal.node.data import admission, reserve
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.data.reads import Reads
+from gimmal.node.leader.purgatory import GROUP_WORK, TO_TAKE, Purgatory
 from gimmal.node.transactions import leader, lock_waits
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.node.transactions.lock_waits import LockWaits
@@ -33,6 +37,7 @@ from tests.sim.cluster.transactions.workload import ATOMIC, SERIALIZABLE, UNLOCK
 from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.node.transactions import test_commit_order as order
 from tests.unit.node.transactions import test_draining as draining
+from tests.unit.node.transactions import test_overload as overload
 from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_protocol as protocol
 from tests.unit.store import test_stamps as stamps
@@ -145,6 +150,18 @@ def _without_changes(original: Any) -> Any:
 
 def _answering_at_once(original: Any) -> Any:
     return lambda coordinator, _, ticket: coordinator._leadership.reply(ticket.caller, ticket.number, (0, 0, b""))
+
+
+def _aborting_on_votes(original: Any) -> Any:
+    return lambda outcome: not isinstance(outcome, Exception) and original(outcome)
+
+
+def _prepares_first(original: Any) -> Any:
+    def next_queue(waits: LockWaits, partition: int, lock: Any) -> Any:
+        condition = partition, lock, TO_TAKE
+        return condition if condition in waits._purgatory.waiting else original(waits, partition, lock)
+
+    return next_queue
 
 
 def _of_schedules(name: str, change: Change, checks: tuple[str, ...] = _SAFETY) -> Mutant:
@@ -312,5 +329,42 @@ TRANSACTIONS: Final = (
         (commit, "ordering_steps", always([])),
         order.test_transactions_on_one_key_deliver_in_the_order_of_their_commits,
         second_home="key",
+    ),
+    _of_test(
+        "no abort after a COMMIT that was not sent",
+        (commit, "has_aborted", _aborting_on_votes),
+        overload.test_a_commit_that_is_known_not_to_be_applied_frees_its_keys,
+        why="not sent",
+    ),
+    _of_test(
+        "PREPAREs wait until their timeout",
+        (PrepareCall, "lock_deadline", lambda _: lambda call, now: call.deadline),
+        overload.test_a_waiter_that_cannot_finish_in_time_takes_no_lock,
+    ),
+    _of_test(
+        "PREPAREs outwait their other locks",
+        (commit, "lock_wait_s_of", always(math.inf)),
+        overload.test_a_waiter_gives_up_before_its_other_locks_end,
+    ),
+    _of_test(
+        "resent PREPAREs wait twice",
+        (Purgatory, "add_once", lambda _: Purgatory.add),
+        overload.test_a_resent_prepare_waits_once,
+    ),
+    _of_test(
+        "PREPAREs get a lock first",
+        (LockWaits, "_next_queue", _prepares_first),
+        overload.test_calls_that_take_no_lock_go_before_waiting_prepares,
+    ),
+    _of_test(
+        "COMMITs wait behind large PREPAREs",
+        (admission, "work_queue_of", always(GROUP_WORK)),
+        overload.test_a_large_commit_goes_before_large_prepares,
+    ),
+    _of_test(
+        "a client sends all its PREPAREs at once",
+        (Permits, "_has_room", always(True)),
+        overload.test_a_client_limits_its_transactions_under_way,
+        kind="hot key",
     ),
 )

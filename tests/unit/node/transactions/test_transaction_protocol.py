@@ -354,7 +354,9 @@ def test_a_write_that_is_logged_behind_a_lock_is_applied_by_its_retry(world: Que
     client.incr(low)
     world.run(0.1)
     with changed(((LockWaits, "claim", lambda _: lambda *_: None),)):
-        running, write = Steps(client).incr(low, high).commit(), client.incr(low)
+        running = Steps(client).incr(low, high).commit()
+        client.flush()  # in one turn, the PREPARE would be sent last
+        write = client.incr(low)
         world.run(1.5)
     assert client.core.counters["overloaded"], "the log has refused the write"
     assert (running.result(), write.result()) == (None, 3)
