@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 import gimmal
+from benchmarks import structures
 from benchmarks.harness.metrics import CLIENT_CPU, RATE, SERVER_CPU, TOTAL_CPU, Metric, Round
 from benchmarks.harness.record import RESULTS, facts, write_results
 from benchmarks.harness.report import ratios_of, table, verdict
@@ -32,7 +33,8 @@ from benchmarks.servers import Gimmal
 from benchmarks.workers import rows as workers
 
 NOTES = """\
-The gain is the CPU time per operation of the first build divided by that of the second, of client and nodes together.
+The gain is the CPU time per operation of the first build divided by that of the second, of client and nodes together;
+for a transaction, of the nodes alone.
 For a speed it is that of the second divided by that of the first. In brackets is the median of single rounds."""
 
 
@@ -50,9 +52,11 @@ COMPARISONS = {
     "set-50": Comparison(TOTAL_CPU),
     "set-many": Comparison(TOTAL_CPU),
     "queue-cycle": Comparison(TOTAL_CPU),
+    "transaction-steps": Comparison(SERVER_CPU, 0.91),  # at most 10 % more
     "celery-results": Comparison(RATE, 1.25),
 }
 ROWS = {row.name: row for suite in (keys.SUITE, queues.SUITE, workers.SUITE) for row in suite.rows}
+ROWS["transaction-steps"] = Row("transaction-steps", "incr + produce + ack", structures.Steps(), structures.STEPS[1:])
 
 
 def serve(fsync: str, access: str) -> None:
