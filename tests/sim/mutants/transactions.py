@@ -33,7 +33,7 @@ from tests.harness.cluster.replicated_network import three_replicas
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.plan import Plan
-from tests.sim.cluster.transactions.workload import ATOMIC, SERIALIZABLE, UNLOCKED
+from tests.sim.cluster.transactions.workload import ATOMIC, IN_PLACE, SERIALIZABLE, UNLOCKED
 from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.node.transactions import test_commit_order as order
 from tests.unit.node.transactions import test_draining as draining
@@ -148,6 +148,16 @@ def _without_changes(original: Any) -> Any:
     return lambda state: original(state)._replace(changes=None)
 
 
+def _answering_retries(original: Any) -> Any:
+    def on_committed(ticket: Any, leadership: Any, partition: int, command: Command | None, result: Any) -> None:
+        if command is None:
+            leadership.reply(ticket.caller, ticket.number, result)
+        else:
+            original(ticket, leadership, partition, command, result)
+
+    return on_committed
+
+
 def _answering_at_once(original: Any) -> Any:
     return lambda coordinator, _, ticket: coordinator._leadership.reply(ticket.caller, ticket.number, (0, 0, b""))
 
@@ -186,6 +196,7 @@ TRANSACTIONS: Final = (
     _of_schedules("ABORT without the log", (Coordinator, "on_command", _aborting_from_the_state)),
     _of_schedules("reads ignore locks", (LockWaits, "delays_read", always(False))),
     _of_schedules("new leader forgets transactions", (Coordinator, "on_led", always(None)), (UNLOCKED,)),
+    _of_schedules("COMMIT waits for no participant", (Coordinator, "delays_reply", always(False)), (IN_PLACE,)),
     _of_test(
         "abort after an error of COMMIT",
         (commit, "has_aborted", _aborting_on_errors),
@@ -313,8 +324,8 @@ TRANSACTIONS: Final = (
         draining.test_a_new_worker_empties_its_queue_although_the_disk_is_full,
     ),
     _of_test(
-        "COMMIT is answered before FINISH",
-        (Coordinator, "delays_reply", always(False)),
+        "a resent COMMIT is answered before FINISH",
+        (leader._CommitTicket, "on_committed", _answering_retries),
         order.test_a_produce_after_a_commit_follows_its_message,
         event="retry",
     ),

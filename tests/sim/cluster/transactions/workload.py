@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
 ATOMIC: Final = "transactions are all or nothing"
 SERIALIZABLE: Final = "transactions are strictly serializable"
+IN_PLACE: Final = "a commit returns when all its steps are in place"
 UNLOCKED: Final = "transactions leave nothing behind"
 
 _UNIT: Final = 1_000
@@ -147,6 +148,7 @@ class TransactionWorkload:
             yield from commit.commit(parts, partial(self._rng.randbytes, ID_BYTES))
             outcome = DONE
             self._ledger.committed(mark)
+            self._require_finished(mark)
         except GimmalError as error:
             outcome = _outcome_of(error)
             if outcome == REFUSED:
@@ -154,6 +156,17 @@ class TransactionWorkload:
             raise
         finally:
             self._world.counts[f"transactions_{outcome}"] += 1
+
+    def _require_finished(self, mark: str) -> None:
+        """Raise Violation if the present leader of a mark serves it, and has not applied its transaction."""
+        table, partition = self._world.checks.tables.newest(HOME), partition_of(mark)
+        if table is None or self.is_suspended:
+            return
+        epoch = table.partitions[partition].epoch
+        for host in members(self._world):
+            replica = host.core.data.serving.served.get(partition) if host.core is not None else None
+            if replica is not None and replica.epoch == epoch and mark.encode() in replica.engine.locks:
+                raise Violation(IN_PLACE, f"{mark} is still locked on {host.name}")
 
     def _increments(self, amounts: dict[str, int]) -> list[Call[Any]]:
         return [self._increment(account, amount) for account, amount in amounts.items()]
