@@ -41,6 +41,7 @@ class Settings:
     zone: str = ""
     log_bytes: int = LOG_BYTES
     lost_after_s: float = LOST_AFTER_S
+    max_memory: int | None = None
 
 
 @dataclass(slots=True)

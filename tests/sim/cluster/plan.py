@@ -30,6 +30,7 @@ DRAIN, LOSE, FACTOR = "drain", "lose", "factor"
 ISOLATE_LEADER, IMPOSTOR, FOREIGNER, LATE_JOINER = "isolate_leader", "impostor", "foreigner", "late_joiner"
 PARTIAL, NEW_ADDRESS, DAMAGE, LONE_FIRST = "partial_partition", "new_address", "damage", "lone_first"
 BROKEN_LINKS: Final = "broken_links"
+FULL_NODES: Final = "full_nodes"
 WRONG_CLOCK, STEPPED_CLOCKS, STOPPED_CLOCK = "wrong_clock", "stepped_clocks", "stopped_clock"
 ONLY_SENDS, OUTAGE = "only_sends", "outage"
 DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER = "disks_lost", "journals_damaged", "old_voter"
@@ -66,6 +67,10 @@ DISASTERS: Final = (DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER)
 _DISASTER_SHARE: Final = 0.15
 _TRANSACTIONS_SHARE: Final = 0.75
 
+_WORKERS_SHARE: Final = 0.2
+_WORKERS_STREAM: Final = 6707
+"""The share of `with_workers`. This stream has none of the seeds that were stored before it, so they stay valid."""
+
 KINDS: Final = (*NETWORK, *RECURRING, *TRIGGERED, *ONCE)
 """The kinds of faults. They are drawn without the operations, which have their own random numbers."""
 
@@ -87,7 +92,7 @@ class Machine:
 class Plan:
     """A whole schedule. `weights` maps each recurring fault to its relative frequency.
 
-    `clients` start `batches` batches of calls together. The three fields that begin with `has_` say what else they
+    `clients` start `batches` batches of calls together. The fields that begin with `has_` say what else they
     use. With `may_lose`, crashes may destroy all replicas of a partition. `power_losses` is the share of crashes in
     which the machine loses power.
     """
@@ -108,6 +113,7 @@ class Plan:
     has_channels: bool = False
     has_transactions: bool = False
     has_collections: bool = False  # among the accounts of transactions
+    has_work_set: bool = False  # which is often empty, because transactions take its members
     log_bytes: int = LOG_BYTES
     lost_after_s: float = LOST_AFTER_S
     may_lose: bool = False
@@ -149,7 +155,14 @@ def draw_plan(seed: int) -> Plan:
     clock_rng = Random(f"with clock faults {seed}")
     plan = with_clock_faults(plan, [kind for kind, share in _CLOCK_SHARES.items() if clock_rng.random() < share])
     has_transactions = Random(f"with transactions {seed}").random() < _TRANSACTIONS_SHARE
-    return replace(plan, has_transactions=has_transactions, has_collections=has_transactions)
+    plan = replace(plan, has_transactions=has_transactions, has_collections=has_transactions)
+    return with_workers(plan) if Random(f"workers {_WORKERS_STREAM} {seed}").random() < _WORKERS_SHARE else plan
+
+
+def with_workers(plan: Plan) -> Plan:
+    """Add transactions that empty a set. Nodes also get full, unless queues are checked: their schedules would skip."""
+    kinds = plan.kinds if plan.has_queues else (*plan.kinds, FULL_NODES)
+    return replace(plan, kinds=kinds, has_transactions=True, has_work_set=True)
 
 
 def draw_common_plan(seed: int) -> Plan:

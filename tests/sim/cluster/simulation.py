@@ -25,6 +25,7 @@ from tests.sim.cluster.recovery.outages import check_outage
 from tests.sim.cluster.recovery.second_clusters import SecondClusters
 from tests.sim.cluster.timing.clock_faults import ClockFaults
 from tests.sim.cluster.timing.time_checks import AGREED, TimeChecks
+from tests.sim.cluster.transactions.full_nodes import ROOMY_BYTES, FullNodes
 from tests.sim.cluster.transactions.workload import UNLOCKED, TransactionWorkload
 from tests.sim.cluster.workload import Workload, partition_of
 from tests.sim.cluster.world import World
@@ -67,6 +68,7 @@ class Simulation:
         self.queues = QueueWorkload(self.world, plan, self.clients)
         self.channels = ChannelWorkload(self.world, plan, self.clients)
         self.transactions = TransactionWorkload(self.world, plan, self.clients)
+        self.full_nodes = FullNodes(self.world, plan)
         self.disasters = Disasters(
             self.world, plan, self.budget, faults=self.faults, workload=self.workload, allow_loss=self._allow_loss
         )
@@ -93,6 +95,7 @@ class Simulation:
             zone=machine.zone,
             log_bytes=self.plan.log_bytes,
             lost_after_s=self.plan.lost_after_s,
+            max_memory=ROOMY_BYTES if kinds.FULL_NODES in self.plan.kinds else None,
         )
         rng = self._clock_rng
         rate = 1 + rng.uniform(-self.plan.drift, self.plan.drift)
@@ -170,6 +173,7 @@ class Simulation:
         self.queues.begin()
         self.channels.begin()
         self.transactions.begin()
+        self.full_nodes.begin()
         self._audit()
         self.world.run(self.plan.heal_at)
         self.world.checks.check_all_logs(self.world.hosts)

@@ -6,6 +6,7 @@ longer than a deadline, or ends there. Plain reads and writes, and keys that exp
 Each transaction increments a mark of its own: its receipt in the `TransactionLedger`. Transfers move multiples of
 `_UNIT`, and plain calls add 1 to the same accounts. So a balance shows both kinds of writes apart.
 If the plan has collections, further accounts are fields of hashes and members of sorted sets.
+If it has a work set, transactions take the members of a set that is often empty. The ledger treats them as messages.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -19,9 +20,10 @@ from gimmal.client.core.calls import Call
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.transactions import commit
+from gimmal.client.transactions.stamps import stamped
 from gimmal.client.values import Values
-from gimmal.errors import GimmalError, OperationTimeout
-from gimmal.store.collection import HASH, SORTED_SET, score_of
+from gimmal.errors import GimmalError, OperationTimeout, OutOfMemory
+from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
 from gimmal.store.engine import Engine
 from gimmal.store.queues import commands as q
 from gimmal.store.transactions.commands import ID_BYTES
@@ -57,6 +59,7 @@ _RISING: Final = ("rising:a", "rising:b")
 _ORDERS: Final = b"{orders/0}"
 _RECEIPTS: Final = b"{receipts/0}"
 _GROUP: Final = b"default"
+_WORK_SET: Final = "unpaid"
 _BRIEF: Final = "brief:"
 _STEP_S: Final = 0.25
 _TIMEOUTS_S: Final = (0.5, 3.0, 8.0)
@@ -83,6 +86,8 @@ class TransactionWorkload:
         ]
         if plan.has_collections:
             self._actions += [partial(action, tuple(_MEMBER_ACCOUNTS)) for action in (self._transfer, self._add)]
+        if plan.has_work_set:
+            self._actions += [self._take, self._take, self._take_overtaken]
         self._weights = [rng.choice((1, 1, 3)) for _ in self._actions]
         self._marks: list[str] = []
         self._numbers = 0
@@ -151,6 +156,8 @@ class TransactionWorkload:
             self._require_finished(mark)
         except GimmalError as error:
             outcome = _outcome_of(error)
+            if isinstance(error, OutOfMemory):
+                self._world.counts["transactions_without_memory"] += 1
             if outcome == REFUSED:
                 self._ledger.failed(mark)
             raise
@@ -256,6 +263,23 @@ class TransactionWorkload:
         yield self._commands.set(key, 0, 0.1)
         _, version = (yield self._commands.get_versioned(key)) or (0, 0)
         yield from self._commit({}, self._commands.check(key, version))
+
+    def _take(self, meanwhile: Flow[None] | None = None) -> Flow[None]:
+        """Check the work set, read it with a plain call, and pay for its members. None must be paid twice."""
+        found = yield stamped(self._commands.exists(_WORK_SET, "linearizable"))
+        if not found.result():
+            yield self._commands.one(writes.sadd(_WORK_SET, (self._name("invoice:"),), None))
+        invoices = yield from reads.smembers(self._commands, _WORK_SET)
+        if meanwhile is not None:
+            yield from meanwhile
+        for invoice in sorted(invoices)[:1]:
+            removal = self._commands.one(writes.remove(_WORK_SET, SET, (invoice,)))
+            yield from self._commit({}, Call(found.checks, list), removal, order=invoice.encode())
+            self._world.counts["transaction_members_taken"] += 1
+
+    def _take_overtaken(self) -> Flow[None]:
+        """Let another worker take the member first. The set may then be as empty as it was at the check."""
+        return self._take(meanwhile=self._take())
 
     def _order(self) -> Flow[None]:
         for shard in (_ORDERS, _RECEIPTS):
