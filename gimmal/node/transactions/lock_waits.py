@@ -86,7 +86,7 @@ class LockWaits:
     def _vote_locked(self, lock: object, caller: Caller, operation: Operation) -> None:
         """Answer a PREPARE with the step that needs a lock."""
         number, _, _, _, _, prepare = operation
-        index = next(index for index, step in enumerate(prepare[-1]) if lock in locks_of((step,)))
+        index = next(at for at, step in enumerate(prepare[-1]) if lock in locks_of((step,)))
         self._replies.add(caller.peer, number, vote_against(index, LOCKED))
 
     def tick(self) -> None:

@@ -129,6 +129,7 @@ def large(client: QueueClient, name: str, *tags: str, count: int = 40) -> Runnin
     return Steps(client).incr(*[f"{{{tag}}}{name}.{index}" for tag in tags for index in range(count)]).commit()
 
 
+@pytest.mark.source_only
 def test_a_large_commit_goes_before_large_prepares(world: QueueWorld, client: QueueClient) -> None:
     leader = world.table.partitions[0].leader
     home = max(number for number, row in enumerate(world.table.partitions) if row.leader == leader)
