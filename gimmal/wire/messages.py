@@ -166,7 +166,7 @@ class Request(Message):
 
     `receipt` is that of the latest Reply that the client has read from this node (0: none). The node limits unread
     replies by it. `milliseconds_left` is the time until the last deadline of the operations; afterwards the node drops
-    them.
+    them. For a PREPARE that may wait for locks, it is the end of that wait.
     """
 
     receipt: int

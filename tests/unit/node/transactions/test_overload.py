@@ -201,11 +201,10 @@ def shape_of(name: str) -> Callable[[Steps, int], Steps]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("shape", "tasks", "clients", "timeout"),
-    [("two keys", 400, 1, 5.0), ("with a message", 400, 1, 2.0), ("behind a free key", 64, 4, 2.0)],
+    ("shape", "tasks", "clients"), [("two keys", 400, 1), ("with a message", 400, 1), ("behind a free key", 128, 8)]
 )
-def test_a_hot_key_keeps_its_rate(shape: str, tasks: int, clients: int, timeout: float) -> None:
-    few, many = rate_of(shape_of(shape), 10, 1, 1.0, 1.0), rate_of(shape_of(shape), tasks, clients, timeout, 2.0)
+def test_a_hot_key_keeps_its_rate(shape: str, tasks: int, clients: int) -> None:
+    few, many = rate_of(shape_of(shape), 10, 1, 1.0, 1.0), rate_of(shape_of(shape), tasks, clients, 2.0, 3.0)
     assert many >= 0.7 * few > 10
 
 
