@@ -192,7 +192,9 @@ TRANSACTIONS: Final = (
     _of_schedules("COMMIT ignores the deadline", (commands, "may_commit", always(True))),
     _of_schedules("RESOLVE ignores the deadline", (commands, "may_abort", always(True))),
     _of_schedules("deadline of the latest PREPARE", (commit, "deadline_of", _latest_deadline)),
-    _of_schedules("FORGET without the log", (Coordinator, "on_command", _forgetting_at_once), (*_SAFETY, UNLOCKED)),
+    _of_schedules(
+        "FORGET without the log", (Coordinator, "on_command", _forgetting_at_once), (*_SAFETY, UNLOCKED, IN_PLACE)
+    ),
     _of_schedules("ABORT without the log", (Coordinator, "on_command", _aborting_from_the_state)),
     _of_schedules("reads ignore locks", (LockWaits, "delays_read", always(False))),
     _of_schedules("new leader forgets transactions", (Coordinator, "on_led", always(None)), (UNLOCKED,)),
