@@ -1,6 +1,7 @@
 """The operations of a client for asyncio on queues, transactions, channels and the cluster."""
 
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import Any, Unpack
 
 from gimmal.client.aio.collections import AsyncCollections
@@ -162,7 +163,8 @@ class AsyncOperations(AsyncCollections):
             assert await db.transact(sell) == 2
             ```
         """
-        return await run_transaction(self.transaction(timeout=timeout), function, self._timeout_or_default(timeout))
+        begin = partial(self.transaction, timeout=timeout)
+        return await run_transaction(begin, function, self._timeout_or_default(timeout))
 
     def transaction(self, *, timeout: float | None = None) -> AsyncTransaction:
         """Return a transaction as a context manager. It commits at the end of the block, unless that raises an error.

@@ -408,14 +408,17 @@ class AsyncTransaction(ProcessBound):
 
 
 async def run_transaction(
-    transaction: AsyncTransaction, function: Callable[[AsyncTransaction], Awaitable[T]], timeout: float
+    begin: Callable[[], AsyncTransaction], function: Callable[[AsyncTransaction], Awaitable[T]], timeout: float
 ) -> T:
-    """Call a function and commit its steps, and again after each `Conflict` until `timeout` seconds have passed."""
+    """Call a function and commit its steps, and again after each `Conflict` until `timeout` seconds have passed.
+
+    Each attempt gets a new transaction from `begin`. Tasks of an earlier one may still run, and must add no step to it.
+    """
     check_function("function", function, awaits=True)
     give_up_at = time.monotonic() + timeout
     for attempts in count(1):
         try:
-            async with transaction:
+            async with begin() as transaction:
                 result = await function(transaction)
                 check_outcome(result, "function of the transaction", "nothing was applied")
                 return result

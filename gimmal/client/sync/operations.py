@@ -2,6 +2,7 @@
 """The operations of a client for threads on queues, transactions, channels and the cluster."""
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Unpack
 
 from gimmal.client.arguments import (
@@ -161,7 +162,8 @@ class Operations(Collections):
             assert db.transact(sell) == 2
             ```
         """
-        return run_transaction(self.transaction(timeout=timeout), function, self._timeout_or_default(timeout))
+        begin = partial(self.transaction, timeout=timeout)
+        return run_transaction(begin, function, self._timeout_or_default(timeout))
 
     def transaction(self, *, timeout: float | None = None) -> Transaction:
         """Return a transaction as a context manager. It commits at the end of the block, unless that raises an error.

@@ -386,13 +386,16 @@ class Transaction(ProcessBound):
         self._view.draft.ack(shards, receipt_of(shards, message))
 
 
-def run_transaction(transaction: Transaction, function: Callable[[Transaction], T], timeout: float) -> T:
-    """Call a function and commit its steps, and again after each `Conflict` until `timeout` seconds have passed."""
+def run_transaction(begin: Callable[[], Transaction], function: Callable[[Transaction], T], timeout: float) -> T:
+    """Call a function and commit its steps, and again after each `Conflict` until `timeout` seconds have passed.
+
+    Each attempt gets a new transaction from `begin`. Tasks of an earlier one may still run, and must add no step to it.
+    """
     check_function("function", function, awaits=False)
     give_up_at = time.monotonic() + timeout
     for attempts in count(1):
         try:
-            with transaction:
+            with begin() as transaction:
                 result = function(transaction)
                 check_outcome(result, "function of the transaction", "nothing was applied")
                 return result

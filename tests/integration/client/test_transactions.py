@@ -157,6 +157,22 @@ def test_a_function_that_fails_for_outdated_reads_runs_again(db: Client, names: 
     assert db.transact(title) == "new"
 
 
+def test_an_attempt_that_has_ended_adds_no_step_to_the_next(db: Client, names: list[str]) -> None:
+    """If one branch of `asyncio.gather` or of a thread pool meets a conflict, the others still run."""
+    attempts: list[Transaction] = []
+
+    def pay(tx: Transaction) -> None:
+        attempts.append(tx)
+        if len(attempts) == 1:
+            raise Conflict("of one branch")
+        with pytest.raises(InvalidArgument, match="not open"):
+            attempts[0].incr(names[0])
+        tx.incr(names[0])
+
+    db.transact(pay)
+    assert db.get(names[0]) == 1
+
+
 def test_a_function_that_returns_a_coroutine_applies_nothing(db: Client, names: list[str]) -> None:
     async def pay(tx: Transaction) -> None:
         tx.incr(names[0])
