@@ -20,6 +20,7 @@ from gimmal.errors import (
     TooLarge,
     Unavailable,
 )
+from gimmal.store.keys import CHECK
 from gimmal.store.queues.commands import ACK, DECLARE, DECLARE_FOR_ACK, PRODUCE
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -41,8 +42,7 @@ class Draft:
     """The steps of one transaction. A method that raises an error adds nothing."""
 
     def __init__(self) -> None:
-        self._checks: dict[PlacedStep, None] = {}
-        self._exact_checks: dict[tuple[bytes, int], PlacedStep] = {}  # by key and version
+        self._checks: dict[tuple[bytes, int], PlacedStep] = {}  # by key and version
         self._writes: list[PlacedStep] = []
         self._messages: list[_Message] = []
         self._acks: dict[Receipt, QueueShards] = {}
@@ -51,18 +51,21 @@ class Draft:
 
     def check(self, call: Call[Any]) -> None:
         """Add the CHECK of a call."""
-        (step,) = call.parts
-        if step not in self._checks:
-            self._reserve(step[1])
-            self._checks[step] = None
+        (check,) = call.parts
+        _, key, version = step = check[1]
+        if (key, version) not in self._checks:
+            self._reserve(step)
+            self._checks[key, version] = check
 
     def depend_on(self, checks: Iterable[PlacedStep]) -> None:
-        """Add the `checks` of a stamped read. For one key and version, the earliest check covers the others."""
+        """Add the `checks` of a stamped read. The earliest one covers all other checks of its key and version."""
         for check in checks:
             _, key, version, _ = step = check[1]
-            if (key, version) not in self._exact_checks:
+            other = self._checks.get((key, version))
+            if other is None:
                 self._reserve(step)
-            self._exact_checks[key, version] = min(check, self._exact_checks.get((key, version), check))
+            if other is None or other[1][0] == CHECK or check < other:
+                self._checks[key, version] = check
 
     def write(self, call: Call[Any]) -> None:
         """Add the write of a call on one key."""
@@ -89,8 +92,7 @@ class Draft:
 
     def _reserve(self, step: Command) -> None:
         count, size_bytes = self._count + COMMANDS[step[0]].step_count(step), self._size_bytes + size_of(step)
-        if count > limits.TRANSACTION_STEPS_MAX:
-            raise InvalidArgument(f"a transaction has at most {limits.TRANSACTION_STEPS_MAX:,} steps: use several")
+        check_step_count(count)
         if size_bytes > limits.TRANSACTION_BYTES_MAX:
             raise TooLarge(f"transaction of {size_bytes} bytes: the limit is {limits.TRANSACTION_BYTES_MAX}")
         self._count, self._size_bytes = count, size_bytes
@@ -98,7 +100,7 @@ class Draft:
     def commit(self, new_id: Callable[[], bytes]) -> Flow[None]:
         """Apply all steps or none. Queues are declared first, and again if one was deleted."""
         acks = [shards.part(one.shard, (ACK, *_ack_arguments(one))) for one, shards in self._acks.items()]
-        checks = self._all_checks()
+        checks = list(self._checks.values())
         for attempts_left in reversed(range(ATTEMPTS_MAX)):
             infos = yield from self._declare()
             try:
@@ -114,7 +116,7 @@ class Draft:
 
     def may_have_caused(self, error: BaseException) -> bool:
         """Return whether an error may come from reads that do not fit together."""
-        return isinstance(error, Exception) and not isinstance(error, _NOT_FROM_READS) and bool(self._all_checks())
+        return isinstance(error, Exception) and not isinstance(error, _NOT_FROM_READS) and bool(self._checks)
 
     def check_reads(self, new_id: Callable[[], bytes]) -> Flow[None]:
         """Raise Conflict unless all reads are right at one moment. This commits the checks alone.
@@ -122,12 +124,9 @@ class Draft:
         Plain reads could not show that: a key that is missing before and after another one is read may exist between.
         """
         try:
-            yield from commit(self._all_checks(), new_id)
+            yield from commit(list(self._checks.values()), new_id)
         except OperationTimeout as error:
             raise not_applied(error) from None
-
-    def _all_checks(self) -> list[PlacedStep]:
-        return [*self._checks, *self._exact_checks.values()]
 
     def _declare(self) -> Flow[dict[QueueShards, QueueInfo]]:
         infos: dict[QueueShards, QueueInfo] = {}
@@ -148,6 +147,12 @@ class Draft:
                 shard_by_keys[keys] = shard_of(infos[shards], message)
             steps.append(shards.part(shard_by_keys[keys], (PRODUCE, terms, (message,))))
         return steps
+
+
+def check_step_count(count: int) -> None:
+    """Raise InvalidArgument if a transaction cannot have so many steps."""
+    if count > limits.TRANSACTION_STEPS_MAX:
+        raise InvalidArgument(f"a transaction has at most {limits.TRANSACTION_STEPS_MAX:,} steps: use several")
 
 
 def _ack_arguments(receipt: Receipt) -> tuple[object, ...]:

@@ -24,7 +24,7 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.core.retry import ACTION_BY_REFUSAL
 from gimmal.client.flows import Flow
-from gimmal.client.transactions.draft import Draft
+from gimmal.client.transactions.draft import Draft, check_step_count
 from gimmal.client.transactions.stamps import stamped
 from gimmal.errors import Conflict
 from gimmal.store import keys as kv
@@ -157,13 +157,14 @@ class View:
 
     def _catch_up(self, keys: list[bytes]) -> Flow[None]:
         """Make keys known, and apply all their writes."""
-        yield from self._load([key for key in keys if key not in self._known])
+        yield from self._load([key for key in dict.fromkeys(keys) if key not in self._known])
         while key := next((key for key in keys if key in self._written and self._written[key].pending), None):
             if not (yield from self._load_members(key)):
                 self._apply_pending(key)
 
     def _load(self, keys: list[bytes]) -> Flow[None]:
         """Copy the records of keys from the cluster."""
+        check_step_count(len(keys))  # now, because a reply has no room for the stamps of many more keys
         by_partition: dict[int, list[bytes]] = {}
         for key in keys:
             by_partition.setdefault(self._commands.part((kv.GET, key))[0], []).append(key)

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from gimmal import AsyncTransaction
-from gimmal.errors import Conflict, NotAnInteger, OperationTimeout, WrongType
+from gimmal.errors import Conflict, InvalidArgument, NotAnInteger, OperationTimeout, WrongType
 from gimmal.store.transactions.commands import COMMIT
+from gimmal.wire import limits
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import Message, Reply
 from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
@@ -59,6 +60,32 @@ def test_a_new_time_to_live_is_a_conflict_only_for_those_who_have_read_it(db: Si
             attempt(db, use)
     else:
         attempt(db, use)
+
+
+@pytest.mark.parametrize("reads", [("ttl",), ("get", "check"), ("check", "get")], ids="-".join)
+def test_a_key_that_is_read_is_one_step_with_its_strictest_check(
+    db: SimulatedClient, monkeypatch: pytest.MonkeyPatch, reads: tuple[str, ...]
+) -> None:
+    async def use(tx: AsyncTransaction) -> None:
+        await db.set("trial", 1, ttl=60)
+        for read in reads:
+            await getattr(tx, read)("trial")
+        await db.persist("trial")
+
+    monkeypatch.setattr(limits, "TRANSACTION_STEPS_MAX", 1)
+    with pytest.raises(Conflict):
+        attempt(db, use)
+
+
+def test_a_read_of_too_many_keys_is_refused_before_it_is_sent(db: SimulatedClient) -> None:
+    """With their stamps, the values would be more items than a reply may have."""
+
+    async def use(tx: AsyncTransaction) -> None:
+        with pytest.raises(InvalidArgument, match="at most 1,000 steps"):
+            await tx.get_many([f"{{tag}}{number}" for number in range(limits.TRANSACTION_STEPS_MAX + 1)])
+        assert not db.client.requests_sent()
+
+    attempt(db, use)
 
 
 def test_a_read_of_a_replaced_key_asks_no_node(db: SimulatedClient) -> None:
