@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from gimmal.store.keys import GET, GET_MANY, Refused
+from gimmal.store.transactions.stamps import STAMPED
 from gimmal.types import Instant
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal, Reply
@@ -244,8 +245,8 @@ class PendingReply:
 class Replies:
     """The pending replies to all clients. `header` returns the header of a message to clients.
 
-    `memory` counts what the clients make the node keep. `hits` and `misses` count the keys of GET and GET_MANY.
-    `can_reach` returns whether the connection of a client is open, as far as the node knows.
+    `memory` counts what the clients make the node keep. `hits` and `misses` count the keys of GET and GET_MANY,
+    also of stamped ones. `can_reach` returns whether the connection of a client is open, as far as the node knows.
     """
 
     def __init__(self, clients: Clients, header: Callable[[], Header]) -> None:
@@ -299,10 +300,17 @@ class Replies:
             else:
                 self.hits += 1
         elif code == GET_MANY:
-            misses = result.count(None)
-            self.misses += misses
-            self.hits += len(result) - misses
+            self._count_hits(result)
+        elif code == STAMPED[GET]:
+            self._count_hits(result[2:])
+        elif code == STAMPED[GET_MANY]:
+            self._count_hits(result[2])
         self.add(peer, number, result, is_read=True)
+
+    def _count_hits(self, records: tuple[Any, ...]) -> None:
+        misses = records.count(None)
+        self.misses += misses
+        self.hits += len(records) - misses
 
     def refuse(self, peer: bytes, number: int, refusal: int, text: str) -> None:
         """Add a refusal: the error code and the reason."""
@@ -338,5 +346,7 @@ def size_of(result: tuple[Any, ...]) -> int:
         if type(part) is bytes:
             total += len(part) + 5
         elif type(part) is tuple:
-            total += size_of(part)
+            total += size_of(part) + 3
+        else:
+            total += 1 if part is None else 9
     return total

@@ -5,6 +5,7 @@ import random
 from gimmal.node.clients import RESULT_BYTES, Clients, Replies, size_of
 from gimmal.types import Instant
 from gimmal.wire import limits
+from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Refusal, Reply
 
 HEADER = (bytes(16), 3, 0, 7)
@@ -69,4 +70,10 @@ def test_a_result_that_exceeds_the_message_size_is_refused() -> None:
 
 def test_the_size_of_a_result_includes_its_parts() -> None:
     assert size_of(()) == 0
-    assert size_of((None, 5, b"four", (b"four", (b"",)))) == 9 + 9 + 5
+    assert size_of((None, 5, b"four", (b"four", (b"",)))) == 1 + 9 + 9 + (3 + 9 + (3 + 5))
+
+
+def test_the_size_of_a_result_covers_its_numbers() -> None:
+    """A stamped read of missing keys has nothing else. A client that reads no replies must still reach its limit."""
+    result = ((0, 2**62),) * 1_000, 0, (None,) * 1_000
+    assert size_of(result) >= len(pack_tree(result))

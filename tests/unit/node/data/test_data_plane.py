@@ -10,6 +10,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.store import keys as kv
 from gimmal.store.keys import record_bytes
+from gimmal.store.transactions.stamps import STAMPED
 from gimmal.types import Command, Instant
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import decode, frames, pack_value
@@ -300,6 +301,11 @@ def test_each_key_of_a_get_is_a_hit_or_a_miss(core: DataPlane) -> None:
     many = (kv.GET_MANY, (b"{k}1", b"{k}2", b"{k}3"))
     execute(core, set_(b"{k}1"), get(b"{k}1"), get(b"{k}2"), many, (kv.EXISTS, b"{k}1"))
     assert (status_of(core)["hits"], status_of(core)["misses"]) == (2, 3)
+
+
+def test_the_gets_of_transactions_are_hits_and_misses_too(core: DataPlane) -> None:
+    execute(core, set_(b"{k}1"), (STAMPED[kv.GET], b"{k}1"), (STAMPED[kv.GET_MANY], (b"{k}1", b"{k}2", b"{k}3")))
+    assert (status_of(core)["hits"], status_of(core)["misses"]) == (2, 2)
 
 
 def test_the_status_has_all_facts(core: DataPlane) -> None:
