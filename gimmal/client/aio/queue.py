@@ -364,7 +364,7 @@ class AsyncQueue(ProcessBound):
 
         It handles up to `concurrency` messages at a time. It acknowledges a message when the handler returns, and nacks
         it with the text of the error when the handler raises. It does neither if the handler has settled the message.
-        After a `Conflict`, the message is redelivered at once, and that counts as no failure.
+        After a `Conflict`, the message is redelivered within a second, and that counts as no failure.
         While a handler runs, the lease (`lease` seconds, default: the queue's) is renewed. While the cluster is
         unavailable, the consumer retries; it logs the first failure.
 

@@ -22,7 +22,7 @@ from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.flows import Flow, FlowCancelled
 from gimmal.client.queues import settle
 from gimmal.client.queues.consume import Consume, consume_request
-from gimmal.client.queues.feed import ACK, PREFETCH, RELEASE, Feed, Wanted, receipt_in
+from gimmal.client.queues.feed import ACK, PREFETCH, Feed, Wanted, receipt_in
 from gimmal.client.queues.settle import Settlements, Verdict
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.values import Values
@@ -55,6 +55,7 @@ _PAUSE_MAX_S: Final = 1.0
 _RENEWALS_PER_LEASE: Final = 3
 _ATTEMPTS_WHEN_STOPPED: Final = 2
 _RETRY_TIMEOUT_S: Final = 0.5
+_CONFLICT_PAUSE_FIRST_S: Final = 0.001
 _CONFLICTS_PER_WARNING: Final = 100
 
 
@@ -255,7 +256,8 @@ class ConsumerCore:
         """Return ACK for a handler that has returned, or NACK for one that has raised `error`.
 
         The queue keeps only the text of the error, so its traceback is logged. A `Conflict` only says that another
-        transaction was faster. So the message is released, and keeps its retries.
+        transaction was faster. So the message is released, and keeps its retries. Its pause doubles with each attempt:
+        otherwise one that always conflicts would keep the consumer busy, and the messages behind it waiting.
         """
         if error is None:
             return ACK
@@ -263,7 +265,7 @@ class ConsumerCore:
             level = logging.DEBUG if message.attempts % _CONFLICTS_PER_WARNING else logging.WARNING
             text = "consumer of queue %r: message %s, attempt %d: redelivering after a conflict: %s"
             logger.log(level, text, self.shards.name, message.id, message.attempts, error)
-            return RELEASE
+            return wire.RELEASE_LATER, round(1000 * backoff_s(message.attempts, _CONFLICT_PAUSE_FIRST_S, _PAUSE_MAX_S))
         text = "consumer of queue %r: message %s, attempt %d: handler raised %s"
         logger.warning(text, self.shards.name, message.id, message.attempts, type(error).__name__, exc_info=error)
         return wire.NACK, (True, None), reason_bytes(error_text(error))

@@ -480,6 +480,17 @@ RELEASE_UNSTARTED: Final = PART.write(
 )
 
 
+def _release_later(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    """As RELEASE, but the messages are ready only after a delay."""
+    delay_ms = command[5]
+    return _for_each_held(queues, command, lambda shard, group, number: group.release(number, now_ms + delay_ms))
+
+
+RELEASE_LATER: Final = PART.write(
+    83, "release later", _release_later, *_HELD, _DURATION_MS, right=rights.CONSUME, growth=None
+)
+
+
 def _extend(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
     lease_ms = command[5]
 

@@ -317,10 +317,10 @@ class Group:
         self.dead[number] = delivery
         return True
 
-    def release(self, number: int) -> None:
-        """Make a message in flight ready again. This is no failure, but counts as an attempt."""
+    def release(self, number: int, due_ms: int = 0) -> None:
+        """Make a message in flight ready from `due_ms` on (0: now). This is no failure, but counts as an attempt."""
         self._end(number, self.held[number])
-        self._requeue(number, 0)
+        self._requeue(number, due_ms)
 
     def cancel_grant(self, number: int) -> None:
         """Make a message in flight ready again. It does not count as an attempt, as no handler has seen it."""

@@ -45,6 +45,7 @@ def test_600_guessed_deliveries_change_nothing() -> None:
         queue_commands.NACK: ((True, None), b""),
         queue_commands.RELEASE: (),
         queue_commands.RELEASE_UNSTARTED: (),
+        queue_commands.RELEASE_LATER: (500,),
         queue_commands.EXTEND: (9_000,),
     }
     for code, more in details.items():

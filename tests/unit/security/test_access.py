@@ -49,6 +49,7 @@ PERMITTED: dict[int, Command] = {
     queue_commands.ACK: (SHARD, b"g", CLIENT, ((1, 1),)),
     queue_commands.NACK: (SHARD, b"g", CLIENT, ((1, 1),), (True, None), b""),
     queue_commands.RELEASE: (SHARD, b"g", CLIENT, ((1, 1),)),
+    queue_commands.RELEASE_LATER: (SHARD, b"g", CLIENT, ((1, 1),), 500),
     queue_commands.RELEASE_UNSTARTED: (SHARD, b"g", CLIENT, ((1, 1),)),
     queue_commands.EXTEND: (SHARD, b"g", CLIENT, ((1, 1),), 1),
     queue_commands.DEAD_LETTERS: (SHARD, b"g", 0, 1),

@@ -28,6 +28,7 @@ EXAMPLES: tuple[Command, ...] = (
     (codes.NACK, Q, G, CLIENT, DELIVERIES, (True, None), b"no"),
     (codes.RELEASE, Q, G, CLIENT, DELIVERIES),
     (codes.RELEASE_UNSTARTED, Q, G, CLIENT, DELIVERIES),
+    (codes.RELEASE_LATER, Q, G, CLIENT, DELIVERIES, 500),
     (codes.EXTEND, Q, G, CLIENT, DELIVERIES, 30_000),
     (codes.REDRIVE, Q, G, limits.DELIVERIES_MAX),
     (codes.PURGE_DEAD_LETTERS, Q, G, 1),

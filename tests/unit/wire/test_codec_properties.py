@@ -154,6 +154,7 @@ SHAPES |= {
         st.binary(max_size=20),
     ),
     queue.RELEASE_UNSTARTED: st.tuples(st.just(queue.RELEASE_UNSTARTED), KEYS, KEYS, CLIENTS, DELIVERIES),
+    queue.RELEASE_LATER: st.tuples(st.just(queue.RELEASE_LATER), KEYS, KEYS, CLIENTS, DELIVERIES, TTLS),
     queue.RELEASE: st.tuples(st.just(queue.RELEASE), KEYS, KEYS, CLIENTS, DELIVERIES),
     queue.EXTEND: st.tuples(
         st.just(queue.EXTEND), KEYS, KEYS, CLIENTS, DELIVERIES, st.integers(1, limits.LEASE_MS_MAX)

@@ -101,6 +101,7 @@ def test_codes_are_part_of_the_protocol() -> None:
         "grant together (leader)": 68,
         "grant (leader)": 81,
         "release unstarted": 82,
+        "release later": 83,
         "cancel grant (leader)": 69,
         "lease expired (timer)": 70,
         "consumer lost (timer)": 71,

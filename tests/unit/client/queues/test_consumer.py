@@ -6,6 +6,7 @@ import random
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -287,7 +288,9 @@ def test_a_handler_that_returns_acks_and_one_that_raises_nacks() -> None:
 
 def test_a_conflict_is_no_failure_of_the_message() -> None:
     core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
-    assert core.verdict_for(message(1), Conflict("the key has changed")) == (wire.RELEASE,)
+    assert core.verdict_for(message(1), Conflict("the key has changed")) == (wire.RELEASE_LATER, 2)
+    often = replace(message(1), attempts=5_000)
+    assert core.verdict_for(often, Conflict("the key has changed")) == (wire.RELEASE_LATER, 1_000)
 
 
 def test_the_traceback_of_a_handler_is_logged(run: Any, caplog: pytest.LogCaptureFixture) -> None:

@@ -289,6 +289,18 @@ def test_a_failed_message_wakes_a_waiting_consumer_after_its_backoff(queue: Repl
     assert queue.got(waiting) == [b"one"]
 
 
+def test_a_message_that_is_released_for_later_lets_others_pass(queue: ReplicatedQueue) -> None:
+    queue.produce(b"one")
+    queue.produce(b"two")
+    given = queue.consume()
+    queue.call(q.RELEASE_LATER, b"default", *queue.held(given), 1_000)
+    assert queue.got(queue.consume()) == [b"two"]
+    waiting = queue.consume()
+    assert queue.got(waiting) == NOTHING
+    queue.wait(1.5, ANNA)
+    assert queue.got(waiting) == [b"one"]
+
+
 def test_consumers_keep_their_deliveries_in_a_failover(queue: ReplicatedQueue) -> None:
     queue.produce(b"one")
     given = queue.consume()

@@ -89,6 +89,15 @@ def test_a_grant_together_delivers_no_message_alone() -> None:
     assert len(with_lost_consumer().apply(codes.GRANT_TOGETHER, QUEUE, DEFAULT, ADA, 99, (9, 0))) == 5
 
 
+def test_a_release_for_later_is_an_attempt_but_no_failure() -> None:
+    queue = QueuePartition()
+    queue.produce(b"a")
+    for _ in range(10):
+        assert queue.grant() == [1]
+        assert queue.apply(codes.RELEASE_LATER, QUEUE, DEFAULT, *queue.held((1,), None), 0) == (DONE,)
+    assert (queue.stats()["dead_letter"], queue.stats()["redelivered"]) == (0, 9)
+
+
 def test_the_release_of_an_unstarted_message_counts_as_no_attempt() -> None:
     queue = QueuePartition()
     queue.produce(b"a")
