@@ -24,7 +24,7 @@ from gimmal.wire.commands import COMMANDS
 RESERVE_PERCENT: Final = 10
 
 HELD_BYTES_MAX = 16 * 1024 * 1024
-"""Size of a leader's prepared transactions, from which on a full node refuses also a PREPARE that adds nothing."""
+"""Size of a leader's prepared transactions, and that of its decisions, from which on further ones count like data."""
 
 _NO_RESERVE: Final = Footprint()
 
@@ -45,11 +45,13 @@ class Reserve:
         if objection is None:
             return None
         if self._adds_nothing(replica, command):
-            return None if command[0] == COMMIT or self._held_bytes() < HELD_BYTES_MAX else objection
+            return None if self._may_hold_more(command) else objection
         if not has_reserve:
             return objection
         if waited_s < WAIT_S_MAX:  # the bookkeeping of the others usually ends within milliseconds
             return Objection(objection.reason, may_wait=True)
+        if not self._may_hold_more(command):
+            return objection
         # The others may all wait here too, each with a part prepared. Then only their data can count.
         excess.size_bytes += self.bookkeeping_bytes(replica, command)
         return self._memory.objection_to(keys, queues, command, now_ms, waited_s, excess)
@@ -58,8 +60,12 @@ class Reserve:
         engine = replica.engine
         return COMMANDS[command[0]].has_steps and growth_of_steps(engine.keys, engine.queues, command[-1]) == (0, 0)
 
-    def _held_bytes(self) -> int:
-        return sum([replica.engine.transactions.held_bytes for replica in self._leadership.served.values()])
+    def _may_hold_more(self, command: Command) -> bool:
+        """Return whether the bookkeeping of a write is excused. A COMMIT ends PREPAREs, so they do not stop it."""
+        states = [replica.engine.transactions for replica in self._leadership.served.values()]
+        if command[0] == COMMIT:
+            return sum([len(state.decisions) for state in states]) * DECISION_BYTES < HELD_BYTES_MAX
+        return sum([state.held_bytes for state in states]) < HELD_BYTES_MAX
 
     def bookkeeping_bytes(self, replica: Replica, command: Command) -> int:
         """Return the memory that transactions take on this node and will not keep, with that of a further command."""

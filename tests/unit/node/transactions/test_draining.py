@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from gimmal.client.commands import Commands
+from gimmal.client.core.calls import GatherCall
 from gimmal.client.flows import BackgroundStep
 from gimmal.client.transactions.commit import commit
 from gimmal.errors import OutOfDisk, OutOfMemory
@@ -15,14 +16,17 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.store import keys as kv
 from gimmal.store.queues import commands as queues
-from gimmal.store.transactions.commands import COMMIT, ID_BYTES
+from gimmal.store.transactions.commands import ACK_MARK, COMMIT, ID_BYTES, PREPARE
 from gimmal.types import Command
+from gimmal.wire.codec import decode
 from gimmal.wire.messages import Refusal
+from gimmal.wire.peer_messages import TransactionCommands
 from gimmal.wire.queue_settings import given_of
+from tests.harness.cluster.fake_network import DROP, PEER_DELAY_S
 from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
 from tests.harness.cluster.replicated_network import three_replicas
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
-from tests.harness.cluster.transactions import Steps, has, is_settled, keys_in
+from tests.harness.cluster.transactions import Steps, has, is_settled, keys_in, led_apart
 
 LIMIT_BYTES = 60_000
 MESSAGES = 24
@@ -57,6 +61,11 @@ class FullCluster:
             self.world.run(0.02)
         self.world.run(0.1)  # until the followers have applied them
         return [flow.failed for flow in flows]
+
+    def send(self, partition: int, *command: Any) -> None:
+        """Send a command that no flow would, and wait until it is applied or refused."""
+        self.client.call(lambda _: GatherCall([(partition, command)]))
+        self.world.run(0.6)
 
     def pay(self, number: int, receipt: bytes = b"paid") -> RunningFlow:
         steps = Steps(self.client).incr(self.counters[number]).produce("{receipts}", receipt)
@@ -101,6 +110,31 @@ def test_prepared_transactions_that_add_nothing_are_bounded(monkeypatch: pytest.
     full.world.run(0.1)
     second = Steps(full.client).check(f"{{{low}}}other", 0).incr(high).commit()
     assert [type(error) for error in full.finish(first, second)] == [type(None), OutOfMemory]
+
+
+@pytest.mark.source_only
+def test_the_mark_of_an_ack_gives_no_unbounded_room_for_locks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reserve, "HELD_BYTES_MAX", 10_000)
+    full = FullCluster()
+    (tag,) = keys_in(full.world, 0)
+    for number in range(3):
+        added, *checked = [f"{{{tag}}}{number}.{index}".encode().ljust(1_000 if index else 0) for index in range(11)]
+        steps = *[(kv.CHECK, key, 0) for key in checked], (kv.INCR, added, 1, 0, 0)
+        full.send(0, PREPARE, ACK_MARK.ljust(ID_BYTES, b"%d" % number), 7, 8_000, False, steps)
+    assert len(full.world.cores[full.world.leader_address(tag)].serving.served[0].engine.transactions.prepared) == 1
+
+
+@pytest.mark.source_only
+def test_decisions_that_add_nothing_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client can name a participant that does not answer, without a PREPARE."""
+    monkeypatch.setattr(reserve, "HELD_BYTES_MAX", 1)
+    full = FullCluster()
+    world, (participant, home) = full.world, led_apart(full.world, 2)
+    (key,) = keys_in(world, home, prefix="missing")
+    world.peer_fate = lambda address, frame: DROP if type(decode(frame)) is TransactionCommands else PEER_DELAY_S
+    for number in range(2):
+        full.send(home, COMMIT, bytes([number]) * ID_BYTES, 2**62, (participant,), ((kv.CHECK, key.encode(), 0),))
+    assert len(world.cores[world.leader_address(key)].serving.served[home].engine.transactions.decisions) == 1
 
 
 def test_a_transaction_without_an_ack_has_no_reserve_and_leaves_no_lock() -> None:
