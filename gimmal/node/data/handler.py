@@ -346,7 +346,7 @@ class OperationHandler:
     def _admits(self, replica: Replica, caller: Caller, operation: Operation, spec: Spec, memory_wait_s: float) -> bool:
         """Return whether a write passes the checks that apply to all writes. If not, it was refused or delayed."""
         leadership, components = self.leadership, self.components
-        number, _, _, _, _, _ = operation
+        number = operation[0]
         lock_waits = components.transactions.lock_waits
         if replica.engine.locks or lock_waits.claims:
             # A write with a prefix is compared with each lock, which takes as long as a scan.

@@ -168,9 +168,8 @@ class Reads:
     def _waits_for_expiry(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
         """Propose EXPIRE for the expired keys of a read. Return whether the read is answered later, or was refused."""
         _, _, _, _, _, read = operation
-        now_ms = max(
-            self._leadership.now.unix_ms, replica.log.now_ms
-        )  # a key that has expired by the log stays expired
+        # A key that has expired by the time of the log stays expired.
+        now_ms = max(self._leadership.now.unix_ms, replica.log.now_ms)
         found = [expire_if_due(replica.engine.keys, key, now_ms) for key in keys_of(read)]
         expiries = [command for command in found if command and command[1] not in replica.engine.locks]
         return bool(expiries) and self._waits_for_commit(replica, caller, operation, expiries)
