@@ -402,8 +402,8 @@ class ClientCore:
                 release = self._pending_operations.late_replies.on_reply(number, result)
                 if release is not None:
                     self.start(release, limits.TIMEOUT_MAX_S, self._now)
-        for refusal in reply.refusals:
-            finished += self._pending_operations.on_refusal(address, refusal, self._now)
+        if reply.refusals:
+            finished += self._pending_operations.on_refusals(address, reply, self._now)
         if self._write_sessions.held:
             self._pending_operations.release_held()
         return finished

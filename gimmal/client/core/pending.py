@@ -31,6 +31,7 @@ from gimmal.store.sessions import OPEN_SESSION
 from gimmal.timing.backoff import backoff_s
 from gimmal.types import Floor, Operation
 from gimmal.wire import limits
+from gimmal.wire.messages import Reply
 
 if TYPE_CHECKING:
     from random import Random
@@ -246,13 +247,22 @@ class PendingOperations:
             return RetryAction.MOVED, kind  # the address may belong to another node now
         return action, kind
 
-    def on_refusal(self, address: str, refusal: tuple[int, int, str], now: float) -> list[Call[Any]]:
-        """Handle a refusal (number, `Refusal`, text) of a node; return the calls that are done."""
+    def on_refusals(self, address: str, reply: Reply, now: float) -> list[Call[Any]]:
+        """Handle the refusals in a reply of a node; return the calls that are done."""
+        finished: list[Call[Any]] = []
+        for index, refusal in enumerate(reply.refusals):
+            number = refusal[0]
+            if number not in self.call_by_number:
+                finished += self._on_opening_refused(address, refusal, now)
+            elif self._retries.record(number).is_new_refusal(reply.receipt, index):
+                finished += self._on_refusal(address, refusal, now)
+        return finished
+
+    def _on_refusal(self, address: str, refusal: tuple[int, int, str], now: float) -> list[Call[Any]]:
+        """Handle the refusal (number, `Refusal`, text) of an open operation; return the calls that are done."""
         number, reason, text = refusal
         action, kind = self._reaction_to(reason)
-        call = self.call_by_number.get(number)
-        if call is None:
-            return self._on_opening_refused(address, refusal, now)
+        call = self.call_by_number[number]
         partition = call.partition_of(number)
         record = self._retries.record(number)
         is_attempt_over = action not in (RetryAction.UNDECIDED, RetryAction.EXPIRED)

@@ -69,7 +69,7 @@ class Attempts:
     `sent_to` is the node that has a message to publish, if the table has changed since.
     """
 
-    __slots__ = ("_refused", "attempts", "is_uncertain", "quick_attempts", "sent_to", "why")
+    __slots__ = ("_index", "_receipt", "_refused", "attempts", "is_uncertain", "quick_attempts", "sent_to", "why")
 
     def __init__(self) -> None:
         self.attempts = 1
@@ -78,10 +78,22 @@ class Attempts:
         self.sent_to: NodeRow | None = None
         self.why: GimmalError | None = None
         self._refused = 0
+        self._receipt = self._index = 0  # of the last refusal: the receipt of its Reply, and its place there
 
     def on_new_leader(self) -> None:
         """Allow a short pause after the next attempt: the new leader may not have the table yet, and refuse it."""
         self.quick_attempts = max(self.quick_attempts, self.attempts + 1)
+
+    def is_new_refusal(self, receipt: int, index: int) -> bool:
+        """Return False if a refusal was seen before: after an interrupt, the client handles the same Reply again.
+
+        Counted twice, it would also stand for an attempt that was applied, and a transaction would abort after its
+        COMMIT.
+        """
+        if receipt and receipt == self._receipt and index <= self._index:
+            return False
+        self._receipt, self._index = receipt, index
+        return True
 
     def on_refusal(self, *, is_attempt_over: bool, is_waiting: bool) -> None:
         """Count a refusal. `is_waiting`: the last attempt is not sent yet.

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from gimmal.client.core.calls import PrepareCall
 from gimmal.client.core.permits import Permits
+from gimmal.client.core.retry import Attempts
 from gimmal.client.transactions import commit, draft
 from gimmal.node.data import admission, reserve
 from gimmal.node.data.plane import DataPlane
@@ -348,6 +349,11 @@ TRANSACTIONS: Final = (
         (commit, "has_aborted", _aborting_on_votes),
         overload.test_a_commit_that_is_known_not_to_be_applied_frees_its_keys,
         why="not sent",
+    ),
+    _of_test(
+        "a refusal counts twice",
+        (Attempts, "is_new_refusal", always(True)),
+        order.test_a_refusal_that_is_handled_twice_aborts_no_commit,
     ),
     _of_test(
         "PREPAREs wait until their timeout",

@@ -11,6 +11,7 @@ from gimmal.errors import OperationTimeout
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.store.transactions.commands import COMMIT, FINISH
 from gimmal.wire.codec import decode
+from gimmal.wire.messages import Refusal, Reply
 from gimmal.wire.peer_messages import TransactionCommands
 from tests.harness.cluster.fake_network import DROP, PEER_DELAY_S
 from tests.harness.cluster.queue_world import Handle, QueueClient, QueueWorld, RunningFlow, payloads
@@ -101,6 +102,27 @@ def test_a_commit_that_is_not_in_place_in_time_may_have_been_applied(world: Queu
         finished(world, Steps(client).incr(*keys).commit(timeout=0.5))
     world.run(0.5)
     assert (raised.value.maybe_applied, [world.value(key) for key in keys], is_settled(world)) == (True, [1, 1], True)
+
+
+def test_a_refusal_that_is_handled_twice_aborts_no_commit(world: QueueWorld, client: QueueClient) -> None:
+    """After an interrupt, a client handles the same frame again. That is no answer to both copies."""
+    low, high = led_apart(world, 2)
+    keys = keys_in(world, low, high)
+    lose_finishes(world, low, 1.5)
+    running = Steps(client).incr(*keys).commit(timeout=1.3)
+    world.run(0.1)
+    world.fate = delaying(COMMIT)
+    world.run(1.0)
+    _, (address, resent) = client.sent_operations(COMMIT)
+    world.disconnected.add(address)
+    refusal = Reply(*world.cores[address].header(), 7, (), (), ((resent[0], int(Refusal.OVERLOADED), "busy"),))
+    for _ in range(2):
+        client.finished(client.core.receive(address, refusal, world.now))
+    world.run(0.7)
+    assert [world.value(key) for key in keys] == [1, 1]
+    error = running.error()
+    assert isinstance(error, OperationTimeout)
+    assert error.maybe_applied
 
 
 @pytest.mark.parametrize("second_home", ["key", "queue"])
