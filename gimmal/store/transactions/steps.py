@@ -10,6 +10,7 @@ from gimmal.store import keys as kv
 from gimmal.store.keys import Keys, Refused
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.commands import SHARD
 from gimmal.store.transactions.stamps import EXACT_CHECK, is_unchanged
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -36,7 +37,7 @@ def _order(queues: Queues, now_ms: int, command: Command) -> None:
 
 
 _CHECKSUMS: Final = Many(Int(0, 2**32 - 1), high=limits.TRANSACTION_STEPS_MAX)
-ORDER: Final = queue_commands.PART.read(110, "order messages", _order, queue_commands.SHARD, _CHECKSUMS, right=PRODUCE)
+ORDER: Final = queue_commands.PART.read(110, "order messages", _order, SHARD, _CHECKSUMS, right=PRODUCE)
 
 as_step(ORDER)
 
