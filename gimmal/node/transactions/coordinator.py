@@ -18,7 +18,6 @@ from typing import Any, Final
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.leader.leadership import Leadership, WriteTicket
-from gimmal.store.keys import Refused
 from gimmal.store.transactions.commands import ABORT, COMMIT, FINISH, FORGET, PREPARE, RESOLVE
 from gimmal.store.transactions.state import Prepared
 from gimmal.store.transactions.steps import Steps
@@ -126,8 +125,9 @@ class Coordinator:
 
     def delays_reply(self, partition: int, ticket: WriteTicket, commit: Command, result: Any) -> bool:
         """Return whether the reply to an executed COMMIT is sent later, when all partitions have finished."""
-        _, transaction, _, participants, _ = commit
-        if type(result) is Refused or result[0] or not participants:
+        _, transaction, deadline_ms, participants, _ = commit
+        # The result need not be a vote: if the client has used the number before, it is that of the other command.
+        if not participants or result != (0, deadline_ms, b""):
             return False
         if partition not in self._served:
             self._leave_to_next_leader(partition, ticket)
