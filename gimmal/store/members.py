@@ -296,7 +296,7 @@ def _kind(keys: Keys, now_ms: int, command: Command) -> int | None:
     return 0 if command[1] in keys.records else None
 
 
-KIND: Final = PART.read(125, "type", _kind, KEY, right=READ)
+KIND: Final[int] = PART.read(125, "type", _kind, KEY, right=READ)
 
 
 def _get(keys: Keys, now_ms: int, command: Command) -> object:
@@ -309,7 +309,7 @@ def _get(keys: Keys, now_ms: int, command: Command) -> object:
     return tuple(values[: _fitting([0 if value is None else len(value) for value in values])])
 
 
-GET_MEMBERS: Final = PART.read(126, "get members", _get, KEY, _KIND, _MEMBERS, right=READ)
+GET_MEMBERS: Final[int] = PART.read(126, "get members", _get, KEY, _KIND, _MEMBERS, right=READ)
 
 
 def _fitting(sizes_bytes: list[int]) -> int:
@@ -363,7 +363,9 @@ def _range_steps(keys: Keys, command: Command) -> int:
 
 
 _LIMIT: Final = Int(0, limits.MEMBERS_MAX)
-RANGE: Final = PART.scan(127, "range of members", _range, KEY, _KIND, _WINDOW, _LIMIT, right=READ, steps=_range_steps)
+RANGE: Final[int] = PART.scan(
+    127, "range of members", _range, KEY, _KIND, _WINDOW, _LIMIT, right=READ, steps=_range_steps
+)
 
 
 def _window_steps(keys: Keys, command: Command) -> int:
@@ -417,4 +419,4 @@ def _rank(keys: Keys, now_ms: int, command: Command) -> object:
     return rank, found.order.length - 1 - rank, value
 
 
-RANK: Final = PART.scan(128, "rank of member", _rank, KEY, _KIND, _MEMBER, right=READ, steps=_rank_steps)
+RANK: Final[int] = PART.scan(128, "rank of member", _rank, KEY, _KIND, _MEMBER, right=READ, steps=_rank_steps)
