@@ -8,8 +8,10 @@ Most operations succeed at the first attempt and have no record here.
   are as many refusals as attempts.
 - Pauses after refusals are random ("full jitter"), up to 10 ms at first and up to 1 s later. After five attempts, if
   the reason may last longer (no leader, too few in-sync replicas), the remaining attempts are spread over the time
-  left. A new leader gets one more early attempt. For an overloaded node, these pauses double instead, because most
-  overloads are short. The last attempt then comes after more than a third of the timeout.
+  left. For an overloaded node, these pauses double instead, because most overloads are short. The last attempt then
+  comes after more than a third of the timeout.
+- When the leader or the in-sync set of a partition changes, its operations get one more early attempt, because the
+  client may learn of the change before the leader does.
 
 `ACTION_BY_REFUSAL` maps the refusals of nodes to retries and errors. `ErrorBuilder` builds the errors of operations
 that have no result. An error names the operation, its partition and its leader, then the reason, then what to do.
@@ -80,10 +82,6 @@ class Attempts:
         self._refused = 0
         self._receipt = self._index = 0  # of the last refusal: the receipt of its Reply, and its place there
 
-    def on_new_leader(self) -> None:
-        """Allow a short pause after the next attempt: the new leader may not have the table yet, and refuse it."""
-        self.quick_attempts = max(self.quick_attempts, self.attempts + 1)
-
     def is_new_refusal(self, receipt: int, index: int) -> bool:
         """Return False if a refusal was seen before: after an interrupt, the client handles the same Reply again.
 
@@ -127,6 +125,12 @@ class Retries:
         """Return the number of attempts of an operation, the next one included."""
         record = self.record_by_number.get(number)
         return record.attempts if record is not None else 1
+
+    def on_partition_changed(self, number: int) -> None:
+        """Allow a short pause after the next refusal of an operation: its leader may not have the new table yet."""
+        record = self.record_by_number.get(number)
+        if record is not None:
+            record.quick_attempts = max(record.quick_attempts, record.attempts + 1)
 
     def pause_s(self, record: Attempts, action: "RetryAction", seconds_left: float) -> float:
         """Return the pause before the next attempt in seconds. The call ends after `seconds_left`."""

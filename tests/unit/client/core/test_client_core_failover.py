@@ -2,11 +2,10 @@
 
 import random
 from dataclasses import replace
-from random import Random
 
 import pytest
 
-from gimmal.client.core.retry import ATTEMPTS_MAX, Retries, RetryAction
+from gimmal.client.core.retry import ATTEMPTS_MAX
 from gimmal.cluster.table import ALIVE
 from gimmal.errors import NotEnoughReplicas, OperationTimeout, Overloaded, Unavailable
 from gimmal.store import keys as kv
@@ -424,13 +423,32 @@ def test_not_enough_replicas_is_retried_until_the_deadline(*, is_write: bool, tr
     assert after.result() == 2
 
 
-def test_a_new_leader_gets_an_early_second_attempt() -> None:
-    retries = Retries(Random(1))
-    record = retries.record(1)
-    record.attempts = 6
-    assert retries.pause_s(record, RetryAction.MOVED, 30.0) > 3.0
-    record.on_new_leader()
-    assert retries.pause_s(record, RetryAction.MOVED, 30.0) < 1.0
+@pytest.mark.parametrize("is_in_flight", [False, True])
+@pytest.mark.parametrize("has_new_leader", [False, True])
+def test_a_leader_that_learns_of_a_change_after_the_client_gets_an_early_attempt(
+    *, has_new_leader: bool, is_in_flight: bool, trio: Trio
+) -> None:
+    client = client_with_counters(trio, "key")
+    trio.refuse = lambda number: Refusal.NOT_ENOUGH_REPLICAS
+    outcome = client.incr("key", timeout=120.0)
+    trio.run(2.0)  # the early attempts are over
+    attempts = len(client.operations(kv.INCR))
+    while is_in_flight and len(client.operations(kv.INCR)) == attempts:
+        trio.run(0.0005)
+
+    if has_new_leader:
+        trio.become(trio.with_leaders(other_leader(trio, "key")))
+    else:
+        rows, version = list(trio.table.partitions), trio.table.version + 1
+        row = rows[trio.partition("key")]
+        rows[trio.partition("key")] = row._replace(version=row.version + 1, changed_at=version)
+        trio.become(replace(trio.table, version=version, partitions=tuple(rows)))
+    client.core.receive("h1:1", TableRows(CLUSTER, 1, 0, trio.table.version, trio.table.to_wire()), trio.now)
+    trio.run(0.003)  # the leader refuses one more attempt
+
+    trio.refuse = lambda number: None
+    trio.run(1.1)
+    assert outcome.result() == 2
 
 
 def test_not_enough_replicas_does_not_end_a_write_of_unknown_outcome(trio: Trio) -> None:
