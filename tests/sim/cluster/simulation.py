@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 _POLL_EVERY_S: Final = 0.5
 _JOINS_IN_S: Final = 20.0
+_PLANNED_IN_S: Final = 4.0  # the meta group waits 3 s for more nodes to join
 _ENDS_IN_S: Final = 12.0
 _AUDIT_EVERY_S: Final = 1.0
 _DRAINED_IN_S: Final = 20.0
@@ -213,6 +214,10 @@ class Simulation:
         world.attach(new_host)
         world.start(new_host)
         self._eventually("a new node can join", _JOINS_IN_S, lambda: unmet_conditions(world))
+        table = world.checks.tables.newest(HOME)
+        if table is not None and not any(_NEW_NODE in row.replicas for row in table.partitions):
+            # With lost partitions, a node may rightly get no replicas. So only time shows that its plan has begun.
+            world.run(world.now + _PLANNED_IN_S)
 
     def _check_placement(self) -> None:
         """Check that no replica moves any more."""
