@@ -42,6 +42,8 @@ def _imitate() -> None:
             delattr(module, name)
     vars(fcntl).update(F_FULLFSYNC=_F_FULLFSYNC, fcntl=_control)
     vars(os).update(fsync=_refuse_fsync)
+    if hasattr(os, "process_cpu_count"):  # since Python 3.13; on Linux it calls sched_getaffinity
+        vars(os).update(process_cpu_count=os.cpu_count)
     sys.addaudithook(_refuse_proc)
 
     import subprocess  # noqa: F401 - it has to see the real platform
