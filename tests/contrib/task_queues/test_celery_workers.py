@@ -124,7 +124,11 @@ def test_each_body_is_sent_once_while_workers_and_nodes_fail(
             return alive
 
         def work_until(completed: int) -> None:
-            wait_until(lambda: bool(running()) and tasks.stats()["completed"] >= completed, "tasks end", 150.0)
+            try:
+                wait_until(lambda: bool(running()) and tasks.stats()["completed"] >= completed, "tasks end", 150.0)
+            except AssertionError as error:
+                error.add_note(f"the queue has {tasks.stats()}; workers ended with {[one.poll() for one in workers]}")
+                raise
 
         def write_in_vain() -> None:
             with pytest.raises((gimmal.Unavailable, gimmal.OperationTimeout)):
