@@ -116,6 +116,13 @@ def test_a_thread_creates_files_and_syncs_at_an_interval(tmp_path: Path, monkeyp
     monkeypatch.setattr(flusher, "SYNC_AFTER_S", 0.0)
     monkeypatch.setattr(flusher, "RETRY_AFTER_S", 0.0)
     files, stored = Files(tmp_path), list[tuple[int, int]]()
+    is_reported, sync = threading.Event(), files.sync
+
+    def sync_after_the_report() -> None:
+        assert is_reported.wait(60), "the write must be reported without its sync"
+        sync()
+
+    monkeypatch.setattr(files, "sync", sync_after_the_report)
 
     async def run() -> None:
         is_synced = asyncio.Event()
@@ -124,6 +131,7 @@ def test_a_thread_creates_files_and_syncs_at_an_interval(tmp_path: Path, monkeyp
             stored.append((number, len(files.synced_by)))
             if files.synced_by:
                 is_synced.set()
+            is_reported.set()
 
         worker = Flusher(WriteAheadLog(files, b""), LogSchedule(syncs_writes=False), on_stored)
         worker.write(CLUSTER, ONE)
