@@ -10,8 +10,8 @@ Most operations succeed at the first attempt and have no record here.
   the reason may last longer (no leader, too few in-sync replicas), the remaining attempts are spread over the time
   left. For an overloaded node, these pauses double instead, because most overloads are short. The last attempt then
   comes after more than a third of the timeout.
-- When the leader or the in-sync set of a partition changes, its operations get one more early attempt, because the
-  client may learn of the change before the leader does.
+- When a partition gets a new leader, or more in-sync replicas, its operations get one more early attempt,
+  because the client may learn of that before the leader does.
 
 `ACTION_BY_REFUSAL` maps the refusals of nodes to retries and errors. `ErrorBuilder` builds the errors of operations
 that have no result. An error names the operation, its partition and its leader, then the reason, then what to do.
@@ -126,7 +126,7 @@ class Retries:
         record = self.record_by_number.get(number)
         return record.attempts if record is not None else 1
 
-    def on_partition_changed(self, number: int) -> None:
+    def on_partition_improved(self, number: int) -> None:
         """Allow a short pause after the next refusal of an operation: its leader may not have the new table yet."""
         record = self.record_by_number.get(number)
         if record is not None:

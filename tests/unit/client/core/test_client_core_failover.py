@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from gimmal.client.core.retry import ATTEMPTS_MAX
-from gimmal.cluster.table import ALIVE
+from gimmal.cluster.table import ALIVE, Incarnation
 from gimmal.errors import NotEnoughReplicas, OperationTimeout, Overloaded, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.sessions import OPEN_SESSION
@@ -423,31 +423,53 @@ def test_not_enough_replicas_is_retried_until_the_deadline(*, is_write: bool, tr
     assert after.result() == 2
 
 
+def change_in_sync(trio: Trio, client: FakeClient, in_sync: tuple[Incarnation, ...]) -> None:
+    """Change the in-sync set of the partition of "key", and tell the client."""
+    rows, version = list(trio.table.partitions), trio.table.version + 1
+    row = rows[trio.partition("key")]
+    rows[trio.partition("key")] = row._replace(in_sync=in_sync, version=row.version + 1, changed_at=version)
+    trio.become(replace(trio.table, version=version, partitions=tuple(rows)))
+    client.core.receive("h1:1", TableRows(CLUSTER, 1, 0, version, trio.table.to_wire()), trio.now)
+
+
 @pytest.mark.parametrize("is_in_flight", [False, True])
 @pytest.mark.parametrize("has_new_leader", [False, True])
 def test_a_leader_that_learns_of_a_change_after_the_client_gets_an_early_attempt(
     *, has_new_leader: bool, is_in_flight: bool, trio: Trio
 ) -> None:
     client = client_with_counters(trio, "key")
+    row = trio.table.partitions[trio.partition("key")]
+    if not has_new_leader:
+        change_in_sync(trio, client, tuple(member for member in row.in_sync if member.name == row.leader))
     trio.refuse = lambda number: Refusal.NOT_ENOUGH_REPLICAS
     outcome = client.incr("key", timeout=120.0)
     trio.run(2.0)  # the early attempts are over
     attempts = len(client.operations(kv.INCR))
-    while is_in_flight and len(client.operations(kv.INCR)) == attempts:
+    while is_in_flight and len(client.operations(kv.INCR)) == attempts and not outcome.ended_at:
         trio.run(0.0005)
 
     if has_new_leader:
         trio.become(trio.with_leaders(other_leader(trio, "key")))
+        client.core.receive("h1:1", TableRows(CLUSTER, 1, 0, trio.table.version, trio.table.to_wire()), trio.now)
     else:
-        rows, version = list(trio.table.partitions), trio.table.version + 1
-        row = rows[trio.partition("key")]
-        rows[trio.partition("key")] = row._replace(version=row.version + 1, changed_at=version)
-        trio.become(replace(trio.table, version=version, partitions=tuple(rows)))
-    client.core.receive("h1:1", TableRows(CLUSTER, 1, 0, trio.table.version, trio.table.to_wire()), trio.now)
+        change_in_sync(trio, client, row.in_sync)
     trio.run(0.003)  # the leader refuses one more attempt
 
     trio.refuse = lambda number: None
     trio.run(1.1)
+    assert outcome.result() == 2
+
+
+def test_changes_that_do_not_help_leave_attempts_for_later(trio: Trio) -> None:
+    client = client_with_counters(trio, "key")
+    trio.refuse = lambda number: Refusal.NOT_ENOUGH_REPLICAS
+    outcome = client.incr("key", timeout=30.0)
+    for _ in range(3):
+        trio.run(1.5)
+        change_in_sync(trio, client, trio.table.partitions[trio.partition("key")].in_sync)
+    trio.run(5.0)
+    trio.refuse = lambda number: None
+    trio.run(21.0)
     assert outcome.result() == 2
 
 
