@@ -6,10 +6,11 @@ from dataclasses import replace
 import pytest
 
 from gimmal.client.core.retry import ATTEMPTS_MAX
-from gimmal.cluster.table import ALIVE, Incarnation
+from gimmal.cluster.table import ALIVE
 from gimmal.errors import NotEnoughReplicas, OperationTimeout, Overloaded, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.sessions import OPEN_SESSION
+from gimmal.types import Incarnation
 from gimmal.wire.messages import FetchTable, Message, Refusal, Reply, Request, TableRows
 from tests.harness.cluster.fake_network import CLUSTER, DROP, FakeClient, Outcome, only_towards
 from tests.harness.cluster.replicated_network import Trio, client_with_counters
