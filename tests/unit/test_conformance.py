@@ -469,7 +469,8 @@ def test_a_client_needs_a_right_for_all_that_it_changes(spec: Spec) -> None:
         if spec.rights == rights.ANY_WRITE and not spec.has_steps:
             assert (keys, shards) == (new_keys, new_shards), "a right for any name permits it"
             return
-        assert may(command, list(spec.rights), ["*"]) is (spec.rights != (rights.ADMIN,))
+        needed = [*spec.rights, rights.WRITE] if spec.foreign_keys_index else list(spec.rights)
+        assert may(command, needed, ["*"]) is (spec.rights != (rights.ADMIN,))
         assert not may(command, everything, ["other*"])
         assert not may(command, [right for right in everything if right not in spec.rights], ["*"])
         assert not (spec.is_write and may(command, [rights.READ, rights.SUBSCRIBE], ["*"]))

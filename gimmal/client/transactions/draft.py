@@ -8,7 +8,7 @@ from gimmal.client.deliveries import Receipt
 from gimmal.client.flows import Flow
 from gimmal.client.queues.produce import EncodedMessage, Terms, shard_of
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
-from gimmal.client.transactions.commit import PlacedStep, commit, not_applied
+from gimmal.client.transactions.commit import PlacedStep, check_size, commit, not_applied
 from gimmal.errors import (
     ClientClosed,
     Conflict,
@@ -17,7 +17,6 @@ from gimmal.errors import (
     OperationTimeout,
     QueueNotFound,
     StaleLease,
-    TooLarge,
     Unavailable,
 )
 from gimmal.store.keys import CHECK
@@ -93,8 +92,7 @@ class Draft:
     def _reserve(self, step: Command) -> None:
         count, size_bytes = self._count + COMMANDS[step[0]].step_count(step), self._size_bytes + size_of(step)
         check_step_count(count)
-        if size_bytes > limits.TRANSACTION_BYTES_MAX:
-            raise TooLarge(f"transaction of {size_bytes} bytes: the limit is {limits.TRANSACTION_BYTES_MAX}")
+        check_size(size_bytes)
         self._count, self._size_bytes = count, size_bytes
 
     def commit(self, new_id: Callable[[], bytes]) -> Flow[None]:

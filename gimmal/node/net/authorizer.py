@@ -30,7 +30,7 @@ from gimmal.wire.messages import (
     Request,
     Subscribe,
 )
-from gimmal.wire.rights import ADMIN
+from gimmal.wire.rights import ADMIN, WRITE
 
 if TYPE_CHECKING:
     from gimmal.node.core import NodeCore
@@ -135,8 +135,10 @@ class Authorizer:
             return self._explain(client, spec.rights)
         step = next(step for step in command[-1] if not client.may(step))
         spec = COMMANDS[step[0]]
-        name = spec.names(step)[0][:64].decode(errors="backslashreplace")
-        return f"{spec.name} {name!r} in a transaction: {self._explain(client, spec.rights)}"
+        key = client.forbidden_foreign_key(step)
+        action, name, rights = (spec.name, spec.names(step)[0], spec.rights) if key is None else ("lock", key, (WRITE,))
+        text = name[:64].decode(errors="backslashreplace")
+        return f"{action} {text!r} in a transaction: {self._explain(client, rights)}"
 
     def _explain(self, client: Client, rights: Sequence[str]) -> str:
         return f"{client.explain(rights)[:_TEXT_MAX]} (access file of node {self._core.name})"

@@ -1,7 +1,7 @@
 """The prepared transactions of one partition with their locks, and its decisions. Both count as pinned memory.
 
 A lock is a key, or (shard, group key) of a message: messages with one group key keep the order of their transactions.
-So do the messages of transactions with a common key in another partition: their lock is its checksum (`ORDER`).
+So do the messages of transactions with a common key in another partition: their lock is (b"", key), of `ORDER`.
 """
 
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, ENTRY_BYTES, size_of
 from gimmal.wire.messages import Refusal
 
-Lock: TypeAlias = bytes | tuple[bytes, bytes] | int
+Lock: TypeAlias = bytes | tuple[bytes, bytes]
 
 LOCKED: Final = Refused(Refusal.LOCKED, "a transaction has locked the key")
 PAUSED: Final = Refused(Refusal.PAUSED, "a backup with --consistent has paused transactions over several partitions")
@@ -155,7 +155,7 @@ def locks_of(commands: Steps) -> list[Lock]:
         elif spec.code == queue_commands.PRODUCE:
             locks += [(command[1], group_key) for _, group_key, _ in command[3] if group_key]
         elif spec.code == ORDER:
-            locks += command[2]
+            locks += [(b"", key) for key in command[2]]
     return locks
 
 

@@ -9,6 +9,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -244,6 +245,28 @@ def test_a_forbidden_key_in_the_last_step_applies_nothing() -> None:
         assert db.get_many(mine) == {}
         db.transact(lambda tx: write(tx, lambda tx: None))
         assert db.get_many(mine) == dict.fromkeys(mine, 1)
+
+
+@pytest.mark.slow
+def test_a_transaction_with_a_message_names_the_key_that_it_may_not_lock() -> None:
+    with (
+        LocalCluster(1, keys=True, partitions=16) as cluster,
+        cluster.connect(key=cluster.new_key("web", produce=["*"], write=["mine:*"]), timeout=CALL_S) as db,
+    ):
+
+        def count(key: str, tx: Transaction) -> None:
+            tx.incr(key)
+            tx.produce("{changes}", key)
+
+        refusals = set()
+        for number in range(8):
+            db.transact(partial(count, f"mine:{number}"))
+            with pytest.raises(
+                PermissionDenied, match=f"'other:{number}' in a transaction: .* may write mine"
+            ) as error:
+                db.transact(partial(count, f"other:{number}"))
+            refusals.add("lock 'other" in str(error.value))
+        assert True in refusals, "for some key, the partition of the queue is asked first"
 
 
 KILLED_AFTER_PREPARE = """

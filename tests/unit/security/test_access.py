@@ -13,6 +13,8 @@ from gimmal.store import keys as kv
 from gimmal.store.channels import PUBLISH
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
+from gimmal.store.transactions.commands import PREPARE
+from gimmal.store.transactions.steps import ORDER
 from gimmal.types import Command
 from gimmal.wire import rights, topics
 from gimmal.wire.commands import COMMANDS
@@ -221,3 +223,14 @@ def test_a_text_is_not_granted_as_its_characters() -> None:
 def test_a_lost_right_is_detected(before: str, after: str, keeps: bool) -> None:
     earlier, later = (Access.parse(f"[clients.web]\n{text}").clients["web"] for text in (before, after))
     assert later.keeps_commands_of(earlier) == keeps
+
+
+def test_the_order_of_messages_locks_only_keys_that_the_client_may_write() -> None:
+    client = granting('produce = ["emails"]\nread = ["*"]\nwrite = ["page:*"]')
+
+    def may_lock(*keys: bytes, shard: bytes = SHARD) -> bool:
+        return client.may((PREPARE, bytes(16), 0, 2_000, False, ((ORDER, shard, keys),)))
+
+    assert may_lock(b"page:7", b"page:8")
+    assert not may_lock(b"page:7", b"account:7")
+    assert not may_lock(b"page:7", shard=b"{bills/3}")

@@ -7,10 +7,15 @@ import pytest
 
 from gimmal.client import prefixes
 from gimmal.client.queues import admin
-from gimmal.errors import OperationTimeout
+from gimmal.client.transactions.commit import plan_of
+from gimmal.errors import OperationTimeout, TooLarge
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
+from gimmal.store.keys import CHECK
+from gimmal.store.queues.commands import PRODUCE
 from gimmal.store.transactions.commands import COMMIT, FINISH
+from gimmal.wire import limits
 from gimmal.wire.codec import decode
+from gimmal.wire.commands import size_of
 from gimmal.wire.messages import Refusal, Reply
 from gimmal.wire.peer_messages import TransactionCommands
 from tests.harness.cluster.fake_network import DROP, PEER_DELAY_S
@@ -153,3 +158,11 @@ def test_an_undecided_transaction_delays_no_messages_without_its_keys(world: Que
     queue.now(queue.produce("plain"))
     queue.now(Steps(client).incr(other).produce(name, "other key").commit())
     assert (payloads(queue.now(queue.consume(most=3))), undecided.is_done) == (["plain", "other key"], False)
+
+
+def test_the_keys_that_order_messages_count_for_the_size_of_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a node would refuse the request as malformed."""
+    steps = [(0, (PRODUCE, b"{q/0}", (0, 0, 0), ((b"message", b"", b""),))), (1, (CHECK, bytes(1_000), 0))]
+    monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", sum(size_of(step) for _, step in steps))
+    with pytest.raises(TooLarge):
+        plan_of(steps)
