@@ -29,7 +29,7 @@ from gimmal.store.collection import HASH, SORTED_SET, kind_in, pack_score
 from gimmal.store.engine import READ_STATE, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
-from gimmal.store.memory import growth, growth_of_steps
+from gimmal.store.memory import adds_nothing, growth
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
@@ -399,7 +399,7 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
         before = usage_of(target.engine)
         entries, size_bytes = growth(target.engine.keys, target.engine.queues, command)
         excess_bytes = before.size_bytes // 10 if may_use_reserve(command) else 0
-        if spec.has_steps and growth_of_steps(target.engine.keys, target.engine.queues, command[-1]) == (0, 0):
+        if spec.has_steps and adds_nothing(target.engine.keys, target.engine.queues, 0, command[-1]):
             excess_bytes = size_bytes  # only until the transaction ends
         target.send(command)
         after = usage_of(target.engine)

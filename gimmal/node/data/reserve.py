@@ -14,7 +14,7 @@ from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.memory import growth, growth_of_steps
+from gimmal.store.memory import adds_nothing, growth, growth_of_steps
 from gimmal.store.queues.commands import DECLARE_FOR_ACK
 from gimmal.store.transactions.commands import ACK_MARK, COMMIT
 from gimmal.store.transactions.state import DECISION_BYTES
@@ -57,8 +57,8 @@ class Reserve:
         return self._memory.objection_to(keys, queues, command, now_ms, waited_s, excess)
 
     def _adds_nothing(self, replica: Replica, command: Command) -> bool:
-        engine = replica.engine
-        return COMMANDS[command[0]].has_steps and growth_of_steps(engine.keys, engine.queues, command[-1]) == (0, 0)
+        keys, queues, now_ms = replica.engine.keys, replica.engine.queues, self._leadership.now.unix_ms
+        return COMMANDS[command[0]].has_steps and adds_nothing(keys, queues, now_ms, command[-1])
 
     def _may_hold_more(self, command: Command) -> bool:
         """Return whether the bookkeeping of a write is excused. A COMMIT ends PREPAREs, so they do not stop it."""

@@ -100,6 +100,22 @@ def test_a_transaction_that_adds_nothing_is_accepted_like_a_delete() -> None:
     assert full.used_bytes() < LIMIT_BYTES / 2
 
 
+def test_several_writes_to_one_key_are_accepted_if_they_add_nothing() -> None:
+    full = FullCluster()
+    low, high = keys_in(full.world, 0, 7)
+    assert full.finish(Steps(full.client).incr(low, low, high).set(high, 5).incr(high).commit()) == [None]
+    assert (full.world.value(low), full.world.value(high)) == (2, 6)
+
+
+def test_several_writes_to_one_key_are_refused_if_they_add_data_together() -> None:
+    """A counter needs another byte from 128 on."""
+    full = FullCluster()
+    (key,), steps = keys_in(full.world, 0), Steps(full.client)
+    for _ in range(2):
+        steps.draft.write(full.world.commands.incr(key, 100))
+    assert [type(error) for error in full.finish(steps.commit())] == [OutOfMemory]
+
+
 @pytest.mark.source_only
 def test_prepared_transactions_that_add_nothing_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reserve, "HELD_BYTES_MAX", 1)
