@@ -42,6 +42,25 @@ class StartStep(NamedTuple):
 Flow: TypeAlias = Generator[Call[Any] | BackgroundStep | StartStep, Any, T]
 
 
+def intercepted(flow: Flow[T], run_step: Callable[[Any], Flow[Any]]) -> Flow[T]:
+    """Return the result of a flow, with `run_step(step)` in place of each step. It gets that result, or that error."""
+    resume: Callable[[Any], Any] = flow.send
+    outcome: Any = None
+    while True:
+        try:
+            step = resume(outcome)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        try:
+            resume, outcome = flow.send, (yield from run_step(step))
+        except GeneratorExit:
+            flow.close()
+            raise
+        except BaseException as error:  # noqa: BLE001 - the flow handles or raises it
+            resume, outcome = flow.throw, error
+
+
 class Deadline:
     """The one deadline of an operation of several calls: `timeout` plus `extra_s` seconds after `now`.
 

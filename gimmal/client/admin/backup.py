@@ -20,11 +20,10 @@ import secrets
 import struct
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from gimmal.client.admin.backup_consistency import Pause, observed
@@ -32,7 +31,7 @@ from gimmal.client.admin.backup_files import BackupError, destination
 from gimmal.client.admin.progress import BYTES, SILENT, Progress
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
-from gimmal.client.flows import Flow
+from gimmal.client.flows import Flow, intercepted
 from gimmal.client.sync.client import Client
 from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import check_partitions
@@ -360,13 +359,14 @@ def new_writer(write: Callable[[bytes], object], cluster: bytes) -> BackupWriter
 
 def _paced(flow: Flow[None]) -> Flow[None]:
     """Pause after each step of a flow, so that the nodes have time for other clients."""
-    outcome = None
-    with suppress(StopIteration):
-        while True:
-            step = flow.send(outcome)
-            started_at = time.monotonic()
-            outcome = yield step
-            time.sleep(min(_PAUSE_MAX_S, _PAUSE * (time.monotonic() - started_at)))
+
+    def run_and_pause(step: Any) -> Flow[Any]:
+        started_at = time.monotonic()
+        outcome = yield step
+        time.sleep(min(_PAUSE_MAX_S, _PAUSE * (time.monotonic() - started_at)))
+        return outcome
+
+    return intercepted(flow, run_and_pause)
 
 
 def now_ms() -> int:

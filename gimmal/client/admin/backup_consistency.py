@@ -4,13 +4,12 @@
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 from math import inf
 from typing import Any, Final
 
 from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.core.calls import Call, GatherCall
-from gimmal.client.flows import Flow
+from gimmal.client.flows import Flow, intercepted
 from gimmal.errors import Overloaded
 from gimmal.store.transactions.backups import DECIDED, PAUSE
 from gimmal.wire.limits import PAUSE_MS_MAX
@@ -44,12 +43,7 @@ class Pause:
             Overloaded: an earlier transaction was not finished after `timeout` seconds.
         """
         before = yield from self._finished(timeout)
-        outcome = None
-        with suppress(StopIteration):
-            while True:
-                call = reading.send(outcome)
-                yield from self._renew()
-                outcome = yield call
+        yield from intercepted(reading, self._renew_and_run)
         if before != (yield _decisions(self._partitions, must_be_finished=False)):
             raise BackupError(
                 "the backup is not consistent: a transaction has committed, because the pause was not renewed for "
@@ -60,6 +54,10 @@ class Pause:
         """End the pause. In a partition that does not reply, it ends by itself."""
         parts = [(partition, (PAUSE, self._backup, 0)) for partition in range(self._partitions)]
         yield GatherCall(parts, max_timeout_s=_RESUME_TIMEOUT_S)
+
+    def _renew_and_run(self, call: Call[Any]) -> Flow[Any]:
+        yield from self._renew()
+        return (yield call)
 
     def _renew(self) -> Flow[None]:
         if self._renew_at_s <= self._clock():

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from gimmal.client.core.calls import Call
-from gimmal.client.flows import Flow
+from gimmal.client.flows import Flow, intercepted
 from gimmal.store.keys import LOAD
 from gimmal.store.members import LOAD_COLLECTION
 from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_RETAINED
@@ -21,20 +21,13 @@ T = TypeVar("T")
 
 def with_moved_times(loading: Flow[T], ahead_ms: int) -> Flow[T]:
     """Return a flow that loads a backup into a cluster whose time is `ahead_ms` later than that of the backup."""
-    return _moving(loading, ahead_ms) if ahead_ms else loading
 
-
-def _moving(loading: Flow[T], ahead_ms: int) -> Flow[T]:
-    outcome = None
-    while True:
-        try:
-            step = loading.send(outcome)
-        except StopIteration as end:
-            result: T = end.value
-            return result
+    def run_moved(step: Any) -> Flow[Any]:
         if isinstance(step, Call):
             step.parts = [(partition, moved(command, ahead_ms)) for partition, command in step.parts]
-        outcome = yield step
+        return (yield step)
+
+    return intercepted(loading, run_moved) if ahead_ms else loading
 
 
 def moved(command: Command, ahead_ms: int) -> Command:
