@@ -5,6 +5,9 @@ collection. But a writer may be faster than the reader. So with the first page, 
 that has at most `limits.SNAPSHOT_MEMBERS_MAX`. That copies references only.
 
 A kept window is no part of the partition's state. If it is missing, and the key has changed, the client begins again.
+
+Windows do not count for `max_memory`, so that a full node serves them too. A new one needs the others to hold less than
+`KEPT_BYTES_MAX` of their own. All that they can hold beyond that is in the partitions at that moment: one copy of it.
 """
 
 from dataclasses import dataclass

@@ -6,8 +6,11 @@ from typing import Any
 import pytest
 
 from gimmal.client.collections import reads, writes
+from gimmal.client.core.calls import Call
+from gimmal.client.flows import Flow, intercepted
 from gimmal.errors import Conflict, Overloaded, WrongType
 from gimmal.node.data import windows
+from gimmal.node.data.memory import MemoryLimits
 from gimmal.store.collection import SORTED_SET
 from gimmal.store.members import READ_WINDOW
 from gimmal.wire import limits
@@ -99,6 +102,34 @@ def test_the_windows_of_a_node_are_bounded_and_idle_ones_are_dropped(
     db.windows.drop_one_idle(windows.KEPT_S + 1)
     assert page(db, version, 5) is None
     assert db.zrange("k", 0, -1) == NAMES[1:]
+
+
+def test_the_number_of_windows_is_bounded(db: Direct, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(windows, "KEPT_MAX", 1)
+    page(db, 0, 0)
+    with pytest.raises(Overloaded):
+        db.zrange("k", 1, -1)
+    assert db.zrange("k", 0, -1) == NAMES, "a further reader of a kept window needs no room"
+
+
+def test_a_full_node_keeps_a_window() -> None:
+    world = QueueWorld(memory=dict.fromkeys(("n1", "n2", "n3"), MemoryLimits(max_memory_bytes=10**9)))
+    client, commands = world.client(), world.commands
+    for name in NAMES:
+        client.core.start(commands.one(writes.zadd("k", {name: NAMES.index(name)}, None, 0)), 5.0, world.now)
+    world.run(0.2)
+    for core in world.cores.values():
+        core.serving.components.memory._limits = MemoryLimits(max_memory_bytes=1)
+
+    def run_and_delete(page: Call[Any]) -> Flow[Any]:
+        result = yield page
+        yield commands.delete("k")
+        return result
+
+    reading = intercepted(reads.zrange(commands, "k", reads.ALL, withscores=False), run_and_delete)
+    running = RunningFlow(client, reading, 10.0, 0.0)
+    world.run(1.0)
+    assert running.result() == NAMES
 
 
 @pytest.mark.parametrize("has_failover", [False, True])
