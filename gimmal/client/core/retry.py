@@ -279,12 +279,18 @@ class ErrorBuilder:
         text = f"{self.describe(call, number)}: no node is reachable, and none has replied for {silent_s:.1f} s"
         return NoRoute(f"{text}; nothing was sent; {advice}{after}")
 
-    def held(self, call: Call[Any], number: int, session: WriteSession) -> GimmalError:
-        """Return the error for a write that waited for its session, and was not sent."""
+    def held(self, call: Call[Any], number: int, session: WriteSession, oldest: Call[Any] | None) -> GimmalError:
+        """Return the error for a write that waited for its session. `oldest` is the call at the session's floor."""
         if session.refusal is not None:
             return self.refused(call, number, *session.refusal)
         text = f"{self.describe(call, number)}: no reply within {call.timeout:g} s"
-        if session.id:
+        if session.id and oldest is not None and commands.COMMANDS[oldest.parts[0][1][0]].has_steps:
+            text += (
+                f" to an earlier transaction of this client, which {limits.SESSION_REPLIES_MAX - 1} writes have "
+                "followed, so it was not sent. The transaction waits for a lock or for another partition: run fewer "
+                "at a time, or see gimmal status"
+            )
+        elif session.id:
             text += f" to {limits.SESSION_REPLIES_MAX} earlier writes, so it was not sent; send fewer writes at a time"
         else:
             advice = _advice(self._routes.leader_link(session.partition), "check the node")

@@ -109,6 +109,24 @@ def test_a_commit_that_is_not_in_place_in_time_may_have_been_applied(world: Queu
     assert (raised.value.maybe_applied, [world.value(key) for key in keys], is_settled(world)) == (True, [1, 1], True)
 
 
+def test_a_commit_that_waits_for_a_participant_only_delays_later_writes(world: QueueWorld, client: QueueClient) -> None:
+    """The home keeps the replies of all writes that follow the COMMIT in its session."""
+    low, high = led_apart(world, 2)
+    (counter,) = keys_in(world, high, prefix="counter")
+    lose_finishes(world, low, 0.7)
+    running = Steps(client).incr(*keys_in(world, low, high)).commit()
+    world.run(0.1)
+    patient = [client.incr(counter) for _ in range(limits.SESSION_REPLIES_MAX + 10)]
+    impatient = client.incr(counter, timeout=0.3)
+    world.run(0.5)
+    error = impatient.error()
+    assert isinstance(error, OperationTimeout)
+    assert (error.maybe_applied, "to an earlier transaction of this client" in str(error)) == (False, True)
+    finished(world, running)
+    world.run(0.2)
+    assert [one.result() for one in patient] == list(range(1, world.value(counter) + 1))
+
+
 def test_a_refusal_that_is_handled_twice_aborts_no_commit(world: QueueWorld, client: QueueClient) -> None:
     """After an interrupt, a client handles the same frame again. That is no answer to both copies."""
     low, high = led_apart(world, 2)

@@ -159,6 +159,24 @@ def test_a_client_limits_its_transactions_under_way(world: QueueWorld, client: Q
     assert [one.result() for one in (*running, bystander)] == [None] * (limit + 3)
 
 
+@pytest.mark.slow
+def test_hot_keys_that_fill_a_write_session_only_delay_transactions(world: QueueWorld, client: QueueClient) -> None:
+    """The COMMITs in the partition of the hot keys are in the same session as the PREPAREs that wait there."""
+    low, middle, high = keys_in(world, 0, 3, 7)
+    hot = [f"{{{middle}}}{number}" for number in range(20)]
+    running = [
+        Steps(client).incr(key, f"{{{other}}}{key}.{turn}").commit()
+        for turn, other in enumerate([high] * 16 + [low])
+        for key in hot
+    ]
+    was_full = False
+    while not all(one.is_done for one in running):
+        world.run(0.002)
+        was_full |= any(session.id and session.waiting for session in client.core._write_sessions.held.values())
+    assert (was_full, {one.result() for one in running}) == (True, {None})
+    assert [world.value(key) for key in hot] == [17] * len(hot)
+
+
 def test_transactions_that_wait_in_the_client_end_with_it_or_their_task(world: QueueWorld, client: QueueClient) -> None:
     keys = keys_in(world, 0, 7)
     *_, cancelled, waiting = [Steps(client).incr(*keys).commit() for _ in range(18)]
