@@ -5,6 +5,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
+from gimmal.client.queues import consumer_core
 from gimmal.node.queues.liveness import ConsumerLiveness
 from gimmal.store.engine import Engine
 from gimmal.store.numbers import NOOP
@@ -13,11 +14,15 @@ from gimmal.store.queues.group import Group
 from gimmal.store.sessions import Sessions
 from gimmal.types import Entry
 from tests.changes import Change
+from tests.harness.cluster.replicated_queue import ReplicatedQueue
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster import queue_workload
 from tests.sim.cluster.plan import Plan
-from tests.sim.mutants.mutant import Mutant
+from tests.sim.mutants.directed import of_test
+from tests.sim.mutants.mutant import Mutant, always
+from tests.unit.client.queues import test_consumer as consumer
 from tests.unit.node.queues import test_lost_before_failover as failover
+from tests.unit.node.queues import test_queue_dispatcher as dispatcher
 
 _LEDGER: Final = ("queue messages are neither lost nor duplicated",)
 _MOSTLY_LATE: Final[Change] = (queue_workload, "_WEIGHTS", lambda usual: {**usual, queue_workload.LATE: 100})
@@ -112,5 +117,21 @@ QUEUES: Final = (
         "consumer lost that only a follower has missed",
         ((ConsumerLiveness, "_end_of", _any_end),),
         test=partial(failover.test_a_client_that_has_lost_only_a_follower_gets_the_full_time, "the leader writes on"),
+    ),
+    of_test(
+        "a conflict is a failure of the message",
+        (consumer_core, "Conflict", lambda _: ()),
+        consumer.test_a_conflict_is_no_failure_of_the_message,
+    ),
+    of_test(
+        "the pause after a conflict does not grow",
+        (consumer_core, "backoff_s", always(0.002)),
+        consumer.test_a_conflict_is_no_failure_of_the_message,
+    ),
+    of_test(
+        "a release for later has no delay",
+        (Group, "release", lambda original: lambda group, number, due_ms=0: original(group, number)),
+        dispatcher.test_a_message_that_is_released_for_later_lets_others_pass,
+        fixtures={"queue": lambda _: ReplicatedQueue()},
     ),
 )

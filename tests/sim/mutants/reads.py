@@ -1,46 +1,38 @@
 """Mutants of the reads of transactions, and of long reads of collections. A directed test detects each."""
 
 from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial
 from typing import Any, Final
 
-import pytest
-
+from gimmal.client.aio import transaction
+from gimmal.client.collections.reads import Scan
+from gimmal.client.transactions import view
 from gimmal.client.transactions.awaiting import StartedReads
 from gimmal.client.transactions.draft import Draft
+from gimmal.client.transactions.stamps import Stamped
 from gimmal.client.transactions.view import View
+from gimmal.errors import NotAnInteger, OperationTimeout
+from gimmal.node.data import windows as kept
 from gimmal.node.data.windows import KeptWindows
 from gimmal.wire import limits
-from tests.changes import Change
-from tests.harness.cluster.awaited import SimulatedClient
-from tests.harness.cluster.queue_world import QueueWorld
-from tests.harness.cluster.replicated_network import three_replicas
-from tests.sim.mutants.mutant import Mutant, always
+from tests.sim.mutants.directed import of_test
+from tests.sim.mutants.mutant import always
 from tests.unit.node.data import test_windows as windows
+from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_reads as reads
 from tests.unit.store.test_collections import Direct
 
 
-def _of_transaction(name: str, change: Change, test: Callable[[SimulatedClient, QueueWorld], None]) -> Mutant:
-    def run() -> None:
-        world = QueueWorld(table=three_replicas(4))
-        try:
-            test(SimulatedClient(world.client()), world)
-        except (pytest.fail.Exception, KeyError) as failure:  # an expected error is missing, or another one has left
-            raise AssertionError(name) from failure
-
-    return Mutant(name, (change,), test=run)
+def _filled(fixture: Callable[[str], Any]) -> Direct:
+    fixture("monkeypatch").setattr(limits, "MEMBERS_MAX", 5)
+    fixture("monkeypatch").setattr(limits, "SNAPSHOT_MEMBERS_MAX", windows.SIZE)
+    db = Direct()
+    db.fill("k", windows.SIZE)
+    return db
 
 
-def _of_window(name: str, change: Change, test: Callable[[Direct], None]) -> Mutant:
-    def run() -> None:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(limits, "MEMBERS_MAX", 5)
-            patch.setattr(limits, "SNAPSHOT_MEMBERS_MAX", windows.SIZE)
-            db = Direct()
-            db.fill("k", windows.SIZE)
-            test(db)
-
-    return Mutant(name, (change,), test=run)
+_of_window: Final = partial(of_test, fixtures={"db": _filled})
 
 
 def _with_any_version(original: Any) -> Any:
@@ -51,33 +43,160 @@ def _with_any_version(original: Any) -> Any:
     return read
 
 
+def _with_the_first_total(original: Any) -> Any:
+    def read(self: KeptWindows, keys: Any, command: Any, now_s: float) -> object:
+        page = original(self, keys, command, now_s)
+        return (page[0], windows.SIZE + 1, *page[2:]) if page and command[5] else page
+
+    return read
+
+
+def _for_one_reader(original: Any) -> Any:
+    def keep(self: KeptWindows, *arguments: Any) -> object:
+        is_kept = original(self, *arguments)
+        for window in self._windows.values():
+            window.reader_count = 1
+        return is_kept
+
+    return keep
+
+
+def _with_the_last_stamp(original: Any) -> Any:
+    def depend_on(draft: Draft, checks: Any) -> None:
+        draft._checks.clear()
+        original(draft, checks)
+
+    return depend_on
+
+
+def _replacing_stamps(original: Any) -> Any:
+    def check(draft: Draft, call: Any) -> None:
+        draft._checks[call.parts[0][1][1:]] = call.parts[0]
+
+    return check
+
+
+def _forgetting_versions(original: Any) -> Any:
+    def fetch(view: View, call: Any) -> Any:
+        view._versions.clear()
+        return original(view, call)
+
+    return fetch
+
+
+def _without_refused_reads(original: Any) -> Any:
+    return property(lambda found: [] if any(refusal for _, refusal, _ in found.replies) else original.fget(found))
+
+
+def _ignoring_timeouts(original: Any) -> Any:
+    def check_reads(draft: Draft, new_id: Any) -> Any:
+        with suppress(OperationTimeout):
+            yield from original(draft, new_id)
+
+    return check_reads
+
+
+def _with_one_transaction(original: Any) -> Any:
+    return lambda begin, *arguments: original(cache(begin), *arguments)
+
+
+def _from_the_last_member(original: Any) -> Any:
+    def take(scan: Scan, results: Any) -> Any:
+        page = original(scan, results)
+        scan._low = scan._low[:-1]
+        return page
+
+    return take
+
+
 READS: Final = (
-    _of_transaction(
+    of_test(
         "a read adds no check",
         (Draft, "check", always(None)),
-        lambda db, _: reads.test_an_error_that_the_function_catches_is_a_read_too(db),
+        reads.test_an_error_that_the_function_catches_is_a_read_too,
     ),
-    _of_transaction(
+    of_test(
         "a read of the time to live checks only the version",
         (Draft, "depend_on", always(None)),
-        lambda db, _: reads.test_a_new_time_to_live_is_a_conflict_only_for_those_who_have_read_it(db, "ttl"),
+        reads.test_a_new_time_to_live_is_a_conflict_only_for_those_who_have_read_it,
+        read="ttl",
     ),
-    _of_transaction(
+    of_test(
+        "a later stamp replaces the first",
+        (Draft, "depend_on", _with_the_last_stamp),
+        stamped_reads.test_the_first_stamp_of_a_key_covers_later_ones,
+    ),
+    of_test(
+        "a version replaces a stamp",
+        (Draft, "check", _replacing_stamps),
+        reads.test_a_key_that_is_read_is_one_step_with_its_strictest_check,
+        reads=("check", "get"),
+    ),
+    of_test(
+        "a refused read has no stamp",
+        (Stamped, "checks", _without_refused_reads),
+        stamped_reads.test_a_refused_read_has_a_stamp,
+    ),
+    of_test(
+        "reads may see two versions of a key",
+        (View, "_fetch", _forgetting_versions),
+        reads.test_a_second_read_of_a_changed_key_is_a_conflict_at_once,
+    ),
+    of_test(
+        "a read may have any number of keys",
+        (view, "check_step_count", always(None)),
+        reads.test_a_read_of_too_many_keys_is_refused_before_it_is_sent,
+    ),
+    of_test(
         "a read misses the own writes",
         (View, "write", lambda original: lambda view, call: view.draft.write(call)),
-        lambda db, _: reads.test_the_removal_of_the_last_member_ends_the_key_and_its_time_to_live(db),
+        reads.test_the_removal_of_the_last_member_ends_the_key_and_its_time_to_live,
     ),
-    _of_transaction(
+    of_test(
+        "a read fetches a replaced key",
+        (view, "_replaces_key", always(False)),
+        reads.test_a_read_of_a_replaced_key_asks_no_node,
+    ),
+    of_test(
+        "a read ignores the members that writes name",
+        (view, "_members_in", always(())),
+        reads.test_overlapping_reads_apply_each_write_once,
+    ),
+    of_test(
         "an error leaves without a check of the reads",
         (Draft, "may_have_caused", always(False)),
-        lambda db, world: reads.test_an_error_leaves_only_if_the_reads_are_still_right(
-            db, world, KeyError, is_outdated=True
-        ),
+        reads.test_an_error_leaves_only_if_the_reads_are_still_right,
+        fails_with=(KeyError,),
+        error=KeyError,
+        is_outdated=True,
     ),
-    _of_transaction(
+    of_test(
+        "a refused step leaves without a check of the reads",
+        (transaction, "CommandError", lambda _: ()),
+        reads.test_an_error_leaves_only_if_the_reads_are_still_right,
+        error=NotAnInteger,
+        is_outdated=True,
+    ),
+    of_test(
+        "an error leaves if the reads cannot be checked",
+        (Draft, "check_reads", _ignoring_timeouts),
+        reads.test_an_error_does_not_leave_if_the_reads_cannot_be_checked,
+        fails_with=(KeyError,),
+    ),
+    of_test(
         "a read need not be awaited",
         (StartedReads, "check_ended", lambda original: lambda started: [read.close() for read in started._reads]),
         reads.test_a_read_that_nobody_awaits_is_an_error,
+    ),
+    of_test(
+        "a function may return a coroutine",
+        (transaction, "check_outcome", always(None)),
+        reads.test_a_function_that_returns_a_coroutine_is_an_error,
+    ),
+    of_test(
+        "attempts share a transaction",
+        (transaction, "run_transaction", _with_one_transaction),
+        reads.test_each_attempt_has_its_own_transaction,
     ),
     _of_window(
         "the leader keeps no window",
@@ -88,5 +207,30 @@ READS: Final = (
         "a page ignores the version of the first",
         (KeptWindows, "read", _with_any_version),
         windows.test_a_larger_read_is_consistent_or_a_conflict,
+    ),
+    _of_window(
+        "a page ignores the size of the first",
+        (KeptWindows, "read", _with_the_first_total),
+        windows.test_a_read_begins_again_if_its_version_returns_with_other_members,
+    ),
+    _of_window(
+        "a window ends with its first reader",
+        (KeptWindows, "_keep", _for_one_reader),
+        windows.test_readers_of_one_version_share_a_window_until_the_last_has_ended,
+    ),
+    _of_window(
+        "windows have no size",
+        (kept._Window, "size_bytes", always(0)),
+        windows.test_the_windows_of_a_node_are_bounded_and_idle_ones_are_dropped,
+    ),
+    _of_window(
+        "idle windows stay",
+        (KeptWindows, "drop_one_idle", always(None)),
+        windows.test_the_windows_of_a_node_are_bounded_and_idle_ones_are_dropped,
+    ),
+    _of_window(
+        "an iterator repeats the last member of a page",
+        (Scan, "_take", _from_the_last_member),
+        windows.test_an_iterator_returns_each_lasting_member_once,
     ),
 )

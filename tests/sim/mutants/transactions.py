@@ -1,46 +1,50 @@
 """Mutants of transactions. Schedules detect those that break safety; a directed test detects each of the others."""
 
 import math
-from collections.abc import Callable
 from dataclasses import replace
-from inspect import signature
 from random import Random
 from typing import Any, Final
 
+from gimmal.client.core import permits
 from gimmal.client.core.calls import PrepareCall
+from gimmal.client.core.machine import ClientCore
 from gimmal.client.core.permits import Permits
-from gimmal.client.core.retry import Attempts
+from gimmal.client.core.retry import Attempts, ErrorBuilder
 from gimmal.client.transactions import commit, draft
 from gimmal.node.data import admission, reserve
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.data.reads import Reads
+from gimmal.node.leader.leadership import WriteTicket
 from gimmal.node.leader.purgatory import GROUP_WORK, TO_TAKE, Purgatory
 from gimmal.node.transactions import leader, lock_waits
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.node.transactions.lock_waits import LockWaits
-from gimmal.store import engine
+from gimmal.replication.replica_manager import ReplicaManager
+from gimmal.security.access import Client
+from gimmal.store import changes, engine, memory
 from gimmal.store.changes import RecentKeys
 from gimmal.store.keys import Keys, Refused
+from gimmal.store.queues.commands import DECLARE
 from gimmal.store.transactions import commands
-from gimmal.store.transactions.commands import ABORT, FINISH, FORGET, RESOLVE
+from gimmal.store.transactions.commands import ABORT, DECLINE, FINISH, FORGET, RESOLVE
 from gimmal.store.transactions.state import Transactions
 from gimmal.types import Command, Instant
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
 from tests.changes import Change
-from tests.harness.cluster.queue_world import QueueWorld
-from tests.harness.cluster.replicated_network import three_replicas
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.transactions.workload import ATOMIC, IN_PLACE, SERIALIZABLE, UNLOCKED
+from tests.sim.mutants.directed import of_test
 from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.node.transactions import test_commit_order as order
 from tests.unit.node.transactions import test_draining as draining
 from tests.unit.node.transactions import test_overload as overload
 from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_protocol as protocol
+from tests.unit.security import test_access as access
 from tests.unit.store import test_stamps as stamps
 
 _SAFETY: Final = (ATOMIC, SERIALIZABLE)
@@ -180,13 +184,33 @@ def _of_schedules(name: str, change: Change, checks: tuple[str, ...] = _SAFETY) 
     return Mutant(name, (change,), detected_by=checks, workload=_transaction_faults, setup=setup)
 
 
-def _of_test(name: str, change: Change, test: Callable[..., None], **parameters: object) -> Mutant:
-    def run() -> None:
-        world = QueueWorld(table=three_replicas(8))
-        fixtures = {"world": world, "client": world.client()}
-        test(**{name: fixtures[name] for name in signature(test).parameters if name in fixtures}, **parameters)
+def _taking_any_result_for_a_vote(original: Any) -> Any:
+    return lambda coordinator, at, ticket, commit, result: (
+        not result[0] and original(coordinator, at, ticket, commit, result)
+    )
 
-    return Mutant(name, (change,), test=run)
+
+def _with_one_lock(original: Any) -> Any:
+    return lambda steps: [(partition, (*step[:2], (b"any",))) for partition, step in original(steps)]
+
+
+def _counting_from_zero(original: Any) -> Any:
+    return lambda recent, position, *checksums: original(recent, position if checksums else 1, *checksums)
+
+
+def _without_votes(original: Any) -> Any:
+    return lambda waits: setattr(waits, "check_at_s", math.inf)
+
+
+def _declining_without_session(original: Any) -> Any:
+    def propose(manager: ReplicaManager, replica: Any, ticket: Any, origin: Any, command: Command, now_ms: int) -> Any:
+        return original(manager, replica, ticket, (0, 0, 0) if command[0] == DECLINE else origin, command, now_ms)
+
+    return propose
+
+
+def _with_any_steps(original: Any) -> Any:
+    return lambda keys, queues, command: COMMANDS[command[0]].has_steps or original(keys, queues, command)
 
 
 TRANSACTIONS: Final = (
@@ -200,190 +224,342 @@ TRANSACTIONS: Final = (
     _of_schedules("reads ignore locks", (LockWaits, "delays_read", always(False))),
     _of_schedules("new leader forgets transactions", (Coordinator, "on_led", always(None)), (UNLOCKED,)),
     _of_schedules("COMMIT waits for no participant", (Coordinator, "delays_reply", always(False)), (IN_PLACE,)),
-    _of_test(
+    of_test(
         "abort after an error of COMMIT",
         (commit, "has_aborted", _aborting_on_errors),
         protocol.test_a_commit_without_a_reply_is_not_aborted,
     ),
-    _of_test(
+    of_test(
         "one id for all attempts",
         (draft, "commit", _with_one_id),
         protocol.test_a_commit_after_the_deadline_fails_and_a_later_attempt_has_more_time,
     ),
-    _of_test(
+    of_test(
         "parallel PREPAREs wait for locks",
         (lock_waits, "may_wait", always(True)),
         protocol.test_transactions_on_the_same_keys_neither_deadlock_nor_lose_a_write,
     ),
-    _of_test(
+    of_test(
         "a low home locks its keys last",
         (commit, "may_lock_last", always(True)),
         protocol.test_a_commit_at_a_low_home_waits_for_no_transaction_that_waits_for_it,
     ),
-    _of_test(
+    of_test(
         "writes ignore proposed PREPAREs",
         (LockWaits, "claim", always(None)),
         protocol.test_transactions_on_the_same_keys_neither_deadlock_nor_lose_a_write,
     ),
-    _of_test(
+    of_test(
         "each attempt holds its locks for 2 s",
         (commit, "hold_ms_of", always(2_000)),
         protocol.test_a_commit_after_the_deadline_fails_and_a_later_attempt_has_more_time,
     ),
-    _of_test(
+    of_test(
         "apply ignores locks",
         (Transactions, "blocks", always(False)),
         protocol.test_a_locked_key_is_evicted_only_afterwards,
     ),
-    _of_test(
+    of_test(
         "session keeps the refusal of a lock",
         (engine, "refuse_locked", always(Refused(Refusal.OVERLOADED, "locked"))),
         protocol.test_a_write_that_is_logged_behind_a_lock_is_applied_by_its_retry,
     ),
-    _of_test(
+    of_test(
         "unlocked keys do not expire",
         (leader.TransactionLeader, "restart_expiry", always(None)),
         protocol.test_a_key_that_expires_under_a_lock_is_removed_afterwards,
         commits=False,
     ),
-    _of_test(
+    of_test(
         "unknown partitions accepted",
         (leader, "names_real_partitions", always(True)),
         protocol.test_a_leader_refuses_a_partition_that_does_not_exist,
     ),
-    _of_test(
+    of_test(
         "FINISH runs at its own time",
         (commands, "apply_steps", _at_the_present_time),
         protocol.test_a_key_that_expires_under_a_lock_is_removed_afterwards,
         commits=True,
     ),
-    _of_test(
+    of_test(
         "a check compares only versions",
         (RecentKeys, "may_have", always(False)),
         stamped_reads.test_a_stamp_outlasts_its_leader,
         is_changed=True,
     ),
-    _of_test(
+    of_test(
         "a stamp ignores the time to live",
         (Keys, "on_amended", always(None)),
         stamps.test_a_time_to_live_that_is_set_and_removed_fails_a_check_and_keeps_the_version,
     ),
-    _of_test(
+    of_test(
         "a stamp outlasts the expiry of its key",
         (Keys, "has_expired", always(False)),
         stamps.test_a_key_that_has_expired_and_is_still_stored_fails_a_check,
     ),
-    _of_test(
+    of_test(
         "a check trusts forgotten changes",
         (RecentKeys, "may_have", _trusting_forgotten_positions),
         stamps.test_a_check_fails_when_the_changes_since_its_read_are_forgotten,
     ),
-    _of_test(
+    of_test(
         "a snapshot lacks the recent changes",
         (engine.Engine, "freeze", _without_changes),
         stamps.test_a_snapshot_has_the_changes_and_a_backup_does_not,
     ),
-    _of_test(
+    of_test(
         "stamps before changes are recorded",
         (Reads, "_waits_for_tracking", always(False)),
         stamped_reads.test_a_stamp_outlasts_its_leader,
         is_changed=False,
     ),
-    _of_test(
+    of_test(
         "bookkeeping counts as new data",
         (reserve.Reserve, "_adds_nothing", always(False)),
         draining.test_a_transaction_that_adds_nothing_is_accepted_like_a_delete,
     ),
-    _of_test(
+    of_test(
         "no reserve for acks",
         (reserve, "may_use_reserve", always(False)),
         draining.test_workers_empty_their_queue_although_the_memory_is_full,
         at_once=2,
     ),
-    _of_test(
+    of_test(
         "a reserve for all transactions",
         (reserve, "may_use_reserve", always(True)),
         draining.test_a_transaction_without_an_ack_has_no_reserve_and_leaves_no_lock,
     ),
-    _of_test(
+    of_test(
         "a larger reserve",
         (reserve, "RESERVE_PERCENT", lambda _: 15),
         draining.test_all_transactions_with_an_ack_exceed_the_limit_by_a_tenth_at_most,
     ),
-    _of_test(
+    of_test(
         "bookkeeping uses up the reserve",
         (reserve.Reserve, "bookkeeping_bytes", always(0)),
         draining.test_workers_empty_their_queue_although_the_memory_is_full,
         at_once=draining.MESSAGES,
     ),
-    _of_test(
+    of_test(
         "a full node refuses COMMIT without the log",
         (admission, "named_partitions", always(())),
         draining.test_a_transaction_without_an_ack_has_no_reserve_and_leaves_no_lock,
     ),
-    _of_test(
+    of_test(
         "a full disk refuses all transactions",
         (admission, "frees_or_keeps", lambda _: lambda keys, queues, command: COMMANDS[command[0]].growth is None),
         draining.test_a_new_worker_empties_its_queue_although_the_disk_is_full,
     ),
-    _of_test(
+    of_test(
         "a resent COMMIT is answered before FINISH",
         (leader._CommitTicket, "on_committed", _answering_retries),
         order.test_a_produce_after_a_commit_follows_its_message,
         event="retry",
     ),
-    _of_test(
+    of_test(
         "a replaced home answers the COMMIT",
         (Coordinator, "_leave_to_next_leader", _answering_at_once),
         order.test_a_produce_after_a_commit_follows_its_message,
         event="early transfer",
     ),
-    _of_test(
+    of_test(
         "messages ignore common keys",
         (commit, "ordering_steps", always([])),
         order.test_transactions_on_one_key_deliver_in_the_order_of_their_commits,
         second_home="key",
     ),
-    _of_test(
+    of_test(
         "no abort after a COMMIT that was not sent",
         (commit, "has_aborted", _aborting_on_votes),
         overload.test_a_commit_that_is_known_not_to_be_applied_frees_its_keys,
         why="not sent",
     ),
-    _of_test(
+    of_test(
         "a refusal counts twice",
         (Attempts, "is_new_refusal", always(True)),
         order.test_a_refusal_that_is_handled_twice_aborts_no_commit,
     ),
-    _of_test(
+    of_test(
         "PREPAREs wait until their timeout",
         (PrepareCall, "lock_deadline", lambda _: lambda call, now: call.deadline),
         overload.test_a_waiter_that_cannot_finish_in_time_takes_no_lock,
     ),
-    _of_test(
+    of_test(
         "PREPAREs outwait their other locks",
         (commit, "lock_wait_s_of", always(math.inf)),
         overload.test_a_waiter_gives_up_before_its_other_locks_end,
     ),
-    _of_test(
+    of_test(
         "resent PREPAREs wait twice",
         (Purgatory, "add_once", lambda _: Purgatory.add),
         overload.test_a_resent_prepare_waits_once,
     ),
-    _of_test(
+    of_test(
         "PREPAREs get a lock first",
         (LockWaits, "_next_queue", _prepares_first),
         overload.test_calls_that_take_no_lock_go_before_waiting_prepares,
     ),
-    _of_test(
+    of_test(
         "COMMITs wait behind large PREPAREs",
         (admission, "work_queue_of", always(GROUP_WORK)),
         overload.test_a_large_commit_goes_before_large_prepares,
     ),
-    _of_test(
+    of_test(
         "a client sends all its PREPAREs at once",
         (Permits, "_has_room", always(True)),
         overload.test_a_client_limits_its_transactions_under_way,
         kind="hot key",
+    ),
+    of_test(
+        "a client sends all its large PREPAREs at once",
+        (permits, "_STEPS_MAX", lambda _: math.inf),
+        overload.test_a_client_limits_its_transactions_under_way,
+        kind="large",
+    ),
+    of_test(
+        "a permit counts for ever",
+        (permits, "_COUNTS_FOR_S", lambda _: math.inf),
+        overload.test_a_permit_stops_counting_if_its_transaction_is_stuck,
+    ),
+    of_test(
+        "a transaction waits for its permit until its timeout",
+        (permits, "_WAITS_FOR_SHARE", lambda _: 1.0),
+        overload.test_a_transaction_that_waits_in_the_client_queues_again_in_time,
+    ),
+    of_test(
+        "transactions without a permit outlast their client",
+        (Permits, "take_all", always([])),
+        overload.test_transactions_that_wait_in_the_client_end_with_it_or_their_task,
+    ),
+    of_test(
+        "a PREPARE has the deadline of other operations",
+        (ClientCore, "_by_deadline", lambda _: lambda core, queue, deadline: [(deadline, queue)]),
+        overload.test_a_waiter_that_cannot_finish_in_time_takes_no_lock,
+    ),
+    of_test(
+        "a late waiter gets no vote",
+        (LockWaits, "tick", _without_votes),
+        overload.test_a_timeout_names_the_lock_and_the_attempts,
+    ),
+    of_test(
+        "no abort after a refused COMMIT",
+        (commit, "_NOT_APPLIED", lambda _: ()),
+        overload.test_a_commit_that_is_known_not_to_be_applied_frees_its_keys,
+        why="refused",
+    ),
+    of_test(
+        "a timeout hides the attempts",
+        (commit._History, "explain", lambda _: lambda history, error: error),
+        overload.test_a_timeout_names_the_lock_and_the_attempts,
+    ),
+    of_test(
+        "a delayed write does not name the transaction",
+        (ErrorBuilder, "held", lambda original: lambda *arguments: original(*arguments[:-1], None)),
+        order.test_a_commit_that_waits_for_a_participant_only_delays_later_writes,
+    ),
+    of_test(
+        "any result of a COMMIT is a vote",
+        (Coordinator, "delays_reply", _taking_any_result_for_a_vote),
+        order.test_a_commit_with_the_number_of_another_write_ends_no_node,
+        fails_with=(TypeError,),
+    ),
+    of_test(
+        "ORDER locks the whole partition",
+        (commit, "ordering_steps", _with_one_lock),
+        order.test_an_undecided_transaction_delays_no_messages_without_its_keys,
+    ),
+    of_test(
+        "ORDER needs no right to its keys",
+        (Client, "forbidden_foreign_key", always(None)),
+        access.test_the_order_of_messages_locks_only_keys_that_the_client_may_write,
+    ),
+    of_test(
+        "the keys of ORDER have no size",
+        (commit, "check_size", always(None)),
+        order.test_the_keys_that_order_messages_count_for_the_size_of_a_transaction,
+    ),
+    of_test(
+        "a removal is not recorded",
+        (RecentKeys, "add", always(None)),
+        stamps.test_a_key_that_is_created_and_removed_fails_a_check,
+        removal=stamps.REMOVE,
+    ),
+    of_test(
+        "a restored key keeps its stamp",
+        (Keys, "on_amended", always(None)),
+        stamps.test_a_key_that_is_restored_with_its_version_fails_a_check,
+        is_collection=True,
+    ),
+    of_test(
+        "a stamp outlasts the data of its partition",
+        (RecentKeys, "__init__", _counting_from_zero),
+        stamps.test_a_partition_that_has_lost_its_data_accepts_no_earlier_stamp,
+    ),
+    of_test(
+        "any removal fails the check of a missing key",
+        (changes, "_checksum", always(bytes(4))),
+        stamps.test_few_checks_fail_without_need_while_other_keys_expire,
+    ),
+    of_test(
+        "recent changes are never forgotten",
+        (changes, "CHECKSUMS_BYTES_MAX", lambda _: math.inf),
+        stamps.test_a_check_fails_when_the_changes_since_its_read_are_forgotten,
+    ),
+    of_test(
+        "participants do not learn of an ack",
+        (commit, "id_of", lambda _: lambda plan, secret: secret),
+        draining.test_workers_empty_their_queue_although_the_memory_is_full,
+        at_once=2,
+    ),
+    of_test(
+        "no reserve to declare a queue for an ack",
+        (draft, "DECLARE_FOR_ACK", lambda _: DECLARE),
+        draining.test_workers_empty_their_queue_although_the_memory_is_full,
+        at_once=2,
+    ),
+    of_test(
+        "a second write to a key counts as new data",
+        (memory, "_keep_their_size", always(False)),
+        draining.test_several_writes_to_one_key_are_accepted_if_they_add_nothing,
+    ),
+    of_test(
+        "writes to one key are estimated apart",
+        (memory, "_keep_their_size", always(True)),
+        draining.test_several_writes_to_one_key_are_refused_if_they_add_data_together,
+    ),
+    of_test(
+        "unbounded PREPAREs that add nothing",
+        (reserve.Reserve, "_may_hold_more", always(True)),
+        draining.test_prepared_transactions_that_add_nothing_are_bounded,
+    ),
+    of_test(
+        "unbounded PREPAREs with the mark of an ack",
+        (reserve.Reserve, "_may_hold_more", always(True)),
+        draining.test_the_mark_of_an_ack_gives_no_unbounded_room_for_locks,
+    ),
+    of_test(
+        "unbounded decisions that add nothing",
+        (reserve, "DECISION_BYTES", lambda _: 0),
+        draining.test_decisions_that_add_nothing_are_bounded,
+    ),
+    of_test(
+        "a declined copy of a COMMIT is answered before FINISH",
+        (admission._DeclineTicket, "on_committed", lambda _: WriteTicket.on_committed),
+        draining.test_a_declined_copy_of_a_logged_commit_is_not_answered_before_its_steps_are_in_place,
+    ),
+    of_test(
+        "DECLINE is outside the session",
+        (ReplicaManager, "propose", _declining_without_session),
+        draining.test_a_late_copy_of_a_declined_commit_is_not_applied,
+    ),
+    of_test(
+        "a full disk accepts all transactions",
+        (admission, "frees_or_keeps", _with_any_steps),
+        draining.test_a_new_worker_empties_its_queue_although_the_disk_is_full,
+    ),
+    of_test(
+        "a full disk refuses to declare what exists",
+        (memory, "_DECLARING", lambda _: frozenset()),
+        draining.test_a_new_worker_empties_its_queue_although_the_disk_is_full,
     ),
 )

@@ -11,8 +11,9 @@ from gimmal.client.flows import Flow, intercepted
 from gimmal.errors import Conflict, Overloaded, WrongType
 from gimmal.node.data import windows
 from gimmal.node.data.memory import MemoryLimits
-from gimmal.store.collection import SORTED_SET
-from gimmal.store.members import READ_WINDOW
+from gimmal.store.collection import SORTED_SET, pack_score
+from gimmal.store.keys import DELETE
+from gimmal.store.members import LOAD_COLLECTION, READ_WINDOW
 from gimmal.wire import limits
 from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
 from tests.unit.store.test_collections import Direct
@@ -102,6 +103,21 @@ def test_the_windows_of_a_node_are_bounded_and_idle_ones_are_dropped(
     db.windows.drop_one_idle(windows.KEPT_S + 1)
     assert page(db, version, 5) is None
     assert db.zrange("k", 0, -1) == NAMES[1:]
+
+
+def test_a_read_begins_again_if_its_version_returns_with_other_members(db: Direct) -> None:
+    """A restore loads a collection with its old version, in several commands."""
+    db.zadd("k", {"last": 99})  # too many for a window
+    pairs = tuple(part for score, name in enumerate(NAMES[5:]) for part in (name.encode(), pack_score(score)))
+    restoring = [(LOAD_COLLECTION, b"k", SORTED_SET, pairs, 0, db.version(b"k")), (DELETE, b"k", None)]
+
+    def restore() -> None:
+        while restoring:
+            db.execute(restoring.pop())
+        assert db.command_count < 50, "the read ends"
+
+    db.after_command = restore
+    assert db.zrange("k", 0, -1) == NAMES[5:]
 
 
 def test_the_number_of_windows_is_bounded(db: Direct, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,7 @@
 """What calls find after a commit has returned, and the order of the messages of transactions."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -10,18 +11,18 @@ from gimmal.client.queues import admin
 from gimmal.client.transactions.commit import plan_of
 from gimmal.errors import OperationTimeout, TooLarge
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
-from gimmal.store.keys import CHECK
+from gimmal.store.keys import CHECK, INCR
 from gimmal.store.queues.commands import PRODUCE
-from gimmal.store.transactions.commands import COMMIT, FINISH
+from gimmal.store.transactions.commands import COMMIT, FINISH, ID_BYTES
 from gimmal.wire import limits
-from gimmal.wire.codec import decode
+from gimmal.wire.codec import decode, encode
 from gimmal.wire.commands import size_of
-from gimmal.wire.messages import Refusal, Reply
+from gimmal.wire.messages import Refusal, Reply, Request
 from gimmal.wire.peer_messages import TransactionCommands
 from tests.harness.cluster.fake_network import DROP, PEER_DELAY_S
 from tests.harness.cluster.queue_world import Handle, QueueClient, QueueWorld, RunningFlow, payloads
 from tests.harness.cluster.replicated_network import three_replicas
-from tests.harness.cluster.transactions import Steps, delaying, is_settled, keys_in, led_apart
+from tests.harness.cluster.transactions import Steps, delaying, has, is_settled, keys_in, led_apart
 
 
 @pytest.fixture
@@ -125,6 +126,19 @@ def test_a_commit_that_waits_for_a_participant_only_delays_later_writes(world: Q
     finished(world, running)
     world.run(0.2)
     assert [one.result() for one in patient] == list(range(1, world.value(counter) + 1))
+
+
+def test_a_commit_with_the_number_of_another_write_ends_no_node(world: QueueWorld, client: QueueClient) -> None:
+    (key,) = keys_in(world, 7)
+    client.incr(key)
+    world.run(0.1)
+    address, request = next(one for one in client.requests if has(INCR)(one[1]))
+    assert isinstance(request, Request)
+    commit = COMMIT, bytes(ID_BYTES), 2**62, (0,), ((CHECK, key.encode(), 0),)
+    forged = replace(request, operations=((*request.operations[0][:-1], commit),))
+    world.send(address, client, encode(forged), is_to_node=True)
+    world.run(0.1)
+    assert (world.value(key), is_settled(world)) == (1, True)
 
 
 def test_a_refusal_that_is_handled_twice_aborts_no_commit(world: QueueWorld, client: QueueClient) -> None:

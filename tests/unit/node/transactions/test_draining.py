@@ -18,7 +18,7 @@ from gimmal.store import keys as kv
 from gimmal.store.queues import commands as queues
 from gimmal.store.transactions.commands import ACK_MARK, COMMIT, ID_BYTES, PREPARE
 from gimmal.types import Command
-from gimmal.wire.codec import decode
+from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import TransactionCommands
 from gimmal.wire.queue_settings import given_of
@@ -168,9 +168,33 @@ def test_a_late_copy_of_a_declined_commit_is_not_applied() -> None:
     address, request = next(one for one in full.client.requests if has(COMMIT)(one[1]))
     full.client.call(Commands.delete, "ballast")
     world.run(0.2)
-    world.cores[address].receive(full.client.identity, request, world.instant())
+    world.send(address, full.client, encode(request), is_to_node=True)
     world.run(0.2)
     assert (world.value(low), world.value(high)) == (0, 0)
+
+
+def test_a_declined_copy_of_a_logged_commit_is_not_answered_before_its_steps_are_in_place() -> None:
+    """The node has become full between the two copies, and the session gives the second the vote of the first."""
+    full = FullCluster()
+    world, (participant, home) = full.world, led_apart(full.world, 2)
+    low, high = keys_in(world, participant, home, prefix="new")
+    for core in world.cores.values():
+        core.serving.components.memory._limits = MemoryLimits(max_memory_bytes=10**9)
+    full.client.incr(f"{{{high}}}other")  # opens the session
+    world.run(0.2)
+    world.peer_fate = lambda address, frame: DROP if type(decode(frame)) is TransactionCommands else 0.05
+    running = Steps(full.client).incr(low, high).commit()
+    leader = world.cores[world.leader_address(high)]
+    replica = leader.serving.served[home]
+    while not (full.client.sent_operations(COMMIT) and replica.log.last > replica.commit):
+        world.run(0.002)
+    leader.serving.components.memory._limits = MemoryLimits(max_memory_bytes=1)
+    address, request = next(one for one in full.client.requests if has(COMMIT)(one[1]))
+    world.send(address, full.client, encode(request), is_to_node=True)
+    world.run(0.5)
+    assert (world.value(high), running.is_done) == (1, False)
+    world.peer_fate = lambda address, frame: PEER_DELAY_S
+    assert (full.finish(running), world.value(low)) == ([None], 1)
 
 
 # -- a full disk

@@ -159,6 +159,32 @@ def test_a_client_limits_its_transactions_under_way(world: QueueWorld, client: Q
     assert [one.result() for one in (*running, bystander)] == [None] * (limit + 3)
 
 
+def test_a_permit_stops_counting_if_its_transaction_is_stuck(world: QueueWorld, client: QueueClient) -> None:
+    low, stuck, high = keys_in(world, 0, 3, 7)
+    lock_for(client, stuck, 5.0)
+    for _ in range(16):  # each has a permit for the lock of `low`, until its COMMIT gets that of `stuck`
+        Steps(client).incr(low, stuck).commit(timeout=30.0)
+    Steps(client).incr(f"{{{low}}}own", low, high).commit(timeout=30.0)
+
+    def is_sent() -> bool:
+        return any(command[2] == 7 for _, (*_, command) in client.sent_operations(PREPARE) if command[1] != HOLDER)
+
+    world.run(1.9)
+    assert not is_sent()
+    world.run(0.2)
+    assert is_sent()
+
+
+def test_a_transaction_that_waits_in_the_client_queues_again_in_time(world: QueueWorld, client: QueueClient) -> None:
+    """Otherwise it could get its permit, and then a lock, without the time to commit."""
+    hot, high = keys_in(world, 0, 7)
+    lock_for(client, hot, 2.0)
+    *_, last = [Steps(client).incr(hot, high).commit(timeout) for timeout in [5.0] * 16 + [0.9]]
+    first_attempt = last.call
+    world.run(0.7)
+    assert (last.is_done, last.call is first_attempt) == (False, False)
+
+
 @pytest.mark.slow
 def test_hot_keys_that_fill_a_write_session_only_delay_transactions(world: QueueWorld, client: QueueClient) -> None:
     """The COMMITs in the partition of the hot keys are in the same session as the PREPAREs that wait there."""

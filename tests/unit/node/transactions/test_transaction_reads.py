@@ -1,12 +1,15 @@
 """What the reads of a transaction see and fetch, and which of its errors reach the caller."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from itertools import product
 from typing import Any
 
 import pytest
 
 from gimmal import AsyncTransaction
+from gimmal.client.aio import transaction
 from gimmal.errors import Conflict, InvalidArgument, NotAnInteger, OperationTimeout, WrongType
 from gimmal.store.transactions.commands import COMMIT
 from gimmal.wire import limits
@@ -75,6 +78,14 @@ def test_a_key_that_is_read_is_one_step_with_its_strictest_check(
     monkeypatch.setattr(limits, "TRANSACTION_STEPS_MAX", 1)
     with pytest.raises(Conflict):
         attempt(db, use)
+
+
+def test_a_second_read_of_a_changed_key_is_a_conflict_at_once(db: SimulatedClient, world: QueueWorld) -> None:
+    tx = run(world, db.transaction().__aenter__())
+    assert run(world, tx.scard("k")) == 0
+    run(world, db.sadd("k", "member"))
+    with pytest.raises(Conflict, match="read 'k'"):
+        run(world, tx.smembers("k"))
 
 
 def test_a_read_of_too_many_keys_is_refused_before_it_is_sent(db: SimulatedClient) -> None:
@@ -212,3 +223,25 @@ def test_a_read_that_nobody_awaits_is_an_error(db: SimulatedClient, world: Queue
         attempt(db, use)
     forgotten[0].close()
     assert not run(world, db.exists("seats"))
+
+
+def test_each_attempt_has_its_own_transaction(db: SimulatedClient) -> None:
+    attempts: list[AsyncTransaction] = []
+
+    async def use(tx: AsyncTransaction) -> None:
+        attempts.append(tx)
+        if len(attempts) == 1:
+            raise Conflict("of one branch")
+
+    asyncio.run(transaction.run_transaction(db.transaction, use, 60.0))
+    assert attempts[0] is not attempts[1]
+
+
+def test_a_function_that_returns_a_coroutine_is_an_error(db: SimulatedClient) -> None:
+    forgotten = asyncio.sleep(0)
+
+    async def use(tx: AsyncTransaction) -> object:
+        return forgotten
+
+    with closing(forgotten), pytest.raises(TypeError, match="returned a coroutine"):
+        asyncio.run(transaction.run_transaction(db.transaction, use, 60.0))

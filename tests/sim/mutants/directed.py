@@ -1,0 +1,56 @@
+"""Makes a mutant from a unit test that fails without its rule."""
+
+from collections.abc import Callable, Mapping
+from inspect import signature
+from typing import Any, Final, TypeAlias
+
+import pytest
+
+from tests.changes import Change
+from tests.harness.cluster.awaited import SimulatedClient
+from tests.harness.cluster.queue_world import QueueWorld
+from tests.harness.cluster.replicated_network import three_replicas
+from tests.sim.mutants.mutant import Mutant
+
+Fixtures: TypeAlias = Mapping[str, Callable[[Callable[[str], Any]], Any]]
+"""A function for each name of a fixture. Its argument returns another fixture."""
+
+_OF_TRANSACTIONS: Final[Fixtures] = {
+    "world": lambda fixture: QueueWorld(table=three_replicas(8)),
+    "client": lambda fixture: fixture("world").client(),
+    "db": lambda fixture: SimulatedClient(fixture("client")),
+}
+
+
+def of_test(
+    name: str,
+    change: Change,
+    test: Callable[..., None],
+    *,
+    fixtures: Fixtures = _OF_TRANSACTIONS,
+    fails_with: tuple[type[Exception], ...] = (),
+    **parameters: object,
+) -> Mutant:
+    """Return a mutant that `test` detects: by an assertion, an error of gimmal, or one of `fails_with`.
+
+    The test gets `parameters`, and those of `fixtures` and `monkeypatch` that it names.
+    """
+
+    def run() -> None:
+        values = dict(parameters)
+
+        def fixture(wanted: str) -> Any:
+            if wanted not in values:
+                values[wanted] = fixtures[wanted](fixture)
+            return values[wanted]
+
+        with pytest.MonkeyPatch.context() as patch:
+            values["monkeypatch"] = patch
+            arguments = {wanted: fixture(wanted) for wanted in signature(test).parameters}
+            failures: tuple[type[BaseException], ...] = pytest.fail.Exception, *fails_with
+            try:
+                test(**arguments)
+            except failures as failure:
+                raise AssertionError(name) from failure
+
+    return Mutant(name, (change,), test=run)
