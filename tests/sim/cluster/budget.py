@@ -5,6 +5,7 @@
   whose logs are not ahead of it. Learners count as voters, because they may be promoted at any time. The majority must
   also hold without any single fenced voter, because the leader may remove it at any time.
 - A process may crash only if each partition keeps a replica with all data, unless the schedule `may_lose` partitions.
+  That also holds for each in-sync set that a leader has requested, and that the meta group may still accept.
 - If all machines store their replicas, any processes may crash, but not while a machine that was lost for good has a
   complete replica: the others would wait for it.
 - Before the bootstrap has finished, one member may lose its memory, if the meta group will have three voters or more.
@@ -21,10 +22,12 @@
 `tests/sim/cluster/recovery` has the faults beyond this budget, each with the way out that the documentation names.
 """
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from gimmal.cluster.table import ALIVE, PartitionRow, ReturnedReplica
+from gimmal.cluster.meta.commands import ALTER_ISR
+from gimmal.cluster.raft.log import COMMAND
+from gimmal.cluster.table import ALIVE, PartitionRow, ReturnedReplica, Table
 from tests.sim.cluster.host import FOREIGN, HOME, Host
 
 if TYPE_CHECKING:
@@ -225,7 +228,21 @@ class Budget:
             )
             if is_holder and (len(members) < 2 or holders.count(None)):
                 return False
-        return True
+        undecided = ({host_by_incarnation.get(member) for member in members} for members in self._undecided_sets(table))
+        return all(holders - {None} != {victim} for holders in undecided)
+
+    def _undecided_sets(self, table: Table) -> Iterator[list[tuple[str, int]]]:
+        """Yield the in-sync sets that leaders have requested for the present rows, as (name, incarnation).
+
+        A request may be in the network or in the log of a voter, and be decided after its sender has ended.
+        """
+        checks = self._world.checks
+        entries = checks.raft.history(table.cluster).entries.values()
+        logged = [command for _, kind, command in entries if kind == COMMAND and command[0] == ALTER_ISR]
+        for *_, changes in (*checks.isr_requests, *logged):
+            for number, epoch, version, members in changes:
+                if (table.partitions[number].epoch, table.partitions[number].version) == (epoch, version):
+                    yield [(name, incarnation) for name, incarnation in members]
 
     def _can_elect_without(self, victim: Host) -> bool:
         checks = self._world.checks

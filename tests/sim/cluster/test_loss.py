@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from gimmal.cluster.meta.commands import ALTER_ISR
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.host import HOME
 from tests.sim.cluster.network import NetworkConditions
@@ -86,6 +87,24 @@ def test_single_replicas_return_although_another_disk_was_damaged_meanwhile() ->
     schedules = (Simulation(replace(plan, seed=seed), start_node).run() for seed in range(1, 11))
     counts = next(one for one in schedules if one["damages_while_awaited"])
     assert not counts["partitions_lost"]
+
+
+def test_the_budget_keeps_a_replica_of_an_in_sync_set_that_is_not_decided_yet() -> None:
+    plan = _calm(1)
+    plan = replace(plan, machines=tuple(replace(machine, is_durable=True) for machine in plan.machines), batches=0)
+    simulation = Simulation(plan, start_node)
+    world, budget = simulation.world, simulation.budget
+    world.run(5.0)
+    table = world.checks.tables.newest(HOME)
+    assert table is not None
+    row = table.partitions[0]
+    leader = next(host for host in world.hosts if host.name == row.leader)
+    assert budget.may_crash(leader)
+    alone = (leader.name, leader.identity.incarnation)
+    world.checks.isr_requests[ALTER_ISR, *alone, 1, ((0, row.epoch, row.version - 1, (alone,)),)] = None
+    assert budget.may_crash(leader), "the meta group refuses a request for an older row"
+    world.checks.isr_requests[ALTER_ISR, *alone, 2, ((0, row.epoch, row.version, (alone,)),)] = None
+    assert not budget.may_crash(leader)
 
 
 def _calm(seed: int) -> Plan:

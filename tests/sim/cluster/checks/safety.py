@@ -6,7 +6,7 @@ After a turn, only the host of that turn is checked, and only its changes.
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cluster.meta.commands import REGISTER, Outcome
+from gimmal.cluster.meta.commands import ALTER_ISR, REGISTER, Outcome
 from gimmal.cluster.table import Table
 from gimmal.wire import peer_messages as wire
 from gimmal.wire.peer_messages import Genesis, MetaReply, MetaRequest
@@ -52,6 +52,7 @@ class Checks:
         self.replicas = ReplicaChecks(counts)
         self.tables.on_newest = self._on_newest
         self._registering: dict[int, None] = {}  # request numbers; they start at random and increase
+        self.isr_requests: dict[tuple[Any, ...], None] = {}  # the ALTER_ISR commands that nodes have sent
         self._bootstraps: dict[bytes, None] = {}
         self.observers: dict[type[PeerMessage], Any] = {  # by type of outgoing message; other types are not checked
             **self.raft.observers,
@@ -117,6 +118,8 @@ class Checks:
     def _on_request(self, host: "Host", message: MetaRequest) -> None:
         if message.command[0] == REGISTER:
             self._registering[message.number] = None
+        elif message.command[0] == ALTER_ISR and host.group == HOME:
+            self.isr_requests[message.command] = None
 
     def _on_reply(self, host: "Host", message: MetaReply) -> None:
         if message.outcome == Outcome.REFUSED and message.number in self._registering:
