@@ -2,19 +2,20 @@
 
 import argparse
 import platform
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from math import ceil, floor
 from time import perf_counter
 
 from benchmarks.harness.report import table, table_of
 from benchmarks.pages import DOCS, replace_section
-from gimmal.hashing import Assignment, Member, Ring, plan
-from gimmal.hashing.replicas import replica_quotas, zone_bounds
+from gimmal.hashing import PARTITIONS_DEFAULT, Assignment, Member, Plans, Ring, plan, planning
+from gimmal.hashing.replicas import replica_quotas
+from gimmal.hashing.steps import run
 
-PARTITIONS = 1024
 REPLICAS = 3
-SIZES = (3, 10, 30, 100)
+SIZES = (3, 6, 12, 30, 100)
+GROWS_TO = 30
 SCENARIOS = {
     "no zones": ("", (1,)),
     "3 equal zones": ("abc", (1,)),
@@ -26,20 +27,27 @@ SCENARIOS = {
 """The zones and the weights that members get in turn."""
 
 
-def timed_plan(members: Sequence[Member], previous: Assignment | None = None) -> tuple[Assignment, str]:
-    """Return a plan, and the seconds that it took."""
+def partitions_for(size: int) -> int:
+    """Return the number of partitions that the documentation recommends for a cluster."""
+    return PARTITIONS_DEFAULT if size <= 30 else 1024
+
+
+def timed_plans(members: Sequence[Member], partitions: int, previous: Assignment | None = None) -> tuple[Plans, str]:
+    """Return the plans, and the seconds that they took."""
     started = perf_counter()
-    return plan(members, PARTITIONS, REPLICAS, previous), f"{perf_counter() - started:.2f}"
+    return run(planning(members, partitions, REPLICAS, previous)), f"{perf_counter() - started:.2f}"
 
 
 def balance(members: Sequence[Member]) -> dict[str, object]:
     """Return the cells about the first plan for these members."""
-    assignment, seconds = timed_plan(members)
+    partitions = partitions_for(len(members))
+    plans, seconds = timed_plans(members, partitions)
+    assignment = plans.preferred
     held, led = assignment.replicas_held(), assignment.partitions_led()
-    quotas = replica_quotas(members, PARTITIONS, REPLICAS)
-    shares = {one.name: Fraction(PARTITIONS * one.weight, sum(each.weight for each in members)) for one in members}
+    quotas = replica_quotas(members, partitions, REPLICAS)
+    shares = {one.name: Fraction(partitions * one.weight, sum(each.weight for each in members)) for one in members}
     ring = Ring(members)
-    ring_only = Assignment(tuple(ring.preference(partition)[:REPLICAS] for partition in range(PARTITIONS)))
+    ring_only = Assignment(tuple(ring.preference(partition)[:REPLICAS] for partition in range(partitions)))
 
     def spread(counts: Mapping[str, int], fair: Mapping[str, Fraction]) -> str:
         allowed = f"{floor(min(fair.values()))} to {ceil(max(fair.values()))}"
@@ -57,43 +65,38 @@ def balance(members: Sequence[Member]) -> dict[str, object]:
         "off quota": off_quota(held, quotas) + off_quota(led, shares),
         "busiest leader, ring": busiest(ring_only.partitions_led()),
         "busiest leader, plan": busiest(led),
+        "followers, ring": followers(ring_only),
+        "followers, plan": followers(assignment),
         "seconds": seconds,
     }
 
 
-def least_moves(before: Assignment, members: Sequence[Member]) -> int:
-    """Return a lower bound of the replicas that a balanced plan moves: those to be received, or replaced."""
-    replicas = min(REPLICAS, len(members))
-    quotas = replica_quotas(members, PARTITIONS, replicas)
-    had = before.replicas_held()
-    zone_of = {one.name: one.zone for one in members}
-    bounds = zone_bounds(members, replicas)
-    must_receive = sum(max(0, floor(quota) - had.get(name, 0)) for name, quota in quotas.items())
-
-    gaps = 0
-    fillable = dict.fromkeys(bounds, 0)
-    for names in before.replicas:
-        zones = [zone_of[name] for name in names if name in zone_of]
-        gaps_here = max(0, replicas - len(zones))
-        gaps += gaps_here
-        for zone, bound in bounds.items():
-            fillable[zone] += max(0, min(gaps_here, bound.max_replicas - zones.count(zone)))
-    room_made = 0
-    for zone in bounds:
-        names_here = [name for name in zone_of if zone_of[name] == zone]
-        share = floor(sum(quotas[name] for name in names_here))
-        room_made += max(0, share - sum(had.get(name, 0) for name in names_here) - fillable[zone])
-    return max(must_receive, gaps + room_made)
+def followers(assignment: Assignment) -> str:
+    """Return the cell with the followers of a leader."""
+    return f"{float(assignment.followers_per_leader()):.1f}"
 
 
-def movement(before: Assignment, members: Sequence[Member]) -> Iterator[object]:
-    """Yield the cells about a change to these members."""
-    after, seconds = timed_plan(members, before)
-    moved, least = after.replicas_moved_from(before), least_moves(before, members)
-    yield f"{moved} / {least}"
-    yield f"{moved / least:.3f}" if least else "-"
-    yield sum(change.leader != change.leader_before for change in after.changes_from(before))
-    yield seconds
+def cells_of_moves(moved: int, least: int, after: Assignment) -> list[object]:
+    """Return the cells that compare moves with their minimum."""
+    return [f"{moved} / {least}", f"{moved / least:.2f}" if least else "-", followers(after)]
+
+
+def movement(before: Assignment, members: Sequence[Member]) -> list[object]:
+    """Return the cells about a change to these members."""
+    plans, seconds = timed_plans(members, before.partitions, before)
+    moved, least = plans.preferred.replicas_moved_from(before), plans.nearest.replicas_moved_from(before)
+    return [*cells_of_moves(moved, least, plans.preferred), seconds]
+
+
+def growth(members: Sequence[Member]) -> list[object]:
+    """Return the cells about a cluster that begins with three of these members, and gets the others one by one."""
+    assignment, moved, least = plan(members[:REPLICAS], PARTITIONS_DEFAULT, REPLICAS), 0, 0
+    for size in range(REPLICAS + 1, len(members) + 1):
+        plans = run(planning(members[:size], PARTITIONS_DEFAULT, REPLICAS, assignment))
+        moved += plans.preferred.replicas_moved_from(assignment)
+        least += plans.nearest.replicas_moved_from(assignment)
+        assignment = plans.preferred
+    return cells_of_moves(moved, least, assignment)
 
 
 def main() -> None:
@@ -101,20 +104,24 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.placement", description=__doc__)
     parser.add_argument("--write", action="store_true", help="update docs/explanation/placement.md")
     options = parser.parse_args()
-    balances, moves = [], []
+    balances, moves, growths = [], [], []
     for scenario, (zones, weights) in SCENARIOS.items():
+        everyone = [
+            Member(f"node-{number:03}", weights[number % len(weights)], zones[number % len(zones)] if zones else "")
+            for number in range(max(SIZES) + 1)
+        ]
         for size in SIZES:
-            *members, joining = (
-                Member(f"node-{number:03}", weights[number % len(weights)], zones[number % len(zones)] if zones else "")
-                for number in range(size + 1)
-            )
+            members = everyone[:size]
             balances.append({"scenario": scenario, "nodes": size, **balance(members)})
-            before, remaining = plan(members, PARTITIONS, REPLICAS), members[: size // 2] + members[size // 2 + 1 :]
-            moves.append([scenario, size, *movement(before, [*members, joining]), *movement(before, remaining)])
-    change = ["ratio", "leaders changed", "seconds"]
+            before = plan(members, partitions_for(size), REPLICAS)
+            remaining = members[: size // 2] + members[size // 2 + 1 :]
+            moves.append([scenario, size, *movement(before, everyone[: size + 1]), *movement(before, remaining)])
+        growths.append([scenario, *growth(everyone[:GROWS_TO])])
+    change = ["ratio", "followers", "seconds"]
     parts = (
         table_of(balances),
         table(["scenario", "nodes", "join: moved / minimum", *change, "leave: moved / minimum", *change], moves),
+        table(["scenario", f"growing to {GROWS_TO}: moved / minimum", "ratio", "followers at the end"], growths),
         f"CPython {platform.python_version()}, {platform.system()} {platform.machine()}, one core.",
     )
     print(*parts, sep="\n\n")

@@ -1,11 +1,11 @@
 """Placement of keys: key -> slot -> partition -> nodes. Pure functions and immutable values, no I/O.
 
 `slots` maps keys to partitions. `ring` gives the order of preference of the nodes for each partition. `placement`
-computes a balanced assignment from it, and the next assignment with the fewest moves. `leaders` balances leaders alone.
-`replicas` and `flow` are internal to this package.
+computes a balanced assignment from it, and the next assignment after a change. `leaders` balances leaders alone.
+`copysets`, `replicas` and `flow` are internal to this package.
 """
 
-from gimmal.hashing.placement import Assignment, Change, plan, planning
+from gimmal.hashing.placement import Assignment, Change, Plans, has_choice_of_followers, plan, planning
 from gimmal.hashing.ring import VIRTUAL_NODES_PER_WEIGHT, WEIGHT_MAX, Member, Ring
 from gimmal.hashing.slots import PARTITIONS_DEFAULT, SLOTS, check_partitions, key_slot, partition_of, prefix_slot
 from gimmal.hashing.steps import Steps
@@ -18,9 +18,11 @@ __all__ = [
     "Assignment",
     "Change",
     "Member",
+    "Plans",
     "Ring",
     "Steps",
     "check_partitions",
+    "has_choice_of_followers",
     "key_slot",
     "partition_of",
     "plan",

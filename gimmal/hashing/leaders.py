@@ -10,7 +10,7 @@ Source: Harvey et al., "Semi-matchings for bipartite graphs and load balancing" 
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from fractions import Fraction
 from itertools import chain
 from math import ceil, floor
@@ -20,6 +20,18 @@ from gimmal.hashing.flow import Network
 from gimmal.hashing.steps import WORK_PER_STEP, Steps
 
 _PARTITIONS_PER_STEP: Final = WORK_PER_STEP // 4  # each has several arcs
+
+
+def balance_leaders(
+    weights: Mapping[str, int],
+    full: Collection[str],
+    assigned: Sequence[Sequence[str]],
+    before: Sequence[Sequence[str]],
+) -> Steps[list[str]]:
+    """Compute `choose_leaders` for shares by weight. The share of a member in `full` is 0, unless all members are."""
+    able = weights.keys() - full or weights.keys()
+    shares = leader_shares({name: weight * (name in able) for name, weight in weights.items()}, assigned)
+    return choose_leaders(shares, assigned, before)
 
 
 def leader_shares(weights: Mapping[str, int], assigned: Sequence[Sequence[str]]) -> dict[str, Fraction]:

@@ -37,7 +37,7 @@ from gimmal.security.key_files import client_key_text, cluster_key_text, write_n
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_name
 from gimmal.system.calls import wait_until_stopped
 from gimmal.system.ports import NodeAddresses, free_places
-from gimmal.testing.node_checks import NodeChecks, check_balanced, check_left
+from gimmal.testing.node_checks import NodeChecks, check_left
 from gimmal.testing.places import places_from
 from gimmal.testing.processes import ProcessGroup
 from gimmal.wire.limits import SHARDS_MAX
@@ -406,7 +406,7 @@ class LocalCluster:
         """
         self._check_open()
         with self.connect() as client:
-            self._checks.wait(lambda: check_balanced(client, self.names[0]), timeout, _POLL_INTERVAL_S)
+            self._checks.wait(lambda: self._checks.check_balanced(client, self.names[0]), timeout, _POLL_INTERVAL_S)
 
     def drain(self, name: str, timeout: float = MOVE_TIMEOUT_S) -> None:
         """Move the replicas and the vote of a running node to the others, and wait for it: then `stop` it.

@@ -14,7 +14,7 @@ from gimmal.client.options import KeySource
 from gimmal.client.sync.client import Client, connect
 from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome
 from gimmal.cluster.meta.voters import voters_wanted
-from gimmal.cluster.table import Addresses
+from gimmal.cluster.table import ALIVE, Addresses
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute, OperationTimeout
 from gimmal.system.ports import NodeAddresses
 
@@ -123,6 +123,18 @@ class NodeChecks:
             if not status["has_lease"]:
                 raise NotYet(name, "did not get a lease")
 
+    def check_balanced(self, client: Client, name: str) -> None:
+        """Check that no replica or leadership will move. `name` is a node whose log may explain it."""
+        cluster = _cluster(client, name)
+        running = [node.name for node in cluster.nodes if node.state == ALIVE and node.name in self._processes]
+        room = {one: int(self.check_serving(one)["replicas_max"]) for one in running}
+        for one, count in room.items():
+            if not count:  # the balance would change again when it recovers
+                raise NotYet(one, "did not get room for replicas", "its disk is full or slow, or its links are broken")
+        problem = imbalance(cluster, room)
+        if problem:
+            raise NotYet(name, "did not report a balanced cluster", problem)
+
     def _undrained_count(self, name: str) -> int:
         """Ask a node how many nodes may vote. A command, or an earlier cluster in the directory, may drain some."""
         try:
@@ -150,13 +162,6 @@ class NodeChecks:
         is_removed = is_failed and all(node.name != name for node in cluster.nodes)
         if reply.outcome != Outcome.DONE and not is_removed:
             raise InvalidArgument(f"cannot remove the replicas of node {name}: {reply.text}")
-
-
-def check_balanced(client: Client, name: str) -> None:
-    """Check that no replica or leadership will move. `name` is a node whose log may explain it."""
-    problem = imbalance(_cluster(client, name))
-    if problem:
-        raise NotYet(name, "did not report a balanced cluster", problem)
 
 
 def check_left(client: Client, name: str, *, is_removed: bool) -> None:

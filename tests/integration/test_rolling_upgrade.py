@@ -5,7 +5,6 @@
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -21,9 +20,9 @@ from gimmal import Client, cli
 from gimmal.client.admin.requests import ask_status
 from gimmal.system import interpreter
 from gimmal.testing import CounterLedger, LocalCluster, QueueLedger, SetLedger, TransactionLedger
+from tests.integration.earlier_code import export_package
 from tests.integration.waiting import PATIENCE_S, wait_until
 
-_REPOSITORY = Path(__file__).parents[2]
 _ROUNDS_PER_STEP = 20
 _UPGRADE_FROM = "HEAD"
 """The tag of the release before this one.
@@ -51,17 +50,8 @@ NEW = Code(Path(gimmal.__file__).parents[1], gimmal.__version__)
 def old(request: pytest.FixtureRequest, tmp_path: Path) -> Code:
     """The package of the commit of `--upgrade-from`."""
     given = request.config.getoption("--upgrade-from")
-    commit, archive = given or _UPGRADE_FROM, tmp_path / "old.zip"
-    if shutil.which("git") is None:
-        pytest.skip(f"git is not installed, so the code of {commit} is not available")
-    git = ["git", "-C", str(_REPOSITORY)]
-    export = subprocess.run([*git, "archive", "-o", archive, commit, "gimmal"], capture_output=True, check=False)
-    if export.returncode:
-        depth = subprocess.run([*git, "rev-parse", "--is-shallow-repository"], capture_output=True, check=False)
-        if not given and depth.stdout.strip() != b"false":
-            pytest.skip(f"this copy has no git history with {commit}: use a complete clone")
-        pytest.fail(f"cannot export {commit}: {export.stderr.decode()}")
-    shutil.unpack_archive(archive, tmp_path / "old")
+    commit = given or _UPGRADE_FROM
+    export_package(commit, tmp_path / "old", may_skip=not given)
     with (tmp_path / "old" / "gimmal" / "version.py").open("a") as file:
         print(f"PROGRAM_VERSION = {commit!r}", file=file)
     return Code(tmp_path / "old", commit)

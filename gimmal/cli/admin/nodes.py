@@ -318,13 +318,14 @@ def _show_plan(report: "ClusterReport", *, as_json: bool) -> int:
         raise NoRoute("the nodes have not formed a cluster yet: gimmal status shows what they wait for")
     if report.outage:
         raise NoRoute(report.outage)
-    nodes, size = planned(report.cluster), replica_bytes(report)
+    room = {node.name: int(node.status["replicas_max"]) for node in report.nodes if "replicas_max" in node.status}
+    nodes, size = planned(report.cluster, room), replica_bytes(report)
     copied = sum(node.copied for node in nodes)
     if as_json:
         print_json({"copied": copied, "copied_bytes": copied * size, "nodes": [asdict(node) for node in nodes]})
         return DONE
     print_table([_HEADINGS, *(_row(node, size) for node in nodes)])
-    transferred = sum(max(0, node.leaderships_after - node.leaderships) for node in nodes)
+    transferred = sum(node.transferred for node in nodes)
     text = (
         f"{counted(copied, 'replica')} to copy, about {shown_bytes(copied * size)}" if copied else "no replica to copy"
     )

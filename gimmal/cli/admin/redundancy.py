@@ -94,7 +94,7 @@ def _loss_of(node: "NodeReport", row: "NodeInfo", report: "ClusterReport") -> Lo
         data_lost=lost,
         majority_lost=voters_left < len(cluster.voters) // 2 + 1,
         copy_bytes=copy_bytes,
-        copy_s=_copy_s(copy_bytes, len(receivers)),
+        copy_s=_copy_s(copy_bytes, _sharing(len(receivers), cluster)),
         obstacle=_obstacle(receivers, copy_bytes, cluster.replication_factor) if copy_bytes or row.weight else "",
     )
 
@@ -185,8 +185,8 @@ def _moves(report: "ClusterReport", cluster: "Cluster") -> list[str]:
     if not moving and not planned:
         return [f"no replica moves yet: {reason}"] if reason else []
     filling = sum(len(set(partition.adding) - set(partition.in_sync)) for partition in cluster.partitions)
-    size = (filling + planned) * replica_bytes(report)
-    receivers = sum(bool(node.weight) and _is_alive(node) for node in cluster.nodes)
+    size = (filling + int(status.get("replicas_planned", 0))) * replica_bytes(report)
+    receivers = len({name for partition in cluster.partitions for name in partition.adding})
     text = f"about {shown_bytes(size)} to copy"
     text += f": {_copy_s(size, receivers)} s if each node gets 20 MiB/s" if size else ""
     waiting = f"; waiting: {reason}" if reason else ""
@@ -207,6 +207,11 @@ def waits_for(report: "ClusterReport") -> str:
         if node.weight and not _is_alive(node) and reason.startswith(f"{node.name} is "):
             return f"{reason}; if it will not return, run gimmal forget {node.name}"
     return f"{reason}; run gimmal recover" if reason.endswith("has no leader") else reason
+
+
+def _sharing(receivers: int, cluster: "Cluster") -> int:
+    """Return how many nodes share the replicas of a lost one. They go to its neighbours; single replicas go to all."""
+    return min(receivers, cluster.replication_factor) if cluster.replication_factor > 1 else receivers
 
 
 def _copy_s(size_bytes: int, receivers: int) -> int:

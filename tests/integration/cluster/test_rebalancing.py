@@ -116,7 +116,9 @@ def test_nodes_join_and_are_drained_under_load(size: Size, report: Report) -> No
         assert is_even([node.partitions_held for node in nodes])
         assert is_even([node.partitions_led for node in nodes])
         moved = Counter(name for now, old in zip(places(client), before, strict=True) for name in now - old)
-        assert moved.keys() == added, "no replica moves between the other nodes"
+        assert moved.total() <= 1.6 * sum(moved[name] for name in added), "few replicas move between the other nodes"
+        pairs = {(row.leader, name) for row in client.cluster().partitions for name in row.replicas}
+        assert len(pairs) == 3 * len(nodes), "each leader has two followers"
         report(f"\n  {moved.total()} replicas moved to two nodes in {took_s:.1f} s")
 
         roles = status_of(cluster, "meta_role")

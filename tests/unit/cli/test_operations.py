@@ -334,6 +334,14 @@ def test_each_of_four_nodes_may_fail(monkeypatch: pytest.MonkeyPatch, capsys: py
     assert lines[0].endswith("no: the other nodes have room for 117.0 MiB of 120.0 MiB")
 
 
+def test_only_the_neighbours_share_the_replicas_of_a_lost_node(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    nine = cluster_of(*(node(f"n{number}") for number in range(1, 10)), partitions=[partition("n1", "n2", "n3")] * 120)
+    _, lines = diagnosed(monkeypatch, capsys, nine)
+    assert lines[0].endswith("in about 3 s"), "as with three other nodes"
+
+
 def test_doctor_fails_while_a_node_is_shut_out(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -424,8 +432,9 @@ def test_moves_that_have_not_begun_are_shown_with_their_reason() -> None:
 def test_moves_are_shown_with_the_reason_of_a_delay() -> None:
     moving = cluster_of(*DRAINING.nodes[:3], node("n5"), partitions=DRAINING.partitions)
     facts: dict[str, int | str] = {"meta_role": "leader", "moves_planned": 7, "moves_wait_for": "n3 is full"}
+    facts["replicas_planned"] = 9
     assert notes(reported(moving, **facts)) == [
-        "1 partition in reassignment, 7 more planned, about 8.0 MiB to copy: 1 s if each node gets 20 MiB/s; "
+        "1 partition in reassignment, 7 more planned, about 10.0 MiB to copy: 1 s if each node gets 20 MiB/s; "
         "waiting: n3 is full"
     ]
 

@@ -1,4 +1,4 @@
-"""Placement: zones first, bounded loads, and the fewest moves.
+"""Placement: zones first, bounded loads, and the fewest moves of the nearest plan. `test_copysets` has the other.
 
 What is allowed and what is the least is computed here a second time, by other means than the code's: shares
 by bisection, the least number of moves as a lower bound from counts alone, and for tiny clusters by trying
@@ -20,7 +20,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.hashing import Assignment, Change, Member, Ring, plan, planning
+from gimmal.hashing import Assignment, Change, Member, Plans, plan, planning
 from gimmal.hashing.leaders import choose_leaders
 from gimmal.hashing.steps import run
 from tests.slow import slow_after
@@ -158,6 +158,10 @@ def assert_moves_are_the_fewest(before: Assignment, after: Assignment, members: 
 # --- What every plan must be ---
 
 
+def nearest_plan(members: Sequence[Member], copies: int, before: Assignment) -> Assignment:
+    return run(planning(members, before.partitions, copies, before)).nearest
+
+
 def assert_copies_are_right(assignment: Assignment, members: Sequence[Member], copies: int) -> None:
     limits = zone_limits(members, copies)
     zone_of = {member.name: member.zone for member in members}
@@ -224,12 +228,14 @@ def test_plan_after_any_change(
 ) -> None:
     """Members come, go, and change weight and zone; the number of copies changes: all at once."""
     before = plan(old, partitions, copies_before)
-    after = plan(new, partitions, copies, before)
-    assert_copies_are_right(after, new, copies)
-    assert_leaders_are_right(after, new)
-    assert_moves_are_the_fewest(before, after, new, copies)
-    assert after.replicas_moved_from(before) >= least_moves(before, new, copies)
-    assert plan(new, partitions, copies, after) == after
+    plans = run(planning(new, partitions, copies, before))
+    for after in (plans.preferred, plans.nearest):
+        assert_copies_are_right(after, new, copies)
+        assert_leaders_are_right(after, new)
+        assert after.replicas_moved_from(before) >= least_moves(before, new, copies)
+    assert_moves_are_the_fewest(before, plans.nearest, new, copies)
+    assert plan(new, partitions, copies, plans.preferred) == plans.preferred
+    assert nearest_plan(new, copies, plans.nearest) == plans.nearest
 
 
 @pytest.mark.slow
@@ -241,7 +247,7 @@ def test_plan_from_an_assignment_nobody_planned(replicas: list[list[int]]) -> No
     after = plan(members, 8, 3, before)
     assert_copies_are_right(after, members, 3)
     assert_leaders_are_right(after, members)
-    assert_moves_are_the_fewest(before, after, members, 3)
+    assert_moves_are_the_fewest(before, nearest_plan(members, 3, before), members, 3)
     assert plan(members, 8, 3, after) == after
 
 
@@ -280,7 +286,7 @@ def test_planning_yields_within_each_phase() -> None:
         while inner.gi_yieldfrom is not None:
             inner = inner.gi_yieldfrom
         phases.add(inner.__name__)
-    assert {"planning", "_virtual_nodes", "place_replicas", "_extend_prices", "_push_from"} <= phases
+    assert {"planning", "_virtual_nodes", "place_replicas", "assign_copysets", "_extend_prices", "_push_from"} <= phases
 
 
 # --- Tiny clusters: every assignment there is ---
@@ -323,7 +329,7 @@ def test_moves_are_the_fewest_of_all_assignments(
         return sum(name not in old for old, names in zip(before.replicas, choice, strict=True) for name in names)
 
     fewest = min(moves(choice) for choice in product(sets, repeat=partitions) if balanced(choice))
-    after = plan(new, partitions, copies, before)
+    after = nearest_plan(new, copies, before)
     assert after.replicas_moved_from(before) == fewest
     assert fewest >= least_moves(before, new, copies)
 
@@ -379,13 +385,14 @@ def test_full_size(scenario: str, count: int) -> None:
     joined = [*members, shape_of(scenario, count)]
     left = members[: count // 2] + members[count // 2 + 1 :]
     for now in (members, joined, left):
-        after = founded if now is members else plan(now, 1024, 3, founded)
+        plans = Plans(founded, founded, {}) if now is members else run(planning(now, 1024, 3, founded))
+        after = plans.preferred
         assert_copies_are_right(after, now, 3)
         assert_leaders_have_their_share(after, now)
         if scenario in ("no zones", "each its zone"):
             for counts in (after.replicas_held(), after.partitions_led()):
                 assert max(counts.values()) - min(counts.values()) <= 1
-        moved, least = after.replicas_moved_from(founded), least_moves(founded, now, 3)
+        moved, least = plans.nearest.replicas_moved_from(founded), least_moves(founded, now, 3)
         assert least <= moved <= 1.05 * least
 
 
@@ -405,19 +412,11 @@ def test_moves_stay_the_fewest_over_a_long_life() -> None:
         after = plan(members, 64, 3, current)
         assert_copies_are_right(after, members, 3)
         assert_leaders_are_right(after, members)
-        assert_moves_are_the_fewest(current, after, members, 3)
+        assert_moves_are_the_fewest(current, nearest_plan(members, 3, current), members, 3)
         current = after
 
 
 # --- The rest of the contract ---
-
-
-def test_a_new_plan_stays_near_the_ring() -> None:
-    members = [Member(f"node-{number}") for number in range(10)]
-    ring = Ring(members)
-    walks = Assignment(tuple(ring.preference(partition)[:3] for partition in range(1024)))
-    assert plan(members, 1024, 3) == plan(members, 1024, 3, walks)
-    assert plan(members, 1024, 3).replicas_moved_from(walks) == least_moves(walks, members, 3)
 
 
 def test_a_change_of_weight_moves_leaders_without_moving_data() -> None:
@@ -435,7 +434,7 @@ def test_a_change_of_weight_moves_leaders_without_moving_data() -> None:
 def test_a_join_takes_copies_from_followers() -> None:
     members = [Member(f"node-{number}") for number in range(10)]
     before = plan(members, 256, 3)
-    after = plan([*members, Member("new")], 256, 3, before)
+    after = nearest_plan([*members, Member("new")], 3, before)
     assert after.replicas_held()["new"] == 69
     assert all(change.leader_before not in change.dropped for change in after.changes_from(before))
 

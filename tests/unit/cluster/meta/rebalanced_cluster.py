@@ -65,7 +65,7 @@ class RebalancedCluster(Meta):
                 len({*row.adding} - {*old.assigned}) for old, row in zip(before, self.table.partitions, strict=True)
             )
             self.rebalancer.on_decided(command)
-        for partition, target in self.rebalancer.due_transfers(self.table, {}, self.now):
+        for partition, target in self.rebalancer.due_transfers(self.table, self.replicas_max, self.now):
             self.transfer_leadership(partition, target, number=self.index)
         self.lines += [text for _, text in self.rebalancer.take_lines()]
         self.catch_up()

@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from gimmal.cluster.meta.balance import TRANSFERS_TO_NODE_MAX, LeaderBalancer, Move, balancing
+from gimmal.cluster.meta.balance import TRANSFERS_TO_NODE_MAX, Goal, LeaderBalancer, Move, balancing
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.table import ALIVE, FENCED, Addresses, NodeRow, PartitionRow, Table
 from gimmal.hashing.steps import run
@@ -34,7 +34,7 @@ def table(*in_sync: str, fenced: str = "", restarted: str = "") -> Table:
 
 
 def balance(state: Table, *full: str) -> tuple[Move, ...]:
-    return run(balancing(state, full))
+    return run(balancing(state, Goal(frozenset(full))))
 
 
 def after(state: Table, moves: tuple[Move, ...]) -> Counter[str]:
@@ -98,17 +98,17 @@ def test_balancing_is_deterministic() -> None:
 def test_a_limited_number_of_leaderships_moves_to_a_node_at_a_time() -> None:
     state = table(*("ab",) * 200)
     balancer, now = LeaderBalancer(AutopilotParameters()), 0.0
-    while not (moves := balancer.due_moves(state, frozenset(), now)):
+    while not (moves := balancer.due_moves(state, Goal(), now)):
         now += 0.1
     sizes = []
     while moves:
         sizes.append(len(moves))
-        assert balancer.due_moves(state, frozenset(), now) == (), "the next ones wait for these"
+        assert balancer.due_moves(state, Goal(), now) == (), "the next ones wait for these"
         rows = list(state.partitions)
         for number, leader in moves:
             rows[number] = rows[number]._replace(leader=leader, epoch=2)
         state = replace(state, version=state.version + 1, partitions=tuple(rows))
-        moves = balancer.due_moves(state, frozenset(), now)
+        moves = balancer.due_moves(state, Goal(), now)
     assert sizes == [TRANSFERS_TO_NODE_MAX] * 3 + [100 - 3 * TRANSFERS_TO_NODE_MAX]
 
 

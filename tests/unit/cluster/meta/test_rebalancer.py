@@ -34,7 +34,7 @@ def test_nodes_that_join_together_get_their_replicas_by_one_plan() -> None:
     cluster.wait(10)
     assert cluster.moved == 76
     assert len(cluster.lines) == 2
-    assert cluster.lines[0] == "rebalancing: started, 54 partitions, 76 replicas move (38 to d, 38 to e)"
+    assert cluster.lines[0] == "rebalancing: started, 51 partitions, 76 replicas move (38 to d, 38 to e)"
     assert cluster.lines[1].startswith("rebalancing: finished after ")
 
 
@@ -236,7 +236,12 @@ def test_64_partitions_move_to_one_node_at_a_time() -> None:
     cluster.join("d")
     cluster.wait(10)
     assert receiving(cluster) == {"d": 64}
-    assert cluster.rebalancer.status() == {"moves_planned": 128, "moves_under_way": 64, "moves_wait_for": ""}
+    assert cluster.rebalancer.status() == {
+        "moves_planned": 128,
+        "replicas_planned": 128,
+        "moves_under_way": 64,
+        "moves_wait_for": "",
+    }
 
 
 def test_256_partitions_move_at_a_time() -> None:
@@ -335,7 +340,12 @@ def test_a_rebalancer_that_does_not_lead_is_idle() -> None:
     cluster.wait(2)
     cluster.rebalancer.stop()
     assert cluster.wait(10) == 0
-    assert cluster.rebalancer.status() == {"moves_planned": 0, "moves_under_way": 0, "moves_wait_for": ""}
+    assert cluster.rebalancer.status() == {
+        "moves_planned": 0,
+        "replicas_planned": 0,
+        "moves_under_way": 0,
+        "moves_wait_for": "",
+    }
 
 
 def test_an_old_replica_of_a_lost_partition_is_kept() -> None:

@@ -74,7 +74,7 @@ def test_replicas_end_as_planned_and_stay(steps: list[tuple[str, str, int, float
 
 @examples
 @given(st.lists(st.tuples(st.sampled_from(["join", "drain", "weight"]), st.sampled_from(NAMES), st.integers(1, 4))))
-def test_the_fewest_replicas_move_if_no_node_fails(steps: list[tuple[str, str, int]]) -> None:
+def test_only_the_planned_replicas_move_if_no_node_fails(steps: list[tuple[str, str, int]]) -> None:
     cluster = RebalancedCluster("abc", PARTITIONS)
     cluster.wait(2)
     for kind, name, number in steps[:5]:
