@@ -28,10 +28,15 @@ def balance_leaders(
     assigned: Sequence[Sequence[str]],
     before: Sequence[Sequence[str]],
 ) -> Steps[list[str]]:
-    """Compute `choose_leaders` for shares by weight. The share of a member in `full` is 0, unless all members are."""
+    """Compute `choose_leaders` for shares by weight.
+
+    A member in `full` leads only what no other member can lead, even if those exceed their shares for it. That does not
+    apply if all members are full.
+    """
     able = weights.keys() - full or weights.keys()
-    shares = leader_shares({name: weight * (name in able) for name, weight in weights.items()}, assigned)
-    return choose_leaders(shares, assigned, before)
+    may_lead = [[name for name in names if name in able] or names for names in assigned]
+    shares = leader_shares({name: weight * (name in able) for name, weight in weights.items()}, may_lead)
+    return choose_leaders(shares, may_lead, before)
 
 
 def leader_shares(weights: Mapping[str, int], assigned: Sequence[Sequence[str]]) -> dict[str, Fraction]:

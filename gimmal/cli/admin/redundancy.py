@@ -186,7 +186,8 @@ def _moves(report: "ClusterReport", cluster: "Cluster") -> list[str]:
         return [f"no replica moves yet: {reason}"] if reason else []
     filling = sum(len(set(partition.adding) - set(partition.in_sync)) for partition in cluster.partitions)
     size = (filling + int(status.get("replicas_planned", 0))) * replica_bytes(report)
-    receivers = len({name for partition in cluster.partitions for name in partition.adding})
+    receiving = {name for partition in cluster.partitions for name in partition.adding}
+    receivers = max(len(receiving), int(status.get("receivers_planned", 0)))
     text = f"about {shown_bytes(size)} to copy"
     text += f": {_copy_s(size, receivers)} s if each node gets 20 MiB/s" if size else ""
     waiting = f"; waiting: {reason}" if reason else ""

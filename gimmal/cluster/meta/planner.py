@@ -8,7 +8,8 @@ A lost node stays named in a partition that no other node can take over: it gets
 operator gives it up (weight 0), another plan removes it.
 
 A plan starts from the targets of the reassignments in progress. If a node has no room for the move into copysets, the
-fewest replicas move instead. When the room changes that choice, a new plan begins as soon as no replica is moving.
+fewest replicas move instead; so they do while rebalancing is limited to repairs. When that choice changes, a new plan
+begins as soon as no replica is moving.
 """
 
 from collections.abc import Mapping
@@ -17,7 +18,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.meta.rows import min_in_sync
-from gimmal.cluster.table import ALIVE, FENCED, PartitionRow, Table
+from gimmal.cluster.table import ALIVE, FENCED, REBALANCE_REPAIRS, PartitionRow, Table
 from gimmal.hashing import Assignment, Member, Plans, Steps, has_choice_of_followers, planning
 
 _JOINS_SETTLE_S: Final = 3.0
@@ -93,6 +94,8 @@ class PlacementPlanner:
         self._update_basis(table, now)
         assert self._basis is not None
         members, replication_factor, may_return = self._basis
+        if table.rebalancing == REBALANCE_REPAIRS:
+            replicas_max = {member.name: 0 for member in members}  # no room for moves that a repair does not need
         if self.replicas is not None and not self.absent and self._is_outdated_by_room(table, replicas_max, now):
             self.replicas = None
         if self.replicas is not None or not members:

@@ -239,6 +239,7 @@ def test_64_partitions_move_to_one_node_at_a_time() -> None:
     assert cluster.rebalancer.status() == {
         "moves_planned": 128,
         "replicas_planned": 128,
+        "receivers_planned": 1,
         "moves_under_way": 64,
         "moves_wait_for": "",
     }
@@ -343,6 +344,7 @@ def test_a_rebalancer_that_does_not_lead_is_idle() -> None:
     assert cluster.rebalancer.status() == {
         "moves_planned": 0,
         "replicas_planned": 0,
+        "receivers_planned": 0,
         "moves_under_way": 0,
         "moves_wait_for": "",
     }

@@ -59,6 +59,25 @@ def test_a_full_node_gives_up_its_leaderships_also_while_a_failed_node_may_retur
     assert "e" not in cluster.led()
 
 
+def test_full_neighbours_lead_only_what_no_other_node_can_lead() -> None:
+    cluster = RebalancedCluster("abcdefghi", 128)
+    cluster.replicas_max = dict.fromkeys("abh", 0)
+    cluster.wait(10)
+    assert all({*row.replicas} == {*"abh"} for row in cluster.table.partitions if row.leader in cluster.replicas_max)
+
+
+def test_repairs_alone_do_not_move_replicas_into_copysets() -> None:
+    cluster = settled("abcdefghi")
+    cluster.do(commands.SET_REBALANCING, "repairs")
+    lost = cluster.held()["b"]
+    cluster.fence("b")
+    cluster.wait(LOST + 10)
+    assert cluster.moved == lost
+    cluster.do(commands.SET_REBALANCING, "all")
+    cluster.wait(10)
+    assert cluster.assignment().followers_per_leader() == 2
+
+
 @pytest.mark.parametrize("has_election", [False, True])
 def test_a_node_that_returns_gets_the_same_leaderships_back(has_election: bool) -> None:
     cluster = settled("abcdefghi")
