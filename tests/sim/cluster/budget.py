@@ -248,7 +248,8 @@ class Budget:
         checks = self._world.checks
         history = checks.raft.history(checks.tables.cluster_by_group[HOME])
         left = [host for host in self._world.hosts if host.group == HOME and host is not victim and host.can_return]
-        return any(_can_lead(host, left, victim, history) for host in left)
+        table = checks.tables.newest(HOME)
+        return any(_can_lead(host, left, victim, history, table) for host in left)
 
 
 def complete_names(row: PartitionRow) -> list[str]:
@@ -256,7 +257,7 @@ def complete_names(row: PartitionRow) -> list[str]:
     return [member.name for member in (*row.in_sync, *row.eligible)] + [replica.name for replica in row.returned]
 
 
-def _can_lead(candidate: Host, left: list[Host], victim: Host, history: "GroupHistory") -> bool:
+def _can_lead(candidate: Host, left: list[Host], victim: Host, history: "GroupHistory", newest: Table | None) -> bool:
     if candidate.raft is None or candidate.voter not in candidate.voters:
         return False
     known = history.committed.get(history.committed_max)
@@ -266,18 +267,26 @@ def _can_lead(candidate: Host, left: list[Host], victim: Host, history: "GroupHi
     electorates = [candidate.voters]
     if victim.voter in candidate.learners:
         electorates.append((*candidate.voters, victim.voter))
-    electorates += [tuple(voter for voter in candidate.voters if voter != lost) for lost in _fenced_voters(candidate)]
+    fenced = _fenced_voters(candidate, newest)
+    electorates += [tuple(voter for voter in candidate.voters if voter != lost) for lost in fenced]
     return all(
         2 * sum(1 for host in left if host.voter in voters and _log_end(host) <= end) > len(voters)
         for voters in electorates
     )
 
 
-def _fenced_voters(candidate: Host) -> list[str]:
-    """Return the voters that a leader may remove at any time: their nodes are fenced or were replaced."""
-    table = candidate.table
-    alive = [row.voter for row in table.nodes if row.status == ALIVE] if table is not None else []
-    return [voter for voter in candidate.voters if voter not in alive and voter != candidate.voter]
+def _fenced_voters(candidate: Host, newest: Table | None) -> list[str]:
+    """Return the voters that a leader may remove at any time: their nodes are fenced or were replaced.
+
+    The candidate itself may have been replaced without knowing it, so that the present leader is about to remove it.
+    """
+    by_candidate = {*candidate.voters} - _alive_voters(candidate.table) - {candidate.voter}
+    replaced = {candidate.voter} - {row.voter for row in newest.nodes} if newest is not None else set()
+    return sorted(by_candidate | replaced)
+
+
+def _alive_voters(table: Table | None) -> set[str]:
+    return {row.voter for row in table.nodes if row.status == ALIVE} if table is not None else set()
 
 
 def _holds(host: Host, index: int, term: int) -> bool:
