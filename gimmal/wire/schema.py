@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from gimmal.wire import limits
 
-_ITEM_BYTES: Final = 64
+ITEM_BYTES: Final = 64
 """The approximate memory of an item of a tuple besides its content."""
 
 
@@ -136,7 +136,7 @@ class Many(Shape):
         return True
 
     def size_bytes(self, value: Any) -> int:
-        size_bytes, width = _ITEM_BYTES * len(value), len(self.shapes)
+        size_bytes, width = ITEM_BYTES * len(value), len(self.shapes)
         for column, shape in enumerate(self.shapes):
             size_bytes += sum(map(len if isinstance(shape, Bytes) else shape.size_bytes, value[column::width]))
         return size_bytes

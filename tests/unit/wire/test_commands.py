@@ -145,6 +145,26 @@ def test_an_inlined_check_accepts_the_bounds_of_its_shapes(spec: commands.Spec) 
                 assert spec.accepts((code, *arguments[:index], value, *arguments[index + 1 :]))
 
 
+@pytest.mark.parametrize(
+    "pairs",
+    [
+        (K, L),
+        (K, L) * limits.OPERATIONS_MAX,
+        (K, L) * (limits.OPERATIONS_MAX + 1),
+        (bytes(limits.KEY_BYTES_MAX), L),
+        (bytes(limits.KEY_BYTES_MAX + 1), L),
+        (K, bytes(limits.VALUE_BYTES_MAX)),
+        (K, bytes(limits.VALUE_BYTES_MAX + 1)),
+        (K, bytes(limits.SET_MANY_BYTES_MAX // 2 - 1)) * 2,
+        (K, bytes(limits.SET_MANY_BYTES_MAX // 2)) * 2,
+    ],
+)
+def test_the_inlined_check_and_size_of_set_many_are_those_of_its_shapes(pairs: tuple[bytes, ...]) -> None:
+    spec, command = commands.COMMANDS[kv.SET_MANY], (kv.SET_MANY, pairs, limits.TTL_MS_MAX)
+    assert spec.accepts(command) is spec._has_shapes(command)
+    assert spec.size(command) == spec._size_of_shapes(command)
+
+
 @pytest.mark.parametrize("spec", specs(), ids=name_of)
 def test_a_log_has_only_commands_with_a_handler(spec: commands.Spec) -> None:
     is_logged = (spec.is_write or spec.is_internal) and spec.code != kv.DELETE_PREFIX
