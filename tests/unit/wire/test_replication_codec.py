@@ -4,13 +4,14 @@ from typing import Any
 
 import pytest
 
+from gimmal.errors import LocalProtocolError
 from gimmal.store import keys as kv
 from gimmal.store import numbers
 from gimmal.store.engine import READ_STATE
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
-from gimmal.wire import commands, limits
-from gimmal.wire.codec import decode, encode
+from gimmal.wire import codec, commands, limits
+from gimmal.wire.codec import PeerEncoder, decode, encode
 from gimmal.wire.peer_messages import FROM_NODES, Append, AppendAck, Histories, SnapshotChunk
 from tests.examples import entry_of, name_of, specs
 from tests.unit.wire.malformed_frames import refusal_of
@@ -171,3 +172,30 @@ def test_a_chunk_with_the_largest_record_fits_into_a_message() -> None:
 def test_a_chunk_of_many_small_records_fits_into_a_message() -> None:
     items = tuple((2, b"%d" % number, bytes(9), 0) for number in range(5_000))
     passes(SnapshotChunk(*HEADER, 3, 5, 41, 4, 0, 0, False, 0, (0, items)))
+
+
+def test_the_sections_for_two_followers_are_packed_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    messages = [
+        Append(*HEADER, 1, (), (SECTION,)),
+        Append(*HEADER, 2**40, ((3, 5, 41, 4),), (SECTION,)),
+        AppendAck(*HEADER, 7, ()),
+        Append(*HEADER, 3, (), (section_of(SET),)),
+        Append(*HEADER, 4, (), ()),
+    ]
+    expected, packed, pack = [[encode(message)] for message in messages], list[Any](), codec._pack
+
+    def recording(tree: Any) -> bytes:
+        packed.append(tree)
+        return pack(tree)
+
+    encoder = PeerEncoder()
+    assert [encoder.frames(message) for message in messages] == expected
+    monkeypatch.setattr(codec, "_pack", recording)
+    assert [encoder.frames(message) for message in messages] == expected
+    assert packed.count((SECTION,)) == 1
+
+
+def test_an_append_above_the_limit_of_messages_is_not_sent() -> None:
+    entry = entry_with(5, (kv.SET, b"k", bytes(limits.MESSAGE_BYTES_MAX), 0, 0, None))
+    with pytest.raises(LocalProtocolError, match="cannot send a Append"):
+        PeerEncoder().frames(Append(*HEADER, 1, (), (section_of(entry),)))
