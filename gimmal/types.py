@@ -21,11 +21,13 @@ Operation: TypeAlias = tuple[int, int, int, int, Floor, Command]
 Origin: TypeAlias = tuple[int, int, Floor]
 """`(session, number, floor)` of an operation; zeros for a command that no client has sent."""
 
-Entry: TypeAlias = tuple[int, int, int, int, Floor, Command]
+Entry: TypeAlias = tuple[Any, ...]
 """`(leader epoch, now_ms, session, number, floor, command)`: a command in the log of a partition.
 
 Its sequence number, from 1 up, is its position in the log. `now_ms` is the leader's clock at the time of the append,
 in Unix milliseconds. `session`, `number` and `floor` are those of the operation; 0 for the leader's own commands.
+
+The type has no fixed length, because compiled code would then build the tuple and its numbers anew for each call.
 """
 
 
@@ -54,3 +56,9 @@ def instant(seconds: float, unix_ms: int) -> Instant:
     """Return an `Instant`, without the call of an interpreted function that its constructor is."""
     now: Instant = _new_tuple(Instant, (seconds, unix_ms))
     return now
+
+
+def incarnation_of(name: str, number: int) -> Incarnation:
+    """Return an `Incarnation`, in the same way as `instant`."""
+    member: Incarnation = _new_tuple(Incarnation, (name, number))
+    return member

@@ -50,7 +50,7 @@ class Line:
         self.stream.enqueue(replica, self.progress(partition))
 
     def send(self, now: float = 0.0) -> list[Append]:
-        return list(self.stream.messages(now, {}))
+        return self.stream.messages(now, {})
 
     def ack(self, append: Append, now: float = 0.0, refused: tuple[int, ...] = ()) -> list[tuple[int, int]]:
         """Acknowledge an append and return (partition, match index)."""

@@ -55,7 +55,7 @@ def follower_of(epochs: str = "", commit: int = 0, epoch: int = 5) -> Replica:
     if epochs:
         see(replica, view(last, 1))
         replica.aligned_epoch = last
-        assert replica.append_from_leader(0, 0, [entry_of(int(letter)) for letter in epochs], commit)
+        assert replica.append_from_leader(0, 0, tuple(entry_of(int(letter)) for letter in epochs), commit)
     see(replica, view(epoch, 2))
     return replica
 
@@ -202,9 +202,9 @@ def test_a_replica_follows_the_leader_and_epoch_of_its_row_only(
 
 def test_a_replica_appends_nothing_before_it_is_aligned() -> None:
     replica = follower_of("11")
-    assert not replica.append_from_leader(2, 1, [entry_of(5)], 0)
+    assert not replica.append_from_leader(2, 1, (entry_of(5),), 0)
     assert replica.align(2, 1)
-    assert replica.append_from_leader(2, 1, [entry_of(5)], 0)
+    assert replica.append_from_leader(2, 1, (entry_of(5),), 0)
     assert epochs_of(replica) == "115"
 
 
@@ -237,7 +237,7 @@ def test_committed_entries_are_never_truncated() -> None:
 def test_an_aligned_replica_is_not_truncated_in_the_same_epoch() -> None:
     replica = follower_of("11")
     assert replica.align(2, 1)
-    assert replica.append_from_leader(2, 1, [entry_of(5), entry_of(5)], 0)
+    assert replica.append_from_leader(2, 1, (entry_of(5), entry_of(5)), 0)
     assert replica.align(2, 1)
     assert epochs_of(replica) == "1155"
     assert not replica.align(7, 5), "the leader assumes a longer log"
@@ -248,7 +248,7 @@ def aligned(epochs: str = "115") -> Replica:
     replica = follower_of(epochs.rstrip("5"))
     assert replica.align(replica.log.last, replica.log.last_epoch)
     assert replica.append_from_leader(
-        replica.log.last, replica.log.last_epoch, [entry_of(5, b"%d" % n) for n in range(epochs.count("5"))], 0
+        replica.log.last, replica.log.last_epoch, tuple(entry_of(5, b"%d" % n) for n in range(epochs.count("5"))), 0
     )
     return replica
 
@@ -262,37 +262,37 @@ def test_an_append_with_a_gap_is_refused_and_a_duplicate_changes_nothing(
 ) -> None:
     replica = aligned()
     epoch = replica.log.epoch_at(prev) or 5 if prev else 0
-    assert replica.append_from_leader(prev, epoch, [entry_of(5)] * count_, 0) is (left is not None)
+    assert replica.append_from_leader(prev, epoch, (entry_of(5),) * count_, 0) is (left is not None)
     assert epochs_of(replica) == (left or "115")
     assert replica.log.size_bytes == replica.log.bytes_behind(replica.log.base)
 
 
 def test_an_entry_after_a_different_entry_is_refused() -> None:
-    assert not aligned().append_from_leader(3, 4, [entry_of(5)], 0)
+    assert not aligned().append_from_leader(3, 4, (entry_of(5),), 0)
 
 
 def test_compacted_entries_count_as_equal() -> None:
     replica = aligned("1155")
-    replica.append_from_leader(4, 5, [], 4)
+    replica.append_from_leader(4, 5, (), 4)
     replica.log.compact(3)
-    assert replica.append_from_leader(1, 1, [entry_of(1), entry_of(5), entry_of(5), entry_of(5)], 4)
+    assert replica.append_from_leader(1, 1, (entry_of(1), entry_of(5), entry_of(5), entry_of(5)), 4)
     assert (replica.log.base, replica.log.last) == (3, 5)
 
 
 def test_a_follower_applies_committed_entries_that_it_has() -> None:
     replica = aligned("11555")
     assert replica.commit == 0
-    assert replica.append_from_leader(5, 5, [], 3)
+    assert replica.append_from_leader(5, 5, (), 3)
     assert (replica.commit, list(replica.engine.keys.records)) == (3, [b"k", b"0"])
-    assert replica.append_from_leader(5, 5, [], 1)
+    assert replica.append_from_leader(5, 5, (), 1)
     assert replica.commit == 3
-    assert replica.append_from_leader(5, 5, [], 99)
+    assert replica.append_from_leader(5, 5, (), 99)
     assert replica.commit == 5
 
 
 def test_a_snapshot_replaces_the_state_of_a_replica() -> None:
     replica = aligned("1155")
-    replica.append_from_leader(4, 5, [], 4)
+    replica.append_from_leader(4, 5, (), 4)
     footprint = Footprint()
     engine = Engine(footprint)
     engine.apply(9, entry_of(5, b"other"))
@@ -301,7 +301,7 @@ def test_a_snapshot_replaces_the_state_of_a_replica() -> None:
     assert list(before.keys.records) == []
     assert (replica.commit, replica.log.last, replica.log.now_ms) == (9, 9, 3_000)
     assert replica.read((kv.EXISTS, b"other"), 0) is True
-    assert replica.append_from_leader(9, 5, [entry_of(5, b"next")], 10)
+    assert replica.append_from_leader(9, 5, (entry_of(5, b"next"),), 10)
     assert list(replica.engine.keys.records) == [b"other", b"next"]
 
 
@@ -358,6 +358,6 @@ def test_other_replicas_keep_their_data_until_they_have_that_of_an_unclean_leade
     see(replica, unclean)
     assert list(replica.engine.keys.records) == [b"k"], "the unclean leader may fail before it has sent its data"
     assert replica.aligned_epoch == 0, "it serves no stale reads"
-    assert not replica.append_from_leader(replica.log.last, replica.log.last_epoch, [entry_of(9, b"next")], 0)
+    assert not replica.append_from_leader(replica.log.last, replica.log.last_epoch, (entry_of(9, b"next"),), 0)
     see(replica, view(10, 10)._replace(reset_epoch=10, survivor="n1"))
     assert list(replica.engine.keys.records) == [b"k"], "an operator may elect it"
