@@ -105,6 +105,11 @@ class PartitionState(NamedTuple):
     first_number: int = 0
 
 
+def are_all_in_sync(view: PartitionState) -> bool:
+    """Return whether no replica of a partition is fenced, lags, or is being added."""
+    return not view.is_under_replicated and len(view.in_sync) >= len(view.assigned)
+
+
 class PendingIsr(NamedTuple):
     """An ISR change that was requested under `version` of the partition row."""
 
@@ -123,16 +128,25 @@ class LeaderState:
         "first_version",
         "followers",
         "followers_by_member",
+        "inherited_ms",
         "pending_isr",
         "required_acks",
         "transferee",
         "view",
     )
 
-    def __init__(self, me: Incarnation, view: PartitionState, epoch_start: int, disk: Progress | None = None) -> None:
+    def __init__(
+        self,
+        me: Incarnation,
+        view: PartitionState,
+        epoch_start: int,
+        disk: Progress | None = None,
+        inherited_ms: int = 0,
+    ) -> None:
         self._me = me
         self.disk = disk  # the progress of the leader's disk; None if it does not store its replicas
         self.epoch_start = epoch_start  # the last entry before this epoch; the no-op is the next one
+        self.inherited_ms = inherited_ms  # the time of the log then: no earlier entry has a later one
         self.first_version = view.version  # the first version of the row in this epoch that this node has seen
         self.view = view
         # At most one ISR change is undecided. It ends with a newer row or a final refusal, never with a timeout: the

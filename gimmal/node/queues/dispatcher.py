@@ -115,10 +115,10 @@ class QueueDispatcher(Component):
 
     def _unwritten_s(self, replica: Replica) -> float:
         """Return for how long the log of a partition has had no entry besides the first of this epoch, or less."""
-        inherited_ms, leader_state = replica.inherited_ms, replica.leader_state
-        if inherited_ms is None or leader_state is None or replica.log.last > leader_state.epoch_start + 1:
+        leader_state = replica.leader_state
+        if leader_state is None or replica.log.last > leader_state.epoch_start + 1:
             return 0.0
-        return max(0, self._now_ms - inherited_ms) / 1000
+        return max(0, self._now_ms - leader_state.inherited_ms) / 1000
 
     def on_transfer(self, transfer: LeadershipTransfer) -> PeerMessage | None:
         """Return for the next leader of a partition how long each of its consumers has been silent."""

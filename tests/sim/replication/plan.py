@@ -56,11 +56,12 @@ class Plan:
     stores_replicas: bool = False
     confirm_rate: float = 1.0
     rewrite_bytes: int = 1 << 28
+    free_from_bytes: int = 1 << 28
 
 
 def draw_plan(seed: int) -> Plan:
     """Return the plan of a seed."""
-    plan = _draw_replication(seed)
+    plan = replace(_draw_replication(seed), free_from_bytes=Random(f"free {seed}").choice((0, 4_096, 1 << 28)))
     rng = Random(f"disk of {seed}")  # the other schedules stay the same
     if rng.random() < 0.6:
         return plan

@@ -4,7 +4,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from gimmal.replication import append_pipeline, disk_stream, replica_manager, snapshot_transfer
+from gimmal.replication import append_pipeline, disk_stream, replica, replica_manager, snapshot_transfer
 from gimmal.replication.log import Log
 from tests.changes import Change, changed
 from tests.sim.replication.ledger import CompactedEntries
@@ -25,6 +25,7 @@ def _sizes(plan: Plan) -> tuple[Change, ...]:
         (append_pipeline, "CREDIT_BYTES", plan.credit_bytes),
         (disk_stream, "_CHUNK_BYTES", plan.chunk_bytes),
         (disk_stream, "REWRITE_BYTES", plan.rewrite_bytes),
+        (replica, "FREE_FROM_BYTES", plan.free_from_bytes),
         (replica_manager, "DELETE_AFTER_S", plan.delete_after_s),
     )
     return tuple((module, name, lambda _, size=size: size) for module, name, size in sizes)

@@ -26,6 +26,7 @@ class FakeNode:
         self.current_table: Table | None = None
         self.replicas: dict[int, ReplicaState] = {}
         self.logs: dict[int, list[DataEntry]] = {}
+        self.replicas_base = (0, 0)  # of all replicas, with its epoch
         self.digests: dict[int, bytes] = {}
         self.configured: tuple[str, ...] = ("n1/1", "n2/1", "n3/1")
         settings = Settings(name, f"{name}.sim:7701", (), 3, is_durable=False)
@@ -79,7 +80,7 @@ class FakeNode:
         return partition in self.replicas
 
     def replica_base(self, partition: int) -> tuple[int, int]:
-        return 0, 0
+        return self.replicas_base
 
     def replica_epoch_at(self, partition: int, seq: int) -> int | None:
         entries = self.logs[partition]

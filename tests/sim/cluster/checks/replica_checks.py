@@ -7,12 +7,12 @@
 - After healing, each partition has a leader and all replicas are in sync (`unmet_conditions`), with equal states
   (`differences`).
 
-Replicas are checked after turns of their own host, and only their changes. An entry that is committed and compacted
-within one turn is not seen; the comparison of states covers it.
+Replicas are checked after turns of their own host, and only their changes. An entry that is appended, committed
+and compacted within one turn is not seen; the comparison of states covers it.
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -43,6 +43,7 @@ class PartitionHistory:
     committed_max: int = 0
     leader_by_epoch: dict[int, Incarnation] = field(default_factory=dict)
     current_leaders: dict[int, tuple["Host", int]] = field(default_factory=dict)  # epoch -> (leader, its incarnation)
+    uncommitted: dict["Host", Sequence[Entry]] = field(default_factory=dict)  # of each replica, at its last check
     is_lost: bool = False
 
 
@@ -134,6 +135,13 @@ class ReplicaChecks:
         if known is not None and known.entry[0] != base_epoch:
             self._differs(host, history, base, f"of epoch {base_epoch}", known)
         commit_before = before.commit if before is not None and before.log == state.log else 0
+        if before is not None and before.log == state.log and base > commit_before:
+            # A turn has committed and compacted these. If the last one is of the epoch of the base, it replaced none.
+            compacted = history.uncommitted[host][: base - commit_before]
+            if compacted and compacted[-1][0] == base_epoch:
+                for seq, entry in enumerate(compacted, commit_before + 1):
+                    self._on_committed(host, history, seq, entry, state.epoch)
+        history.uncommitted[host] = inspector.replica_entries(history.number, state.commit + 1, state.last)
         if state.commit > commit_before:
             first = max(commit_before, base) + 1
             for seq, entry in enumerate(inspector.replica_entries(history.number, first, state.commit), first):

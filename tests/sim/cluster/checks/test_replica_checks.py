@@ -43,6 +43,15 @@ def test_different_committed_entries_are_detected(checks: Checks) -> None:
         FakeReplica("n3").show(checks, [entry(1, b"x")], 1)
 
 
+def test_an_entry_that_one_turn_commits_and_compacts_is_compared(checks: Checks) -> None:
+    replica = FakeReplica("n1")
+    replica.show(checks, [entry(1)], 0)
+    replica.replicas_base = 1, 1
+    replica.show(checks, [entry(1)], 1)
+    with pytest.raises(Violation, match="committed logs are equal"):
+        FakeReplica("n2").show(checks, [entry(1, b"x")], 1)
+
+
 def test_a_decreasing_commit_index_is_detected(checks: Checks) -> None:
     replica = FakeReplica("n1")
     replica.show(checks, [entry(1)], 1)
