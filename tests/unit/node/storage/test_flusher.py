@@ -67,7 +67,24 @@ def test_no_write_is_stored_while_an_older_one_has_waited_too_long_for_its_sync(
     assert schedule.on_done(0.0, now_s) == 1
 
 
-def test_a_thread_writes_while_the_disk_is_slow_and_ten_seconds_longer() -> None:
+@pytest.mark.parametrize(
+    ("syncs_writes", "took_s", "is_in_thread"), [(True, 0.0009, False), (True, 0.002, True), (False, 0.002, False)]
+)
+def test_a_thread_syncs_while_that_takes_over_a_millisecond(
+    *, syncs_writes: bool, took_s: float, is_in_thread: bool
+) -> None:
+    schedule, in_thread = LogSchedule(syncs_writes=syncs_writes), list[bool]()
+    for one_s in [took_s] * 30 + [0.0] * 10:
+        schedule.add(ONE)
+        call = schedule.next_call(0.0)
+        assert call is not None
+        in_thread.append(call.in_thread)
+        schedule.on_done(one_s, 0.0)
+    assert (in_thread[1], in_thread[30], in_thread[-1]) == (False, is_in_thread, False)
+
+
+def test_a_thread_writes_while_the_disk_is_slow_and_ten_seconds_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(flusher, "BLOCKING_S_MAX", math.inf)  # the other reason for the thread
     schedule, in_thread = LogSchedule(syncs_writes=True), list[bool]()
     for now_s, took_s in ((0.0, 0.01), (1.0, 0.09), (2.0, 0.0), (3.0, 0.0), (11.9, 0.0), (12.1, 0.0)):
         schedule.add(ONE)
