@@ -33,8 +33,8 @@ from gimmal.types import Incarnation
 from tests.changes import Change
 from tests.sim.mutants.mutant import Mutant, always
 from tests.sim.violation import RECOVERY
+from tests.unit.replication import test_freed_entries, test_replication_rules, test_snapshot_transfer
 from tests.unit.replication import test_replica_manager_catch_up as catch_up
-from tests.unit.replication import test_replication_rules, test_snapshot_transfer
 
 # -- commit ---------------------------------------------------------------------------------------------------------
 
@@ -95,6 +95,15 @@ def _matches_kept(original: Any) -> Any:
 
     _last_leading: dict[tuple[Incarnation, int], LeaderState] = {}
     return see
+
+
+def _frees_whole_log(original: Any) -> Any:
+    def free_unneeded(replica: Replica) -> None:
+        commit, replica.commit = replica.commit, replica.log.last
+        original(replica)
+        replica.commit = commit
+
+    return free_unneeded
 
 
 # -- following ------------------------------------------------------------------------------------------------------
@@ -344,6 +353,12 @@ REPLICATION: Final = (
         ((meta_commands.COMMANDS[meta_commands.ALTER_ISR], "handler", _numbers_forgotten),),
         "replication_request_again",
         is_rare=True,
+    ),
+    Mutant(
+        "uncommitted entries freed",
+        ((Replica, "free_unneeded", _frees_whole_log),),
+        "replication_free",
+        test=test_freed_entries.test_uncommitted_entries_are_not_freed,
     ),
 )
 
