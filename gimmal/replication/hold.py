@@ -4,21 +4,21 @@ Each batch costs every replica a message, a turn and a sync, however few entries
 arrive during one round trip therefore wait, and form the next batch. Kafka has the same effect with one fetch in
 flight, and TCP with Nagle's algorithm. Reasons: decision 0041.
 
-A batch is in flight until the writes in it for which a caller waits have committed. So a client that makes one call at
-a time is never held: not by its last write, and not by entries that the leader has added, such as evictions.
+A batch is in flight until the writes in it for which a caller waits have committed. So a call waits only for other
+calls that are in progress, and never for entries that the leader has added, such as evictions.
 
 A hold only delays. No rule of replication depends on it, and it may end at any time. It ends
 
 - when the last batch has committed, or `HOLD_S` after that batch has left;
 - when the new entries fill a message;
-- after `TURNS_MAX` turns, so that it does not depend on the clock;
+- after `TURNS_MAX` turns with entries or acknowledgements, so that few writes collect if the clock stands still;
 - with `end`, for example when the table has changed.
 """
 
 from math import inf
 from typing import Final
 
-from gimmal.replication.append_pipeline import BATCH_BYTES
+from gimmal.replication import append_pipeline
 from gimmal.replication.replica import Replica
 
 HOLD_S: Final = 0.01
@@ -53,7 +53,7 @@ class Hold:
         """Return whether the next batch leaves now, and count it as sent then. Call it in each turn that has one."""
         self.is_holding = (
             now_s < self._ends_at_s
-            and self._held_bytes < BATCH_BYTES
+            and self._held_bytes < append_pipeline.BATCH_BYTES
             and self._turns < TURNS_MAX
             and self._is_in_flight()
         )

@@ -75,6 +75,18 @@ def test_a_replica_that_was_away_during_a_failover_needs_no_snapshot() -> None:
     assert group["c"].snapshots_taken == 0
 
 
+def test_entries_that_were_kept_for_a_replica_are_freed_when_it_is_in_sync_again() -> None:
+    group = group_with(state_of(1, 1, "a", "abc"))
+    group.cuts.add("c")
+    group.apply_state(state_of(1, 2, "a", "ab"))
+    commit(group, MANY)
+    group.cuts.clear()
+    group.run(1.0)
+    assert all(group.replica(name).log.entries for name in "abc")
+    group.apply_state(state_of(1, 3, "a", "abc"))
+    assert not any(group.replica(name).log.entries for name in "abc")
+
+
 def test_a_follower_keeps_the_entries_that_its_disk_lacks() -> None:
     group = StoredReplicaGroup("a", "b", "c")
     group.converge()

@@ -55,7 +55,7 @@ def test_the_writes_of_several_turns_and_partitions_leave_together_after_the_las
     assert sent(group) == [2]
 
 
-def test_a_client_with_one_call_at_a_time_is_never_held(group: ReplicaGroup) -> None:
+def test_a_write_that_is_alone_is_never_held(group: ReplicaGroup) -> None:
     for partition, key in ((0, "a"), (1, "b"), (1, "c")):
         group.write("n1", key, partition=partition)
         assert sent(group) == [1]
@@ -114,7 +114,7 @@ def test_a_hold_ends_when_the_entries_fill_a_message(group: ReplicaGroup) -> Non
     assert sum(sent(group)) == 2
 
 
-def test_a_hold_ends_also_if_the_clock_stands_still(group: ReplicaGroup) -> None:
+def test_further_writes_end_a_hold_also_if_the_clock_stands_still(group: ReplicaGroup) -> None:
     hold_one(group)
     for _ in range(TURNS_MAX - 1):
         group.fill("n1")
