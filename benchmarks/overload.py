@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from itertools import count, permutations
+from statistics import median
 from typing import NamedTuple
 
 import gimmal
@@ -21,6 +22,7 @@ from gimmal.testing import LocalCluster
 _PARTITIONS = 16
 _LINK_S = 0.005
 _TIMEOUT_S = 5.0
+_SHARD_ROUNDS, _SHARD_TASKS, _SHARD_WARM_UP_S = 10, 20, 0.5
 _LARGE_COMMITS, _LARGE_STEPS, _LARGE_TIMEOUT_S = 300, 1_000, 30.0
 
 Steps = Callable[[gimmal.AsyncTransaction, int], None]
@@ -59,13 +61,13 @@ def _to_own_shard(tx: gimmal.AsyncTransaction, task: int) -> None:
     tx.produce(f"{_LOW}own{task}", task)
 
 
-async def _rate(cluster: LocalCluster, steps: Steps, tasks: int, seconds: float) -> float:
-    """Return the commits per second of tasks that repeat a transaction, from the time when the first can time out."""
-    begins_at = time.monotonic() + _TIMEOUT_S + 1
+async def _rate(cluster: LocalCluster, steps: Steps, tasks: int, seconds: float, warm_up_s: float) -> float:
+    """Return the commits per second of tasks that repeat a transaction. They start early in the warm-up, one by one."""
+    begins_at = time.monotonic() + warm_up_s
 
     async def repeat(db: gimmal.AsyncClient, task: int) -> int:
         commits = 0
-        await asyncio.sleep(task / tasks)
+        await asyncio.sleep(task / tasks * min(1.0, warm_up_s / 2))
         while time.monotonic() < begins_at + seconds:
             with contextlib.suppress(gimmal.OperationTimeout):
                 async with db.transaction(timeout=_TIMEOUT_S) as tx:
@@ -77,18 +79,34 @@ async def _rate(cluster: LocalCluster, steps: Steps, tasks: int, seconds: float)
         return sum(await asyncio.gather(*(repeat(db, task) for task in range(tasks)))) / seconds
 
 
+def _hot_key(cluster: LocalCluster, seconds: float) -> Result:
+    """Compare many tasks with few, from the time when the first transaction can time out."""
+    few, many = (asyncio.run(_rate(cluster, _on_hot_key, tasks, seconds, _TIMEOUT_S + 1)) for tasks in (10, 400))
+    measured = f"{few:.1f}, then {many:.1f} commits/s"
+    return Result("one key: 10 tasks, then 400", measured, ">= 70%", many >= 0.7 * few > 0)
+
+
+def _one_shard(cluster: LocalCluster, seconds: float) -> Result:
+    """Compare one shard with many in short alternating rounds, so that a change of the machine's speed hits both."""
+    own: list[float] = []
+    shared: list[float] = []
+    turns = [(_to_own_shard, own), (_to_one_shard, shared)]
+    for _ in range(_SHARD_ROUNDS):
+        for steps, found in turns:
+            found.append(asyncio.run(_rate(cluster, steps, _SHARD_TASKS, seconds / _SHARD_ROUNDS, _SHARD_WARM_UP_S)))
+        turns.reverse()
+    ratio = median(one / many if many else 0.0 for one, many in zip(shared, own, strict=True))
+    measured = f"{median(own):.1f}, then {median(shared):.1f} commits/s; median of {_SHARD_ROUNDS} ratios: {ratio:.0%}"
+    return Result(f"{_SHARD_TASKS} tasks: a shard for each, then one for all", measured, ">= 80%", ratio >= 0.8)
+
+
 def rates(seconds: float) -> Iterator[Result]:
     """Measure the rates of transactions that meet at a key or a shard, with slow links between the nodes."""
     with LocalCluster(3, partitions=_PARTITIONS) as cluster:
         for sender, receiver in permutations(cluster.names, 2):
             cluster.slow(sender, receiver, _LINK_S)
-        for title, target, loads in (
-            ("one key: 10 tasks, then 400", 0.7, ((_on_hot_key, 10), (_on_hot_key, 400))),
-            ("20 tasks: a shard for each, then one for all", 0.8, ((_to_own_shard, 20), (_to_one_shard, 20))),
-        ):
-            first, second = (asyncio.run(_rate(cluster, steps, tasks, seconds)) for steps, tasks in loads)
-            measured = f"{first:.1f}, then {second:.1f} commits/s"
-            yield Result(title, measured, f">= {target:.0%}", second >= target * first > 0)
+        yield _hot_key(cluster, seconds)
+        yield _one_shard(cluster, seconds)
 
 
 def commit_large(seeds: str) -> int:
