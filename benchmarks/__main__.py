@@ -1,8 +1,8 @@
-"""Runs the suites about workers, keys, queues, structures, channels, storage and security."""
+"""Runs the suites about workers, keys, queues, structures, channels, production, storage and security."""
 
 import sys
 
-from benchmarks import security, storage, structures
+from benchmarks import production, security, storage, structures
 from benchmarks.channels import rows as channels
 from benchmarks.harness.command import main
 from benchmarks.keys import rows as keys
@@ -10,5 +10,5 @@ from benchmarks.queues import rows as queues
 from benchmarks.workers import rows as workers
 
 if __name__ == "__main__":
-    default = [workers.SUITE, keys.SUITE, queues.SUITE, structures.SUITE, channels.SUITE]
+    default = [workers.SUITE, keys.SUITE, queues.SUITE, structures.SUITE, channels.SUITE, production.SUITE]
     sys.exit(main(default, further=[storage.SUITE, security.SUITE]))

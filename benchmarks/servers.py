@@ -75,6 +75,7 @@ class Gimmal:
     partitions: int = PARTITIONS_DEFAULT
     fsync: Literal["always", "interval"] | None = None
     access: str = ""
+    max_memory: str | None = None
 
     def start(self, stack: ExitStack) -> Servers:
         """Start the nodes. The URL contains the key."""
@@ -84,6 +85,7 @@ class Gimmal:
             partitions=self.partitions,
             data_dir=self.fsync is not None,
             fsync=self.fsync,
+            max_memory=self.max_memory,
             keys=self.access in RIGHTS,
             network_faults=False,
         )
