@@ -14,8 +14,8 @@ PART =
 part = $(if $(PART),$(or $(filter $(PART),$(1)),$(error PART is one of: $(1))),$(firstword $(1)))
 
 # With COMPILED=1, a target runs the package from the compiled wheel instead of the source. That is the default for the
-# containers of `make up`, and for the speed of `make bench`.
-COMPILED ?= $(if $(filter up $(if $(filter-out speed,$(PART)),,bench),$(MAKECMDGOALS)),1)
+# containers of `make up`, and for the speed and the scale of `make bench`.
+COMPILED ?= $(if $(filter up $(if $(filter-out speed scale,$(PART)),,bench),$(MAKECMDGOALS)),1)
 $(if $(filter-out 1,$(COMPILED)),$(error COMPILED is 1 or empty))
 BUILT := build/wheel
 INSTALLED := build/compiled

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 from matplotlib import ticker
 
-from benchmarks.pages import DOCS, GREEN, GREY, RED, drawing, replace_section
+from benchmarks.pages import BLUE, DOCS, GREEN, GREY, RED, drawing, replace_section
 
 Table: TypeAlias = list[dict[str, str]]
 
@@ -17,7 +17,7 @@ SECTIONS = ("Workers", "Keys", "Queues", "Channels", "Storage", "Failover")
 
 _FIGURE = re.compile(r"([\d,.]+) ?(/s|us|ms|s)")
 _SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
-_STYLES = ((RED, "o"), ("#2f6db3", "s"), ("#c98a1b", "D"), (GREY, "^"), (GREEN, "v"))
+_STYLES = ((RED, "o"), (BLUE, "s"), ("#c98a1b", "D"), (GREY, "^"), (GREEN, "v"))
 
 
 def image_of(section: str) -> Path:

@@ -9,7 +9,7 @@ import matplotlib as mpl
 from matplotlib import pyplot
 
 DOCS = Path(__file__).parent.parent / "docs"
-GREY, GREEN, RED = "#7a8794", "#3b7a57", "#b5443b"
+BLUE, GREY, GREEN, RED = "#2f6db3", "#7a8794", "#3b7a57", "#b5443b"
 
 
 def replace_section(page: Path, marker: str, *parts: str) -> None:

@@ -72,6 +72,18 @@ def cpu_seconds(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)  # the id of this clock in Linux, as from clock_getcpuclockid(3)
 
 
+def busy_cores(seconds: float = 1.0) -> float:
+    """Wait, and return how many cores of the machine were busy meanwhile."""
+
+    def busy_s() -> float:
+        user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
+        return (user + nice + system) / os.sysconf("SC_CLK_TCK")
+
+    before_s, started = busy_s(), time.monotonic()
+    time.sleep(seconds)
+    return (busy_s() - before_s) / (time.monotonic() - started)
+
+
 def resident_bytes(pids: Iterable[int]) -> int:
     """Return the resident memory of processes."""
     return sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids) * os.sysconf("SC_PAGE_SIZE")

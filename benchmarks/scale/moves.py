@@ -6,21 +6,21 @@ could not be written. At the end, each counter must match its acknowledged incre
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 from benchmarks.harness.metrics import percentile
-from benchmarks.harness.report import table_of
+from benchmarks.harness.report import table_of, verdict
 from benchmarks.pages import GREY, RED, chart
 from gimmal.client.admin.requests import ask_status
 from gimmal.errors import GimmalError
-from gimmal.hashing import Assignment, Member, plan
 from gimmal.testing import LocalCluster
 
 VALUES, WRITERS = 500_000, 64
-PERIOD_S, POLL_S, STEADY_S, TIMEOUT_S = 0.1, 0.5, 20.0, 300.0
+PERIOD_S, POLL_S, STEADY_S, TIMEOUT_S = 0.1, 0.5, 10.0, 300.0
+P99_RISE_MAX_MS, LONGEST_MAX_MS = 20, 250  # the targets while nodes join or are drained
 
 
 def phases(cluster: LocalCluster) -> Iterator[str]:
@@ -99,9 +99,8 @@ class Run:
                 self._cluster.wait_balanced(TIMEOUT_S)
                 ended = self._now()
                 time.sleep(4 * POLL_S)  # until the last calls have ended, and `_watch` has seen the last table
-                after, previous = client.cluster(), Assignment(tuple(row.replicas for row in before.partitions))
-                members = [Member(node.name) for node in after.nodes if node.partitions_held]
-                least = plan(members, previous.partitions, 3, previous).replicas_moved_from(previous)
+                after, held = client.cluster(), {node.name: node.partitions_held for node in before.nodes}
+                least = sum(max(0, node.partitions_held - held.get(node.name, 0)) for node in after.nodes)
                 times_ms = [1000 * took for at, took in self.calls if started <= at < ended]
                 row = {"phase": name, "seconds": f"{ended - started:.0f}"}
                 row["replicas moved / minimum"] = f"{self._moved} / {least}"
@@ -109,6 +108,18 @@ class Run:
                 self.rows.append(row | {"longest call, ms": f"{max(times_ms):.0f}"})
                 self.phases[name] = started
                 before, started, self._moved = after, self._now(), 0
+
+
+def judge(rows: Sequence[Mapping[str, str]]) -> str:
+    """Return the sentences about the targets. They leave out the last phase, in which a node is lost."""
+    steady, *planned, _ = rows
+    rise_ms = max(int(row["p99, ms"]) for row in planned) - int(steady["p99, ms"])
+    longest_ms = max(int(row["longest call, ms"]) for row in planned)
+    return (
+        f"While nodes join or are drained, the p99 rises by up to {rise_ms} ms: the target of {P99_RISE_MAX_MS} ms is "
+        f"{verdict(is_met=rise_ms <= P99_RISE_MAX_MS)}. The longest call then takes {longest_ms} ms: the target of "
+        f"{LONGEST_MAX_MS} ms is {verdict(is_met=longest_ms <= LONGEST_MAX_MS)}."
+    )
 
 
 def moves(image: Path) -> str:
@@ -132,4 +143,4 @@ def moves(image: Path) -> str:
             upper.axvline(started, color=GREY, linewidth=1)
             upper.annotate(name, (started, 1), xycoords=("data", "axes fraction"), rotation=20, fontsize=8)
     outcome = f"{run.errors} errors, {run.wrong_counters} of {WRITERS} counters are wrong"
-    return f"{table_of(run.rows)}\n\n{len(run.calls):,} increments: {outcome}."
+    return f"{table_of(run.rows)}\n\n{len(run.calls):,} increments: {outcome}.\n\n{judge(run.rows)}"
