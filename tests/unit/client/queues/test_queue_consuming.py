@@ -308,6 +308,7 @@ def test_closing_the_client_returns_its_messages_and_cancels_new_requests(
     client.flush()
     client.finished(client.core.abort("closed"))
     client.is_alive = False
+    world.run(0.001)  # the release leaves with the batch after the last delivery
     assert other.counts() == (9, 0, 0, 0)
     assert all(message.retry_count == 0 for message in other.now(other.consume(most=9)))
 
