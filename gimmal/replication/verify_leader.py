@@ -119,10 +119,13 @@ class LeaderVerifier:
 
 
 def reply_to(message: VerifyLeader, replicas: dict[int, Replica]) -> LeaderVerified:
-    """Return the reply of a node with these replicas: it refuses partitions for which it knows a later epoch."""
+    """Return the reply of a node with these replicas: it refuses partitions for which it knows a later epoch.
+
+    It also refuses those without a replica here. That may have moved away, and with it the knowledge of a later epoch.
+    """
     refused = []
     for partition, epoch in message.epochs:
         replica = replicas.get(partition)
-        if replica is not None and replica.epoch > epoch:
+        if replica is None or replica.epoch > epoch:
             refused.append(partition)
     return LeaderVerified(*BLANK, message.number, tuple(refused))
