@@ -27,7 +27,7 @@ class LogThread:
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()  # None ends the thread
         self._reports = deque[Callable[[], None]]()  # the pipe has one byte for each
         self._reader, self._writer = os.pipe()
-        self._loop.add_reader(self._reader, self._report)
+        self._loop.add_reader(self._reader, self._run_report)
         # A process that ends without `close` must not wait for it. The log survives that, as it does a crash.
         self._thread = Thread(target=self._run, name="log", daemon=True)
         self._thread.start()
@@ -35,6 +35,14 @@ class LogThread:
     def submit(self, call: Callable[[], _Result], on_done: Callable[[_Result], None]) -> None:
         """Make a call in the thread. The event loop then passes its result to `on_done`, or raises its error."""
         self._jobs.put((call, on_done))
+
+    def report(self, callback: Callable[[], None]) -> None:
+        """From a call in the thread: have the event loop run a function, before it gets the result of that call.
+
+        `call_soon_threadsafe` would not keep that order, because `NodeLoop` calls readers before scheduled callbacks.
+        """
+        self._reports.append(callback)
+        os.write(self._writer, b"\0")
 
     def close(self) -> None:
         """Wait for the calls that were submitted. Their results are dropped."""
@@ -48,12 +56,11 @@ class LogThread:
         while (job := self._jobs.get()) is not None:
             call, on_done = job
             try:
-                self._reports.append(partial(on_done, call()))
+                self.report(partial(on_done, call()))
             except Exception as error:  # noqa: BLE001 - the event loop raises it
-                self._reports.append(partial(_raise, error))
-            os.write(self._writer, b"\0")
+                self.report(partial(_raise, error))
 
-    def _report(self) -> None:
+    def _run_report(self) -> None:
         os.read(self._reader, 1)
         self._reports.popleft()()
 

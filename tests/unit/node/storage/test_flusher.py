@@ -2,11 +2,13 @@
 
 import asyncio
 import math
+import socket
 import threading
 from pathlib import Path
 
 import pytest
 
+from gimmal.node.loop import NodeLoop
 from gimmal.node.storage import flusher
 from gimmal.node.storage.files import DiskFull, LogError, LogFiles
 from gimmal.node.storage.flusher import CONFIRM_AFTER_S, SYNC_AFTER_S, UNSYNCED_S_MAX, Flusher, LogCall, LogSchedule
@@ -214,3 +216,35 @@ def test_an_error_in_the_thread_reaches_the_event_loop(tmp_path: Path, monkeypat
         assert isinstance(await asyncio.wait_for(failures.get(), 60), LogError)
 
     asyncio.run(run())
+
+
+def test_no_progress_is_reported_after_the_end_of_loading(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the node would be loading for ever. Its event loop calls readers before scheduled callbacks."""
+    log, events = WriteAheadLog(LogFiles(tmp_path), b""), list[object]()
+    monkeypatch.setattr(log, "restore", lambda cluster: iter((50, 100)))
+
+    async def run() -> None:
+        worker = Flusher(log, LogSchedule(syncs_writes=True), events.append)
+        loop, is_restored, has_ended = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
+
+        def restore_while_the_loop_is_busy() -> None:
+            loop.remove_reader(reader.fileno())
+            worker.restore(CLUSTER, events.append, on_restored)
+            worker._started_thread().submit(has_ended.set, lambda _: None)
+            assert has_ended.wait(60)
+
+        def on_restored(_: WriteAheadLog) -> None:
+            events.append("restored")
+            is_restored.set()
+
+        reader, writer = socket.socketpair()
+        with reader, writer:
+            loop.add_reader(reader.fileno(), restore_while_the_loop_is_busy)
+            writer.send(b"\0")
+            async with asyncio.timeout(60):
+                await is_restored.wait()
+        worker.close()
+
+    with asyncio.Runner(loop_factory=NodeLoop) as runner:
+        runner.run(run())
+    assert events == [50, 100, "restored"]
