@@ -314,7 +314,7 @@ MUTANTS: dict[str, tuple[Mutation, int]] = {
     "cut back to a place without its epoch": (_cuts_back_to_any_epoch, 0),
     "mix the chunks of snapshots": (_mixes_chunks, 0),
     "align at a place without its epoch": (_aligns_without_epochs, 0),
-    "count on the in-sync set of the row only": (_counts_on_the_row_only, 0),
+    "count on the in-sync set of the row only": (_counts_on_the_row_only, 1244),
     "forget a proposal on any answer": (_forgets_a_proposal_on_any_answer, 675),
 }
 """What takes a rule away, and a seed near one that misses it."""
