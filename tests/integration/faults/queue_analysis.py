@@ -222,7 +222,7 @@ class QueueAnalysis:
             return NACKED
         if worker.killed_at is not None and worker.killed_at <= until:
             return KILLED
-        since = _held_since(before, self._intervals)
+        since = _held_since(before, until, self._intervals)
         was_suspended = any(
             min(end, until) - max(begin, since) >= LOST_FROM_S for begin, end in self._suspensions[worker.name]
         )
@@ -283,18 +283,19 @@ class QueueAnalysis:
         return max(some, default=None)
 
 
-def _held_since(delivery: Delivery, intervals: list[FaultInterval]) -> float:
-    """Return the earliest time at which the consumer may have held a message.
+def _held_since(delivery: Delivery, until: float, intervals: list[FaultInterval]) -> float:
+    """Return the earliest time at which the consumer may have held a message that it had lost at `until`.
 
     A handler receives messages that were requested earlier. What it receives right after a pause may have been in
     flight during the pause, and its journal may have the delivery before the end of the pause. A consume that has
     messages of some shards still waits for the others, so the time in which a node is down does not count.
+    If the consumer was paused at `until`, the message was in flight then, however late the handler has received it.
     """
     worker, at = delivery.worker, delivery.received_at
     begins = []
     for begin, end in worker.stops:
         down_s = max((min(at, one.ended_at) - max(end, one.began_at) for one in intervals), default=0.0)
-        if abs(at - end) < IN_FLIGHT_S + min(max(down_s, 0.0), SILENT_SHARDS_S):
+        if begin <= until <= end or abs(at - end) < IN_FLIGHT_S + min(max(down_s, 0.0), SILENT_SHARDS_S):
             begins.append(begin)
     return min([delivery.requested_at, *begins]) if worker.kind in WITH_HANDLERS else delivery.requested_at
 

@@ -207,6 +207,16 @@ def test_a_consume_that_waits_for_a_node_keeps_what_it_received_before_a_pause(
     assert analysis_of(workers, FaultInterval(Kind.PAUSE, ("n1",), down_from, 103.0)).reasons == {reason: 1}
 
 
+@pytest.mark.parametrize(("at", "reason"), [(97.0, PAUSED), (93.0, "unexplained"), (99.0, "unexplained")])
+def test_a_message_that_was_redelivered_during_a_pause_was_in_flight(
+    workers: list[WorkerProcess], at: float, reason: str
+) -> None:
+    redeliver(workers, at)
+    workers[1].kind = HANDLER
+    workers[1].stops.append((92.0, 98.5))
+    assert analysis_of(workers).reasons == {reason: 1}
+
+
 def test_a_suspended_process_counts_as_paused(workers: list[WorkerProcess]) -> None:
     redeliver(workers, 106.0)
     journal_of(workers[1]).write(Event.SUSPENDED, "100.500", "105.900")
