@@ -394,6 +394,9 @@ class Raft:
         # A granted PreVote has the next term too, but its sender has not entered that term.
         if vote.term > self.term and not vote.is_granted:
             self._enter_term(vote.term, now)
+            # This campaign has not failed for slow votes, so the next one need not wait for a timeout that has grown.
+            # It does not start at once either: the election of that term may be about to end.
+            self._campaign_at = min(self._campaign_at, now + 2 * self._parameters.election_timeout_s)
         elif vote.is_pre_vote == campaign.is_pre_vote and vote.term == (
             campaign.term if vote.is_granted else self.term
         ):

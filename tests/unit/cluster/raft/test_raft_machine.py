@@ -236,6 +236,19 @@ def test_the_time_between_elections_grows_while_there_is_no_leader(follower: Raf
     assert follower.next_deadline() <= times_s[-1] + 2 * least_s
 
 
+def test_a_voter_that_has_asked_for_an_outdated_term_asks_again_after_a_usual_timeout(follower: Raft) -> None:
+    """After a long partition, it may be the only one that can win. The refusal shows that votes arrive in time."""
+    least_s, now = RaftParameters().election_timeout_s, 0.0
+    for _ in range(8):
+        now = follower.next_deadline()
+        follower.tick(now)
+    replies(follower, now)
+    follower.receive(Vote(*RAFT_BLANK, "b", "a", 4, is_pre_vote=True, is_granted=False), now)
+    assert now + least_s <= follower.next_deadline() <= now + 2 * least_s  # an election in term 4 may end first
+    follower.tick(follower.next_deadline())
+    assert [(type(request), request.term) for request in replies(follower)] == [(VoteRequest, 5)] * 2
+
+
 def test_a_follower_accepts_one_leader_per_term(follower: Raft) -> None:
     other = replace(append(3, (1, 1), (3, COMMAND, ("x",))), voter="c")
     assert follower.receive(other, 1.1) == [SecondLeader("c", 3)]
