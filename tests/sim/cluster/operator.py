@@ -1,10 +1,14 @@
 """The operator of the simulated cluster: drains and gives up nodes, recovers partitions, and changes the replicas.
 
 A command goes to a random node each second, until the newest table shows its effect or the cluster refuses it for good.
+
+The loss of a machine waits until the crash budget allows it. So it is the one fault that may come after the healing.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
@@ -37,6 +41,9 @@ class Operator:
         self._weights: dict[str, int] = {}  # the last weight that was requested for each node
         self._repeated: set[tuple[Any, ...]] = set()  # the commands that `_order` has not seen take effect
         self.recovered_without_loss: set[int] = set()  # `gimmal recover` has said that no loss is to be expected
+        self.lost_at = -inf  # when a machine was lost for good
+        self._is_loss_postponed = False
+        self._is_repairing = False
 
     def begin(self) -> None:
         """Schedule the operations of the plan."""
@@ -44,6 +51,19 @@ class Operator:
         for kind, step in steps.items():
             if kind in self._plan.kinds:
                 self._world.plan(self._rng.uniform(6.0, 0.8 * self._plan.heal_at), step)
+
+    def begin_repairs(self) -> None:
+        """Do what the documentation asks of an operator after faults, now and after a later loss of a machine."""
+        self._is_repairing = True
+        self._replace_lost_seeds()
+        self._recover()
+
+    @contextmanager
+    def postponing_loss(self) -> Iterator[None]:
+        """Lose no machine during a check that the cluster is at rest: it has to react to a loss."""
+        self._is_loss_postponed = True
+        yield
+        self._is_loss_postponed = False
 
     # -- operations -------------------------------------------------------------------------------------------
 
@@ -87,18 +107,21 @@ class Operator:
         if len(hosts) <= COPIES:
             return
         host = self._rng.choice(hosts)
-        if not self._budget.may_lose(host):
+        if self._is_loss_postponed or not self._budget.may_lose(host):
             self._world.plan_in(_RETRY_AFTER_S, self._lose)
             return
         self._world.counts["machines_lost"] += 1
         self._world.note(f"{host.name} is lost for good")
         self._world.kill(host)
         host.retired = True
+        self.lost_at = self._world.now
         is_needed = 0 in self._weights.values()  # without the drained node, no other one may replace this one
         is_slow = self._plan.lost_after_s > _LOST_SOON_S
         if is_needed or is_slow or kinds.FACTOR in self._plan.kinds or self._rng.random() < 0.5:
             self._give_up(host.name)
         self._elect_replicas()
+        if self._is_repairing:
+            self._replace_lost_seeds()
 
     def _give_up(self, name: str) -> None:
         """Give up a lost node as soon as the table has it: its registration may commit after its end."""
@@ -125,7 +148,7 @@ class Operator:
                 self._expect_no_loss(number, row, names)
                 self._send((commands.UNSAFE_ELECT, number, max(returned, key=returned.__getitem__, default=names[0])))
 
-    def replace_lost_seeds(self) -> None:
+    def _replace_lost_seeds(self) -> None:
         """Restart each empty node whose other seeds are lost for good with live ones: docs/explanation/bootstrap.md."""
         world = self._world
         live = tuple(host.address for host in members(world))
@@ -139,11 +162,11 @@ class Operator:
                     world.kill(host)
                     world.start(host)
 
-    def recover(self) -> None:
+    def _recover(self) -> None:
         """Run `gimmal recover --accept-loss` whenever all nodes are back, if a disk was damaged or lost."""
+        self._world.plan_in(_RETRY_AFTER_S, self._recover)
         if self._budget.damaged is None and not any(host.retired for host in self._world.hosts):
             return
-        self._world.plan_in(_RETRY_AFTER_S, self.recover)
         table, hosts = self._world.checks.tables.newest(HOME), members(self._world)
         if table is None or not all(host.is_up and host.table == table and host.identity.incarnation for host in hosts):
             return

@@ -137,23 +137,16 @@ class Simulation:
             self._half_heal()
         self.faults.heal()
         self.second_clusters.dissolve()
-        self.operator.replace_lost_seeds()
-        self.operator.recover()
+        self.operator.begin_repairs()
         self._eventually("recovery", plan.settles_in_s, lambda: unmet_conditions(world))
         if kinds.BROKEN_LINKS in plan.kinds and plan.batches:
             self._await_drains()
-            check_broken_links(world, self.faults, self.workload, Random(f"links {plan.seed}"))
+            with self.operator.postponing_loss():
+                check_broken_links(world, self.faults, self.workload, Random(f"links {plan.seed}"))
         self._check_join()
         world.run(max(plan.ends_at, world.now))
-        if plan.batches:
-            self._check_partitions()
-        self._eventually(AGREED, _AGREED_IN_S, self.times.disagreements)
-        self._eventually("the cluster stays healthy", _JOINS_IN_S, lambda: unmet_conditions(world))
-        if plan.batches:
-            self._check_replicas()
-        self._check_placement()
-        if kinds.OUTAGE in plan.kinds and plan.batches:
-            check_outage(world, self.faults, self.workload, Random(f"outage {plan.seed} at the end"))
+        with self.operator.postponing_loss():
+            self._check_end()
         return self._finish()
 
     def run_faults(self) -> None:
@@ -182,17 +175,37 @@ class Simulation:
     # -- liveness ---------------------------------------------------------------------------------------------
 
     def _eventually(self, check: str, within_s: float, find_unmet: Callable[[], list[str]]) -> None:
-        """Run until `find_unmet` returns no unmet condition, for at most `within_s` seconds."""
+        """Run until `find_unmet` returns no unmet condition, for at most `within_s` seconds.
+
+        If a machine is lost meanwhile, the cluster first gets the time to recover from that.
+        """
         world = self.world
-        deadline = world.now + within_s
+        began_at = world.now
         while True:
             self.intruders.remove_duplicates()
             found = find_unmet()
             if not found:
                 return
-            if world.now >= deadline:
+            lost_at = self.operator.lost_at
+            is_recovering = began_at <= lost_at and world.now < lost_at + self.plan.settles_in_s
+            if world.now >= began_at + within_s and not is_recovering:
                 raise Violation(check, f"not reached within {within_s:.0f} s: {'; '.join(found)}")
             world.run(world.now + _POLL_EVERY_S)
+
+    def _check_end(self) -> None:
+        """Check that the cluster has all data and is at rest. Some schedules then time an outage."""
+        world, plan = self.world, self.plan
+        if self.operator.lost_at > plan.heal_at:
+            self._eventually("recovery", plan.settles_in_s, lambda: unmet_conditions(world))
+        if plan.batches:
+            self._check_partitions()
+        self._eventually(AGREED, _AGREED_IN_S, self.times.disagreements)
+        self._eventually("the cluster stays healthy", _JOINS_IN_S, lambda: unmet_conditions(world))
+        if plan.batches:
+            self._check_replicas()
+        self._check_placement()
+        if kinds.OUTAGE in plan.kinds and plan.batches:
+            check_outage(world, self.faults, self.workload, Random(f"outage {plan.seed} at the end"))
 
     def _await_drains(self) -> None:
         """Run until the drains that the operator still requests have taken effect, and the cluster is healthy again.
@@ -209,7 +222,14 @@ class Simulation:
         world = self.world
         addresses = [host.address for host in members(world)]  # the machines of the plan may have been removed
         seeds = tuple(dict.fromkeys((*self.plan.seeds, *addresses)))
-        settings = Settings(_NEW_NODE, kinds.address_of(_NEW_NODE), seeds, expect=0, is_durable=False)
+        settings = Settings(
+            name=_NEW_NODE,
+            address=kinds.address_of(_NEW_NODE),
+            seeds=seeds,
+            expect=0,
+            is_durable=False,
+            lost_after_s=self.plan.lost_after_s,  # it may come to lead the meta group
+        )
         new_host = Host(settings, HostClock(0.0, 0, 1.0))
         world.attach(new_host)
         world.start(new_host)
@@ -303,7 +323,7 @@ class Simulation:
         can_only_send = world.rng.random() < 0.5
         world.note(f"{isolated.name} {'can only send' if can_only_send else 'can only receive'}")
         one_way: Cut = ([*others], [isolated]) if can_only_send else ([isolated], [*others])
-        ends_at = world.now + plan.half_heal_s
+        began_at, ends_at = world.now, world.now + plan.half_heal_s
         if plan.half_heal_flaps:
             for number in range(int(plan.half_heal_s / _FLAP_EVERY_S)):
                 world.plan_in(number * _FLAP_EVERY_S, lambda: self.faults.cut([one_way], _FLAP_LASTS_S))
@@ -317,6 +337,8 @@ class Simulation:
         history = world.checks.raft.history(world.checks.tables.cluster_by_group[HOME])
         term_before = history.term_max
         world.run(ends_at)
+        if self.operator.lost_at >= began_at:
+            return  # the lost machine may have been the leader
         leaders = [host for host in others if host.raft is not None and host.raft.is_leader]
         if len(leaders) != 1 or history.term_max != term_before:
             raise Violation(
