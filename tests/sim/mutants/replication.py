@@ -10,6 +10,7 @@ rules are hardly ever needed in schedules:
 - All required replicas confirm a read. A wrong confirmation needs two missing replicas.
 """
 
+from dataclasses import replace
 from itertools import count
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -19,7 +20,7 @@ from gimmal.cluster.meta import rows
 from gimmal.cluster.meta.commands import Restored
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.table import NodeRow
-from gimmal.replication import snapshot_transfer
+from gimmal.replication import replica_manager, snapshot_transfer, verify_leader
 from gimmal.replication.alter_partition import AlterPartitionQueue
 from gimmal.replication.append_pipeline import AppendPipeline
 from gimmal.replication.follower import FollowerHandler
@@ -33,7 +34,12 @@ from gimmal.types import Incarnation
 from tests.changes import Change
 from tests.sim.mutants.mutant import Mutant, always
 from tests.sim.violation import RECOVERY
-from tests.unit.replication import test_freed_entries, test_replication_rules, test_snapshot_transfer
+from tests.unit.replication import (
+    test_freed_entries,
+    test_replication_rules,
+    test_snapshot_transfer,
+    test_verify_leader,
+)
 from tests.unit.replication import test_replica_manager_catch_up as catch_up
 
 # -- commit ---------------------------------------------------------------------------------------------------------
@@ -245,6 +251,14 @@ def _ready(original: Any) -> Any:
     return property(lambda replica: replica.leader_state is not None)
 
 
+def _only_for_replicas(original: Any) -> Any:
+    def reply_to(message: Any, replicas: dict[int, Replica]) -> Any:
+        reply = original(message, replicas)
+        return replace(reply, refused=tuple(partition for partition in reply.refused if partition in replicas))
+
+    return reply_to
+
+
 def _confirmed_at_once(_: Any) -> Any:
     return lambda leader_verifier, replica, ticket: leader_verifier._confirmed.append(ticket)
 
@@ -419,5 +433,10 @@ MISSING_ONCE: Final = (
         "abandoned snapshot retried one turn later",
         ((SnapshotSender, "messages", _ended_when_sent), (SnapshotSender, "_cancel_useless", always(None))),
         test=test_replication_rules.test_a_snapshot_older_than_the_log_is_restarted_in_the_same_turn,
+    ),
+    Mutant(
+        "leader confirmed by a node without the replica",
+        ((verify_leader, "reply_to", _only_for_replicas), (replica_manager, "reply_to", _only_for_replicas)),
+        test=test_verify_leader.test_a_node_whose_replica_has_moved_away_confirms_no_leader,
     ),
 )
