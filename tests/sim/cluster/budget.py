@@ -3,7 +3,8 @@
 - A process with a journal on disk may crash at any time. One without loses its vote, so it may crash only if the others
   can elect a leader with all committed entries: one candidate with such a log, and a majority of its configuration
   whose logs are not ahead of it. Learners count as voters, because they may be promoted at any time. The majority must
-  also hold without any single fenced voter, because the leader may remove it at any time.
+  also hold without any single fenced or replaced voter, because the leader may remove it at any time: see "A second
+  failure during an exchange" in docs/explanation/consensus.md.
 - A process may crash only if each partition keeps a replica with all data, unless the schedule `may_lose` partitions.
   That also holds for each in-sync set that a leader has requested, and that the meta group may still accept.
 - If all machines store their replicas, any processes may crash, but not while a machine that was lost for good has a
