@@ -17,6 +17,8 @@
 - The files of one machine may be damaged in any way if a crash without its disk would be allowed, or if all machines
   store their replicas. Its disk then counts as the one that may fail. A single replica does not survive that
   (docs/explanation/durability.md), so its files are damaged only if the schedule `may_lose` partitions.
+- If a node bootstraps a second cluster, a first member that has not heard of the first one may join it. Nothing tells
+  it that it should not, so the majority must hold without it.
 - A second node may take the name of a single replica that is on a disk. The first node has to return with its data.
   While partitions wait for that disk, it may be their only copy. So only the files of other machines are damaged then.
 
@@ -72,6 +74,11 @@ class Budget:
         is_only_disk = self._stores_replicas() and not self._has_twins()
         keeps_data = self._may_lose or is_only_disk or self._keeps_replicas_without(host, awaited)
         return self._has_cluster() and keeps_data and self._keeps_few_outside(host) and self._can_elect_without(host)
+
+    def may_bootstrap_again(self, host: Host) -> bool:
+        """Return whether a node without seeds may lose all its files now, so that it bootstraps a second cluster."""
+        unaware = [other for other in self._world.hosts if _log_end(other) == (0, 0)]
+        return self.may_damage(host) and self._can_elect_without(host, unaware)
 
     def has_forgotten(self, before: Host, after: Host) -> bool:
         """Return whether a voter returns with an older journal, and another voter lacks what it has forgotten."""
@@ -245,10 +252,11 @@ class Budget:
                 if (table.partitions[number].epoch, table.partitions[number].version) == (epoch, version):
                     yield [(name, incarnation) for name, incarnation in members]
 
-    def _can_elect_without(self, victim: Host) -> bool:
+    def _can_elect_without(self, victim: Host, others: Container[Host] = ()) -> bool:
         checks = self._world.checks
         history = checks.raft.history(checks.tables.cluster_by_group[HOME])
         left = [host for host in self._world.hosts if host.group == HOME and host is not victim and host.can_return]
+        left = [host for host in left if host not in others]
         table = checks.tables.newest(HOME)
         return any(_can_lead(host, left, victim, history, table) for host in left)
 

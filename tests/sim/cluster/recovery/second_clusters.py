@@ -44,7 +44,7 @@ class SecondClusters:
         world = self._world
         if self._faults.is_over or host.settings.seeds or host.retired:
             return
-        if not host.is_up or host.group != HOME or not self._budget.may_damage(host):
+        if not host.is_up or host.group != HOME or not self._budget.may_bootstrap_again(host):
             world.plan_in(_RETRY_AFTER_S, lambda: self._empty(host))
             return
         world.counts["first_nodes_emptied"] += 1
