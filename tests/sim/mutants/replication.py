@@ -4,7 +4,6 @@ A mutant replaces functions of the product. Each rule also has a transcript whos
 rules are hardly ever needed in schedules:
 
 - A replica accepts no entries while it is not listed in the table. This matters only when replicas move.
-- No snapshot is sent before the no-op entry. It would only be outdated, and its receiver has acknowledged nothing.
 - Only a registered incarnation may join the ISR. Acknowledgements are counted by incarnation in any case.
 - A repeated request has no effect. Its epoch and version already prevent that, unless the row is unchanged.
 - All required replicas confirm a read. A wrong confirmation needs two missing replicas.
@@ -20,7 +19,7 @@ from gimmal.cluster.meta import rows
 from gimmal.cluster.meta.commands import Restored
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.table import NodeRow
-from gimmal.replication import replica_manager, snapshot_transfer, verify_leader
+from gimmal.replication import replica_manager, verify_leader
 from gimmal.replication.alter_partition import AlterPartitionQueue
 from gimmal.replication.append_pipeline import AppendPipeline
 from gimmal.replication.follower import FollowerHandler
@@ -166,8 +165,12 @@ def _numbered_anew(_: Any) -> Any:
     return stream_to
 
 
-def _copied_when_ready(_: Any) -> Any:
-    return lambda replica: replica.is_ready
+def _copied_when_ready(next_to_start: Any) -> Any:
+    def when_ready(sender: SnapshotSender, now: float) -> Any:
+        progress = next_to_start(sender, now)
+        return progress if progress and sender._waiting[progress.member][progress].replica.is_ready else None
+
+    return when_ready
 
 
 def _any_other(_: Any) -> Any:
@@ -393,12 +396,6 @@ SNAPSHOTS: Final = (
         ((IncomingSnapshot, "is_of", always(True)), (IncomingSnapshot, "is_before", always(False))),
         "replication_mixed_chunks",
     ),
-    Mutant(
-        "snapshot before the no-op has committed",
-        ((snapshot_transfer, "_may_send_state", always(True)),),
-        "replication_snapshot_before_noop",
-        is_rare=True,
-    ),
 )
 
 MISSING_ONCE: Final = (
@@ -414,7 +411,7 @@ MISSING_ONCE: Final = (
     ),
     Mutant(
         "no snapshot from a leader without followers",
-        ((snapshot_transfer, "_may_send_state", _copied_when_ready),),
+        ((SnapshotSender, "_next_to_start", _copied_when_ready),),
         "replication_snapshot_of_the_lonely",
         detected_by=(RECOVERY,),
     ),

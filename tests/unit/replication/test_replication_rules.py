@@ -35,23 +35,19 @@ def test_a_fenced_replica_appends_nothing() -> None:
     assert not group.replica("c").follows(first_incarnation("a"), 1)
 
 
-def test_a_leader_sends_no_snapshot_before_its_no_op_commits() -> None:
+def test_a_leader_sends_snapshots_while_its_no_op_waits_for_a_silent_follower() -> None:
+    """The silent follower can leave the ISR only after the one that needs the snapshot has joined."""
     group = led_by_a(SMALL_LOG_BYTES)
     group.fill("a", 10)
     group.apply_state(state_of(1, 2, "a", "ab"))
     group.run(0.2)
     group.wipe("c")  # c is empty, and all logs are compacted
-    row = state_of(2, 3, "b", "ab")
-    group.apply_state(row, "bc")
-    group.run(0.0)
-    assert not group.replica("b").is_ready, "a does not have the new row and has not acknowledged the no-op"
-    (histories,) = [packet for packet in _turned(group, "c", 0.4) if isinstance(packet.message, Histories)]
-    group.deliver_packet(histories)
-    assert not [packet for packet in group.turn("b") if isinstance(packet.message, SnapshotChunk)]
-    group.in_flight.clear()
-    group.apply_state(row, "a")
+    group.apply_state(state_of(2, 3, "b", "ab"), "bc")  # a never gets this row, so it refuses the no-op
     group.run(1.0)
-    assert group.replica("c").commit == group.replica("b").log.last
+    assert not group.replica("b").is_ready
+    request = group["b"].alter_queue.take()
+    assert request is not None
+    assert [name for name, _ in request.changes[0][3]] == ["a", "b", "c"]
 
 
 def test_a_leader_without_enough_in_sync_replicas_sends_snapshots_before_its_no_op() -> None:
