@@ -6,25 +6,17 @@ import json
 import math
 import pickle
 from collections import OrderedDict
-from decimal import Decimal
+from fractions import Fraction
 from typing import Any, NamedTuple
 
 import pytest
 from hypothesis import given
-from hypothesis import strategies as st
 
 from gimmal.client.values import Values
 from gimmal.errors import IntegerOverflow, InvalidArgument, RemoteProtocolError, TooLarge
 from gimmal.wire.codec import integer_of
 from gimmal.wire.limits import VALUE_BYTES_MAX
-
-INTEGERS = st.integers(-(2**63), 2**63 - 1)
-SCALARS = st.none() | st.booleans() | INTEGERS | st.floats(allow_nan=False) | st.text() | st.binary()
-TREES = st.recursive(
-    SCALARS,
-    lambda inner: st.lists(inner) | st.dictionaries(st.text() | st.binary() | INTEGERS, inner),
-    max_leaves=30,
-)
+from tests.harness import values as drawn
 
 
 class Json:
@@ -47,7 +39,7 @@ def back(value: Any, values: Values | None = None) -> Any:
     return values.decode(values.encode(value))
 
 
-@given(TREES)
+@given(drawn.VALUES)
 def test_supported_values_are_read_with_the_same_type(value: Any) -> None:
     assert repr(back(value)) == repr(value)
 
@@ -83,9 +75,8 @@ def test_some_types_are_read_as_a_similar_type(value: Any, expected: Any) -> Non
     [
         {1, 2},
         object(),
-        datetime.datetime(2024, 1, 1, tzinfo=datetime.UTC),
-        datetime.date(2024, 1, 1),
-        Decimal(1),
+        datetime.UTC,
+        Fraction(1, 3),
         1j,
         bytearray(b"x"),
         memoryview(b"x"),
@@ -104,6 +95,11 @@ def test_some_types_are_read_as_a_similar_type(value: Any, expected: Any) -> Non
 def test_a_value_that_would_not_be_read_as_equal_is_a_type_error(value: Any) -> None:
     with pytest.raises(TypeError):
         Values().encode(value)
+
+
+def test_the_error_for_another_type_names_both_ways_to_store_it() -> None:
+    with pytest.raises(TypeError, match=r"type set cannot be stored.* type=.* serializer="):
+        Values().encode({"tags": {1, 2}})
 
 
 class BigInt(int):
