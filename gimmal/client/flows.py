@@ -14,6 +14,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from gimmal.client.core.calls import Call
+from gimmal.client.numbers import Duration
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, OperationTimeout
 
@@ -127,7 +128,7 @@ class FlowRunner(Protocol):
     def __call__(
         self,
         flow: Flow[T],
-        timeout: float | None,
+        timeout: Duration | None,
         *,
         extra_s: float = 0.0,
         cancel_token: CancelToken | None = None,
@@ -138,7 +139,7 @@ class FlowRunner(Protocol):
 class AsyncFlowRunner(Protocol):
     """The same as `FlowRunner`, for asyncio. Cancel the task to cancel the flow."""
 
-    async def __call__(self, flow: Flow[T], timeout: float | None, *, extra_s: float = 0.0) -> T:
+    async def __call__(self, flow: Flow[T], timeout: Duration | None, *, extra_s: float = 0.0) -> T:
         """Run the flow."""
 
 

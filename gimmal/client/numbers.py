@@ -2,17 +2,23 @@
 
 - A number out of range raises `InvalidArgument` before anything is sent. So do NaN, and infinity unless it is allowed.
 - Numbers of other types (`Decimal`, `Fraction`, those of numpy) are converted.
+- A duration is a number of seconds or a `timedelta`.
 - Everything else, such as a bool or a str, raises `NotANumber`: an `InvalidArgument` that is also a `TypeError`.
 """
 
 import math
 import operator
-from typing import Any, Final
+from datetime import timedelta
+from typing import Any, Final, TypeAlias
 
 from gimmal.errors import InvalidArgument
 from gimmal.wire import limits
 
+Duration: TypeAlias = float | timedelta
+"""Seconds, or a `timedelta`."""
+
 _SHOWN_MAX: Final = 40
+_DURATION: Final = "a number of seconds or a timedelta"
 _DAY_S: Final = 24 * 3600
 _LONGEST_S: Final = limits.TTL_MS_MAX / 1000
 
@@ -40,8 +46,8 @@ def integer(what: str, number: Any, min_value: int = limits.INTEGER_MIN, max_val
 def seconds(
     what: str, number: Any, max_s: float = _LONGEST_S, *, above_zero: bool = False, may_be_infinite: bool = False
 ) -> float:
-    """Return a number of seconds from 0 to `max_s`. With `above_zero`, 0 is not valid."""
-    value = _real(what, number)
+    """Return a duration in seconds from 0 to `max_s`. With `above_zero`, 0 is not valid."""
+    value = number.total_seconds() if isinstance(number, timedelta) else _real(what, number, _DURATION)
     if may_be_infinite and value == math.inf:
         return value
     if not 0 <= value <= max_s or (above_zero and not value):  # also refuses NaN
@@ -50,6 +56,11 @@ def seconds(
             f"{what} is a number of seconds {relation} 0 and at most {max_s:g}{or_infinite}, not {_shown(number)}"
         )
     return abs(value)  # -0.0 is 0.0
+
+
+def unix_seconds(what: str, number: Any, max_s: float) -> float:
+    """Return a point in time, in seconds since 1970. A `timedelta` is none."""
+    return seconds(what, _real(what, number, "a time in Unix seconds"), max_s)
 
 
 def score(what: str, number: Any) -> float:
@@ -67,7 +78,7 @@ def wait_limit_s(timeout: Any) -> float | None:
 
 
 def milliseconds(what: str, number: Any, max_ms: int = limits.TTL_MS_MAX, *, above_zero: bool = False) -> int:
-    """Return a number of seconds in whole milliseconds, rounded up."""
+    """Return a duration in whole milliseconds, rounded up."""
     return math.ceil(seconds(what, number, max_ms / 1000, above_zero=above_zero) * 1000)
 
 
@@ -82,7 +93,7 @@ def rate(what: str, number: Any, period_s: int) -> int:
     return count
 
 
-def _real(what: str, number: Any, kind: str = "a number of seconds") -> float:
+def _real(what: str, number: Any, kind: str) -> float:
     """Return a number as a float; NaN if no float has its value."""
     is_number = hasattr(type(number), "__float__") or hasattr(type(number), "__index__")
     if isinstance(number, bool) or not is_number:

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, TypeAlias
 from urllib.parse import quote, unquote
 
 from gimmal.client.net.transport import check_timeout
+from gimmal.client.numbers import Duration
 from gimmal.errors import InvalidArgument
 from gimmal.security.key_files import parse_client_key, read_text
 from gimmal.security.key_pairs import SECRET_PREFIX, ClientKey, hide_secrets
@@ -179,7 +180,7 @@ class Options(NamedTuple):
     key: ClientKey | None
 
 
-def options_of(seeds: str | Iterable[str], timeout: float | None, network: str | None, key: KeySource) -> Options:
+def options_of(seeds: str | Iterable[str], timeout: Duration | None, network: str | None, key: KeySource) -> Options:
     """Return the options of a client. Those of a local store have no seeds and no key: its node reports them.
 
     Raises:

@@ -17,6 +17,7 @@ from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.serializers import JSONSerializer
 
 import gimmal
+from gimmal.client.numbers import Duration
 from gimmal.contrib.outages import result_pauses
 from gimmal.contrib.prefetch import LEASE_S, TRANSIENT_ERRORS
 from gimmal.errors import GimmalError
@@ -127,18 +128,18 @@ class _Delivery:
 
 
 class GimmalResultBackend(AsyncResultBackend[_T]):
-    """Stores results and progress for `ttl` seconds (None: no expiry), by default as JSON."""
+    """Stores results and progress for `ttl` (seconds or a timedelta; None: no expiry), by default as JSON."""
 
     def __init__(
         self,
         url: str,
         *,
-        ttl: float | None = 86_400.0,
+        ttl: Duration | None = 86_400.0,
         prefix: str = "taskiq:",
         serializer: TaskiqSerializer | None = None,
     ) -> None:
         self._url = url
-        self._ttl_s = ttl
+        self._ttl = ttl
         self._prefix = prefix
         self._serializer = serializer or JSONSerializer()
 
@@ -182,7 +183,7 @@ class GimmalResultBackend(AsyncResultBackend[_T]):
 
     async def _store(self, name: str, fields: dict[str, Any]) -> None:
         db = await gimmal.shared_async(self._url)
-        await db.set(self._prefix + name, self._serializer.dumpb(fields), ttl=self._ttl_s)
+        await db.set(self._prefix + name, self._serializer.dumpb(fields), ttl=self._ttl)
 
     async def _load(self, name: str) -> Any:
         db = await gimmal.shared_async(self._url)

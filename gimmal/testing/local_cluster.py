@@ -9,7 +9,6 @@ and the injected network faults (`FaultLog`).
 
 import atexit
 import json
-import math
 import os
 import shutil
 import signal
@@ -17,6 +16,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterable, Sequence
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -26,6 +26,7 @@ from gimmal.client.admin.requests import ReplicasReport, compare_replicas
 from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.arguments import count_of, parse_queue_name
 from gimmal.client.commands import Key, encode_key
+from gimmal.client.numbers import Duration, seconds
 from gimmal.client.options import NO_KEY
 from gimmal.client.sync.client import Client, connect
 from gimmal.errors import ClientClosed, InvalidArgument, NoRoute
@@ -151,7 +152,7 @@ class FaultLog:
             raise InvalidArgument("cannot partition the cluster: a group is empty; name at least one node in each")
         self._write(FaultKind.CUT, first, second, one_way)
 
-    def slow(self, sender: str, receiver: str, delay: float) -> None:
+    def slow(self, sender: str, receiver: str, delay: Duration) -> None:
         """Delay each message from one node to another by `delay` seconds.
 
         Raises:
@@ -161,9 +162,7 @@ class FaultLog:
             raise InvalidArgument(
                 f"cannot delay messages from node {sender} to itself: name another node as the receiver"
             )
-        if not math.isfinite(delay) or not 0 <= delay <= DELAY_MAX_S:
-            raise InvalidArgument(f"invalid delay {delay!r}: give 0 to {DELAY_MAX_S:g} seconds")
-        self._write(FaultKind.SLOW, sender, receiver, delay)
+        self._write(FaultKind.SLOW, sender, receiver, seconds("delay", delay, DELAY_MAX_S))
 
     def heal(self) -> None:
         """End all faults."""
@@ -233,7 +232,7 @@ class LocalCluster:
         replicas: int = 3,
         zones: int = 0,
         on_total_loss: Literal["refuse", "empty"] | None = None,
-        lost_after_s: float | None = None,
+        lost_after_s: Duration | None = None,
         listen: str | None = None,
         data_dir: bool | str | os.PathLike[str] = False,
         storage: Literal["memory", "disk"] | None = None,
@@ -259,7 +258,7 @@ class LocalCluster:
             "max-memory": max_memory,
             "policy": policy,
             "subscriber-backlog": subscriber_backlog,
-            "lost-after-s": lost_after_s,
+            "lost-after-s": lost_after_s.total_seconds() if isinstance(lost_after_s, timedelta) else lost_after_s,
             "storage": storage,
             "fsync": fsync,
             "log-level": log_level,
@@ -382,7 +381,7 @@ class LocalCluster:
 
     # -- health ---------------------------------------------------------------------------------------------
 
-    def wait_healthy(self, timeout: float = START_TIMEOUT_S) -> None:
+    def wait_healthy(self, timeout: Duration = START_TIMEOUT_S) -> None:
         """Wait until all running nodes serve, have leases and the same cluster table, and see only each other alive.
 
         The meta group then has all its voters, so the cluster can lose a node again. `timeout` is in seconds.
@@ -396,7 +395,7 @@ class LocalCluster:
 
     # -- replicas of nodes that join and leave ----------------------------------------------------------------
 
-    def wait_balanced(self, timeout: float = MOVE_TIMEOUT_S) -> None:
+    def wait_balanced(self, timeout: Duration = MOVE_TIMEOUT_S) -> None:
         """Wait until all replicas are in sync and spread evenly over the nodes, and so are the leaderships.
 
         Failed nodes keep their replicas for a minute, in case that they return: `forget` them first.
@@ -408,7 +407,7 @@ class LocalCluster:
         with self.connect() as client:
             self._checks.wait(lambda: self._checks.check_balanced(client, self.names[0]), timeout, _POLL_INTERVAL_S)
 
-    def drain(self, name: str, timeout: float = MOVE_TIMEOUT_S) -> None:
+    def drain(self, name: str, timeout: Duration = MOVE_TIMEOUT_S) -> None:
         """Move the replicas and the vote of a running node to the others, and wait for it: then `stop` it.
 
         Raises:
@@ -418,7 +417,7 @@ class LocalCluster:
         self._running(name)
         self._remove_replicas(name, timeout, is_failed=False)
 
-    def forget(self, name: str, timeout: float = MOVE_TIMEOUT_S) -> None:
+    def forget(self, name: str, timeout: Duration = MOVE_TIMEOUT_S) -> None:
         """Remove a stopped or killed node for good, and wait until the others have its replicas.
 
         Raises:
@@ -432,7 +431,7 @@ class LocalCluster:
         self.names = tuple(other for other in self.names if other != name)
         del self._places[name]
 
-    def _remove_replicas(self, name: str, timeout: float, *, is_failed: bool) -> None:
+    def _remove_replicas(self, name: str, timeout: Duration, *, is_failed: bool) -> None:
         with self.connect() as client:
             (address, *_) = (self._places[other].client for other in self._processes if other != name)
             drain = partial(self._checks.drain_node, client, address, name, is_failed=is_failed)
@@ -520,7 +519,7 @@ class LocalCluster:
             raise NoRoute(f"cannot find the leader of {what}: its partition has no leader now; retry")
         return leader
 
-    def compare_replicas(self, timeout: float = 5.0) -> ReplicasReport:
+    def compare_replicas(self, timeout: Duration = 5.0) -> ReplicasReport:
         """Compare the replicas of all partitions on the running nodes. Call it while no client writes.
 
         The result counts the `equal` partitions, and lists the `differing` ones. `unsettled` are those with writes
@@ -530,7 +529,8 @@ class LocalCluster:
             NoRoute: a node did not reply within `timeout` seconds.
         """
         self._check_open()
-        return compare_replicas({name: self.addresses[name] for name in self.pids}, timeout, self._key)
+        addresses = {name: self.addresses[name] for name in self.pids}
+        return compare_replicas(addresses, seconds("timeout", timeout), self._key)
 
     # The names of 0.1.0.
     owner_of = leader_of
@@ -608,7 +608,7 @@ class LocalCluster:
             self._check_name(name)
         self._faults.partition(first, second, one_way=one_way)
 
-    def slow(self, sender: str, receiver: str, delay: float) -> None:
+    def slow(self, sender: str, receiver: str, delay: Duration) -> None:
         """Delay each message from one node to another by `delay` seconds (0 to 60) until `heal`.
 
         The order of the messages is kept.

@@ -10,6 +10,7 @@ from typing import Final
 from gimmal.client.admin.balance import imbalance
 from gimmal.client.admin.requests import ask_status, send_admin_command
 from gimmal.client.cluster_info import Cluster
+from gimmal.client.numbers import Duration, seconds
 from gimmal.client.options import KeySource
 from gimmal.client.sync.client import Client, connect
 from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome
@@ -51,9 +52,10 @@ class NodeChecks:
         self._processes = processes
         self._shown_log = shown_log
 
-    def wait(self, check: Callable[[], object], timeout: float, pause_s: float = _ASK_AGAIN_S) -> None:
+    def wait(self, check: Callable[[], object], timeout: Duration, pause_s: float = _ASK_AGAIN_S) -> None:
         """Repeat a check until it does not raise `NotYet`; raise NoRoute after `timeout` seconds."""
-        give_up_at = time.monotonic() + timeout
+        timeout_s = seconds("timeout", timeout, may_be_infinite=True)
+        give_up_at = time.monotonic() + timeout_s
         while True:
             try:
                 check()
@@ -61,7 +63,7 @@ class NodeChecks:
                 if time.monotonic() >= give_up_at:
                     reason = f": {problem.reason}" if problem.reason else ""
                     raise NoRoute(
-                        f"{problem.problem} within {timeout:g} s{reason}; {self._shown_log(problem.name)}"
+                        f"{problem.problem} within {timeout_s:g} s{reason}; {self._shown_log(problem.name)}"
                     ) from None
             else:
                 return

@@ -25,6 +25,7 @@ from gimmal.client.hooks import HOOKS, observe
 from gimmal.client.local.store import LocalStore
 from gimmal.client.net.diagnosis import FailedConnects
 from gimmal.client.net.transport import check_timeout
+from gimmal.client.numbers import Duration
 from gimmal.client.options import KeySource, options_of, url_of
 from gimmal.client.per_process import PerProcess
 from gimmal.client.pubsub.inbox import Gap, Inbox
@@ -62,7 +63,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
         self,
         seeds: str | Iterable[str],
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         network: str | None = None,
         serializer: Serializer | None = None,
         key: KeySource = None,
@@ -148,7 +149,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
     ) -> None:
         await self.close()
 
-    async def close(self, timeout: float | None = None) -> bool:
+    async def close(self, timeout: Duration | None = None) -> bool:
         """Close the client; calls under way end with `ClientClosed`. Further calls do nothing.
 
         Its consumers stop first. This waits until their handlers have ended, for at most `timeout` seconds (None: no
@@ -198,13 +199,13 @@ class AsyncClient(AsyncOperations, ProcessBound):
             raise ClientClosed(self._why_closed)
         return self._commands_of_cluster
 
-    def _run(self, call: Call[T], timeout: float | None) -> Coroutine[Any, Any, T]:
+    def _run(self, call: Call[T], timeout: Duration | None) -> Coroutine[Any, Any, T]:
         if self._network_client is None:
             raise ClientClosed(self._why_closed)
         work = self._network_client.run(call, self._timeout if timeout is None else check_timeout(timeout))
         return observe(work, self._network_client.core, lambda: call) if HOOKS else work
 
-    async def _run_flow(self, flow: Flow[T], timeout: float | None, *, extra_s: float = 0.0) -> T:
+    async def _run_flow(self, flow: Flow[T], timeout: Duration | None, *, extra_s: float = 0.0) -> T:
         network_client = self._current_network_client()
         deadline = Deadline(self._timeout_or_default(timeout), extra_s, time.monotonic())
         work = network_client.run_flow(flow, deadline)
@@ -237,7 +238,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
 def connect_async(
     seeds: str | Iterable[str],
     *,
-    timeout: float | None = None,
+    timeout: Duration | None = None,
     network: str | None = None,
     serializer: Serializer | None = None,
     key: KeySource = None,
@@ -250,7 +251,7 @@ def connect_async(
 
 
 def open_async(
-    directory: str | os.PathLike[str], *, timeout: float | None = None, serializer: Serializer | None = None
+    directory: str | os.PathLike[str], *, timeout: Duration | None = None, serializer: Serializer | None = None
 ) -> AsyncClient:
     """Return an asyncio client of the local store in a directory: `async with gimmal.open_async("./state") as db`.
 

@@ -17,7 +17,7 @@ from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import AsyncFlowRunner, Flow
 from gimmal.client.keys.watch import wait_for_records
-from gimmal.client.numbers import seconds
+from gimmal.client.numbers import Duration, seconds
 from gimmal.errors import GimmalError, LockNotAvailable, StaleLease
 
 T = TypeVar("T")
@@ -50,7 +50,9 @@ class AsyncLock(ProcessBound):
         ```
     """
 
-    def __init__(self, run_flow: AsyncFlowRunner, commands: Commands, name: Key, lease: float, timeout: float) -> None:
+    def __init__(
+        self, run_flow: AsyncFlowRunner, commands: Commands, name: Key, lease: Duration, timeout: Duration
+    ) -> None:
         self.name = name
         self._run_flow = run_flow
         self._commands = commands
@@ -91,7 +93,7 @@ class AsyncLock(ProcessBound):
             raise StaleLease(f"lock {self.name!r} is not held here: acquire it first")
         return token
 
-    async def acquire(self, timeout: float | None = None) -> bool:
+    async def acquire(self, timeout: Duration | None = None) -> bool:
         """Acquire the lock; return False if others held it for `timeout` seconds (default: that of the lock).
 
         With a `timeout` of 0 this does not wait. If nodes do not reply, it takes up to the client's own timeout longer.
@@ -134,7 +136,7 @@ class AsyncLock(ProcessBound):
         if not await self._call(self._commands.delete(self._key, token)):
             raise self._lost()
 
-    async def extend(self, lease: float | None = None) -> None:
+    async def extend(self, lease: Duration | None = None) -> None:
         """Let the lease end in `lease` seconds from now (default: that of the lock). Raises StaleLease as `release`."""
         lease_s = self._lease_s if lease is None else seconds("lease", lease, above_zero=True)
         if not await self._call(self._commands.expire(self._key, lease_s, self.token)):

@@ -9,6 +9,7 @@ from typing import Final
 
 from gimmal.client.flows import AsyncFlowRunner
 from gimmal.client.net.transport import check_timeout
+from gimmal.client.numbers import Duration
 from gimmal.client.queues.outbox import CLOSED, Outbox, Submitted
 from gimmal.client.queues.produce import EncodedMessage, Terms
 from gimmal.client.queues.shards import QueueShards
@@ -28,7 +29,7 @@ class AsyncProducer:
         self._is_closed = False
 
     async def submit(
-        self, run: AsyncFlowRunner, shards: QueueShards, terms: Terms, message: EncodedMessage, timeout: float | None
+        self, run: AsyncFlowRunner, shards: QueueShards, terms: Terms, message: EncodedMessage, timeout: Duration | None
     ) -> Future[str]:
         """Add a message to the outbox of its queue, as soon as that has room."""
         timeout_s = self._timeout_s if timeout is None else check_timeout(timeout)
@@ -46,7 +47,7 @@ class AsyncProducer:
             self._task_by_queue[name].add_done_callback(partial(self._on_ended, name, outbox))
         return future
 
-    async def flush(self, shards: QueueShards, timeout: float | None) -> None:
+    async def flush(self, shards: QueueShards, timeout: Duration | None) -> None:
         """Wait until the messages so far of a queue have their results, and raise the first error."""
         timeout_s = self._timeout_s if timeout is None else check_timeout(timeout)
         outbox = self._outbox_by_queue.get(shards.queue_name.name)

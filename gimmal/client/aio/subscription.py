@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from gimmal.client.arguments import ProcessBound
-from gimmal.client.numbers import wait_limit_s
+from gimmal.client.numbers import Duration, wait_limit_s
 from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox, take_event
 from gimmal.client.values import Values
 
@@ -89,7 +89,7 @@ class AsyncSubscription(ProcessBound):
             raise StopAsyncIteration
         return event
 
-    async def get(self, timeout: float | None = None) -> ChannelMessage | Gap | None:
+    async def get(self, timeout: Duration | None = None) -> ChannelMessage | Gap | None:
         """Return the next event; None if there is none within `timeout` seconds, or the subscription has ended.
 
         Without a `timeout`, this waits for as long as the subscription lasts.

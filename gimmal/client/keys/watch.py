@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.core.calls import UNANSWERED, GatherCall, with_wait
 from gimmal.client.flows import BackgroundStep, Flow
-from gimmal.client.numbers import integer, seconds
+from gimmal.client.numbers import Duration, integer, seconds
 from gimmal.errors import GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.collection import kind_in
@@ -40,7 +40,7 @@ class Change(NamedTuple):
 class KeyWatch:
     """The checked arguments of one `watch` or `watch_any`, and the versions that its caller has seen."""
 
-    def __init__(self, commands: Commands, after: Mapping[Any, int | None], timeout: float | None) -> None:
+    def __init__(self, commands: Commands, after: Mapping[Any, int | None], timeout: Duration | None) -> None:
         if not isinstance(after, Mapping):
             raise TypeError(f"expected a mapping of keys to versions, not {type(after).__name__}")
         if not 0 < len(after) <= KEYS_MAX:

@@ -10,7 +10,7 @@ from typing import Any
 from gimmal.client.arguments import name_bytes, name_text
 from gimmal.client.commands import Key
 from gimmal.client.flows import Flow
-from gimmal.client.numbers import milliseconds
+from gimmal.client.numbers import Duration, seconds
 from gimmal.client.queues.produce import EncodedMessage, Terms
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueShards
 from gimmal.errors import GimmalError, InvalidArgument, QueueNotFound, TooLarge
@@ -20,15 +20,14 @@ from gimmal.types import Command
 from gimmal.wire import limits
 
 
-def recurrence_of(cron: str | None, every: float | None, timezone: str | None) -> Recurrence:
+def recurrence_of(cron: str | None, every: Duration | None, timezone: str | None) -> Recurrence:
     """Return the rule for the arguments of `Queue.schedule`."""
     if (cron is None) == (every is None):
         raise InvalidArgument("a schedule needs either cron or every")
     if cron is None:
         if timezone is not None:
             raise InvalidArgument("timezone applies to cron only: every fires at multiples of itself since 1970")
-        milliseconds("every", every)
-        every_ms = round(float(every or 0) * 1000)  # the nearest: 16.1 s is a little more as a float
+        every_ms = round(seconds("every", every) * 1000)  # the nearest: 16.1 s is a little more as a float
         if every_ms < limits.SCHEDULE_EVERY_MS_MIN:
             raise InvalidArgument(f"every is at least {limits.SCHEDULE_EVERY_MS_MIN / 1000} seconds, not {every!r}")
         return Recurrence(every_ms, b"", b"")

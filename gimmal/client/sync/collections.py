@@ -10,6 +10,7 @@ from gimmal.client.collections import reads, writes
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.commands import Key
 from gimmal.client.flows import Flow
+from gimmal.client.numbers import Duration
 from gimmal.client.sync.keys import Keys
 from gimmal.client.values import Values
 from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
@@ -39,19 +40,19 @@ class Collections(Keys):
 
     _values: Values
 
-    def _run_pages(self, flow: Flow[T], timeout: float | None) -> T:
+    def _run_pages(self, flow: Flow[T], timeout: Duration | None) -> T:
         return self._run_flow(flow, timeout, extra_s=math.inf if timeout is None else 0.0)
 
-    def _write_members(self, command: Command, timeout: float | None) -> int:
+    def _write_members(self, command: Command, timeout: Duration | None) -> int:
         count: int = self._run(self._commands.one(command), timeout)
         return count
 
-    def _scan_members(self, key: Key, kind: int, timeout: float | None) -> Iterator[Any]:
+    def _scan_members(self, key: Key, kind: int, timeout: Duration | None) -> Iterator[Any]:
         scan = reads.Scan(self._commands, self._values, key, kind)
         while scan.is_open:
             yield from self._run(scan.next_call(), timeout)
 
-    def type(self, key: Key, *, timeout: float | None = None) -> KeyType:
+    def type(self, key: Key, *, timeout: Duration | None = None) -> KeyType:
         """Return what a key holds, in the words of Redis: "hash", "set", "zset", "string" for any value, or "none"."""
         return reads.TYPES[self._run(reads.kind_of(self._commands, key), timeout)]
 
@@ -65,8 +66,8 @@ class Collections(Keys):
         mapping: Mapping[Any, Any] | None = None,
         *,
         nx: bool = False,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Set a field of a hash, or the fields in `mapping`, and return the number of new fields.
 
@@ -86,36 +87,36 @@ class Collections(Keys):
         command = writes.hset(self._values, key, field, value, mapping, nx=nx, ttl=ttl)
         return self._write_members(command, timeout)
 
-    def hget(self, key: Key, field: Key, default: Any = None, *, timeout: float | None = None) -> Any:
+    def hget(self, key: Key, field: Key, default: Any = None, *, timeout: Duration | None = None) -> Any:
         """Return the value of a field, or `default` if there is no such field."""
         decode = partial(reads.field_value, self._values, key, field, default)
         return self._run(reads.value_of(self._commands, key, HASH, field, decode), timeout)
 
-    def hmget(self, key: Key, fields: Key | Iterable[Key], *more: Key, timeout: float | None = None) -> list[Any]:
+    def hmget(self, key: Key, fields: Key | Iterable[Key], *more: Key, timeout: Duration | None = None) -> list[Any]:
         """Return the values of fields, in their order; None for a missing one. Atomic up to 1,000 fields and 4 MiB."""
         return self._run_pages(reads.hmget(self._commands, self._values, key, fields, more), timeout)
 
-    def hgetall(self, key: Key, *, timeout: float | None = None) -> dict[Any, Any]:
+    def hgetall(self, key: Key, *, timeout: Duration | None = None) -> dict[Any, Any]:
         """Return all fields with their values, sorted by field, as they are at one moment.
 
         Fields are str, or bytes if they are not UTF-8.
         """
         return self._run_pages(reads.hgetall(self._commands, self._values, key), timeout)
 
-    def hscan_iter(self, key: Key, *, timeout: float | None = None) -> Iterator[tuple[Any, Any]]:
+    def hscan_iter(self, key: Key, *, timeout: Duration | None = None) -> Iterator[tuple[Any, Any]]:
         """Iterate over (field, value) of a hash of any size, with the guarantee of `sscan_iter`."""
         return self._scan_members(key, HASH, timeout)
 
-    def hdel(self, key: Key, *fields: Key, timeout: float | None = None) -> int:
+    def hdel(self, key: Key, *fields: Key, timeout: Duration | None = None) -> int:
         """Remove up to 1,000 fields, and return how many existed. The removal of the last one deletes the key."""
         return self._write_members(writes.remove(key, HASH, fields), timeout)
 
-    def hlen(self, key: Key, *, timeout: float | None = None) -> int:
+    def hlen(self, key: Key, *, timeout: Duration | None = None) -> int:
         """Return the number of fields of a hash."""
         return self._run(reads.count(self._commands, key, HASH), timeout)
 
     def hincrby(
-        self, key: Key, field: Key, amount: int = 1, *, ttl: float | None = None, timeout: float | None = None
+        self, key: Key, field: Key, amount: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> int:
         """Add to the integer in a field, and return it. A missing field counts as 0. `ttl` is as for `hset`.
 
@@ -128,7 +129,7 @@ class Collections(Keys):
 
     # -- sets -------------------------------------------------------------------------------------------------
 
-    def sadd(self, key: Key, *members: Key, ttl: float | None = None, timeout: float | None = None) -> int:
+    def sadd(self, key: Key, *members: Key, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
         """Add up to 1,000 members to a set, and return the number of new ones. `ttl` is as for `hset`.
 
         A member is str or bytes, and has at most 1,024 bytes.
@@ -144,20 +145,20 @@ class Collections(Keys):
         """
         return self._write_members(writes.sadd(key, members, ttl), timeout)
 
-    def srem(self, key: Key, *members: Key, timeout: float | None = None) -> int:
+    def srem(self, key: Key, *members: Key, timeout: Duration | None = None) -> int:
         """Remove up to 1,000 members of a set, and return how many existed."""
         return self._write_members(writes.remove(key, SET, members), timeout)
 
-    def sismember(self, key: Key, member: Key, *, timeout: float | None = None) -> bool:
+    def sismember(self, key: Key, member: Key, *, timeout: Duration | None = None) -> bool:
         """Return whether a set has a member."""
         call = reads.value_of(self._commands, key, SET, member, lambda data: data is not None)
         return self._run(call, timeout)
 
-    def smembers(self, key: Key, *, timeout: float | None = None) -> Members:
+    def smembers(self, key: Key, *, timeout: Duration | None = None) -> Members:
         """Return the members that a set has at one moment: str, or bytes if they are not UTF-8."""
         return self._run_pages(reads.smembers(self._commands, key), timeout)
 
-    def sscan_iter(self, key: Key, *, timeout: float | None = None) -> Iterator[Any]:
+    def sscan_iter(self, key: Key, *, timeout: Duration | None = None) -> Iterator[Any]:
         """Iterate over the members of a set of any size, in the order of their bytes. `timeout` is for each page.
 
         A member that exists during the whole iteration is returned exactly once. One that is added or removed meanwhile
@@ -171,7 +172,7 @@ class Collections(Keys):
         """
         return self._scan_members(key, SET, timeout)
 
-    def scard(self, key: Key, *, timeout: float | None = None) -> int:
+    def scard(self, key: Key, *, timeout: Duration | None = None) -> int:
         """Return the number of members of a set."""
         return self._run(reads.count(self._commands, key, SET), timeout)
 
@@ -187,8 +188,8 @@ class Collections(Keys):
         ch: bool = False,
         gt: bool = False,
         lt: bool = False,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Set the scores of up to 1,000 members of a sorted set, and return the number of new members.
 
@@ -219,7 +220,7 @@ class Collections(Keys):
         return self._write_members(command, timeout)
 
     def zincrby(
-        self, key: Key, amount: float, member: Key, *, ttl: float | None = None, timeout: float | None = None
+        self, key: Key, amount: float, member: Key, *, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> float:
         """Add to the score of a member, and return it. A missing member counts as 0. `ttl` is as for `zadd`.
 
@@ -228,25 +229,25 @@ class Collections(Keys):
         """
         return score_of(self._run(self._commands.one(writes.zincrby(key, amount, member, ttl)), timeout))
 
-    def zrem(self, key: Key, *members: Key, timeout: float | None = None) -> int:
+    def zrem(self, key: Key, *members: Key, timeout: Duration | None = None) -> int:
         """Remove up to 1,000 members of a sorted set, and return how many existed."""
         return self._write_members(writes.remove(key, SORTED_SET, members), timeout)
 
-    def zscore(self, key: Key, member: Key, *, timeout: float | None = None) -> float | None:
+    def zscore(self, key: Key, member: Key, *, timeout: Duration | None = None) -> float | None:
         """Return the score of a member, or None if there is no such member."""
         call = reads.value_of(self._commands, key, SORTED_SET, member, lambda data: score_of(data) if data else None)
         return self._run(call, timeout)
 
-    def zrank(self, key: Key, member: Key, *, desc: bool = False, timeout: float | None = None) -> int | None:
+    def zrank(self, key: Key, member: Key, *, desc: bool = False, timeout: Duration | None = None) -> int | None:
         """Return the rank of a member, or None. Rank 0 has the lowest score, or the highest with `desc`."""
         found = self._run(reads.rank(self._commands, key, member, desc=desc), timeout)
         return None if found is None else found[0]
 
-    def zcard(self, key: Key, *, timeout: float | None = None) -> int:
+    def zcard(self, key: Key, *, timeout: Duration | None = None) -> int:
         """Return the number of members of a sorted set."""
         return self._run(reads.count(self._commands, key, SORTED_SET), timeout)
 
-    def zcount(self, key: Key, min: float, max: float, *, timeout: float | None = None) -> int:
+    def zcount(self, key: Key, min: float, max: float, *, timeout: Duration | None = None) -> int:
         """Return the number of members with scores from `min` to `max`, inclusive."""
         return self._run(reads.count(self._commands, key, SORTED_SET, reads.by_score(min, max)), timeout)
 
@@ -258,7 +259,7 @@ class Collections(Keys):
         *,
         desc: bool = False,
         withscores: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> list[Any]:
         """Return the members with ranks from `start` to `end`, inclusive, as they are at one moment.
 
@@ -278,7 +279,7 @@ class Collections(Keys):
         *,
         desc: bool = False,
         withscores: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> list[Any]:
         """Return the members with scores from `min` to `max`, inclusive, as they are at one moment.
 
@@ -295,21 +296,21 @@ class Collections(Keys):
         window = reads.by_score(min, max, start, num, desc=desc)
         return self._run_pages(reads.zrange(self._commands, key, window, withscores=withscores), timeout)
 
-    def zscan_iter(self, key: Key, *, timeout: float | None = None) -> Iterator[tuple[Any, float]]:
+    def zscan_iter(self, key: Key, *, timeout: Duration | None = None) -> Iterator[tuple[Any, float]]:
         """Iterate over (member, score) of a sorted set of any size, in the order of the members' bytes.
 
         It has the guarantee of `sscan_iter`, also for a member whose score changes.
         """
         return self._scan_members(key, SORTED_SET, timeout)
 
-    def zremrangebyscore(self, key: Key, min: float, max: float, *, timeout: float | None = None) -> int:
+    def zremrangebyscore(self, key: Key, min: float, max: float, *, timeout: Duration | None = None) -> int:
         """Remove the members with scores from `min` to `max`, inclusive, and return their number.
 
         Atomic up to 1,000 members. After an error, a part of the members may be removed.
         """
         return self._run_pages(reads.remove_range(self._commands, key, reads.by_score(min, max)), timeout)
 
-    def zremrangebyrank(self, key: Key, min: int, max: int, *, timeout: float | None = None) -> int:
+    def zremrangebyrank(self, key: Key, min: int, max: int, *, timeout: Duration | None = None) -> int:
         """Remove the members with ranks from `min` to `max`, inclusive; otherwise as `zremrangebyscore`."""
         window = reads.by_rank(min, max, names=("min", "max"))
         return self._run_pages(reads.remove_range(self._commands, key, window), timeout)

@@ -19,6 +19,7 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.client.deliveries import Message, QueueSummary
 from gimmal.client.flows import QueueClient, T
 from gimmal.client.net.transport import check_timeout
+from gimmal.client.numbers import Duration
 from gimmal.client.per_process import PerProcess
 from gimmal.client.pubsub.inbox import Gap, Inbox, Overflow, channel_bytes, check_callbacks, inbox_for
 from gimmal.client.queues import admin
@@ -54,10 +55,10 @@ class Operations(Collections):
     ) -> Subscription:
         raise NotImplementedError
 
-    def _timeout_or_default(self, timeout: float | None) -> float:
+    def _timeout_or_default(self, timeout: Duration | None) -> float:
         return self._timeout if timeout is None else check_timeout(timeout)
 
-    def _current_core(self, timeout: float | None = None) -> ClientCore:
+    def _current_core(self, timeout: Duration | None = None) -> ClientCore:
         return self._current_network_client(self._timeout_or_default(timeout)).core
 
     # -- queues -----------------------------------------------------------------------------------------------
@@ -93,7 +94,7 @@ class Operations(Collections):
         client = QueueClient(self._run_flow, self._values, self._consumers)
         return Queue(client, QueueShards(queue_name, given, self._queue_cache), self._producer)
 
-    def queues(self, *, timeout: float | None = None) -> list[QueueSummary]:
+    def queues(self, *, timeout: Duration | None = None) -> list[QueueSummary]:
         """Return all queues, ordered by name, with their settings and the counts of their consumer groups.
 
         Each node receives one message.
@@ -108,7 +109,12 @@ class Operations(Collections):
         return self._run_flow(admin.queues(self._queue_cache), timeout)
 
     def consume(
-        self, queues: Iterable[Any], consumer_id: Key | None = None, timeout: float = 5.0, *, group: Key = DEFAULT_GROUP
+        self,
+        queues: Iterable[Any],
+        consumer_id: Key | None = None,
+        timeout: Duration = 5.0,
+        *,
+        group: Key = DEFAULT_GROUP,
     ) -> Message | None:
         """Return the next message of one of several queues, given as objects or names; otherwise as `Queue.consume`.
 
@@ -134,7 +140,7 @@ class Operations(Collections):
 
     # -- transactions -----------------------------------------------------------------------------------------
 
-    def transact(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+    def transact(self, function: Callable[[Transaction], T], *, timeout: Duration | None = None) -> T:
         """Call a function with a transaction, apply all its steps or none, and return its result.
 
         The steps may use any keys and queues. Transactions and calls on single keys are strictly serializable. If a key
@@ -165,7 +171,7 @@ class Operations(Collections):
         begin = partial(self.transaction, timeout=timeout)
         return run_transaction(begin, function, self._timeout_or_default(timeout))
 
-    def transaction(self, *, timeout: float | None = None) -> Transaction:
+    def transaction(self, *, timeout: Duration | None = None) -> Transaction:
         """Return a transaction as a context manager. It commits at the end of the block, unless that raises an error.
 
         This is one attempt of `transact`. It raises `Conflict` if a key that it has read has changed.
@@ -188,7 +194,7 @@ class Operations(Collections):
 
     # -- channels ---------------------------------------------------------------------------------------------
 
-    def publish(self, channel: Key, message: Any, *, timeout: float | None = None) -> int:
+    def publish(self, channel: Key, message: Any, *, timeout: Duration | None = None) -> int:
         """Publish a message to the current subscribers of a channel; return the number of their subscriptions.
 
         `channel` is str or bytes, 1 to 256 bytes. `message` is any value that a key can have. The client sends it once.
@@ -201,7 +207,7 @@ class Operations(Collections):
         """
         return self._run(self._commands.publish(channel_bytes(channel), (message,)), timeout)
 
-    def publish_many(self, channel: Key, messages: Iterable[Any], *, timeout: float | None = None) -> int:
+    def publish_many(self, channel: Key, messages: Iterable[Any], *, timeout: Duration | None = None) -> int:
         """Publish up to 1,000 messages and 15 MiB at once, in their order; otherwise as `publish`."""
         return self._run(self._commands.publish(channel_bytes(channel), messages), timeout)
 
@@ -214,7 +220,7 @@ class Operations(Collections):
         on_gap: Callable[[Gap], Any] | None = None,
         max_pending: int = 10_000,
         overflow: Overflow = "drop_oldest",
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Subscription:
         """Subscribe to a channel; return when every message published from now on will arrive.
 
@@ -243,7 +249,7 @@ class Operations(Collections):
 
     # -- the cluster ------------------------------------------------------------------------------------------
 
-    def cluster(self, *, timeout: float | None = None) -> Cluster:
+    def cluster(self, *, timeout: Duration | None = None) -> Cluster:
         """Return the nodes and partitions, by the newest table that this client or a node that it asks has.
 
         If a node does not reply, the client asks another one.
@@ -258,8 +264,8 @@ class Operations(Collections):
             assert sum(node.partitions_led for node in cluster.nodes) == len(cluster.partitions)
             ```
         """
-        timeout = self._timeout_or_default(timeout)
-        return self._current_network_client(timeout).cluster_info(timeout)
+        timeout_s = self._timeout_or_default(timeout)
+        return self._current_network_client(timeout_s).cluster_info(timeout_s)
 
     def counters(self) -> dict[str, int]:
         """Return the counters of this client by name.

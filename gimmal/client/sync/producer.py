@@ -10,6 +10,7 @@ from typing import Final
 from gimmal.client.flows import FlowRunner
 from gimmal.client.net.keepalive import call_at_exit
 from gimmal.client.net.transport import check_timeout
+from gimmal.client.numbers import Duration
 from gimmal.client.per_process import PerProcess
 from gimmal.client.queues.outbox import CLOSED, Outbox, Submitted
 from gimmal.client.queues.produce import EncodedMessage, Terms
@@ -32,7 +33,7 @@ class Producer:
         self._is_closed = False
 
     def submit(
-        self, run: FlowRunner, shards: QueueShards, terms: Terms, message: EncodedMessage, timeout: float | None
+        self, run: FlowRunner, shards: QueueShards, terms: Terms, message: EncodedMessage, timeout: Duration | None
     ) -> Future[str]:
         """Add a message to the outbox of its queue, as soon as that has room."""
         timeout_s = self._timeout_s if timeout is None else check_timeout(timeout)
@@ -52,7 +53,7 @@ class Producer:
             outbox.add(Submitted(shards, terms, message, future))
         return future
 
-    def flush(self, shards: QueueShards, timeout: float | None) -> None:
+    def flush(self, shards: QueueShards, timeout: Duration | None) -> None:
         """Wait until the messages so far of a queue have their results, and raise the first error."""
         timeout_s = self._timeout_s if timeout is None else check_timeout(timeout)
         with self._lock:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from gimmal.client.arguments import ProcessBound
 from gimmal.client.net.sockets import check_descriptors
-from gimmal.client.numbers import wait_limit_s
+from gimmal.client.numbers import Duration, wait_limit_s
 from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox, take_event
 from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
@@ -110,7 +110,7 @@ class Subscription(ProcessBound):
             raise StopIteration
         return event
 
-    def get(self, timeout: float | None = None) -> ChannelMessage | Gap | None:
+    def get(self, timeout: Duration | None = None) -> ChannelMessage | Gap | None:
         """Return the next event; None if there is none within `timeout` seconds, or the subscription has ended.
 
         Without a `timeout`, this waits for as long as the subscription lasts.

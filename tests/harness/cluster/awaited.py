@@ -12,6 +12,7 @@ from gimmal.client.aio.collections import AsyncCollections
 from gimmal.client.aio.transaction import AsyncTransaction
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow, QueueClient
+from gimmal.client.numbers import Duration
 from tests.harness.cluster import queue_world
 from tests.harness.cluster.fake_network import World
 from tests.harness.cluster.queue_world import RunningFlow
@@ -44,14 +45,14 @@ class SimulatedClient(AsyncCollections):
         queues = QueueClient(runner, self._values, {})
         return AsyncTransaction(queues, self._commands, lambda name: self.client.queue(name).shards, _TIMEOUT_S)
 
-    async def _run(self, call: Call[T], timeout: float | None) -> T:
+    async def _run(self, call: Call[T], timeout: Duration | None) -> T:
         def flow() -> Flow[T]:
             result: T = yield call
             return result
 
         return await self._run_flow(flow(), timeout)
 
-    async def _run_flow(self, flow: Flow[T], timeout: float | None, *, extra_s: float = 0.0) -> T:
+    async def _run_flow(self, flow: Flow[T], timeout: Duration | None, *, extra_s: float = 0.0) -> T:
         result: T = await _Ended(RunningFlow(self.client, flow, _TIMEOUT_S, extra_s))
         return result
 

@@ -9,6 +9,7 @@ import inspect
 import math
 import re
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from decimal import Decimal
 from fractions import Fraction
 from functools import partial
@@ -22,24 +23,25 @@ from gimmal.errors import InvalidArgument
 from gimmal.testing import LocalCluster
 
 HUGE = 10**5_000
-NUMERIC = re.compile(r"(int|float)( \| None)?")
+NUMERIC = re.compile(r"(int|float)( \| datetime\.timedelta)?( \| None)?")
 NOT_NUMBERS = ("5", b"5", True, [1], 1j, object())
 NO_SECONDS = (*NOT_NUMBERS, -1, -0.001, HUGE, -HUGE, 10**400, math.nan, -math.inf, Decimal("NaN"), Fraction(HUGE))
-NO_INTEGERS = (*NOT_NUMBERS, HUGE, -HUGE, 2**63, -(2**63) - 1, 1.5, math.nan, math.inf, Decimal(1))
-NO_SCORES = (*NOT_NUMBERS, HUGE, -HUGE, 10**400, math.nan, Decimal("NaN"))
+NO_DURATIONS = (*NO_SECONDS, timedelta(microseconds=-1), timedelta.max)
+NO_INTEGERS = (*NOT_NUMBERS, timedelta(1), HUGE, -HUGE, 2**63, -(2**63) - 1, 1.5, math.nan, math.inf, Decimal(1))
+NO_SCORES = (*NOT_NUMBERS, timedelta(1), HUGE, -HUGE, 10**400, math.nan, Decimal("NaN"))
 
 WRONG: dict[str, tuple[Any, ...]] = {
-    "ttl": (*NO_SECONDS, 0, -0.0, math.inf),
-    "timeout": NO_SECONDS,
-    "lease": (*NO_SECONDS, 0, math.inf),
-    "delay": (*NO_SECONDS, math.inf),
-    "expires": (*NO_SECONDS, 0, math.inf),
-    "backoff": (*NO_SECONDS, math.inf),
-    "backoff_max": (*NO_SECONDS, math.inf),
-    "idle_ttl": (*NO_SECONDS, math.inf),
+    "ttl": (*NO_DURATIONS, 0, -0.0, math.inf),
+    "timeout": NO_DURATIONS,
+    "lease": (*NO_DURATIONS, 0, math.inf),
+    "delay": (*NO_DURATIONS, math.inf),
+    "expires": (*NO_DURATIONS, 0, math.inf),
+    "backoff": (*NO_DURATIONS, math.inf),
+    "backoff_max": (*NO_DURATIONS, math.inf),
+    "idle_ttl": (*NO_DURATIONS, math.inf),
     "if_version": (*NO_INTEGERS, -1),
     "after": (*NO_INTEGERS, -1),
-    "max_age": (*NO_SECONDS, math.inf),
+    "max_age": (*NO_DURATIONS, math.inf),
     **dict.fromkeys(("amount", "start", "end", "num", "min", "max"), NO_INTEGERS),
     "n": (*NO_INTEGERS, 0),
     "limit": (*NO_INTEGERS, 0),
@@ -50,12 +52,12 @@ WRONG: dict[str, tuple[Any, ...]] = {
     "priority": (*NO_INTEGERS, -1, 10),
     "shards": (*NO_INTEGERS, 0),
     "max_length": (*NO_INTEGERS, -1),
-    "every": (*NO_SECONDS, 0, 0.09, math.inf),
-    "rate": (*NO_SECONDS, math.inf),
+    "every": (*NO_DURATIONS, 0, 0.09, math.inf),
+    "rate": (*NO_SECONDS, timedelta(1), math.inf),
     "max_in_flight": (*NO_INTEGERS, -1),
-    "retention": (*NO_SECONDS, math.inf),
+    "retention": (*NO_DURATIONS, math.inf),
     "retention_length": (*NO_INTEGERS, -1),
-    "since": (*NO_SECONDS, math.inf, 1.8e12),
+    "since": (*NO_SECONDS, timedelta(1), math.inf, 1.8e12),
     "shard": (*NO_INTEGERS, -1),
     "max_pending": (*NO_INTEGERS, 0),
 }
@@ -92,12 +94,12 @@ def numeric_parameters(call: Callable[..., Any]) -> list[str]:
     return [name for name, hint in hints.items() if NUMERIC.fullmatch(inspect.formatannotation(hint))]
 
 
-def calls_of(target: object) -> Iterator[tuple[Callable[..., Any], str, dict[str, Any]]]:
-    """Yield (method, name of a numeric parameter, valid arguments for the others)."""
+def calls_of(target: object, key: str = "k") -> Iterator[tuple["partial[Any]", str, dict[str, Any]]]:
+    """Yield (method, name of a numeric parameter, valid arguments for the others), with `key` as each name."""
     for method_name, function in inspect.getmembers(type(target), inspect.isfunction):
         if method_name.startswith("_"):
             continue
-        method = partial(getattr(target, method_name), *MEMBERS.get(method_name, ()))
+        method = partial(getattr(target, method_name), *_with_key(MEMBERS.get(method_name, ()), key))
         needed = [
             name
             for name, parameter in inspect.signature(method).parameters.items()
@@ -109,7 +111,15 @@ def calls_of(target: object) -> Iterator[tuple[Callable[..., Any], str, dict[str
             new = set(needed) - {name} - NEEDED.keys()
             assert not new, f"add a valid value for {new} of {method_name}() to NEEDED"
             rule = {"every": 1} if method_name == "schedule" else {}
-            yield method, name, rule | {other: NEEDED[other] for other in needed if other != name}
+            yield method, name, rule | {other: _with_key(NEEDED[other], key) for other in needed if other != name}
+
+
+def _with_key(argument: Any, key: str) -> Any:
+    if isinstance(argument, dict):
+        return {key: argument["k"]}
+    if isinstance(argument, tuple):
+        return tuple(_with_key(part, key) for part in argument)
+    return key if argument == "k" else argument
 
 
 def wrong_values(method: Callable[..., Any], name: str) -> tuple[Any, ...]:

@@ -13,6 +13,7 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.core.retry import ACTION_BY_REFUSAL
 from gimmal.client.flows import Flow
+from gimmal.client.numbers import Duration
 from gimmal.client.sync.collections import Collections
 from gimmal.client.values import Values
 from gimmal.errors import CommandError, InvalidArgument, NotAnInteger, TooLarge, WrongType
@@ -55,10 +56,10 @@ class Direct(Collections):
             raise ACTION_BY_REFUSAL[result.refusal][1](result.text)
         return unpack_tree(pack_tree(result))
 
-    def _run(self, call: Call[Any], timeout: float | None) -> Any:
+    def _run(self, call: Call[Any], timeout: Duration | None) -> Any:
         return call.decode([self.execute(command) for _, command in call.parts])
 
-    def _run_pages(self, flow: Flow[Any], timeout: float | None) -> Any:
+    def _run_pages(self, flow: Flow[Any], timeout: Duration | None) -> Any:
         outcome = None
         try:
             while True:

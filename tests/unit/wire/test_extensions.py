@@ -119,7 +119,7 @@ def test_what_would_return_changed_is_refused() -> None:
 
 
 def test_the_decimal_context_of_the_thread_has_no_effect() -> None:
-    with decimal.localcontext(prec=2, capitals=0, traps=[]):
+    with decimal.localcontext(decimal.Context(prec=2, capitals=0, traps=[])):
         assert VALUES.encode(Decimal("1.2345e30")) == stored(6, "1.2345E+30")
         assert str(VALUES.decode(stored(6, "1.2345"))) == "1.2345"
         with pytest.raises(RemoteProtocolError, match="not a valid decimal"):
