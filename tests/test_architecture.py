@@ -47,6 +47,9 @@ OUTSIDE = frozenset(
 )
 """What the core does not import: the world, and whatever answers differently the next time."""
 
+PURE = frozenset(["uuid.UUID"])
+"""Names of those modules that only hold a value."""
+
 UNSTABLE_CALLS = frozenset(("hash", "id", "__import__"))
 """Builtins whose answer differs between two runs of one seed (or that import past this checker)."""
 
@@ -134,7 +137,7 @@ def impure_imports(root: Path) -> list[str]:
     for module in modules.values():
         if is_core(module.name):
             for way, import_ in _reach(module, modules):
-                if import_.target.partition(".")[0] in OUTSIDE:
+                if import_.target.partition(".")[0] in OUTSIDE and import_.target not in PURE:
                     found.append(f"{' -> '.join(way)} (line {import_.line}) imports {import_.target}")
     return found
 
