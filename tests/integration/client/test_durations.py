@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 from collections.abc import Iterator
+from contextlib import AsyncExitStack, suppress
 from datetime import timedelta
 from typing import Any, get_args, get_type_hints
 
@@ -10,11 +11,11 @@ import pytest
 
 import gimmal
 import gimmal.testing
-from gimmal.errors import GimmalError
+from gimmal.errors import GimmalError, WrongType
 from gimmal.testing import LocalCluster
 from tests.integration.client.test_numeric_arguments import calls_of
 
-OTHER_FLOATS = {"amount", "min", "max", "rate", "since", "begun_at", "ended_at"}
+OTHER_FLOATS = {"amount", "mapping", "min", "max", "rate", "since", "begun_at", "ended_at"}
 """Parameters that are scores, rates or points in time."""
 
 CREATED_BY_USERS = {"Client", "AsyncClient", "LocalCluster"}
@@ -48,6 +49,10 @@ def test_each_float_is_a_duration_or_known_to_be_none() -> None:
     assert {"ttl", "timeout", "lease", "delay", "expires", "every", "max_age", "retention"} <= DURATIONS
 
 
+LAST = {"delete": 1, "close": 2}
+"""The order of the methods that end their object."""
+
+
 class Observed(timedelta):
     """A duration that shows whether it was used."""
 
@@ -59,11 +64,13 @@ class Observed(timedelta):
 
 
 async def call_with_timedeltas(target: object, prefix: str) -> None:
-    """Call each method of a target once for each of its durations. Those that end the target come last."""
-    calls = sorted(calls_of(target, prefix), key=lambda call: call[0].func.__name__ in ("close", "delete"))
+    """Call each method of a target once for each of its durations."""
+    calls = sorted(calls_of(target, prefix), key=lambda call: LAST.get(call[0].func.__name__, 0))
     for method, name, arguments in calls:
         if name not in DURATIONS:
             continue
+        if isinstance(target, gimmal.AsyncClient) and "function" in arguments:
+            arguments["function"] = finished  # any coroutine function
         duration = Observed(milliseconds=100)
         try:
             await finished(method(**arguments | {name: duration}))
@@ -84,14 +91,19 @@ async def finished(result: Any) -> Any:
 @pytest.mark.parametrize("connect", [gimmal.connect, gimmal.connect_async])
 def test_each_call_takes_them(gimmal_cluster: LocalCluster, gimmal_prefix: str, connect: Any) -> None:
     async def use() -> None:
-        db = connect(gimmal_cluster.seeds, timeout=timedelta(seconds=10))
+        db = await finished(connect(gimmal_cluster.seeds, timeout=timedelta(seconds=10)))
         try:
-            await finished(db.exists(gimmal_prefix))
             queue = db.queue(gimmal_prefix + "queue")
             subscription = await finished(db.subscribe(gimmal_prefix))
             consumer = await finished(queue.start_consumer("c", print))
-            for target in (subscription, consumer, queue, db.lock(gimmal_prefix), db.transaction(), db):
+            with suppress(WrongType):  # its calls write values of all types to one key
+                async with AsyncExitStack() as stack:
+                    enter = stack.enter_context if connect is gimmal.connect else stack.enter_async_context
+                    await call_with_timedeltas(await finished(enter(db.transaction())), gimmal_prefix)
+            for target in (subscription, consumer, queue, db.lock(gimmal_prefix)):
                 await call_with_timedeltas(target, gimmal_prefix)
+            await finished(queue.delete())  # with its schedule, also if the short timeout did not suffice
+            await call_with_timedeltas(db, gimmal_prefix)
         finally:
             await finished(db.close())
 

@@ -215,7 +215,7 @@ def test_faults_that_cannot_be_say_what_is_wrong(cluster: LocalCluster) -> None:
             call()
     with pytest.raises(InvalidArgument, match="in both groups"):
         cluster.partition(["n1", "n2"], ["n2"])
-    with pytest.raises(InvalidArgument, match="0 to 60 seconds"):
+    with pytest.raises(InvalidArgument, match="from 0 and at most 60"):
         cluster.slow("n1", "n2", -1.0)
 
 

@@ -1,6 +1,7 @@
 """Arguments of queue operations, which are checked before a request is sent."""
 
 import math
+from datetime import timedelta
 from typing import Any, get_type_hints
 
 import pytest
@@ -91,7 +92,8 @@ def test_settings_are_encoded_in_milliseconds_and_none_stays_none() -> None:
 
 
 def test_the_typed_settings_are_those_of_the_table() -> None:
-    types = {name: (int if row.unit is Unit.NUMBER else float) | None for name, row in ARGUMENTS.items()}
+    by_unit: dict[Unit, Any] = {Unit.NUMBER: int, Unit.PER_SECOND: float, Unit.SECONDS: float | timedelta}
+    types = {name: by_unit[row.unit] | None for name, row in ARGUMENTS.items()}
     assert get_type_hints(QueueSettings) == types | {"log_only": bool | None}
     with pytest.raises(TypeError, match="log_only is True or False, not str"):
         settings_of(parse_queue_name("q"), log_only="no")  # type: ignore[arg-type]

@@ -78,7 +78,7 @@ def test_seconds_out_of_range_are_an_invalid_argument(number: Any) -> None:
 @pytest.mark.parametrize("number", [True, "5", b"5", None, [1], 1j])
 def test_other_types_are_no_seconds(number: Any) -> None:
     for error in (TypeError, InvalidArgument):
-        with pytest.raises(error, match="timeout is a number of seconds, not "):
+        with pytest.raises(error, match="timeout is a number of seconds or a timedelta, not "):
             seconds("timeout", number)
 
 

@@ -237,7 +237,7 @@ def test_invalid_faults_are_refused_and_not_written(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match="from node a to itself"):
         log.slow("a", "a", 1.0)
     for delay in (-0.1, 60.1, float("nan"), NEVER):
-        with pytest.raises(InvalidArgument, match="give 0 to 60 seconds"):
+        with pytest.raises(InvalidArgument, match="from 0 and at most 60"):
             log.slow("a", "b", delay)
     assert not any(log.file.read_bytes())
     assert log.file.stat().st_mode & 0o077 == 0
