@@ -4,11 +4,9 @@ Commands raise errors and `run` prints them. Exit status 0: success. 1: refused,
 arguments or settings. With `--json`, each result and each error is one JSON object on standard output.
 """
 
-import base64
 import copy
 import io
 import json
-import math
 import os
 import socket
 import sys
@@ -127,8 +125,8 @@ Json = Annotated[
     bool,
     typer.Option(
         "--json",
-        help='Print results and errors as JSON. Bytes are {"base64": "..."}, and floats without a JSON form are '
-        '{"float": "nan"}.',
+        help="Print results and errors as JSON. What JSON lacks is an object with one key, such as "
+        '{"base64": "..."}, {"float": "nan"} or {"$date": "2026-07-01"}.',
         rich_help_panel=GENERAL,
     ),
 ]
@@ -281,21 +279,6 @@ def print_json(fields: Mapping[str, Any]) -> None:
 
 def to_json(value: Any) -> str:
     """Return a value as JSON of printable ASCII characters."""
+    from gimmal.cli.json_values import jsonable  # noqa: PLC0415 - see gimmal.cli
+
     return json.dumps(jsonable(value)).replace("\x7f", "\\u007f")
-
-
-def jsonable(value: Any) -> Any:
-    """Return a value in the form that the help of `--json` describes."""
-    if isinstance(value, bytes):
-        return {"base64": base64.b64encode(value).decode("ascii")}
-    if isinstance(value, float) and not math.isfinite(value):
-        return {"float": str(value)}
-    if isinstance(value, Mapping):
-        return {_jsonable_key(key): jsonable(inner) for key, inner in value.items()}
-    if isinstance(value, list | tuple):
-        return [jsonable(inner) for inner in value]
-    return value
-
-
-def _jsonable_key(key: Any) -> str:
-    return f"base64:{base64.b64encode(key).decode('ascii')}" if isinstance(key, bytes) else str(key)

@@ -15,7 +15,9 @@ from gimmal.wire import commands
 from tests.fuzz.mutations import ODD_VALUES, mutated, mutated_bytes
 
 _VALUE: Final = {"name": "Ada", "base64:/w==": [1, 2.5, None, {"base64": "AP8="}, {"float": "inf"}]}
+_TIMES: Final = [{"$datetime": "2026-10-25T02:30:00+01:00[Europe/Berlin][fold=1]"}, {"$timedelta": "PT1.5S"}]
 _VALID: Final = (
+    {"key": "order:7", "value": {"$dict": [[{"$date": "2026-07-01"}, {"$decimal": "1.50"}], [7, _TIMES]]}},
     {"key": "user:7", "value": _VALUE, "ttl": 3599.2},
     {"key": "user:7", "type": "hash", "value": [["profile", _VALUE], [{"base64": "/w=="}, 1]], "ttl": 3599.2},
     {"key": "tags", "type": "set", "value": ["red", {"base64": "/w=="}]},

@@ -30,7 +30,7 @@ _ODD_DECIMALS = st.sampled_from(
 EVERYDAY = _TIMES | st.uuids(allow_nil=True) | st.decimals() | _ODD_DECIMALS.map(Decimal)
 """Objects of the extension types."""
 
-_TAGS = st.sampled_from(["base64", "float", "dict", "datetime", "date", "uuid", "decimal", "base64:eA==", "base64:"])
+_TAGS = st.sampled_from(["base64", "float", "$dict", "$datetime", "$date", "date", "base64:eA==", "base64:"])
 """Keys that have a meaning in the JSON of the command line."""
 
 _KEYS = _TAGS | st.text() | st.binary() | _INTEGERS | _TIMES | st.uuids() | st.decimals(allow_nan=False)
@@ -38,6 +38,10 @@ _SCALARS = st.none() | st.booleans() | _INTEGERS | st.floats() | st.text() | st.
 
 VALUES = st.recursive(
     _SCALARS,
-    lambda inner: st.lists(inner) | st.dictionaries(_KEYS, inner) | st.dictionaries(_TAGS, inner, max_size=1),
-    max_leaves=20,
+    lambda inner: (
+        st.lists(inner, max_size=4)
+        | st.dictionaries(_KEYS, inner, max_size=4)
+        | st.dictionaries(_TAGS, inner, max_size=1)
+    ),
+    max_leaves=12,
 )

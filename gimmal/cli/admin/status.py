@@ -276,7 +276,9 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     with shown_progress() as progress:
         report = compare_replicas(address_by_name, timeout, progress=progress, replicas=replicas)
     if as_json:
-        print_json({"equal": report.equal, "differing": report.differing, "unsettled": report.unsettled})
+        differing = {str(partition): digests for partition, digests in report.differing.items()}
+        unsettled = {str(partition): commits for partition, commits in report.unsettled.items()}
+        print_json({"equal": report.equal, "differing": differing, "unsettled": unsettled})
     else:
         print_lines(_described(report))
     return DONE if report.is_good else FAILED

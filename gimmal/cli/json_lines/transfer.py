@@ -1,14 +1,13 @@
 """Prints keys as JSON lines, and sets the keys of such lines.
 
 A line is `{"key": "user:7", "value": {"name": "Ada"}, "ttl": 3599.2}`, without `ttl` for a key that does not expire.
-Bytes are `{"base64": "..."}`, as everywhere in the command line.
+Keys and values have the form of `gimmal.cli.json_values`, as everywhere in the command line.
 
 The line of a collection has a `type`, and a list as its value: `hash` with [field, value] pairs, `set` with members,
 or `zset` with [member, score] pairs.
 """
 
 import asyncio
-import base64
 import json
 import os
 from collections.abc import AsyncIterable, AsyncIterator
@@ -16,6 +15,7 @@ from itertools import islice
 from typing import Any, BinaryIO, Final
 
 from gimmal.cli.app import print_text, to_json
+from gimmal.cli.json_values import is_pair, value_of_object
 from gimmal.cli.progress import CommandProgress
 from gimmal.client.admin.progress import Progress
 from gimmal.client.aio.client import AsyncClient, connect_async
@@ -32,7 +32,6 @@ from gimmal.types import Command
 _KEYS_AT_ONCE: Final = 200
 _COMMAND_BYTES: Final = 1024 * 1024
 _KINDS: Final[dict[str, int]] = {reads.TYPES[kind]: kind for kind in (HASH, SET, SORTED_SET)}
-_BASE64: Final = "base64"
 _FIELDS: Final = frozenset(["key", "value"])
 _VALUES: Final = Values()
 _COMMANDS: Final = Commands(1, _VALUES)  # only for its commands, not for their partitions
@@ -108,7 +107,7 @@ async def _write(client: AsyncClient, commands: list[Command]) -> None:
 def writes_of(number: int, line: bytes) -> list[Command]:
     """Return the writes that set the key of a line. Raises InvalidArgument with its number if it is malformed."""
     try:
-        fields = json.loads(line.decode(), object_hook=_value_of)
+        fields = json.loads(line.decode(), object_hook=value_of_object)
         if not (isinstance(fields, dict) and _FIELDS <= fields.keys() <= _FIELDS | {"ttl", "type"}):
             raise ValueError('expected {"key": ..., "value": ...}, optionally with "ttl" and "type"')
         if not isinstance(fields["key"], str | bytes):
@@ -127,7 +126,7 @@ def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any) -
     if type_name not in _KINDS:
         raise ValueError(f"the type is one of {', '.join(_KINDS)}")
     kind = _KINDS[type_name]
-    if not (isinstance(items, list) and items and (kind == SET or all(map(_is_pair, items)))):
+    if not (isinstance(items, list) and items and (kind == SET or all(map(is_pair, items)))):
         raise ValueError(f"the value of a {type_name} is a list of one or more {'members' if kind == SET else 'pairs'}")
     if kind == SET:
         pairs = [(member, b"") for member in items]
@@ -142,21 +141,3 @@ def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any) -
         (PUT_MEMBERS, data, kind, first, new_ttl_to_ms(ttl), 0, None),
         *[(PUT_MEMBERS, data, kind, more, 0, KEY_EXISTS, None) for more in others],
     ]
-
-
-def _is_pair(item: Any) -> bool:
-    return isinstance(item, list) and len(item) == 2
-
-
-def _value_of(fields: dict[str, Any]) -> Any:
-    """Return the value of a JSON object. This is the inverse of `gimmal.cli.app.jsonable`."""
-    if fields.keys() == {_BASE64}:
-        return base64.b64decode(fields[_BASE64], validate=True)
-    if fields.keys() == {"float"}:
-        return float(fields["float"])
-    return {_key_of(key): value for key, value in fields.items()}
-
-
-def _key_of(key: str) -> str | bytes:
-    encoding, _, data = key.partition(":")
-    return base64.b64decode(data, validate=True) if encoding == _BASE64 and data else key

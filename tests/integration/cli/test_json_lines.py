@@ -16,6 +16,8 @@ VALUES = {
     "nested": {"a": [1, None, 2.5, True], "b": {"c": b"x"}, b"\xff": 1},
     "infinite": float("inf"),
     "integer": -(2**63),
+    "like tags": [{"base64": "eA=="}, {"float": "inf"}, {"float": 1}, {"base64:eA==": 1}, {"$date": "2026-07-01"}],
+    "other keys": [{1: "int", "1": "text"}, {b"": "empty"}],
 }
 
 
@@ -70,7 +72,7 @@ def test_exported_collections_replace_their_keys(
 def test_export_reports_unreadable_values_and_continues(
     gimmal: Shell, gimmal_cluster: LocalCluster, gimmal_prefix: str
 ) -> None:
-    odd = {"timestamp": b"\xd6\xff\0\0\0\1", "deep": b"\x91" * 1_000 + b"\1", "no msgpack": b"\xc1"}
+    odd = {"extension": b"\xd6\x7f\0\0\0\1", "deep": b"\x91" * 1_000 + b"\1", "no msgpack": b"\xc1"}
     with gimmal_cluster.connect() as client:
         client.set_many({f"{gimmal_prefix}{number}": number for number in range(20)})
         for name, data in odd.items():  # as a client in another language may write them
@@ -91,6 +93,11 @@ def test_export_reports_unreadable_values_and_continues(
         ('{"key": "a", "value": {"base64": "*"}}', "line 2: "),
         ('{"key": "a", "value": {"base64": 5}}', "line 2: "),
         ('{"key": "a", "value": {"float": []}}', "line 2: "),
+        ('{"key": "a", "value": {"$date": "today"}}', "line 2: 'today' is not a valid date"),
+        ('{"key": "a", "value": {"$uuid": 5}}', "line 2: $uuid has a text"),
+        ('{"key": "a", "value": {"$time": "12:00[../x]"}}', "line 2: the time zone '../x' is unknown"),
+        ('{"key": "a", "value": {"$dict": ["ab"]}}', "line 2: $dict has a list of [key, value] pairs"),
+        ('{"key": "a", "value": {"$dict": [[[], 1]]}}', "line 2: "),
         ('{"key": "a", "value": 1, "ttl": "long"}', "line 2: "),
         ('{"key": "a", "type": "list", "value": [1]}', "line 2: the type is one of hash, set, zset"),
         ('{"key": "a", "type": "zset", "value": ["ab"]}', "line 2: the value of a zset is a list"),

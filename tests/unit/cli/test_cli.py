@@ -4,6 +4,7 @@ import re
 import socket
 import subprocess
 import sys
+from datetime import date
 from itertools import chain
 from typing import Any
 
@@ -13,10 +14,10 @@ from rich.console import Console
 
 from gimmal import __version__
 from gimmal.cli import app, application, keys, main
-from gimmal.cli.app import jsonable
 from gimmal.cli.demo import command as demo
 from gimmal.cli.demo.report import CheckFailed, Report
 from gimmal.cli.help_text import COMMANDS_BY_SUBJECT
+from gimmal.cli.json_values import jsonable
 from gimmal.cli.keys import value_of
 from gimmal.errors import NoRoute
 from gimmal.node.config import SETTINGS, NodeConfig, load_config
@@ -288,7 +289,10 @@ def test_only_an_integer_that_prints_as_given_is_stored_as_one(word: str, value:
     [
         (b"\xff\x00", {"base64": "/wA="}),
         ([b"a", (1, None)], [{"base64": "YQ=="}, [1, None]]),
-        ({1: True, b"k": "v"}, {"1": True, "base64:aw==": "v"}),
+        ({"date": "today", b"k": "v"}, {"date": "today", "base64:aw==": "v"}),
+        ({1: True, b"k": "v"}, {"$dict": [[1, True], [{"base64": "aw=="}, "v"]]}),
+        ({"float": "inf"}, {"$dict": [["float", "inf"]]}),
+        ({"date": date(2026, 7, 1)}, {"date": {"$date": "2026-07-01"}}),
         ([float("inf"), float("nan"), 1.5], [{"float": "inf"}, {"float": "nan"}, 1.5]),
     ],
 )
