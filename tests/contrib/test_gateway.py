@@ -6,6 +6,7 @@ import re
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import date
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -172,7 +173,9 @@ def test_python_clients_share_values_and_channels(cluster: LocalCluster, client:
     assert client.mget([b"k" + word for word in words]) == words
     with cluster.connect(timeout=30) as db, client.pubsub() as subscriber:
         assert db.incr("k7") == 8
-        db.set_many({"text": "ä", "list": [1]})
+        db.set_many({"text": "ä", "list": [1], "day": date(2026, 7, 1)})
+        with pytest.raises(redis.ResponseError, match="type date"):
+            client.get("day")
         with pytest.raises(redis.ResponseError, match="type list"):
             client.getdel("list")
         assert client.mget("text", "list") == ["ä".encode(), None]

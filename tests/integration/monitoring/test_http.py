@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -120,10 +121,15 @@ def test_all_metrics_are_documented(url: str) -> None:
 
 def test_dead_letters_are_shortened(db: Client, url: str) -> None:
     queue, group = db.queue(b"dead\xff"), group_of(b"dead\xff")
-    for payload in ({"a": b"1"}, "x" * 1_000, b"x" * 100_000):
+    for payload in ({"a": b"1"}, [Decimal("1.50")], "x" * 1_000, b"x" * 100_000):
         add_dead_letter(queue, payload)
     letters = json.loads(fetch(url, "/api/dead-letters", body=group)[1])
-    assert [letter["payload"] for letter in letters] == ["{'a': b'1'}", f"'{'x' * 499}…", "(100,005 bytes)"]
+    assert [letter["payload"] for letter in letters] == [
+        "{'a': b'1'}",
+        "[Decimal('1.50')]",
+        f"'{'x' * 499}…",
+        "(100,005 bytes)",
+    ]
     assert fetch(url, "/api/dead-letters", body=group_of(b"missing"))[0] == 404
 
 
