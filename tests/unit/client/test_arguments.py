@@ -258,7 +258,7 @@ def test_consumer_options_are_checked_when_the_consumer_is_created() -> None:
 
 def message(number: int, payload: Any = None, queue: bytes = b"q") -> Message:
     receipt = Receipt(queue, b"default", 0, number, 7, bytes(16))
-    return Message(receipt.message_id, payload, 1.5, 1, 0, _receipt=receipt)
+    return Message(receipt.message_id, payload, 1.5, 1, 0, _receipt=receipt, _queue=receipt.queue)
 
 
 def test_messages_are_immutable_and_equal_by_their_ids() -> None:

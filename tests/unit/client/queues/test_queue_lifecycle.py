@@ -1,6 +1,7 @@
 """Creating, changing and deleting queues, and the effect on other clients."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -260,3 +261,16 @@ def test_a_purge_drops_waiting_messages_and_keeps_those_in_flight(world: QueueWo
     queue.now(queue.nack(held[1], delay_ms=0))
     assert [message.id for message in queue.now(queue.consume(most=9))] == [held[1].id]
     assert do(world, queue, admin.purge_dead_letters(queue.shards, b"default")) == 1
+
+
+def test_messages_of_different_queues_differ_although_their_ids_are_equal(client: QueueClient) -> None:
+    queues = [client.queue(f"q{number}") for number in range(8)]
+    messages, letters = [], []
+    for queue in queues:
+        queue.now(queue.produce("a"))
+        messages += queue.now(queue.consume())
+        queue.now(queue.nack(messages[-1], requeue=False))
+        letters += queue.now(queue.begin(admin.dead_letters(queue.shards, b"default", 10, VALUES.decode)))
+    for found in (messages, letters):
+        assert len({replace(one, id="0-1") for one in found}) == len(queues)
+        assert replace(found[0], attempts=7) == found[0]
