@@ -7,7 +7,6 @@ operation. So a thread that has lost its lease can neither release nor extend th
 A waiter watches the key until it does not exist, and then tries again. Waiters have no order.
 """
 
-import os
 import threading
 import time
 from types import TracebackType
@@ -17,6 +16,7 @@ from gimmal.client.arguments import ProcessBound
 from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow, FlowRunner
+from gimmal.client.keys import claims
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.numbers import Duration, seconds
 from gimmal.errors import GimmalError, LockNotAvailable, StaleLease
@@ -60,6 +60,7 @@ class Lock(ProcessBound):
         self._timeout = seconds("timeout", timeout, may_be_infinite=True)
         self._token_by_holder: dict[object, int] = {}
         self._has_lost_holder = False
+        self._releasing: set[int] = set()  # the tokens whose `release` has had no reply
 
     def __enter__(self) -> Self:
         if not self.acquire():
@@ -71,11 +72,14 @@ class Lock(ProcessBound):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        token = self._token_by_holder.get(self._holder(), 0)
         try:
             self.release()
         except GimmalError:
             if error is None:  # else the error of the block is the one to be seen
                 raise
+        finally:
+            self._forget(token)  # nobody repeats this release
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
@@ -96,6 +100,7 @@ class Lock(ProcessBound):
         """Acquire the lock; return False if others held it for `timeout` seconds (default: that of the lock).
 
         With a `timeout` of 0 this does not wait. If nodes do not reply, it takes up to the client's own timeout longer.
+        If the call is interrupted or raises an error, it leaves no lock: the client frees it in the background.
 
         Example:
             ```python
@@ -110,30 +115,42 @@ class Lock(ProcessBound):
         wait_s = self._timeout if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
         token = self._run_flow(self._claim(time.monotonic() + wait_s), None, extra_s=wait_s)
         if token:
-            self._has_lost_holder |= bool(self._token_by_holder)
+            self._has_lost_holder |= not self._releasing.issuperset(self._token_by_holder.copy().values())
             self._token_by_holder[threading.get_ident()] = token
         return bool(token)
 
     def _claim(self, give_up_at: float) -> Flow[int]:
         """Return the token, or 0 if others have held the lock until `give_up_at`."""
-        while not (token := (yield self._commands.claim(self._key, _owner(), self._lease_s))):
+        while not (token := (yield from claims.claim(self._commands, self._key, self._lease_s))):
             is_free = False
             while not is_free:
                 if (left_s := give_up_at - time.monotonic()) <= 0:
                     return 0
                 is_free = bool((yield from wait_for_records(self._commands, {self._key: None}, min(left_s, _WATCH_S))))
-        return int(token)
+        return token
 
     def release(self) -> None:
         """Release the lock.
+
+        If the call is interrupted or nodes do not reply, the client continues in the background, and `release` can be
+        repeated. A repetition cannot tell whether the lease had expired, and raises no `StaleLease`.
 
         Raises:
             StaleLease: the lock is not held here, or its lease had expired: others may have held it meanwhile.
         """
         token = self.token
-        del self._token_by_holder[self._holder()]
-        if not self._call(self._commands.delete(self._key, token)):
+        is_repeated = token in self._releasing
+        self._releasing.add(token)
+        is_deleted = self._run_flow(claims.free(self._commands, self._key, token), None)
+        self._forget(token)
+        if not is_deleted and not is_repeated:
             raise self._lost()
+
+    def _forget(self, token: int) -> None:
+        for holder, held in self._token_by_holder.copy().items():
+            if held == token:
+                self._token_by_holder.pop(holder, None)
+        self._releasing.discard(token)
 
     def extend(self, lease: Duration | None = None) -> None:
         """Let the lease end in `lease` seconds from now (default: that of the lock). Raises StaleLease as `release`."""
@@ -158,8 +175,3 @@ class Lock(ProcessBound):
 def _only(call: Call[T]) -> Flow[T]:
     result: T = yield call
     return result
-
-
-def _owner() -> str:
-    """Return the value of the key, which shows an operator who holds the lock."""
-    return f"{os.uname().nodename}, process {os.getpid()}"

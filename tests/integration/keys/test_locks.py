@@ -51,6 +51,24 @@ def test_tasks_share_a_lock(gimmal_cluster: LocalCluster, gimmal_prefix: str) ->
     assert asyncio.run(use()) == 20
 
 
+def test_a_cancelled_acquire_leaves_no_lock(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
+    async def use() -> None:
+        async with gimmal_cluster.connect_async(timeout=60.0) as db:
+            lock = db.lock(gimmal_prefix, lease=3_600, timeout=60)
+            for turns in range(1, 6):
+                async with lock:
+                    pass
+                task = asyncio.create_task(lock.acquire())
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+                if not task.cancel():
+                    await lock.release()
+                await asyncio.wait([task])
+            assert await lock.acquire()
+
+    asyncio.run(use())
+
+
 def test_a_lock_that_others_hold_is_not_available(db: gimmal.Client, gimmal_prefix: str) -> None:
     with db.lock(gimmal_prefix) as held:
         assert db.ttl(f"lock:{gimmal_prefix}") > 25
