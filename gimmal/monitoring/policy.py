@@ -1,6 +1,6 @@
 """Decides which HTTP requests are permitted. Probes need no permission.
 
-- Names, counts and dead letters need the password. A node with a key and without a password does not serve them.
+- Names, counts and messages need the password. A node with a key and without a password does not serve them.
 - Without a password, a request must name this node as its host. Otherwise a web site could point its own name at the
   node, and read from it through the browser of an operator (DNS rebinding).
 - No request changes anything, and browsers show no response to another site. So there is no check of the origin.
@@ -38,12 +38,12 @@ class Policy:
         self._hosts = {"localhost", *map(_host_of, addresses)}
         if not (self._password or access is not None or config.insecure or is_loopback(config.http)):
             raise ConfigError(
-                f"node {config.name} would serve dead letters to every program that reaches {config.http}. Set "
+                f"node {config.name} would serve payloads to every program that reaches {config.http}. Set "
                 "--http-password-file, or use --insecure if all programs in this network are trusted"
             )
 
     def check_viewer(self, request: Request) -> None:
-        """Check that a request may see the names, counts and dead letters of the cluster."""
+        """Check that a request may see the names, counts and messages of the cluster."""
         host = _host_of(request.headers.get("host", ""))
         if self._password:
             if not hmac.compare_digest(_password_in(request), self._password):

@@ -1,4 +1,4 @@
-"""The queues and dead letters of the live page, read through a client with all rights. The caller checks rights.
+"""The queues and their messages on the live page, read through a client with all rights. The caller checks rights.
 
 The client connects at its first use. It runs in one thread, so a long reply does not block the loop of the node, and
 only one reply is in memory at a time.
@@ -16,6 +16,7 @@ from typing import Any, Final
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.deliveries import QueueSummary
 from gimmal.client.options import KeySource
+from gimmal.client.queues import peek
 from gimmal.client.queues.admin import sample_dead_letters
 from gimmal.client.sync.client import Client
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound
@@ -25,7 +26,7 @@ from gimmal.wire.codec import unpack_value
 
 _TIMEOUT_S: Final = 4.0
 _GROUPS_MAX: Final = 500
-_LETTERS_MAX: Final = 20
+_MESSAGES_MAX: Final = 20
 _DECODED_BYTES_MAX: Final = 65_536
 _TEXT_MAX: Final = 500
 
@@ -47,6 +48,10 @@ class QueueView:
     async def dead_letters(self, queue: bytes, group: bytes) -> Any:
         """Return some dead letters of a group, with the start of their payloads."""
         return await self._run(lambda db: _dead_letters(db, queue, group))
+
+    async def messages(self, queue: bytes, group: bytes, state: int | None) -> Any:
+        """Return some unsettled messages of a group, with the start of their payloads."""
+        return await self._run(lambda db: _messages(db, queue, group, state))
 
     async def _run(self, call: Callable[[Client], Any]) -> Any:
         status, result = await asyncio.wrap_future(self._thread.submit(self._call, call))
@@ -76,7 +81,7 @@ class QueueView:
 
 def _dead_letters(db: Client, queue: bytes, group: bytes) -> list[dict[str, Any]]:
     """Return a sample. `Queue.dead_letters` reads all shards at once, which can take gigabytes."""
-    sample = sample_dead_letters(db.queue(queue)._shards, group, _LETTERS_MAX)
+    sample = sample_dead_letters(db.queue(queue)._shards, group, _MESSAGES_MAX)
     return [
         {
             "id": letter.id,
@@ -86,6 +91,21 @@ def _dead_letters(db: Client, queue: bytes, group: bytes) -> list[dict[str, Any]
             "failed_at": letter.last_failure,
         }
         for letter in db._run_flow(sample, None)
+    ]
+
+
+def _messages(db: Client, queue: bytes, group: bytes, state: int | None) -> list[dict[str, Any]]:
+    sample = peek.sample(db.queue(queue)._shards, group, state, _MESSAGES_MAX)
+    return [
+        {
+            "id": message.id,
+            "payload": _preview(message.payload),
+            "consumer": message.consumer,
+            "attempts": message.attempts,
+            "created_at": message.created_at,
+            "due_at": message.due_at,
+        }
+        for message in db._run_flow(sample, None)
     ]
 
 

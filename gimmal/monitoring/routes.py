@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from gimmal.client.arguments import name_bytes
 from gimmal.client.options import NO_KEY, KeySource
+from gimmal.client.queues.peek import state_of
 from gimmal.errors import InvalidArgument
 from gimmal.monitoring import metrics
 from gimmal.monitoring.cluster_view import ClusterView
@@ -68,6 +69,7 @@ class Routes:
             ("GET", "/api/cluster"): _Shared(self._nodes),
             ("GET", "/api/queues"): _Shared(self._groups),
             ("POST", "/api/dead-letters"): self._dead_letters,
+            ("POST", "/api/messages"): self._messages,
         }
 
     async def respond(self, request: Request) -> Response:
@@ -102,13 +104,24 @@ class Routes:
         return _json(await self._queues.groups())
 
     async def _dead_letters(self, request: Request) -> Response:
-        try:
-            fields = json.loads(request.body)
-            queue, group = (name_bytes(name, bytes.fromhex(fields[name])) for name in ("queue", "group"))
-        except (ValueError, TypeError, KeyError, RecursionError, InvalidArgument):
-            text = "cannot read the request: send a JSON object with 'queue' and 'group' in hex digits"
-            raise HttpError(HTTPStatus.BAD_REQUEST, text) from None
+        queue, group, _ = _selection_in(request)
         return _json(await self._queues.dead_letters(queue, group))
+
+    async def _messages(self, request: Request) -> Response:
+        return _json(await self._queues.messages(*_selection_in(request)))
+
+
+def _selection_in(request: Request) -> tuple[bytes, bytes, int | None]:
+    """Return the queue, the group and the state of the messages that a request asks for."""
+    try:
+        fields = json.loads(request.body)
+        queue, group = (name_bytes(name, bytes.fromhex(fields[name])) for name in ("queue", "group"))
+        return queue, group, state_of(fields.get("status"))
+    except (ValueError, TypeError, KeyError, RecursionError, InvalidArgument):
+        text = (
+            "cannot read the request: send a JSON object with 'queue' and 'group' in hex digits, and a known 'status'"
+        )
+        raise HttpError(HTTPStatus.BAD_REQUEST, text) from None
 
 
 class _Shared:

@@ -401,6 +401,7 @@ QUEUE_SCENARIOS = [
     ),
     Scenario("Queue.pause", lambda c: c.queue.pause(), None, is_paused=True),
     Scenario("Queue.resume", lambda c: (c.queue.pause(), c.queue.resume()), (None, None)),
+    Scenario("Queue.peek", lambda c: sorted(message.payload for message in c.queue.peek()), ["x", "y"]),
     Scenario("Queue.dead_letters", lambda c: [letter.payload for letter in c.queue.dead_letters()], ["d"]),
     Scenario("Client.queues", lambda c: c.prefix in [queue.name for queue in c.db.queues()], True),
     Scenario(

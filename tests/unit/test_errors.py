@@ -21,7 +21,7 @@ ERRORS = [
 ]
 
 
-@pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, lambda error: pickle.loads(pickle.dumps(error))])  # noqa: S301
+@pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, lambda error: pickle.loads(pickle.dumps(error))])
 def test_an_error_keeps_its_type_text_and_attributes(clone: Callable[[Any], Any]) -> None:
     for error in ERRORS:
         other = clone(error)
@@ -31,5 +31,5 @@ def test_an_error_keeps_its_type_text_and_attributes(clone: Callable[[Any], Any]
 def test_an_error_of_several_keys_is_among_its_own_failures() -> None:
     error = OperationTimeout("text", maybe_applied=True)
     error.done, error.failed = ["a"], {"b": error}
-    other = pickle.loads(pickle.dumps(error))  # noqa: S301
+    other = pickle.loads(pickle.dumps(error))
     assert (other.done, other.failed, other.maybe_applied) == (["a"], {"b": other}, True)

@@ -176,16 +176,22 @@ function showGroups() {
 }
 
 function groupRow(group) {
-  const button = element("button", { class: "bad", value: group.id }, `Show ${number(group.dead_letter)}`);
+  const count = (name) => {
+    const attributes = { class: "count", name, value: group.id, title: "Show these messages" };
+    return group[name] ? element("button", attributes, number(group[name])) : number(group[name]);
+  };
+  const letters = { class: "bad", name: "dead_letter", value: group.id };
   return row(
     [group.queue.text, group.group.text || MISSING, rules(group)],
     [
       group.group.text ? sparkline(group.trend) : "",
-      number(group.pending),
+      count("pending"),
       group.pending ? duration(group.oldest_age) : MISSING,
-      ...[group.in_progress, group.delayed, group.completed].map(number),
+      count("in_progress"),
+      count("delayed"),
+      number(group.completed),
       group.retention ? number(group.retained) : MISSING,
-      group.dead_letter ? button : number(group.dead_letter),
+      group.dead_letter ? element("button", letters, `Show ${number(group.dead_letter)}`) : number(group.dead_letter),
     ],
   );
 }
@@ -210,34 +216,53 @@ function sparkline(values) {
   return element("svg", {}, element("polygon", { points: `0,24 ${points} 120,24` }), element("polyline", { points }));
 }
 
-// -- dead letters -------------------------------------------------------------------------------------------------
+// -- messages -----------------------------------------------------------------------------------------------------
+
+const date = (seconds) => new Date(seconds * 1000).toLocaleString();
+
+// The lists that the dialog shows, by the name of their count. `text` and `time` are columns: heading and content.
+const CREATED = ["Created", (message) => date(message.created_at)];
+const PEEKED = { path: "api/messages", hint: 'The command "gimmal queue peek" lists more.' };
+const LISTS = {
+  pending: { ...PEEKED, title: "Pending messages", time: CREATED },
+  delayed: { ...PEEKED, title: "Delayed messages", time: ["Due", (message) => date(message.due_at)] },
+  in_progress: { ...PEEKED, title: "Messages in progress", text: ["Consumer", (one) => one.consumer], time: CREATED },
+  dead_letter: {
+    path: "api/dead-letters",
+    hint: 'The command "gimmal queue redrive" requeues dead letters.',
+    title: "Dead letters",
+    text: ["Error", (letter) => letter.error],
+    time: ["Failed", (letter) => date(letter.failed_at)],
+  },
+};
 
 let opened;
 
-async function openLetters(group) {
-  opened = group;
-  $("letters-title").textContent = `Dead letters of ${group.queue.text}, group ${group.group.text}`;
-  $("letters-note").textContent = "Waiting for the cluster…";
-  update($("letters"), []);
+async function openMessages(group, name) {
+  const { path, hint, title, text = ["", () => ""], time } = LISTS[name];
+  const body = { queue: group.queue.hex, group: group.group.hex, status: name === "dead_letter" ? null : name };
+  opened = body;
+  $("messages-title").textContent = `${title} of ${group.queue.text}, group ${group.group.text}`;
+  $("messages-text").textContent = text[0];
+  $("messages-time").textContent = time[0];
+  $("messages-note").textContent = "Waiting for the cluster…";
+  update($("messages"), []);
   if (!$("dialog").open) $("dialog").showModal();
   try {
-    const letters = await request("api/dead-letters", { queue: group.queue.hex, group: group.group.hex });
-    if (group !== opened) return;
-    update($("letters"), letters.map(letterRow));
-    const shown = letters.length < group.dead_letter ? `Showing ${letters.length} of ${group.dead_letter}. ` : "";
-    $("letters-note").textContent = `${shown}The command "gimmal queue redrive" requeues dead letters.`;
+    const messages = await request(path, body);
+    if (body !== opened) return;
+    const rowOf = (one) => row([one.id, element("code", {}, one.payload), text[1](one)], [number(one.attempts), time[1](one)]);
+    update($("messages"), messages.map(rowOf));
+    const shown = messages.length < group[name] ? `Showing ${messages.length} of ${number(group[name])}. ` : "";
+    $("messages-note").textContent = shown + hint;
   } catch (error) {
-    if (group === opened) $("letters-note").textContent = error.message;
+    if (body === opened) $("messages-note").textContent = error.message;
   }
-}
-
-function letterRow({ id, payload, error, attempts, failed_at }) {
-  return row([id, element("code", {}, payload), error], [number(attempts), new Date(failed_at * 1000).toLocaleString()]);
 }
 
 $("filter").oninput = showGroups;
 $("queues").onclick = ({ target }) => {
-  if (target.matches("button")) openLetters(groups.get(target.value));
+  if (target.matches("button")) openMessages(groups.get(target.value), target.name);
 };
 $("close").onclick = () => $("dialog").close();
 

@@ -13,6 +13,7 @@ from gimmal.store.keys import Refused
 from gimmal.store.queues import Queues, Shard
 from gimmal.store.queues.commands import DEAD_LETTERS
 from gimmal.store.queues.message import Message
+from gimmal.store.queues.peek import PEEK
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED
 from gimmal.store.queues.schedules import LIST_SCHEDULES
 from gimmal.timing.calendar import Calendar
@@ -48,6 +49,11 @@ def _dead_letter(shard: Shard, calendar: Calendar, row: Any) -> Any:
     return number, payload, date_of(shard.messages[number], calendar), attempts, retries, dated
 
 
+def _peeked(shard: Shard, calendar: Calendar, row: Any) -> Any:
+    number, payload, _, due_ms, *others = row
+    return number, payload, date_of(shard.messages[number], calendar), due_ms and calendar.date_of(due_ms), *others
+
+
 def _schedule(shard: Shard, calendar: Calendar, row: Any) -> Any:
     name, rule, last_ms, next_ms = row
     return name, rule, calendar.date_of(last_ms), next_ms
@@ -56,6 +62,7 @@ def _schedule(shard: Shard, calendar: Calendar, row: Any) -> Any:
 _DATED_ROWS: Final[dict[int, Callable[[Shard, Calendar, Any], Any]]] = {
     READ_RETAINED: _retained,
     DEAD_LETTERS: _dead_letter,
+    PEEK: _peeked,
     LIST_SCHEDULES: _schedule,
 }
 """The reads whose results have times, and how to convert one of their rows."""

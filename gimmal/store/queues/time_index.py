@@ -109,6 +109,25 @@ class TimeIndex:
         oldest = self._oldest[:whole]
         return min([*oldest, _lowest(part)] if part else oldest, default=0)
 
+    def due(self, now_ms: int, max_count: int) -> list[int]:
+        """Return the numbers of at most `max_count` messages whose time has come, the earliest first."""
+        after = now_ms + 1 << _NUMBER_BITS
+        return [item & _NUMBER for item in self._items_from(0, max_count) if item < after]
+
+    def not_due(self, now_ms: int, max_count: int) -> list[int]:
+        """Return the numbers of at most `max_count` messages whose time has not come, the earliest first."""
+        return [item & _NUMBER for item in self._items_from(now_ms + 1 << _NUMBER_BITS, max_count)]
+
+    def _items_from(self, lowest: int, max_count: int) -> list[int]:
+        items: list[int] = []
+        for place in range(bisect_left(self._lasts, lowest), len(self._blocks)):
+            block = self._blocks[place]
+            start = bisect_left(block, lowest)
+            items += block[start : start + max_count - len(items)]
+            if len(items) == max_count:
+                break
+        return items
+
     def _due(self, now_ms: int) -> tuple[int, list[int]]:
         """Return the number of blocks in which all messages are due, and the items that are due in the next one."""
         after = now_ms + 1 << _NUMBER_BITS

@@ -75,6 +75,20 @@ def test_dead_letters_are_shown_redriven_and_purged(gimmal: Shell, gimmal_cluste
     assert (status, error["error"]) == (1, "QueueNotFound")
 
 
+def test_peek_shows_messages_and_leaves_them(gimmal: Shell, key: str) -> None:
+    later = gimmal("queue", "produce", key, "later", "--delay", "600")[1].strip()
+    now = gimmal("queue", "produce", key, "now")[1].strip()
+    assert gimmal("queue", "peek", key) == (0, f'{now}  pending  0  "now"\n{later}  delayed  0  "later"\n', "")
+    (message,) = gimmal.json("queue", "peek", key, "--status", "delayed")[1]["messages"]
+    assert (message["id"], message["status"], round(message["due_at"] - message["created_at"])) == (
+        later,
+        "delayed",
+        600,
+    )
+    assert gimmal("queue", "peek", key, "--status", "lost")[0] == 2
+    assert gimmal("queue", "consume", key) == (0, "now\n", "")
+
+
 def test_a_queue_is_listed_changed_and_deleted(gimmal: Shell, key: str) -> None:
     assert gimmal("queue", "produce", key, "a")[0] == 0
     assert gimmal("queue", "update", key, "--max-retries", "7") == (0, "", "")

@@ -133,6 +133,17 @@ def test_dead_letters_are_shortened(db: Client, url: str) -> None:
     assert fetch(url, "/api/dead-letters", body=group_of(b"missing"))[0] == 404
 
 
+def test_unsettled_messages_are_listed_by_status(db: Client, url: str) -> None:
+    queue, group = db.queue("unsettled"), group_of(b"unsettled")
+    queue.produce("x" * 1_000)
+    queue.produce("later", delay=600)
+    for status, payloads in {"pending": [f"'{'x' * 499}…"], "delayed": ["'later'"], "in_progress": []}.items():
+        messages = json.loads(fetch(url, "/api/messages", body=group | {"status": status})[1])
+        assert [message["payload"] for message in messages] == payloads
+    assert fetch(url, "/api/messages", body=group | {"status": ["lost"]})[0] == 400
+    assert fetch(url, "/api/messages", body=group_of(b"missing"))[0] == 404
+
+
 def test_a_node_reads_only_some_large_dead_letters(db: Client, url: str) -> None:
     queue = db.queue("large", shards=4)
     for _ in range(4):
@@ -158,8 +169,8 @@ def test_a_node_with_a_key_needs_the_password() -> None:
         wait_until(lambda: fetch(url, "/readyz") == (200, "serving\n"), "the node is ready")
         for path in ("/", "/metrics", "/api/cluster", "/api/queues"):
             assert [fetch(url, path, headers)[0] for headers in ({}, login("wrong"), viewer)] == [401, 401, 200]
-        statuses = [fetch(url, "/api/dead-letters", headers, group_of(b"jobs"))[0] for headers in ({}, viewer)]
-        assert statuses == [401, 200]
+        for path in ("/api/dead-letters", "/api/messages"):
+            assert [fetch(url, path, headers, group_of(b"jobs"))[0] for headers in ({}, viewer)] == [401, 200]
 
 
 @pytest.mark.slow

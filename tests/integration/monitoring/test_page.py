@@ -85,10 +85,10 @@ def test_the_page_follows_a_killed_node_and_a_filling_queue(browser: Chrome) -> 
         wait_until(lambda: len(browser.find_elements(CSS, "#partitions .behind")) == 64, "n3 is out of sync")
         screenshot(browser, "body", "page-node-killed")
 
-        browser.find_element(CSS, "#queues button").click()
-        wait_for_text(browser, "#letters", "ada@example.com")
+        browser.find_element(CSS, "#queues button.bad").click()
+        wait_for_text(browser, "#messages", "ada@example.com")
         screenshot(browser, "#dialog", "page-dead-letters")
-        wait_for_text(browser, "#letters-note", "gimmal queue redrive")
+        wait_for_text(browser, "#messages-note", "gimmal queue redrive")
         browser.find_element(CSS, "#close").click()
 
         cluster.start("n3")
@@ -109,6 +109,14 @@ def test_markup_stays_text(browser: Chrome) -> None:
         browser.get(cluster.urls["n1"].replace("//", f"//any:{HTTP_PASSWORD}@"))
         wait_for_text(browser, "#queues", markup)
         wait_for_text(browser, "#queues", "retains 0.5 s")
-        browser.find_element(CSS, "#queues button").click()
-        wait_for_text(browser, "#letters", markup)
+        browser.find_element(CSS, "#queues button.bad").click()
+        wait_for_text(browser, "#messages", markup)
+        assert browser.find_elements(CSS, ".injected") == []
+        browser.find_element(CSS, "#close").click()
+        db.queue(markup).produce(f"held {markup}")
+        db.queue(markup).consume(f"worker {markup}")
+        wait_until(lambda: bool(browser.find_elements(CSS, "button[name=in_progress]")), "the page has the message")
+        browser.find_element(CSS, "button[name=in_progress]").click()
+        for text in (f"held {markup}", f"worker {markup}"):
+            wait_for_text(browser, "#messages", text)
         assert browser.find_elements(CSS, ".injected") == []

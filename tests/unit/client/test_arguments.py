@@ -276,7 +276,14 @@ def test_messages_are_immutable_and_equal_by_their_ids() -> None:
 
 
 def test_a_message_status_is_a_string() -> None:
-    assert [str(status) for status in MessageStatus] == ["pending", "in_progress", "completed", "failed", "retained"]
+    assert [str(status) for status in MessageStatus] == [
+        "pending",
+        "delayed",
+        "in_progress",
+        "completed",
+        "failed",
+        "retained",
+    ]
     assert MessageStatus("failed") is MessageStatus.FAILED
 
 

@@ -12,6 +12,7 @@ from gimmal.security.key_pairs import SECRET_PREFIX, KeyPair, encode
 from gimmal.store import keys as kv
 from gimmal.store.channels import PUBLISH
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.peek import PEEK
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.commands import PREPARE
 from gimmal.store.transactions.steps import ORDER
@@ -55,6 +56,7 @@ PERMITTED: dict[int, Command] = {
     queue_commands.RELEASE_UNSTARTED: (SHARD, b"g", CLIENT, ((1, 1),)),
     queue_commands.EXTEND: (SHARD, b"g", CLIENT, ((1, 1),), 1),
     queue_commands.DEAD_LETTERS: (SHARD, b"g", 0, 1),
+    PEEK: (SHARD, b"g", None, 0, 1),
 }
 """Arguments that `page:*` and `emails` cover."""
 
@@ -234,3 +236,8 @@ def test_the_order_of_messages_locks_only_keys_that_the_client_may_write() -> No
     assert may_lock(b"page:7", b"page:8")
     assert not may_lock(b"page:7", b"account:7")
     assert not may_lock(b"page:7", shard=b"{bills/3}")
+
+
+def test_a_producer_cannot_read_the_payloads_of_others() -> None:
+    for code in (PEEK, queue_commands.DEAD_LETTERS):
+        assert not granting('produce = ["*"]').may((code, *PERMITTED[code]))
