@@ -43,8 +43,8 @@ class ProcessGroup:
             raise
 
     def start_node(self, arguments: list[str], log: Path) -> "subprocess.Popen[bytes]":
-        """Start `gimmal node` with these arguments. Its output is appended to `log`."""
-        return self.start_module(["gimmal", "node", *arguments], log)
+        """Start a node with flags of `gimmal node`, each as `--flag=value`. Its output is appended to `log`."""
+        return self.start_module(["gimmal.launcher.from_flags", *arguments], log)
 
     def start_module(self, arguments: list[str], log: Path) -> "subprocess.Popen[bytes]":
         """Start a Python module with these arguments. Its output is appended to `log`."""

@@ -321,3 +321,10 @@ def test_without_network_faults_nodes_serve_and_faults_are_refused() -> None:
         for fault in faults:
             with pytest.raises(InvalidArgument, match="use network_faults=True"):
                 fault()
+
+
+def test_a_cluster_needs_no_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['typer'] = sys.modules['rich'] = None")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    with LocalCluster(1, partitions=16) as cluster, cluster.connect(timeout=60) as db:
+        assert db.incr("count") == 1
