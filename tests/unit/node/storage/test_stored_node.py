@@ -469,6 +469,17 @@ def test_a_full_disk_refuses_new_data_until_there_is_space(monkeypatch: pytest.M
     assert node.ask((kv.EXISTS, b"0")) is True
 
 
+def test_a_disk_without_any_space_refuses_the_second_attempt_to_open_a_session() -> None:
+    node = StoredNode()
+    node.segments.disk_bytes = node.segments.size_bytes()
+    assert node.ask((OPEN_SESSION,)) == "nothing"
+    node.wait(1.5)
+    assert node.ask((OPEN_SESSION,)) == Refusal.OUT_OF_DISK
+    node.segments.disk_bytes += 100_000
+    node.wait(2.0)
+    assert node.ask((OPEN_SESSION,)) > max(Refusal)
+
+
 def test_a_node_starts_without_space_for_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WriteAheadLog, "space", lambda _: (10, 1_000))
     node = StoredNode()
