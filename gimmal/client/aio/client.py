@@ -119,10 +119,12 @@ class AsyncClient(AsyncOperations, ProcessBound):
                 await asyncio.sleep(pause_s)
             self._seeds, self._key = (store.address,), store.key
             await self._open_network()
-        except BaseException:
+        except BaseException as error:
+            store.explain(error)
             store.release()
             raise
         store.on_moved = self._current_network_client().add_seed
+        store.on_lost = self._current_network_client().close_from_anywhere
 
     async def _open_network(self) -> None:
         network_client = AsyncNetworkClient(self._seeds, self._network, self._key)
@@ -184,8 +186,8 @@ class AsyncClient(AsyncOperations, ProcessBound):
 
     @property
     def is_closed(self) -> bool:
-        """Whether `close` was called."""
-        return self._is_closed
+        """Whether `close` was called, or the directory of its local store is gone."""
+        return self._is_closed or bool(self._store and self._store.why_lost)
 
     def _current_network_client(self, timeout: float | None = None) -> AsyncNetworkClient:
         if self._network_client is None:

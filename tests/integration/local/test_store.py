@@ -310,3 +310,23 @@ def test_a_store_whose_log_was_cut_says_so(directory: Path) -> None:
         wait_until(lambda: bool(db.cluster().partitions[0].returned), "the node is registered")
         with pytest.raises(gimmal.GimmalError, match="the log on n1 is damaged or cut"):
             db.get("key1", timeout=1.0)
+
+
+def test_the_clients_of_a_deleted_store_say_so_and_shared_opens_a_new_one(directory: Path) -> None:
+    url = f"{url_of(directory)}?timeout=60"
+
+    async def run() -> None:
+        with gimmal.shared(url) as db:
+            async with gimmal.open_async(directory, timeout=LONG_S) as other:
+                assert db.incr("count") == 1
+                shutil.rmtree(directory)
+                await asyncio.to_thread(wait_until, lambda: db.is_closed and other.is_closed, "both have noticed it")
+                with pytest.raises(gimmal.ClientClosed, match="was deleted while it was open"):
+                    db.get("count")
+                with pytest.raises(gimmal.ClientClosed, match="was deleted while it was open"):
+                    await other.get("count")
+            with gimmal.shared(url) as new:
+                assert new.incr("count") == 1
+                assert (directory / "node.version").read_text() == gimmal.__version__
+
+    asyncio.run(run())

@@ -1,7 +1,11 @@
 """The URL, the locks and the errors of a local store, without a node."""
 
+import asyncio
 import os
 import shutil
+import socket
+import threading
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -168,3 +172,47 @@ def test_a_wrong_path_is_not_taken_for_an_empty_store(
     assert main([*words.split(), url_of("typo")]) == 2
     assert "cannot find a store" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.fixture
+def unreachable(tmp_path: Path) -> Iterator[Path]:
+    """A store whose node has its lock, and an address that refuses connections."""
+    (path := tmp_path / "state").mkdir()
+    node = NodeLock(StoreDirectory(path))
+    assert node.try_acquire()
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", 0))
+        node.write(NodeRecord(7, is_permanent=True, address=f"127.0.0.1:{taken.getsockname()[1]}"))
+        yield path
+    os.close(node._descriptor)
+
+
+def test_open_says_that_a_node_runs_in_another_network(unreachable: Path) -> None:
+    async def open_async() -> None:
+        await gimmal.open_async(unreachable, timeout=0.1)
+
+    for attempt in (lambda: gimmal.open(unreachable, timeout=0.1), lambda: asyncio.run(open_async())):
+        with pytest.raises(gimmal.NoRoute, match=r"its node runs \(process 7\).*share their network"):
+            attempt()
+
+
+@pytest.mark.parametrize("version", ["0.1.9", gimmal.__version__])
+def test_open_warns_of_a_node_with_another_version(
+    unreachable: Path, version: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    (unreachable / "node.version").write_text(version)
+    store = LocalStore(unreachable)
+    store.open()
+    store.release()
+    assert (f"runs gimmal {version}" in caplog.text) == (version != gimmal.__version__)
+
+
+def test_a_moved_store_is_lost_when_its_node_has_ended(unreachable: Path) -> None:
+    store, lost = LocalStore(unreachable), threading.Event()
+    store.open()
+    store.on_lost = lambda why: lost.set()
+    unreachable.rename(unreachable.with_name("moved"))
+    assert lost.wait(60)
+    with pytest.raises(gimmal.ClientClosed, match="was moved while it was open"):
+        store.open()
+    assert not unreachable.exists()
