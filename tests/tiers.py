@@ -30,7 +30,7 @@ class Kind(Enum):
     """A kind of tests, with its folders, files or single tests. If several paths match a test, the longest decides."""
 
     RULES = ("tests/test_tidy.py", "tests/test_architecture.py", "tests/test_unasync.py", "tests/test_tiers.py")
-    PURE = ("tests/unit", "tests/transcripts", "tests/sim", "tests/fuzz")
+    PURE = ("tests/unit", "tests/transcripts", "tests/sim", "tests/fuzz", "tests/test_type_checkers.py")
     MUTANTS = ("tests/sim/mutants",)
     COMPILED = ("tests/test_compiled.py",)
     CONTAINERS = ("tests/docker",)

@@ -217,12 +217,13 @@ class AsyncClient(AsyncOperations, ProcessBound):
         self,
         topic: bytes,
         inbox: Inbox,
+        values: Values,
         callback: Callable[[Any], Any] | None,
         on_gap: Callable[[Gap], Any] | None,
         timeout: float,
     ) -> AsyncSubscription:
         receiver = self._receiver_for(self._current_network_client())
-        subscription = AsyncSubscription(self, inbox, self._values, on_gap)
+        subscription = AsyncSubscription(self, inbox, values, on_gap)
         await subscription._begin(receiver, topic, timeout)
         if callback is not None:
             subscription._start_calling(callback)

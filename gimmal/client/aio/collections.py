@@ -3,7 +3,7 @@
 import math
 from collections.abc import AsyncIterator, Iterable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 
 from gimmal.client.aio.keys import AsyncKeys
 from gimmal.client.collections import reads, writes
@@ -11,6 +11,7 @@ from gimmal.client.collections.reads import KeyType
 from gimmal.client.commands import Key
 from gimmal.client.flows import Flow
 from gimmal.client.numbers import Duration
+from gimmal.client.typed import ANY, Default, TypeForm, Value
 from gimmal.client.values import Values
 from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
 from gimmal.types import Command
@@ -26,6 +27,8 @@ class AsyncCollections(AsyncKeys):
     Each collection is one key. Its members, and the fields of a hash, are str or bytes of up to 1,024 bytes. They are
     returned as str, or as bytes if they are not UTF-8. A missing key counts as an empty collection, and the removal of
     the last member deletes the key. A key that holds another kind of data raises `WrongType`.
+
+    The reads of a hash take the `type` of its values, as `get` does.
 
     A write names 1 to 1,000 members and is atomic. Its `ttl`, in seconds, applies only if it creates the key.
 
@@ -46,8 +49,8 @@ class AsyncCollections(AsyncKeys):
         count: int = await self._run(self._commands.one(command), timeout)
         return count
 
-    async def _scan_members(self, key: Key, kind: int, timeout: Duration | None) -> AsyncIterator[Any]:
-        scan = reads.Scan(self._commands, self._values, key, kind)
+    async def _scan_members(self, key: Key, kind: int, timeout: Duration | None, type: Any = ANY) -> AsyncIterator[Any]:
+        scan = reads.Scan(self._commands, self._values.typed(type), key, kind)
         while scan.is_open:
             for item in await self._run(scan.next_call(), timeout):
                 yield item
@@ -87,27 +90,51 @@ class AsyncCollections(AsyncKeys):
         command = writes.hset(self._values, key, field, value, mapping, nx=nx, ttl=ttl)
         return await self._write_members(command, timeout)
 
-    async def hget(self, key: Key, field: Key, default: Any = None, *, timeout: Duration | None = None) -> Any:
+    @overload
+    async def hget(self, key: Key, field: Key, default: Any = None, *, timeout: Duration | None = None) -> Any: ...
+
+    @overload
+    async def hget(
+        self, key: Key, field: Key, default: Default = ..., *, type: TypeForm[Value], timeout: Duration | None = None
+    ) -> Value | Default: ...
+
+    async def hget(
+        self, key: Key, field: Key, default: Any = None, *, type: Any = ANY, timeout: Duration | None = None
+    ) -> Any:
         """Return the value of a field, or `default` if there is no such field."""
-        decode = partial(reads.field_value, self._values, key, field, default)
+        decode = partial(reads.field_value, self._values.typed(type), key, field, default)
         return await self._run(reads.value_of(self._commands, key, HASH, field, decode), timeout)
 
+    @overload
     async def hmget(
         self, key: Key, fields: Key | Iterable[Key], *more: Key, timeout: Duration | None = None
+    ) -> list[Any]: ...
+
+    @overload
+    async def hmget(
+        self, key: Key, fields: Key | Iterable[Key], *more: Key, type: TypeForm[Value], timeout: Duration | None = None
+    ) -> list[Value | None]: ...
+
+    async def hmget(
+        self, key: Key, fields: Key | Iterable[Key], *more: Key, type: Any = ANY, timeout: Duration | None = None
     ) -> list[Any]:
         """Return the values of fields, in their order; None for a missing one. Atomic up to 1,000 fields and 4 MiB."""
-        return await self._run_pages(reads.hmget(self._commands, self._values, key, fields, more), timeout)
+        return await self._run_pages(reads.hmget(self._commands, self._values.typed(type), key, fields, more), timeout)
 
-    async def hgetall(self, key: Key, *, timeout: Duration | None = None) -> dict[Any, Any]:
+    async def hgetall(
+        self, key: Key, *, type: TypeForm[Value] = ANY, timeout: Duration | None = None
+    ) -> dict[Any, Value]:
         """Return all fields with their values, sorted by field, as they are at one moment.
 
         Fields are str, or bytes if they are not UTF-8.
         """
-        return await self._run_pages(reads.hgetall(self._commands, self._values, key), timeout)
+        return await self._run_pages(reads.hgetall(self._commands, self._values.typed(type), key), timeout)
 
-    def hscan_iter(self, key: Key, *, timeout: Duration | None = None) -> AsyncIterator[tuple[Any, Any]]:
+    def hscan_iter(
+        self, key: Key, *, type: TypeForm[Value] = ANY, timeout: Duration | None = None
+    ) -> AsyncIterator[tuple[Any, Value]]:
         """Iterate over (field, value) of a hash of any size, with the guarantee of `sscan_iter`."""
-        return self._scan_members(key, HASH, timeout)
+        return self._scan_members(key, HASH, timeout, type)
 
     async def hdel(self, key: Key, *fields: Key, timeout: Duration | None = None) -> int:
         """Remove up to 1,000 fields, and return how many existed. The removal of the last one deletes the key."""

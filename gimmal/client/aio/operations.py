@@ -2,13 +2,13 @@
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, Unpack
+from typing import Any, Unpack, overload
 
 from gimmal.client.aio.collections import AsyncCollections
 from gimmal.client.aio.consumer import AsyncConsumer
 from gimmal.client.aio.network import AsyncNetworkClient
 from gimmal.client.aio.producer import AsyncProducer
-from gimmal.client.aio.queue import AsyncQueue
+from gimmal.client.aio.queue import AsyncQueue, type_of
 from gimmal.client.aio.subscription import AsyncSubscription
 from gimmal.client.aio.transaction import AsyncTransaction, run_transaction
 from gimmal.client.arguments import (
@@ -31,6 +31,8 @@ from gimmal.client.pubsub.inbox import Gap, Inbox, Overflow, channel_bytes, chec
 from gimmal.client.queues import admin
 from gimmal.client.queues.consume import consume_any
 from gimmal.client.queues.shards import QueueCache, QueueShards
+from gimmal.client.typed import ANY, TypeForm, Value
+from gimmal.client.values import Values
 
 
 class AsyncOperations(AsyncCollections):
@@ -48,6 +50,7 @@ class AsyncOperations(AsyncCollections):
         self,
         topic: bytes,
         inbox: Inbox,
+        values: Values,
         callback: Callable[[Any], Any] | None,
         on_gap: Callable[[Gap], Any] | None,
         timeout: float,
@@ -62,8 +65,18 @@ class AsyncOperations(AsyncCollections):
 
     # -- queues -----------------------------------------------------------------------------------------------
 
-    def queue(self, name: Key, **settings: Unpack[QueueSettings]) -> AsyncQueue:
+    @overload
+    def queue(self, name: Key, **settings: Unpack[QueueSettings]) -> AsyncQueue: ...
+
+    @overload
+    def queue(self, name: Key, *, type: TypeForm[Value], **settings: Unpack[QueueSettings]) -> AsyncQueue[Value]: ...
+
+    def queue(self, name: Key, *, type: Any = ANY, **settings: Unpack[QueueSettings]) -> AsyncQueue:
         """Return a queue by its name. Nothing is sent yet: the first produce or consume creates it if necessary.
+
+        With `type`, such as a dataclass, the payloads are objects of that type. They are stored as plain values, and
+        the cluster does not know the type. A payload that does not fit becomes a dead letter when it is consumed. This
+        needs `gimmal[pydantic]`.
 
         A setting that is None is as the queue has it. A new queue has `max_retries=3`, `lease=30.0`, `backoff=0.5`,
         `backoff_max=300.0` (seconds), `shards=1`, `max_lost_consumers=10`, and no limits. If a given setting differs
@@ -80,6 +93,7 @@ class AsyncOperations(AsyncCollections):
 
         Raises:
             InvalidArgument: A setting is out of its range, or needs `shards=1` or a `retention`.
+            TypeError: pydantic cannot use `type`.
 
         Example:
             ```python
@@ -91,7 +105,7 @@ class AsyncOperations(AsyncCollections):
         given = settings_of(queue_name, **settings)
         check_declaration(queue_name, given)
         client = QueueClient(self._run_flow, self._values, self._consumers)
-        return AsyncQueue(client, QueueShards(queue_name, given, self._queue_cache), self._producer)
+        return AsyncQueue(client, QueueShards(queue_name, given, self._queue_cache), self._producer, type)
 
     async def queues(self, *, timeout: Duration | None = None) -> list[QueueSummary]:
         """Return all queues, ordered by name, with their settings and the counts of their consumer groups.
@@ -120,7 +134,7 @@ class AsyncOperations(AsyncCollections):
         Messages of the first queues come first. `Message.queue` is the name of the queue, which settles the message:
         `db.queue(message.queue).ack(message)`.
 
-        A busy queue can delay those behind it.
+        A busy queue can delay those behind it. A queue object with a `type` delivers objects of that type.
 
         Example:
             ```python
@@ -132,8 +146,8 @@ class AsyncOperations(AsyncCollections):
         """
         if isinstance(queues, str | bytes | AsyncQueue):
             raise TypeError(f"expected several queues, not {queues!r}: use its own `consume` for a single queue")
-        shards = [self._shards_of(queue) for queue in queues]
-        flow = consume_any(shards, self._values, consumer_id=consumer_id, group=group, timeout=timeout)
+        sources = [(self._shards_of(queue), self._values.typed(type_of(queue))) for queue in queues]
+        flow = consume_any(sources, consumer_id=consumer_id, group=group, timeout=timeout)
         messages = await self._run_flow(flow, None, extra_s=wait_seconds(timeout))
         return messages[0] if messages else None
 
@@ -212,11 +226,39 @@ class AsyncOperations(AsyncCollections):
         """Publish up to 1,000 messages and 15 MiB at once, in their order; otherwise as `publish`."""
         return await self._run(self._commands.publish(channel_bytes(channel), messages), timeout)
 
+    @overload
     async def subscribe(
         self,
         channel: Key,
         callback: Callable[[Any], Any] | None = None,
         *,
+        pattern: bool = False,
+        on_gap: Callable[[Gap], Any] | None = None,
+        max_pending: int = 10_000,
+        overflow: Overflow = "drop_oldest",
+        timeout: Duration | None = None,
+    ) -> AsyncSubscription: ...
+
+    @overload
+    async def subscribe(
+        self,
+        channel: Key,
+        callback: Callable[[Value], Any] | None = None,
+        *,
+        type: TypeForm[Value],
+        pattern: bool = False,
+        on_gap: Callable[[Gap], Any] | None = None,
+        max_pending: int = 10_000,
+        overflow: Overflow = "drop_oldest",
+        timeout: Duration | None = None,
+    ) -> AsyncSubscription[Value]: ...
+
+    async def subscribe(
+        self,
+        channel: Key,
+        callback: Callable[[Any], Any] | None = None,
+        *,
+        type: Any = ANY,
         pattern: bool = False,
         on_gap: Callable[[Gap], Any] | None = None,
         max_pending: int = 10_000,
@@ -232,6 +274,8 @@ class AsyncOperations(AsyncCollections):
         otherwise is iterated over, or logged. The client keeps up to `max_pending` messages that were not taken. Beyond
         that, `overflow` drops the oldest, or the newest with "drop_newest", and adds a `Gap` in their place.
 
+        `type` is that of the payloads, as for `get`. A message that does not fit is logged, and becomes a `Gap`.
+
         Raises:
             NoRoute: not all leaders of the channel or pattern replied within `timeout`.
             Overloaded: a node accepts no more subscriptions, or no more different patterns.
@@ -246,7 +290,8 @@ class AsyncOperations(AsyncCollections):
         """
         check_callbacks(callback, on_gap, awaits=True)
         topic, inbox = inbox_for(channel, max_pending, overflow, pattern=pattern)
-        return await self._subscribe(topic, inbox, callback, on_gap, self._timeout_or_default(timeout))
+        values = self._values.typed(type)
+        return await self._subscribe(topic, inbox, values, callback, on_gap, self._timeout_or_default(timeout))
 
     # -- the cluster ------------------------------------------------------------------------------------------
 

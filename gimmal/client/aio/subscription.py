@@ -5,11 +5,12 @@ import inspect
 import logging
 from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Generic, Self
 
 from gimmal.client.arguments import ProcessBound
 from gimmal.client.numbers import Duration, wait_limit_s
 from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox, take_event
+from gimmal.client.typed import Value_co
 from gimmal.client.values import Values
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ _CALLS_FOR_S: Final = 0.005
 """Time after which callbacks give way to other tasks. With messages waiting, `get` does not."""
 
 
-class AsyncSubscription(ProcessBound):
+class AsyncSubscription(ProcessBound, Generic[Value_co]):
     """Messages of a channel or pattern, in order: `async for event in subscription` yields `ChannelMessage` and `Gap`.
 
     As an asynchronous context manager, it unsubscribes at its end. Messages that have arrived by then can still be
@@ -82,14 +83,14 @@ class AsyncSubscription(ProcessBound):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> ChannelMessage | Gap:
+    async def __anext__(self) -> ChannelMessage[Value_co] | Gap:
         event = self._take() if self._on_gap is None else None  # saves a coroutine for each message that has arrived
         event = event or await self.get()
         if event is None:
             raise StopAsyncIteration
         return event
 
-    async def get(self, timeout: Duration | None = None) -> ChannelMessage | Gap | None:
+    async def get(self, timeout: Duration | None = None) -> ChannelMessage[Value_co] | Gap | None:
         """Return the next event; None if there is none within `timeout` seconds, or the subscription has ended.
 
         Without a `timeout`, this waits for as long as the subscription lasts.
@@ -118,7 +119,7 @@ class AsyncSubscription(ProcessBound):
                 except TimeoutError:
                     return None
 
-    def _take(self) -> ChannelMessage | Gap | None:
+    def _take(self) -> ChannelMessage[Value_co] | Gap | None:
         """Return the next event that has arrived, or None."""
         return take_event(self._inbox, self._values)
 

@@ -9,12 +9,13 @@ import math
 import time
 from collections.abc import Mapping
 from itertools import count
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple
 
 from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.core.calls import UNANSWERED, GatherCall, with_wait
 from gimmal.client.flows import BackgroundStep, Flow
 from gimmal.client.numbers import Duration, integer, seconds
+from gimmal.client.typed import Value_co
 from gimmal.errors import GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.collection import kind_in
@@ -27,13 +28,13 @@ _NO_VERSION: Final = limits.INTEGER_MAX  # no key reaches it, so each state is a
 _watchers: Final = count(1)
 
 
-class Change(NamedTuple):
+class Change(NamedTuple, Generic[Value_co]):
     """A state of a watched key. If the key does not exist, `value` is None and `version` is 0.
 
     For a hash, set or sorted set, `value` is None and `version` rises with each change of a member.
     """
 
-    value: Any
+    value: Value_co
     version: int
 
 

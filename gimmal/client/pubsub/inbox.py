@@ -9,21 +9,22 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import repeat
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias
 
 from gimmal.client.arguments import check_function, name_bytes, name_text
 from gimmal.client.commands import Key
 from gimmal.client.numbers import integer
+from gimmal.client.typed import Value_co
 from gimmal.client.values import Values, unreadable
 from gimmal.errors import InvalidArgument
 from gimmal.wire import limits, topics
 
 
-class ChannelMessage(NamedTuple):
+class ChannelMessage(NamedTuple, Generic[Value_co]):
     """A published message. `channel` is bytes if its name is not UTF-8."""
 
     channel: str | bytes
-    payload: Any
+    payload: Value_co
 
 
 class Gap(NamedTuple):

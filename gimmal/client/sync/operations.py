@@ -3,7 +3,7 @@
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Unpack
+from typing import Any, Unpack, overload
 
 from gimmal.client.arguments import (
     DEFAULT_GROUP,
@@ -29,9 +29,11 @@ from gimmal.client.sync.collections import Collections
 from gimmal.client.sync.consumer import Consumer
 from gimmal.client.sync.network import NetworkClient
 from gimmal.client.sync.producer import Producer
-from gimmal.client.sync.queue import Queue
+from gimmal.client.sync.queue import Queue, type_of
 from gimmal.client.sync.subscription import Subscription
 from gimmal.client.sync.transaction import Transaction, run_transaction
+from gimmal.client.typed import ANY, TypeForm, Value
+from gimmal.client.values import Values
 
 
 class Operations(Collections):
@@ -49,6 +51,7 @@ class Operations(Collections):
         self,
         topic: bytes,
         inbox: Inbox,
+        values: Values,
         callback: Callable[[Any], Any] | None,
         on_gap: Callable[[Gap], Any] | None,
         timeout: float,
@@ -63,8 +66,18 @@ class Operations(Collections):
 
     # -- queues -----------------------------------------------------------------------------------------------
 
-    def queue(self, name: Key, **settings: Unpack[QueueSettings]) -> Queue:
+    @overload
+    def queue(self, name: Key, **settings: Unpack[QueueSettings]) -> Queue: ...
+
+    @overload
+    def queue(self, name: Key, *, type: TypeForm[Value], **settings: Unpack[QueueSettings]) -> Queue[Value]: ...
+
+    def queue(self, name: Key, *, type: Any = ANY, **settings: Unpack[QueueSettings]) -> Queue:
         """Return a queue by its name. Nothing is sent yet: the first produce or consume creates it if necessary.
+
+        With `type`, such as a dataclass, the payloads are objects of that type. They are stored as plain values, and
+        the cluster does not know the type. A payload that does not fit becomes a dead letter when it is consumed. This
+        needs `gimmal[pydantic]`.
 
         A setting that is None is as the queue has it. A new queue has `max_retries=3`, `lease=30.0`, `backoff=0.5`,
         `backoff_max=300.0` (seconds), `shards=1`, `max_lost_consumers=10`, and no limits. If a given setting differs
@@ -81,6 +94,7 @@ class Operations(Collections):
 
         Raises:
             InvalidArgument: A setting is out of its range, or needs `shards=1` or a `retention`.
+            TypeError: pydantic cannot use `type`.
 
         Example:
             ```python
@@ -92,7 +106,7 @@ class Operations(Collections):
         given = settings_of(queue_name, **settings)
         check_declaration(queue_name, given)
         client = QueueClient(self._run_flow, self._values, self._consumers)
-        return Queue(client, QueueShards(queue_name, given, self._queue_cache), self._producer)
+        return Queue(client, QueueShards(queue_name, given, self._queue_cache), self._producer, type)
 
     def queues(self, *, timeout: Duration | None = None) -> list[QueueSummary]:
         """Return all queues, ordered by name, with their settings and the counts of their consumer groups.
@@ -121,7 +135,7 @@ class Operations(Collections):
         Messages of the first queues come first. `Message.queue` is the name of the queue, which settles the message:
         `db.queue(message.queue).ack(message)`.
 
-        A busy queue can delay those behind it.
+        A busy queue can delay those behind it. A queue object with a `type` delivers objects of that type.
 
         Example:
             ```python
@@ -133,8 +147,8 @@ class Operations(Collections):
         """
         if isinstance(queues, str | bytes | Queue):
             raise TypeError(f"expected several queues, not {queues!r}: use its own `consume` for a single queue")
-        shards = [self._shards_of(queue) for queue in queues]
-        flow = consume_any(shards, self._values, consumer_id=consumer_id, group=group, timeout=timeout)
+        sources = [(self._shards_of(queue), self._values.typed(type_of(queue))) for queue in queues]
+        flow = consume_any(sources, consumer_id=consumer_id, group=group, timeout=timeout)
         messages = self._run_flow(flow, None, extra_s=wait_seconds(timeout))
         return messages[0] if messages else None
 
@@ -211,11 +225,39 @@ class Operations(Collections):
         """Publish up to 1,000 messages and 15 MiB at once, in their order; otherwise as `publish`."""
         return self._run(self._commands.publish(channel_bytes(channel), messages), timeout)
 
+    @overload
     def subscribe(
         self,
         channel: Key,
         callback: Callable[[Any], Any] | None = None,
         *,
+        pattern: bool = False,
+        on_gap: Callable[[Gap], Any] | None = None,
+        max_pending: int = 10_000,
+        overflow: Overflow = "drop_oldest",
+        timeout: Duration | None = None,
+    ) -> Subscription: ...
+
+    @overload
+    def subscribe(
+        self,
+        channel: Key,
+        callback: Callable[[Value], Any] | None = None,
+        *,
+        type: TypeForm[Value],
+        pattern: bool = False,
+        on_gap: Callable[[Gap], Any] | None = None,
+        max_pending: int = 10_000,
+        overflow: Overflow = "drop_oldest",
+        timeout: Duration | None = None,
+    ) -> Subscription[Value]: ...
+
+    def subscribe(
+        self,
+        channel: Key,
+        callback: Callable[[Any], Any] | None = None,
+        *,
+        type: Any = ANY,
         pattern: bool = False,
         on_gap: Callable[[Gap], Any] | None = None,
         max_pending: int = 10_000,
@@ -231,6 +273,8 @@ class Operations(Collections):
         otherwise is iterated over, or logged. The client keeps up to `max_pending` messages that were not taken. Beyond
         that, `overflow` drops the oldest, or the newest with "drop_newest", and adds a `Gap` in their place.
 
+        `type` is that of the payloads, as for `get`. A message that does not fit is logged, and becomes a `Gap`.
+
         Raises:
             NoRoute: not all leaders of the channel or pattern replied within `timeout`.
             Overloaded: a node accepts no more subscriptions, or no more different patterns.
@@ -245,7 +289,8 @@ class Operations(Collections):
         """
         check_callbacks(callback, on_gap, awaits=False)
         topic, inbox = inbox_for(channel, max_pending, overflow, pattern=pattern)
-        return self._subscribe(topic, inbox, callback, on_gap, self._timeout_or_default(timeout))
+        values = self._values.typed(type)
+        return self._subscribe(topic, inbox, values, callback, on_gap, self._timeout_or_default(timeout))
 
     # -- the cluster ------------------------------------------------------------------------------------------
 

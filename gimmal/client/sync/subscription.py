@@ -9,12 +9,13 @@ from collections.abc import Callable
 from functools import partial
 from queue import Empty, SimpleQueue
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Generic, Self
 
 from gimmal.client.arguments import ProcessBound
 from gimmal.client.net.sockets import check_descriptors
 from gimmal.client.numbers import Duration, wait_limit_s
 from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox, take_event
+from gimmal.client.typed import Value_co
 from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
 
@@ -71,7 +72,7 @@ class Subscriptions:
                 self._receiver.close()
 
 
-class Subscription(ProcessBound):
+class Subscription(ProcessBound, Generic[Value_co]):
     """Messages of a channel or pattern, in order: `for event in subscription` yields `ChannelMessage` and `Gap`.
 
     As a context manager, it unsubscribes at its end. Messages that have arrived by then can still be taken. A
@@ -104,13 +105,13 @@ class Subscription(ProcessBound):
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> ChannelMessage | Gap:
+    def __next__(self) -> ChannelMessage[Value_co] | Gap:
         event = self.get()
         if event is None:
             raise StopIteration
         return event
 
-    def get(self, timeout: Duration | None = None) -> ChannelMessage | Gap | None:
+    def get(self, timeout: Duration | None = None) -> ChannelMessage[Value_co] | Gap | None:
         """Return the next event; None if there is none within `timeout` seconds, or the subscription has ended.
 
         Without a `timeout`, this waits for as long as the subscription lasts.

@@ -200,18 +200,18 @@ def test_what_makes_no_sense_is_refused_before_anything_is_sent(db: gimmal.Clien
             db.publish(channel, 1)
     for wrong in (5, None, ["a"]):
         with pytest.raises(TypeError):
-            db.subscribe(wrong)  # type: ignore[arg-type] # that is the test
+            db.subscribe(wrong)  # type: ignore[call-overload] # that is the test
     with pytest.raises(TypeError, match="callback is a function, not int"):
-        db.subscribe(name, 1_000)  # type: ignore[arg-type] # that is the test
+        db.subscribe(name, 1_000)  # type: ignore[call-overload] # that is the test
     with pytest.raises(TypeError, match="on_gap is a function, not str"):
-        db.subscribe(name, on_gap="drop_oldest")  # type: ignore[arg-type] # that is the test
+        db.subscribe(name, on_gap="drop_oldest")  # type: ignore[call-overload] # that is the test
     with pytest.raises(TypeError, match="callback is a coroutine function"):
         db.subscribe(name, asyncio.sleep)
     for max_pending in (0, -1, 10**9):
         with pytest.raises(InvalidArgument):
             db.subscribe(name, max_pending=max_pending)
     with pytest.raises(InvalidArgument, match="drop_oldest"):
-        db.subscribe(name, overflow="drop_all")  # type: ignore[arg-type] # that is the test
+        db.subscribe(name, overflow="drop_all")  # type: ignore[call-overload] # that is the test
     with pytest.raises(TypeError):
         db.publish(name, object())
     with pytest.raises(TooLarge):

@@ -22,7 +22,7 @@ def client(world: QueueWorld) -> QueueClient:
 
 
 def consume(*queues: Handle, timeout: float = 0.0) -> RunningFlow:
-    plan = consume_any([queue.shards for queue in queues], VALUES, consumer_id="me", group="default", timeout=timeout)
+    plan = consume_any([(queue.shards, VALUES) for queue in queues], consumer_id="me", group="default", timeout=timeout)
     return queues[0].begin(plan, extra_s=timeout)
 
 
@@ -110,13 +110,13 @@ def test_every_message_is_delivered_once(world: QueueWorld, client: QueueClient,
 
 def test_at_least_one_queue_is_needed() -> None:
     with pytest.raises(InvalidArgument, match="at least one queue"):
-        next(consume_any([], VALUES, consumer_id="me", group="default", timeout=1.0))
+        next(consume_any([], consumer_id="me", group="default", timeout=1.0))
 
 
 def test_a_handle_of_another_client_consumes_for_this_client(world: QueueWorld, client: QueueClient) -> None:
     theirs, ours = world.client().queue("q"), client.queue("q")
     theirs.now(theirs.produce("x"))
     shards = theirs.shards.for_client(client.book)
-    (message,) = ours.now(ours.begin(consume_any([shards], VALUES, consumer_id="me", group="default", timeout=0.0)))
+    (message,) = ours.now(ours.begin(consume_any([(shards, VALUES)], consumer_id="me", group="default", timeout=0.0)))
     assert not theirs.client.at.partitions()
     ours.now(ours.ack(message.id))

@@ -1,0 +1,125 @@
+"""Objects are stored as plain values, and return through `type=`."""
+
+import enum
+import json
+import math
+import sys
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
+from pathlib import PurePosixPath
+from typing import Annotated, Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from typing_extensions import TypedDict
+
+from gimmal.client.values import Values
+from gimmal.errors import TypeMismatch
+
+PLAIN = Values()
+INTEGERS = st.integers(-(2**63), 2**63 - 1)
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+class Line(TypedDict):
+    item: UUID
+    price: Decimal
+
+
+@dataclass
+class Email:
+    to: str
+    copies: list[str] = field(default_factory=list)
+
+
+class Order(pydantic.BaseModel):
+    number: int = pydantic.Field(alias="orderNumber")
+    email: Email
+    lines: tuple[Line, ...]
+    due: datetime
+    scan: bytes
+    limit: float
+    tags: frozenset[str]
+    files: dict[Colour, PurePosixPath]
+
+
+ORDERS = st.builds(
+    Order,
+    orderNumber=INTEGERS,
+    lines=st.lists(st.fixed_dictionaries({"item": st.uuids(), "price": st.decimals(-9, 9, places=2)}), max_size=2),
+    due=st.datetimes(datetime(2000, 1, 1), datetime(2100, 1, 1), timezones=st.just(ZoneInfo("Europe/Berlin"))),  # noqa: DTZ001
+    limit=st.sampled_from([0.5, math.inf]),
+    files=st.just({Colour.RED: PurePosixPath("a/b")}),
+)
+
+
+@settings(max_examples=30)
+@given(ORDERS)
+def test_an_object_returns_equal_with_its_type_and_as_a_map_without(order: Order) -> None:
+    typed = PLAIN.typed(Order)
+    data = typed.encode(order)
+    assert data == PLAIN.encode(order)
+    assert (typed.decode(data), typed.decode(data).due.tzinfo) == (order, order.due.tzinfo)
+    assert PLAIN.decode(data)["email"] == {"to": order.email.to, "copies": order.email.copies}
+    assert PLAIN.typed(dict[str, list[Order]]).decode(PLAIN.encode({"all": (order,)})) == {"all": [order]}
+
+
+def test_a_mismatch_names_the_fields_and_not_their_values() -> None:
+    with pytest.raises(TypeMismatch, match=r"not fit Email: to: Field required; copies\.0: .*; and 4 more$") as raised:
+        PLAIN.typed(Email).decode(PLAIN.encode({"copies": [["secret"]] * 8}))
+    assert "secret" not in str(raised.value)
+    assert raised.value.__context__ is None
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Email, "ada"),
+        (Email, Email(7)),  # type: ignore[arg-type]
+        (Line, {"price": Decimal(1)}),
+        (Annotated[int, pydantic.Field(gt=0), []], 0),
+        (pydantic.SecretStr, pydantic.SecretStr("secret")),
+        (list[Any], [object()]),
+    ],
+)
+def test_a_writer_refuses_what_no_reader_would_get_back(kind: Any, value: Any) -> None:
+    with pytest.raises(TypeError):
+        PLAIN.typed(kind).encode(value)
+
+
+def test_a_value_with_an_object_cannot_contain_itself() -> None:
+    value: list[Any] = [Email("ada")]
+    value += [value, value]
+    with pytest.raises(TypeError, match="contains itself"):
+        PLAIN.encode(value)
+
+
+@pytest.mark.parametrize("kind", [Values, "Unknown", 5, list["Unknown"]])  # type: ignore[name-defined] # noqa: F821
+def test_a_type_that_pydantic_cannot_use_is_refused_at_once(kind: Any) -> None:
+    with pytest.raises(TypeError, match="cannot use"):
+        PLAIN.typed(kind)
+
+
+def test_a_serializer_gets_the_json_form() -> None:
+    line, values = Line(item=UUID(int=7), price=Decimal("1.50")), Values(json)
+    data = values.typed(Line).encode(line)
+    assert (values.typed(Line).decode(data), values.decode(data)["price"]) == (line, "1.50")
+
+
+def test_without_pydantic_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    @dataclass
+    class New:
+        pass
+
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    for use in (lambda: PLAIN.typed(New), lambda: PLAIN.encode(New())):
+        with pytest.raises(ImportError, match=r"gimmal\[pydantic\]"):
+            use()
