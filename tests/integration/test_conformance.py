@@ -219,8 +219,7 @@ def cached(caller: Caller) -> Any:
 
     db, calls = caller.db, count()
     function = for_asyncio if isinstance(db, Blocking) else for_threads
-    function.__qualname__ = caller.prefix
-    decorated = db.cached(ttl=HOUR_S)(function)
+    decorated = db.cached(ttl=HOUR_S, name=caller.prefix)(function)
     blocking = Blocking(decorated, db._runner) if isinstance(db, Blocking) else decorated
     assert blocking(5) == 5
     return blocking

@@ -6,7 +6,8 @@ import os
 import time
 import warnings
 import weakref
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from random import SystemRandom
 from types import TracebackType
@@ -22,6 +23,7 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Deadline, Flow
 from gimmal.client.hooks import HOOKS, observe
+from gimmal.client.keys.identity import Names
 from gimmal.client.local.store import LocalStore
 from gimmal.client.net.diagnosis import FailedConnects
 from gimmal.client.net.transport import check_timeout
@@ -72,6 +74,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
         self._store = LocalStore.of(seeds, key)
         self._values = Values(serializer)
         self._commands_of_cluster: Commands
+        self._cached_names = Names()
         self._queue_cache = QueueCache(SystemRandom())
         self._producer = PerProcess(partial(AsyncProducer, self._timeout))
         self._consumers: dict[AsyncConsumer, None] = {}
@@ -212,6 +215,19 @@ class AsyncClient(AsyncOperations, ProcessBound):
         deadline = Deadline(self._timeout_or_default(timeout), extra_s, time.monotonic())
         work = network_client.run_flow(flow, deadline)
         return await (observe(work, network_client.core, lambda: deadline.last_call) if HOOKS else work)
+
+    @contextmanager
+    def _repeating(self, step: Callable[[], Awaitable[None]], every_s: float) -> Iterator[None]:
+        async def repeat() -> None:
+            while True:
+                await asyncio.sleep(every_s)
+                await step()
+
+        task = asyncio.create_task(repeat())
+        try:
+            yield
+        finally:
+            task.cancel()
 
     async def _subscribe(
         self,

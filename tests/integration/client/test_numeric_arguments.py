@@ -34,6 +34,7 @@ WRONG: dict[str, tuple[Any, ...]] = {
     "ttl": (*NO_DURATIONS, 0, -0.0, math.inf),
     "timeout": NO_DURATIONS,
     "lease": (*NO_DURATIONS, 0, math.inf),
+    "wait": (*NO_SECONDS, math.inf),
     "delay": (*NO_DURATIONS, math.inf),
     "expires": (*NO_DURATIONS, 0, math.inf),
     "backoff": (*NO_DURATIONS, math.inf),

@@ -5,7 +5,10 @@ import pickle
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from dataclasses import make_dataclass
+from datetime import timedelta
+from functools import partial, wraps
+from itertools import count
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -29,7 +32,7 @@ def named(name: str, source: Callable[..., Any]) -> Callable[..., Any]:
     def price(item: Any, currency: str = "EUR") -> Any:
         return source(item)
 
-    price.__qualname__ = name
+    price.__qualname__ = name.replace(":", "")
     return price
 
 
@@ -49,16 +52,16 @@ def test_max_age_hides_writes_of_others_but_not_its_own(gimmal_cluster: LocalClu
         recent(consistency="any")
 
 
-@pytest.mark.parametrize("count", [1, 8])
-def test_a_transaction_drops_only_its_keys(gimmal_cluster: LocalCluster, db: Client, key: str, count: int) -> None:
-    written = [f"{key}{number}" for number in range(count)]
+@pytest.mark.parametrize("size", [1, 8])
+def test_a_transaction_drops_only_its_keys(gimmal_cluster: LocalCluster, db: Client, key: str, size: int) -> None:
+    written = [f"{key}{number}" for number in range(size)]
     assert {db.get(name, max_age=600) for name in (key, *written)} == {None}
     with gimmal_cluster.connect(timeout=60.0) as other:
         other.set(key, "unseen")
     with db.transaction() as tx:
         for name in written:
             tx.incr(name)
-    assert [db.get(name, max_age=600) for name in (key, *written)] == [None, *[1] * count]
+    assert [db.get(name, max_age=600) for name in (key, *written)] == [None, *[1] * size]
 
 
 @pytest.mark.slow
@@ -88,12 +91,13 @@ def test_a_client_reads_its_writes_while_other_threads_fill_the_cache(db: Client
 def test_a_hit_is_one_request_and_equals_the_miss(db: Client, key: str) -> None:
     source = mock.Mock(side_effect=[(1, 2), None])
     price = db.cached(ttl=600)(named(key, source))
-    assert price("tea") == [1, 2]
+    assert price("tea") == (1, 2)
     with mock.patch.object(db._network_client, "run", wraps=db._network_client.run) as run:
-        assert price(currency="EUR", item="tea") == [1, 2]
+        assert price(currency="EUR", item="tea") == (1, 2)
     assert [call.args[0].name for call in run.call_args_list] == ["get"]
     assert (price("air"), price("air"), source.call_count) == (None, None, 2)
-    assert all(500 < db.ttl(entry) <= 600 for entry in db.scan(f"cached:{__name__}.{key}:"))
+    entries = db.scan(f"cached:{__name__}.{key.replace(':', '')}:")
+    assert [500 < db.ttl(entry) <= 600 for entry in entries] == [True] * 2
     assert price.cache_clear() == 2
 
 
@@ -119,15 +123,131 @@ def test_a_result_from_before_invalidate_is_not_stored(db: Client, key: str) -> 
     assert (price("tea"), price("tea")) == (1, 2)
 
 
-def test_a_caller_that_outlasts_its_lease_is_replaced(db: Client, key: str, caplog: pytest.LogCaptureFixture) -> None:
+def wait_for_a_renewal(db: Client, name: str) -> int:
+    """Shorten the lease of the one entry of a function, and return when it was renewed."""
+    (entry,) = db.scan(f"cached:{name}:")
+    assert db.expire(entry, 300)
+    wait_until(lambda: db.ttl(entry) > 300, "the lease is renewed")
+    return 3
+
+
+def test_the_lease_is_renewed_while_the_function_runs(
+    gimmal_cluster: LocalCluster, db: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gimmal.client.keys.cached._RENEWALS_PER_LEASE", 10_000)
+    name, source = key.replace(":", ""), mock.Mock(side_effect=partial(wait_for_a_renewal, db))
+    price = db.cached(name=name, lease=timedelta(minutes=10))(named(key, source))
+    assert (price(name), price(name), source.call_count, price.cache_clear()) == (3, 3, 1, 1)
+    wait_until(lambda: "gimmal-renewal" not in {thread.name for thread in threading.enumerate()}, "the renewals end")
+
+    async def use() -> None:
+        async with gimmal_cluster.connect_async(timeout=60.0) as client:
+
+            @client.cached(name=name, lease=600)
+            async def price() -> Any:
+                return await asyncio.to_thread(source, name)
+
+            assert (await price(), await price(), source.call_count) == (3, 3, 2)
+            assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    asyncio.run(use())
+
+
+def test_a_coroutine_that_blocks_the_loop_loses_its_lease(
+    gimmal_cluster: LocalCluster, db: Client, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    name, calls = key.replace(":", ""), count()
+
+    async def use() -> None:
+        async with gimmal_cluster.connect_async(timeout=60.0) as client:
+
+            @client.cached(name=name, lease=0.05)
+            async def price() -> int:
+                threading.Event().wait(0.05)
+                wait_until(lambda: not db.count(f"cached:{name}:"), "the lease has ended")
+                return next(calls)
+
+            assert (await price(), await price()) == (0, 1)
+
+    asyncio.run(use())
+    assert "was not renewed in time" in caplog.text
+
+
+def test_a_waiter_computes_after_its_wait_and_stores_the_result(
+    db: Client, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    second = db.cached(name=key, wait=timedelta(milliseconds=50))(named(key, lambda _: "second"))
+
     def hang(item: str) -> str:
-        assert db.cached()(named(key, lambda _: "second"))(item) == "second"
-        threading.Event().wait(0.05)
+        assert second(item) == "second"
         return "first"
 
-    price = db.cached(lease=0.05)(named(key, hang))
+    price = db.cached(name=key, lease=3600)(named(key, hang))
     assert (price("tea"), price("tea")) == ("first", "second")
-    assert "longer than its lease" in caplog.text
+    assert "no result within wait=0.05 s" in caplog.text
+
+
+def test_the_waiters_for_a_function_that_fails_run_side_by_side(
+    gimmal_cluster: LocalCluster, db: Client, key: str
+) -> None:
+    calls, all_waiters = count(), threading.Barrier(4, timeout=PATIENCE_S)
+
+    def fail_first(_: str) -> int:
+        if not next(calls):
+            wait_until(lambda: watches_waiting(gimmal_cluster) >= 4, "the other callers wait")
+            raise KeyError
+        all_waiters.wait()
+        return 3
+
+    price = db.cached(lease=600, wait=600)(named(key, fail_first))
+    with ThreadPoolExecutor(5) as pool:
+        results = [pool.submit(price, "tea") for _ in range(5)]
+    assert sorted(type(result.exception() or result.result()).__name__ for result in results) == [
+        "KeyError",
+        *["int"] * 4,
+    ]
+    assert (price("tea"), next(calls)) == (3, 5)
+
+
+def test_names_and_versions_separate_results(db: Client, key: str) -> None:
+    def cache(name: str, version: int | str | None, result: int) -> Any:
+        return db.cached(name=name, version=version)(lambda: result)
+
+    ids = [(key, None), (key, 1), (key, "1"), (f"{key}:more", None)]
+    assert [cache(*one, result)() for result, one in enumerate(ids)] == [0, 1, 2, 3]
+    assert [cache(*one, -1)() for one in ids] == [0, 1, 2, 3]
+    assert (cache(key, 1, -1).cache_clear(), cache(*ids[-1], -1)()) == (3, 3)
+
+
+def test_a_result_that_no_longer_fits_its_class_is_replaced(db: Client, key: str) -> None:
+    for fields in (["to"], ["to", "subject"]):
+        kind = make_dataclass("Email", [(name, str) for name in fields])
+        source = mock.Mock(return_value=kind(*fields))
+        function = named(key, source)
+        function.__annotations__["return"] = kind
+        email = db.cached(name=key)(function)
+        assert (email("ada"), email("ada"), source.call_count) == (kind(*fields), kind(*fields), 1)
+
+
+def test_a_decorator_below_may_change_the_arguments(db: Client, key: str) -> None:
+    def price(shop: str, item: str = "tea", currency: str = "EUR") -> str:
+        return f"{shop} {item} {currency}"
+
+    @db.cached(name=key)
+    @wraps(price)
+    def in_dollars(*arguments: Any, **options: Any) -> str:
+        return price(*arguments, **({"currency": "USD"} | options))
+
+    assert (in_dollars("north"), in_dollars("north", currency="EUR")) == ("north tea USD", "north tea EUR")
+    assert in_dollars.invalidate(shop="north", item="tea")
+
+    @db.cached(name=f"{key}2")
+    @wraps(price)
+    def in_the_north(*arguments: Any, **options: Any) -> str:
+        return price("north", *arguments, **options)
+
+    found = [in_the_north(), in_the_north("air"), in_the_north("air", "tea"), in_the_north(item="air")]
+    assert found == ["north tea EUR", "north air EUR", "north air tea", "north air EUR"]
 
 
 def test_methods_need_a_key_and_results_use_the_serializer(gimmal_cluster: LocalCluster, key: str) -> None:
@@ -138,23 +258,23 @@ def test_methods_need_a_key_and_results_use_the_serializer(gimmal_cluster: Local
 
         assert [Shop().price("EUR") for _ in range(2)] == [{1}, {1}]
         with pytest.raises(TypeError, match="key="):
-            db.cached()(named(key, str))(Shop())
+            db.cached(name=key)(named(key, str))(Shop())
         for function in (lambda: 1, asyncio.sleep):
             with pytest.raises(TypeError, match="cannot cache"):
                 db.cached()(function)
 
 
-def test_a_bound_method_needs_a_key(db: Client) -> None:
-    with pytest.raises(TypeError, match="key="):  # else all objects of its class would share their results
-        db.cached()(Path("a").joinpath)
-    db.cached(key=lambda part: ["a", part])(Path("a").joinpath)
+def test_a_bound_method_needs_a_name(db: Client, key: str) -> None:
+    with pytest.raises(TypeError, match="name="):  # else all objects of its class would share their results
+        db.cached()("a".join)
+    assert db.cached(name=key)("a".join)(["b", "c"]) == "bac"
 
 
 def test_tasks_share_one_execution_and_replace_a_cancelled_one(gimmal_cluster: LocalCluster, key: str) -> None:
     async def use() -> None:
         db, has_begun, calls = gimmal_cluster.connect_async(timeout=60.0), asyncio.Event(), list[str]()
 
-        @db.cached(ttl=60, lease=600)
+        @db.cached(ttl=60, name=key, lease=600, wait=600)
         async def length(text: str) -> int:
             calls.append(text)
             if not has_begun.is_set():
@@ -184,7 +304,7 @@ def test_one_execution_across_a_failover_and_none_cached_in_an_outage(
         cluster.connect(timeout=PATIENCE_S) as second,
         ThreadPoolExecutor(16) as pool,
     ):
-        prices = [db.cached(ttl=60, lease=60)(named("price", source)) for db in (first, second)]
+        prices = [db.cached(ttl=60, lease=60, wait=600)(named("price", source)) for db in (first, second)]
         results = [pool.submit(price, "tea") for price in prices * 8]
         wait_until(lambda: watches_waiting(cluster) == 15, "the other callers wait")
         (entry,) = first.scan("cached:")
@@ -195,7 +315,7 @@ def test_one_execution_across_a_failover_and_none_cached_in_an_outage(
         report(f"cached: {len(results)} results from {source.call_count} execution, with the leader killed")
 
         cluster.kill(*(name for name in cluster.addresses if name != leader))
-        assert (first.cached(timeout=0.5)(named("price", source))("tea"), source.call_count) == (42, 2)
+        assert (first.cached(name="other", timeout=0.5)(named("price", source))("tea"), source.call_count) == (42, 2)
         assert "cache not used" in caplog.text
 
 
