@@ -7,6 +7,7 @@ import pytest
 
 from gimmal.client.commands import Commands
 from gimmal.client.flows import Flow
+from gimmal.client.numbers import Duration
 from gimmal.client.sync.lock import Lock
 from gimmal.errors import OperationTimeout, StaleLease
 from gimmal.wire.messages import Message, Reply, Request
@@ -23,7 +24,7 @@ class Holder:
         with self.lock:  # opens the write session
             pass
 
-    def run(self, flow: Flow[Any], timeout: float | None, **_: Any) -> Any:
+    def run(self, flow: Flow[Any], timeout: Duration | None, **_: Any) -> Any:
         running = RunningFlow(self.client, flow, 1.0, 0.0)
         self.world.run(0.1)
         if self.interrupts:
