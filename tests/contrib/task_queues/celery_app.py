@@ -60,8 +60,11 @@ def make_app(url: str, queue: str) -> Any:
 
 
 def die_after_fatal_task(sender: str, headers: dict[str, Any], **_: Any) -> None:
-    """Kill this worker when it has sent a task named `fatal` for the first time."""
-    if sender == "fatal" and gimmal.shared(sys.argv[1]).set(f"fatal:{headers['id']}", 1, nx=True):
+    """Kill this worker when it has sent a task named `fatal` for the first time.
+
+    The write outlasts an outage. Celery would only log its error, and the worker would live.
+    """
+    if sender == "fatal" and gimmal.shared(sys.argv[1]).set(f"fatal:{headers['id']}", 1, nx=True, timeout=60.0):
         os.killpg(0, signal.SIGKILL)
 
 

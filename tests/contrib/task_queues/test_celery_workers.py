@@ -150,7 +150,9 @@ def test_each_body_is_sent_once_while_workers_and_nodes_fail(
         work_until(300)
         os.killpg(running()[0].pid, signal.SIGKILL)
         work_until(400)
-    messages = [message for batch in iter(lambda: bodies.consume_many(100, timeout=1.0), []) for message in batch]
+    messages: list[gimmal.Message] = []
+    while bodies.stats()["pending"]:  # on a busy machine, an empty batch does not show that the queue is empty
+        messages += bodies.consume_many(100, timeout=PATIENCE_S)
     report(f"{len(messages)} bodies of 100 chords; {len(workers)} workers were started")
     assert Counter(json.loads(message.payload)["headers"]["id"] for message in messages) == Counter(ids)
     assert db.count("fatal:") == 3
