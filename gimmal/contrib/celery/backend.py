@@ -18,15 +18,16 @@ from typing import Any, Final, TypeVar
 
 from celery import exceptions, signals, states
 from celery.backends.base import KeyValueStoreBackend
-from celery.canvas import maybe_signature
+from celery.canvas import Signature, maybe_signature
 from celery.result import ResultSet
+from celery.utils.time import get_exponential_backoff_interval
 from kombu.exceptions import OperationalError
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
 
 import gimmal
 from gimmal.contrib.celery import deduplication
-from gimmal.contrib.celery.chords import Chord, Header, Part
+from gimmal.contrib.celery.chords import Chord, Header, Part, ids_in
 from gimmal.contrib.celery.options import check_backend
 from gimmal.contrib.prefetch import TRANSIENT_ERRORS
 
@@ -106,13 +107,29 @@ class Backend(KeyValueStoreBackend):
         result: T = retry_over_time(step, _RETRIED_ERRORS, arguments, options, pause_s, **self.retry_policy)
         return result
 
+    def _with_always_retry(self, step: Callable[..., T], *arguments: Any) -> T:
+        """Repeat a step as `result_backend_always_retry` says. Celery does so only for the steps that it knows."""
+
+        def pause_s(error: Exception, _: object, retries: int) -> float:
+            logger.warning("result backend: operation failed, retrying: %s", error)
+            first_ms, longest_ms = self.base_sleep_between_retries_ms, self.max_sleep_between_retries_ms
+            return float(get_exponential_backoff_interval(first_ms, retries + 1, longest_ms, full_jitter=True)) / 1000
+
+        retries_max = self.max_retries if self.always_retry else 0
+        result: T = retry_over_time(step, _RETRIED_ERRORS, arguments, errback=pause_s, max_retries=retries_max)
+        return result
+
+    def _ttl_s(self, setting: str) -> float | None:
+        """Return the time to live in a setting, or else in `result_expires`. Celery before 5.7 has no such defaults."""
+        own = self.app.conf.get(setting)
+        return (self.expires if own is None else self.prepare_expires(own)) or None
+
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
     ) -> Any:
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": bytes_to_str(task_id)}
         key = self.get_key_for_task(task_id)
-        own_s = self.app.conf.result_failure_expires if state == states.FAILURE else None
-        ttl_s = self.expires if own_s is None else self.prepare_expires(own_s)
+        ttl_s = self._ttl_s("result_failure_expires") if state == states.FAILURE else self.expires
         try:
             self._with_policy(self._replace_unless_successful, key, self.encode(meta), ttl_s or None)
         except gimmal.TooLarge as error:
@@ -150,7 +167,7 @@ class Backend(KeyValueStoreBackend):
         """Make the chord of the current task wait for a result. Each delivery of the task fills the same places."""
         request = self.app.current_task.request
         added: list[str] = vars(request).setdefault("_gimmal_added", [])
-        for task_id in _flat(_shape_of(result)):
+        for task_id in ids_in(_shape_of(result)):
             place = request.id, request.group_index, request.retries, request.replaced_task_nesting, len(added)
             self._retry(self._chord(group_id).add, Part(task_id, place=repr(place)))
             added.append(task_id)
@@ -173,11 +190,11 @@ class Backend(KeyValueStoreBackend):
 
     def _chord(self, group_id: str) -> Chord:
         """Return a chord whose keys are in one partition, so that a task reads them with one operation."""
-        return Chord(self._db, self.get_key_for_chord(f"{{{group_id}}}", "."), self.chord_expires or None)
+        return Chord(self._db, self.get_key_for_chord(f"{{{group_id}}}", "."), self._ttl_s("result_chord_expires"))
 
     def _retry(self, step: Callable[..., T], *arguments: Any) -> T:
         """Repeat a step as `retry_policy` says, and then as `result_backend_always_retry` says."""
-        result: T = self._ensure_retryable(self._with_policy, step, *arguments)
+        result: T = self._with_always_retry(self._with_policy, step, *arguments)
         return result
 
     def _values_of(self, header: Header) -> list[Any]:
@@ -189,7 +206,7 @@ class Backend(KeyValueStoreBackend):
         if header.shape is None:
             return values
         value_by_id = {part.task_id: value for part, value in zip(parts, values, strict=True)}
-        in_shape = set(_flat(header.shape))
+        in_shape = set(ids_in(header.shape))
         if missing := in_shape - value_by_id.keys():
             raise exceptions.ChordError(f"Join error: the header ended without the tasks {sorted(missing)}")
         added = [task_id for task_id in value_by_id if task_id not in in_shape]
@@ -210,7 +227,7 @@ class Backend(KeyValueStoreBackend):
     def _send_body(self, body: Any, values: list[Any], run_name: bytes) -> None:
         def send() -> None:
             with deduplication.repeatable(run_name):
-                body.delay(values)
+                maybe_signature(_copy_of(body), app=self.app).delay(values)
 
         try:
             self._retry(send)
@@ -250,13 +267,13 @@ class Backend(KeyValueStoreBackend):
             now = time.monotonic()
             if now >= read_all_at:
                 keys = list(pending)
-                found = dict(zip(keys, self._ensure_retryable(self.mget, keys), strict=True))
+                found = dict(zip(keys, self._with_always_retry(self.mget, keys), strict=True))
                 pause_s = min(len(keys) * _REREAD_AFTER_S_PER_KEY, _REREAD_AFTER_MAX_S)
                 read_all_at = min(time.monotonic() + pause_s, give_up_at) if len(keys) > _WATCHED_MAX else math.inf
             else:
                 after = {key: version_by_key.get(key, 0) for key in islice(pending, _WATCHED_MAX)}
                 wait_s = max(0.0, min(give_up_at - now, read_all_at - now, interval or 0.5))
-                changes = self._ensure_retryable(partial(self._watch, after, wait_s))
+                changes = self._with_always_retry(self._watch, after, wait_s)
                 version_by_key |= {key: change.version for key, change in changes.items()}
                 found = {key: change.value for key, change in changes.items()}
             for key, meta in self._filter_ready(found.items()):
@@ -277,8 +294,11 @@ def _shape_of(result: Any) -> Any:
     return list(map(_shape_of, result.results)) if isinstance(result, ResultSet) else str(result.id)
 
 
-def _flat(shape: Any) -> list[str]:
-    return [shape] if isinstance(shape, str) else [task_id for member in shape for task_id in _flat(member)]
+def _copy_of(workflow: Any) -> Any:
+    """Copy a signature with all those in it. Applying one changes them, and `clone` and `deepcopy` share them."""
+    if type(workflow) is dict or isinstance(workflow, Signature):
+        return {name: _copy_of(member) for name, member in workflow.items()}
+    return type(workflow)(map(_copy_of, workflow)) if type(workflow) in (list, tuple) else workflow
 
 
 def _filled(shape: list[Any], value_by_id: dict[str, Any]) -> list[Any]:

@@ -81,8 +81,13 @@ class Chord:
                 return
 
     def set_size(self, size: int) -> None:
-        """Store the number of tasks in the header."""
-        self._db.set(self._key(_run_of(self._db.get(self._count, 0)), "size"), size, ttl=self._key_ttl_s)
+        """Store the number of tasks in the header, which is at least that of its shape.
+
+        Before Celery 5.7, a group at the end of a chain in the header reports its own size as that of the chord.
+        """
+        run = _run_of(self._db.get(self._count, 0))
+        in_shape = set(ids_in(self._db.get(self._key(run, "shape"), [])))
+        self._db.set(self._key(run, "size"), max(size, len(in_shape)), ttl=self._key_ttl_s)
 
     def add(self, part: Part) -> int:
         """Store a part in a new slot, and return the number of the slot."""
@@ -170,6 +175,11 @@ class Chord:
 
     def _slot_key(self, slot: int) -> bytes:
         return b"%s%x" % (self._prefix, slot)
+
+
+def ids_in(shape: str | list[Any]) -> list[str]:
+    """Return the task ids of a shape, which is one id or a list of shapes."""
+    return [shape] if isinstance(shape, str) else [task_id for member in shape for task_id in ids_in(member)]
 
 
 def _run_of(slot: int) -> int:

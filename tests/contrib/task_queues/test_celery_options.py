@@ -100,15 +100,22 @@ def test_priority_steps_order_as_with_redis(url: str, name: str) -> None:
         assert [queue.get_nowait().payload[0] for _ in range(5)] == [2, None, 5, 3, 9]
 
 
-def test_failures_expire_on_their_own_and_results_are_compressed(url: str, db: gimmal.Client, name: str) -> None:
-    backend = make_app(url, result_expires=1000, result_failure_expires=5000, result_compression="gzip").backend
+def test_failures_expire_on_their_own(url: str, db: gimmal.Client, name: str) -> None:
+    backend = make_app(url, result_expires=1000, result_failure_expires=5000).backend
     key = backend.get_key_for_task(name)
     backend.mark_as_failure(name, KeyError())
     assert db.ttl(key) > 1000
-    backend.mark_as_done(name, "a" * 10_000)
+    backend.mark_as_done(name, 1)
     backend.mark_as_failure(name, KeyError())
     assert db.ttl(key) <= 1000
-    assert len(db.get(key)) < 1000
+    assert backend.get_result(name) == 1
+
+
+@pytest.mark.skipif(celery.VERSION < (5, 7), reason="earlier versions of Celery compress the results of no backend")
+def test_results_are_compressed(url: str, db: gimmal.Client, name: str) -> None:
+    backend = make_app(url, result_compression="gzip").backend
+    backend.mark_as_done(name, "a" * 10_000)
+    assert len(db.get(backend.get_key_for_task(name))) < 1000
     assert backend.get_result(name) == "a" * 10_000
 
 
@@ -119,6 +126,26 @@ def test_the_retry_policy_bounds_a_write(url: str, name: str) -> None:
         with pytest.raises(gimmal.NoRoute):
             backend.mark_as_done(name, 1)
         assert write.call_count == 3
+
+
+@pytest.mark.parametrize(("always_retry", "reads"), [(False, 1), (True, 3)])
+def test_always_retry_applies_to_the_wait_for_a_result(url: str, name: str, always_retry: bool, reads: int) -> None:
+    backend = make_app(url, result_backend_always_retry=always_retry, result_backend_max_retries=2).backend
+    with mock.patch.object(gimmal.Client, "watch_any", side_effect=gimmal.NoRoute("injected")) as read:
+        with pytest.raises(gimmal.NoRoute):
+            backend.wait_for(name)
+        assert read.call_count == reads
+
+
+def test_a_sender_needs_only_settings(url: str, db: gimmal.Client, name: str) -> None:
+    sender = f"""
+import celery
+app = celery.Celery(broker={url!r}, backend={url!r})
+app.conf.broker_transport = "gimmal.contrib.celery.transport:Transport"
+assert app.send_task("task", queue={name!r}).state == "PENDING"
+"""
+    subprocess.run([sys.executable, "-c", sender], check=True, timeout=2 * PATIENCE_S)
+    assert db.queue(name).stats()["pending"] == 1
 
 
 @pytest.mark.slow

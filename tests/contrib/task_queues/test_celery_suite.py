@@ -88,4 +88,5 @@ def test_suite_of_celery(tmp_path: Path, report: Callable[[str], None], full: bo
         pytest.skip("takes long, and needs an idle machine: add --full")
     if not shutil.which("redis-server"):
         pytest.skip("redis-server is not installed: apt-get install redis-server")
-    compare(_MODULES, tmp_path, report)
+    modules = [module for module in _MODULES if (source_of("celery") / module).exists()]  # one is new in 5.7
+    compare(modules, tmp_path, report)
