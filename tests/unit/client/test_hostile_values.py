@@ -1,5 +1,6 @@
 """No stored bytes block the program that reads them, and a client stores nothing that it would not read."""
 
+import sys
 from contextlib import suppress
 from datetime import date
 from typing import Any
@@ -129,3 +130,13 @@ def test_declared_sizes_of_nested_dicts_allocate_nothing() -> None:
 def test_deep_nesting_and_other_malformed_values_are_errors(data: bytes) -> None:
     with pytest.raises(RemoteProtocolError, match="not msgpack"):
         VALUES.decode(data)
+
+
+def test_reading_a_large_value_with_integer_keys_leaves_nothing_behind() -> None:
+    """msgpack before 1.2 keeps the inner lists of a value that it fails to decode. `.ci/versions lowest` has one."""
+    data = VALUES.encode({"items": [*map(str, range(2_000)), {1: 2}]})
+    VALUES.decode(data)
+    blocks = sys.getallocatedblocks()
+    for _ in range(10):
+        VALUES.decode(data)
+    assert sys.getallocatedblocks() - blocks < 2_000
