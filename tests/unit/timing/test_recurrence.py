@@ -63,6 +63,11 @@ def test_either_of_two_restricted_day_fields_matches() -> None:
     assert days("0 0 5 * 0") == ["01-03", "01-05", "01-10"]
     assert days("0 0 */7 * 0") == ["01-03", "01-08", "01-10"]
     assert days("0 0 29 2 *") == ["02-29"] * 3
+    assert days("0 0 30 2 1") == ["02-01", "02-08", "02-15"]
+
+
+def test_a_step_does_not_leave_a_range_of_one_number() -> None:
+    assert times("5-5/10 0 * * *", "2027-01-01T00:00", 2, "UTC") == ["01-01 00:05+00", "01-02 00:05+00"]
 
 
 @pytest.mark.parametrize(
