@@ -222,7 +222,8 @@ def test_revoke_terminates_a_task_of_a_full_pool(app: Any, db: gimmal.Client, na
 def test_events_and_inspection_leave_no_queues(app: Any, db: gimmal.Client) -> None:
     events: list[Any] = []
     with app.connection() as connection:
-        receiver = app.events.Receiver(connection, {"task-succeeded": events.append})
+        # Before Celery 5.7 its queue is not exclusive, and would stay for a minute.
+        receiver = app.events.Receiver(connection, {"task-succeeded": events.append}, queue_expires=5.0)
         receiver.queue(connection).declare()
         task_id = app.tasks["add"].delay(1, 1).id
         for _ in receiver.itercapture(timeout=PATIENCE_S):
