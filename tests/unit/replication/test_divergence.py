@@ -15,6 +15,7 @@ from gimmal.replication.disk_stream import DiskStream, copy_of
 from gimmal.store.numbers import EPOCH_STARTS_MAX
 from gimmal.wire.peer_messages import RESTORED, LogsCompared
 from tests.harness.cluster.data_planes import DataPlanes, set_
+from tests.harness.replicas.replica_group import ReplicaGroup, state_of
 from tests.harness.replicas.stored_log import StoredLog
 from tests.harness.replicas.stored_replica_group import StoredReplicaGroup
 
@@ -178,6 +179,35 @@ def test_uncommitted_entries_of_a_restored_replica_are_truncated() -> None:
     group.start("a")
     group.converge()
     assert (group["a"].diverged(), group.keys("a"), len(group.rows[0].in_sync)) == ([], [], 3)
+
+
+@pytest.mark.parametrize("order", ["bc", "cb"], ids=["follower first", "leader first"])
+def test_a_diverged_follower_leaves_a_minimal_isr_when_another_one_has_joined(order: str) -> None:
+    """The follower sends its history once for each row, maybe before the leader has that row."""
+    group = ReplicaGroup(*"abc", partitions=0)
+    group.apply_state(state_of(1, 1, "a", "ab", assigned="ab"), "ab")
+    group.write("a", "lost")
+    group.run(0.2)
+    group.wipe("a")
+    group.apply_state(state_of(2, 2, "c", "bc"))
+    group.run(1.0)
+    assert group["b"].diverged() == [0]
+
+    def requested_isr(granted_in: int) -> str:
+        request = group["c"].alter_queue.take()
+        assert request is not None
+        group["c"].on_answer(request.number, granted_in, group.instant())
+        ((_partition, _epoch, _version, in_sync),) = request.changes
+        return "".join(sorted(name for name, _ in in_sync))
+
+    assert requested_isr(granted_in=3) == "abc"
+    for name in order:
+        group.apply_state(state_of(2, 3, "c", "abc"), name)
+        group.run(1.0)
+    assert requested_isr(granted_in=4) == "ac"
+    group.apply_state(state_of(2, 4, "c", "ac"))
+    assert group.replica("c").is_ready
+    assert group.keys("b") == ["lost"]
 
 
 def test_a_running_node_logs_once_and_reports_that_it_has_diverged() -> None:
