@@ -50,6 +50,26 @@ def test_a_leader_sends_snapshots_while_its_no_op_waits_for_a_silent_follower() 
     assert [name for name, _ in request.changes[0][3]] == ["a", "b", "c"]
 
 
+@pytest.mark.parametrize("knows_commit", [False, True])
+def test_a_snapshot_before_the_no_op_replaces_no_log_with_later_commits(knows_commit: bool) -> None:
+    """The state of b lacks an acknowledged write. c has it, applied or not, and must keep it."""
+    group = led_by_a(SMALL_LOG_BYTES)
+    group.fill("a", 10)
+    group.run(0.2)
+    group.write("a", "acknowledged")
+    group.settle()
+    group.cuts = {"b"} if knows_commit else {"b", "c"}
+    group.run(0.2)
+    assert "acknowledged" in group.results
+    assert ["acknowledged" in group.keys(name) for name in "bc"] == [False, knows_commit]
+    group.cuts = {"a"}
+    group.apply_state(state_of(2, 2, "b", "ab"), "bc")
+    group.run(1.0)
+    assert not group.replica("b").is_ready
+    assert group.replica("b").log.base > 0
+    assert (group["c"].snapshots_taken, group.replica("c").log.last) == (0, group.replica("b").log.last)
+
+
 def test_a_leader_without_enough_in_sync_replicas_sends_snapshots_before_its_no_op() -> None:
     group = led_by_a(SMALL_LOG_BYTES)
     group.fill("a", 10)
