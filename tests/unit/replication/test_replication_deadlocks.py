@@ -1,4 +1,4 @@
-"""Schedules in which replication once stopped for ever; the simulation found them."""
+"""Schedules in which replication once stopped for ever; the simulation found most of them."""
 
 from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Replica
@@ -7,6 +7,7 @@ from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.types import Incarnation, Instant
+from tests.harness.replicas.replica_group import ReplicaGroup, state_of
 
 N1, N2, N2_AGAIN = Incarnation("n1", 1), Incarnation("n2", 1), Incarnation("n2", 9)
 COMMAND = (kv.INCR, b"k", 1, 0, 0)
@@ -39,6 +40,24 @@ def test_a_leader_without_enough_in_sync_replicas_sends_the_snapshot_that_adds_o
     request = leader.alter_queue.take()
     assert request is not None
     assert request.changes == ((0, 2, 2, (tuple(N1), tuple(N2_AGAIN))),)
+
+
+def test_snapshots_to_unreachable_nodes_do_not_keep_others_from_starting() -> None:
+    group, added = ReplicaGroup(*"abcde", partitions=0, log_bytes=1), "ccdde"
+    for partition in range(len(added)):
+        group.apply_state(state_of(1, 1, "a", "ab", assigned="ab"), "ab", partition)
+        group.fill("a", 5, partition)
+    group.run(0.2)
+    group.cuts = {"a->c", "a->d"}
+    for partition, name in enumerate(added):
+        group.apply_state(state_of(1, 2, "a", "ab", assigned=f"ab{name}"), f"ab{name}", partition)
+        group.run(0.1)
+    assert group["e"].snapshots_taken == 0, "receivers that may only be slow keep their places"
+    group.run(3.0)
+    assert [group[name].snapshots_taken for name in "cde"] == [0, 0, 1]
+    group.cuts = set()
+    group.run(1.0)
+    assert [group[name].snapshots_taken for name in "cde"] == [2, 2, 1]
 
 
 def test_an_aligned_replica_refuses_an_index_that_it_has_not_reached() -> None:
