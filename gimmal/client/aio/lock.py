@@ -34,7 +34,7 @@ class AsyncLock(ProcessBound):
     lock is not reentrant.
 
     Another task may release or extend the lock with this object too, unless a holder has lost its lease before: then
-    it could release the lock of the next holder.
+    it could release the lock of the next holder. The same applies while a `release` without a reply was not repeated.
 
     A task that was paused for longer than its lease has lost the lock without noticing it. If that must not do harm,
     pass `token` to the resource that the lock protects, and let it refuse lower ones.
@@ -101,7 +101,8 @@ class AsyncLock(ProcessBound):
         """Acquire the lock; return False if others held it for `timeout` seconds (default: that of the lock).
 
         With a `timeout` of 0 this does not wait. If nodes do not reply, it takes up to the client's own timeout longer.
-        If the call is interrupted or raises an error, it leaves no lock: the client frees it in the background.
+        If the call is interrupted or raises an error, it leaves no lock: the client frees it in the background. If the
+        client is closed first, or reaches no leader for 30 s, the lock ends with its lease.
 
         Example:
             ```python
@@ -142,10 +143,21 @@ class AsyncLock(ProcessBound):
         token = self.token
         is_repeated = token in self._releasing
         self._releasing.add(token)
-        is_deleted = await self._run_flow(claims.free(self._commands, self._key, token), None)
+        try:
+            is_deleted = await self._run_flow(claims.free(self._commands, self._key, token), None)
+        except BaseException:
+            if self._token_by_holder.get(asyncio.current_task()) != token:
+                self._disown(token)
+            raise
         self._forget(token)
         if not is_deleted and not is_repeated:
             raise self._lost()
+
+    def _disown(self, token: int) -> None:
+        """Keep a token apart from its holder: if that acquires again, a repeated release must not free the new lock."""
+        self._forget(token)
+        self._releasing.add(token)
+        self._token_by_holder[object()] = token
 
     def _forget(self, token: int) -> None:
         for holder, held in self._token_by_holder.copy().items():

@@ -1,6 +1,7 @@
 """An `acquire` or `release` that ends without a reply leaves no lock behind, and takes none from another holder."""
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -78,3 +79,21 @@ def test_a_release_without_a_reply_can_be_repeated(
     with pytest.raises(StaleLease, match="not held here"):
         first.lock.release()
     second.lock.release()
+
+
+@pytest.mark.parametrize("acquires_again", [False, True])
+def test_the_repeated_release_of_another_thread_leaves_the_next_lock(*, acquires_again: bool) -> None:
+    world = QueueWorld()
+    first, second = Holder(world), Holder(world)
+    assert first.lock.acquire()
+    with ThreadPoolExecutor(1) as other:
+        first.without_a_reply(lambda: other.submit(first.lock.release).result(), Reply, DROP)
+        if not acquires_again:
+            other.submit(first.lock.release).result()
+            assert second.lock.acquire()
+            return
+        assert first.lock.acquire()
+        with pytest.raises(StaleLease, match="not held here"):
+            other.submit(first.lock.release).result()
+    assert not second.lock.acquire()
+    first.lock.release()
