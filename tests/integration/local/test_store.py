@@ -327,6 +327,6 @@ def test_the_clients_of_a_deleted_store_say_so_and_shared_opens_a_new_one(direct
                     await other.get("count")
             with gimmal.shared(url) as new:
                 assert new.incr("count") == 1
-                assert (directory / "node.version").read_text() == gimmal.__version__
+                assert (directory / "node.version").read_text().split()[1] == gimmal.__version__
 
     asyncio.run(run())

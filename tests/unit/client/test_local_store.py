@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import shutil
 import socket
 import threading
@@ -196,15 +197,25 @@ def test_open_says_that_a_node_runs_in_another_network(unreachable: Path) -> Non
             attempt()
 
 
-@pytest.mark.parametrize("version", ["0.1.9", gimmal.__version__])
+@pytest.mark.parametrize(
+    ("content", "warned"),
+    [
+        (f"7 {gimmal.__version__}", []),
+        ("7 9.9.9", ["9.9.9"]),
+        (None, ["0.1"]),
+        (f"6 {gimmal.__version__}", ["0.1"]),  # left by the node before
+        ("", []),  # the disk was full
+    ],
+)
 def test_open_warns_of_a_node_with_another_version(
-    unreachable: Path, version: str, caplog: pytest.LogCaptureFixture
+    unreachable: Path, content: str | None, warned: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    (unreachable / "node.version").write_text(version)
+    if content is not None:
+        (unreachable / "node.version").write_text(content)
     store = LocalStore(unreachable)
     store.open()
     store.release()
-    assert (f"runs gimmal {version}" in caplog.text) == (version != gimmal.__version__)
+    assert re.findall(r"runs gimmal (\S+),", caplog.text) == warned
 
 
 def test_a_moved_store_is_lost_when_its_node_has_ended(unreachable: Path) -> None:
