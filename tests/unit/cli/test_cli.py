@@ -34,6 +34,7 @@ QUEUE_COMMANDS = [
     "consume",
     "read",
     "stats",
+    "peek",
     "dead-letters",
     "redrive",
     "purge",
