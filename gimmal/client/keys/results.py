@@ -9,7 +9,7 @@ The stored form is a msgpack list: the result, and a map of notes if it needs an
 | `omitted` | as in `CallId` |
 
 Each result is read back before it is stored. So whatever the annotation or the serializer does, a hit never differs
-from the miss: the caller gets an error instead.
+from the miss: the caller gets an error instead. It also gets one for a result that contradicts the return annotation.
 """
 
 import dataclasses
@@ -20,6 +20,7 @@ from functools import cached_property
 from types import SimpleNamespace
 from typing import Any, Final, get_type_hints
 
+from gimmal.client.keys.annotations import Check, check_for
 from gimmal.client.keys.identity import signature_of
 from gimmal.client.typed import ValueType, is_object, value_type
 from gimmal.client.values import Values
@@ -46,6 +47,8 @@ class Results:
 
     def encode(self, result: Any, omitted: list[str]) -> bytes:
         """Return the stored form of a result. Raises TypeError if it would change, and the errors of `Values`."""
+        if not self._fits(result):
+            raise self._refusal(result, f"it does not fit the return annotation {self._annotation!r}")
         notes: dict[str, Any] = {"omitted": omitted} if omitted else {}
         with suppress(TypeError, RecursionError):
             return self._encode_exactly(result, result, notes)
@@ -53,9 +56,7 @@ class Results:
             plain = self._type.dump(result, as_json=self._values.has_serializer)
             return self._encode_exactly(result, plain, {**notes, "typed": True})
         except (TypeError, RecursionError) as reason:
-            raise TypeError(
-                f"cannot cache the {type(result).__name__} that {self._name} returned: {reason}"
-            ) from reason
+            raise self._refusal(result, str(reason)) from reason
 
     def decode(self, stored: bytes) -> tuple[Any, list[str]]:
         """Return a result, and the parameters that its call has omitted. Raises what a serializer or a type raises."""
@@ -64,7 +65,14 @@ class Results:
         result = self._values.deserialize(encoded)
         if "tuples" in notes:
             result = _with_tuples(result, iter(notes["tuples"]))
-        return self._type.load(result) if "typed" in notes else result, notes.get("omitted", [])
+        if "typed" in notes:
+            result = self._type.load(result)
+        elif not self._fits(result):  # the function had another annotation when this was stored
+            raise TypeMismatch(f"a {type(result).__name__} does not fit the return annotation {self._annotation!r}")
+        return result, notes.get("omitted", [])
+
+    def _refusal(self, result: Any, reason: str) -> TypeError:
+        return TypeError(f"cannot cache the {type(result).__name__} that {self._name} returned: {reason}")
 
     def _encode_exactly(self, result: Any, plain: Any, notes: dict[str, Any]) -> bytes:
         encoded = self._values.encode(plain)
@@ -82,18 +90,31 @@ class Results:
         _check_same(result, read_back)
         return stored
 
-    @cached_property
-    def _type(self) -> ValueType:
-        """The return annotation. It is resolved at its first use, because it may name a class that is defined later."""
-        annotation = signature_of(self._function).return_annotation
-        if annotation is inspect.Signature.empty:
+    @property
+    def _annotation(self) -> Any:
+        return signature_of(self._function).return_annotation
+
+    def _resolved(self, *, include_extras: bool) -> Any:
+        """Return the annotation with its names resolved. Not before a call: it may name a class defined later."""
+        if self._annotation is inspect.Signature.empty:
             raise TypeError("it would not return as it is. Return plain values, or annotate the type of the result")
         variables = getattr(inspect.unwrap(getattr(self._function, "func", self._function)), "__globals__", {})
-        only_result = SimpleNamespace(__annotations__={"return": annotation})  # those of the parameters need not exist
+        only_result = SimpleNamespace(__annotations__={"return": self._annotation})  # the others need not exist
         try:
-            return value_type(get_type_hints(only_result, variables, include_extras=True)["return"])
-        except NameError as reason:
+            return get_type_hints(only_result, variables, include_extras=include_extras)["return"]
+        except (NameError, AttributeError, SyntaxError) as reason:
             raise TypeError(f"its annotation cannot be resolved: {reason}") from None
+
+    @cached_property
+    def _type(self) -> ValueType:
+        return value_type(self._resolved(include_extras=True))
+
+    @cached_property
+    def _fits(self) -> Check:
+        try:
+            return check_for(self._resolved(include_extras=False))
+        except TypeError:  # there is no annotation, or only type checkers import its names
+            return check_for(Any)
 
 
 def _are_tuples(value: Any) -> Iterator[bool]:
@@ -135,7 +156,7 @@ def _check_same(result: Any, read_back: Any) -> None:
 
 def _is_unequal(result: Any, read_back: Any) -> bool:
     """Return whether two values are known to differ. NaN, arrays and objects without `__eq__` cannot tell."""
-    can_tell = result.__eq__(read_back) is not NotImplemented and (result == result) is True  # noqa: PLR0124
+    can_tell = read_back.__eq__(result) is not NotImplemented and (result == result) is True  # noqa: PLR0124
     return can_tell and result != read_back
 
 

@@ -6,13 +6,13 @@ import math
 import pickle
 import sys
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from functools import partial, wraps
 from importlib.machinery import ModuleSpec
-from typing import Any, NamedTuple, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NewType, Optional, TypedDict, TypeVar
 
 import pydantic
 import pytest
@@ -23,6 +23,7 @@ from gimmal.client.keys.cached import CacheOptions, Entries, Miss
 from gimmal.client.keys.identity import CallIds, Names
 from gimmal.client.keys.results import Results
 from gimmal.client.values import Values
+from gimmal.errors import TypeMismatch
 from gimmal.wire.messages import Reply
 from tests.harness.cluster.fake_network import DROP, only_towards
 from tests.harness.cluster.queue_world import VALUES, QueueWorld, RunningFlow
@@ -150,14 +151,18 @@ def test_an_argument_that_may_hide_state_needs_a_key(argument: Any) -> None:
 # -- results ------------------------------------------------------------------------------------------------------
 
 
-def hit_for(result: Any, annotation: Any = None, values: Values = VALUES) -> Any:
+def results_of(annotation: Any, values: Values = VALUES) -> Results:
     def function(argument: "NotImported") -> None:  # type: ignore[name-defined] # noqa: F821
         pass
 
     function.__annotations__["return"] = annotation
     if annotation is None:
         del function.__annotations__["return"]
-    results = Results(function, "function", values)
+    return Results(function, "function", values)
+
+
+def hit_for(result: Any, annotation: Any = None, values: Values = VALUES) -> Any:
+    results = results_of(annotation, values)
     return results.decode(results.encode(result, []))[0]
 
 
@@ -209,12 +214,51 @@ def test_an_int_may_stand_for_a_float_and_a_serializer_may_keep_any_object() -> 
         (Safe("<b>"), str),
         (Account(pin=1234), Account),
         (Counted(), Counted),
+        (Item(2**53 + 1), Item),
         (VALUES, Values),
     ],
 )
 def test_a_result_that_would_change_is_refused(result: Any, annotation: Any) -> None:
     with pytest.raises(TypeError, match="cannot cache"):
         hit_for(result, annotation)
+
+
+@pytest.mark.parametrize(
+    ("result", "annotation"),
+    [
+        *[
+            ({"price": 1.5}, annotation)
+            for annotation in (Item, "Item | None", Account, dict[str, str], dict[int, Any])
+        ],
+        *[([1, 2], annotation) for annotation in (tuple, tuple[int, int], list[Item], Sequence[str], set[int], Span)],
+        *[((1, 2), annotation) for annotation in (User, tuple[int], tuple[int, str], tuple[str, ...])],
+        *[(1, annotation) for annotation in (Colour, "None", Literal[2], Annotated[str, 1], NewType("Name", str))],
+        (None, int),
+    ],
+)
+def test_a_result_that_contradicts_the_annotation_is_neither_stored_nor_a_hit(
+    result: Any, annotation: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    with pytest.raises(TypeError, match="does not fit the return annotation"):
+        hit_for(result, annotation)
+    with pytest.raises(TypeMismatch):
+        results_of(annotation).decode(results_of(None).encode(result, []))
+
+
+@pytest.mark.parametrize(
+    ("result", "annotation"),
+    [
+        *[(1, annotation) for annotation in (float, Any, object, TypeVar("T"), Literal[1], "NotImported", "a number")],
+        *[((1, 2), annotation) for annotation in (Sequence[int], tuple[int, ...], Sized, Annotated[tuple, "pair"])],
+        *[(None, annotation) for annotation in ("None", Item | None, Optional["Item"])],
+        ({"a": [None]}, Mapping[str, list[None]]),
+        ({"a": 1}, Iterable[str]),
+        (date.min, pydantic.PastDate),
+    ],
+)
+def test_a_plain_result_may_have_any_annotation_that_it_fits(result: Any, annotation: Any) -> None:
+    assert repr(hit_for(result, annotation)) == repr(result)
 
 
 # -- interrupts ---------------------------------------------------------------------------------------------------
