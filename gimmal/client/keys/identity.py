@@ -7,7 +7,6 @@ does not identify a call beyond doubt is refused with a `TypeError` that names t
 import inspect
 import os
 import sys
-import weakref
 from collections.abc import Callable, Mapping
 from enum import Enum, Flag
 from hashlib import blake2b
@@ -40,7 +39,7 @@ class Names:
     """Derives the names of the functions that one client caches, and refuses those that are not unique."""
 
     def __init__(self) -> None:
-        self._known: dict[str, tuple[weakref.ref[Any], object]] = {}
+        self._known: dict[str, tuple[object, object]] = {}  # keeps each function, because its results outlive it
 
     def of(self, function: Callable[..., Any]) -> str:
         """Return the module and the name of a function. Raises TypeError if other functions can have them too."""
@@ -53,11 +52,10 @@ class Names:
             )
         # A module that is loaded again defines its functions again. It then has another spec.
         spec = _globals_of(function).get("__spec__")
-        reference, earlier_spec = self._known.get(name, (None, None))
-        earlier = None if reference is None else reference()
+        earlier, earlier_spec = self._known.get(name, (None, None))
         if earlier not in (None, function) and _globals_of(earlier) is _globals_of(function) and earlier_spec is spec:
             raise TypeError(f"cannot cache {function!r}: another cached function is called {name}. Pass name= to each")
-        self._known[name] = weakref.ref(function), spec
+        self._known[name] = function, spec
         return name
 
 

@@ -125,6 +125,13 @@ def test_a_second_function_of_a_name_is_refused_unless_its_module_was_loaded_aga
     assert names.of(first.__globals__["load"]) == names.of(defined(__name__="shop")) == "shop.load"
 
 
+def test_a_name_stays_taken_after_its_function_is_gone() -> None:
+    names = Names()
+    names.of(wraps(load)(lambda: "for one tenant"))  # its results outlive it
+    with pytest.raises(TypeError, match="another cached function"):
+        names.of(wraps(load)(lambda: "for another tenant"))
+
+
 # -- arguments ----------------------------------------------------------------------------------------------------
 
 
