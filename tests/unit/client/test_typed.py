@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
 from pathlib import PurePosixPath
-from typing import Annotated, Any
+from typing import Annotated, Any, Generic, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -21,6 +21,7 @@ from typing_extensions import TypedDict
 from gimmal.client.values import Values
 from gimmal.errors import TypeMismatch
 
+T = TypeVar("T")
 PLAIN = Values()
 INTEGERS = st.integers(-(2**63), 2**63 - 1)
 
@@ -38,6 +39,20 @@ class Line(TypedDict):
 class Email:
     to: str
     copies: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Sms:
+    to: str
+
+
+@dataclass
+class Reply(Email):
+    thread: int = 0
+
+
+class Box(pydantic.BaseModel, Generic[T]):
+    content: T
 
 
 class Order(pydantic.BaseModel):
@@ -93,6 +108,25 @@ def test_a_mismatch_names_the_fields_and_not_their_values() -> None:
 def test_a_writer_refuses_what_no_reader_would_get_back(kind: Any, value: Any) -> None:
     with pytest.raises(TypeError):
         PLAIN.typed(kind).encode(value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Email | Sms, Sms("ada")),
+        (Email, Reply("ada", thread=7)),
+        (dict[str, list[Email]], {"all": [Email("ada"), Reply("ada")]}),
+        (Box[Email], Box[Email](content=Reply("ada"))),
+    ],
+)
+def test_a_writer_refuses_an_object_that_would_arrive_with_another_class(kind: Any, value: Any) -> None:
+    with pytest.raises(TypeError, match=r"(Sms|Reply) would be read as Email"):
+        PLAIN.typed(kind).encode(value)
+
+
+def test_an_object_may_lack_the_parameters_of_its_class_or_stand_for_any() -> None:
+    for kind, value in [(Box[int], Box(content=1)), (list[Any], [Sms("ada")]), (Email | Reply, Reply("ada"))]:
+        assert PLAIN.typed(kind).encode(value) == PLAIN.encode(value)
 
 
 def test_a_value_with_an_object_cannot_contain_itself() -> None:
