@@ -51,6 +51,14 @@ class Reply(Email):
     thread: int = 0
 
 
+@dataclass
+class Address:
+    text: str
+
+    def __post_init__(self) -> None:
+        self.host = self.text.split("@")[1]
+
+
 class Box(pydantic.BaseModel, Generic[T]):
     content: T
 
@@ -127,6 +135,17 @@ def test_a_writer_refuses_an_object_that_would_arrive_with_another_class(kind: A
 def test_an_object_may_lack_the_parameters_of_its_class_or_stand_for_any() -> None:
     for kind, value in [(Box[int], Box(content=1)), (list[Any], [Sms("ada")]), (Email | Reply, Reply("ada"))]:
         assert PLAIN.typed(kind).encode(value) == PLAIN.encode(value)
+
+
+def test_a_value_over_which_a_validator_stumbles_does_not_fit() -> None:
+    with pytest.raises(TypeMismatch, match="not fit Address: a validator raised IndexError"):
+        PLAIN.typed(Address).decode(PLAIN.encode({"text": "ada"}))
+
+
+@pytest.mark.parametrize("text", ["1e99999", "1e-99999", "9" * 5000 + "e-4999"], ids=["large", "small", "long"])
+def test_a_decimal_that_would_take_long_to_convert_does_not_fit(text: str) -> None:
+    with pytest.raises(TypeMismatch, match="more than 4300 digits"):
+        PLAIN.typed(dict[str, list[int]]).decode(PLAIN.encode({"counts": [Decimal(text)]}))
 
 
 def test_a_value_with_an_object_cannot_contain_itself() -> None:
