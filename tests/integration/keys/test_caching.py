@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import make_dataclass
 from datetime import timedelta
 from functools import partial, wraps
+from http import HTTPStatus
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -207,6 +208,35 @@ def test_the_waiters_for_a_function_that_fails_run_side_by_side(
         *["int"] * 4,
     ]
     assert (price("tea"), next(calls)) == (3, 5)
+
+
+def test_the_functions_of_a_factory_do_not_share_their_results(db: Client) -> None:
+    def loader_for(tenant: str) -> Callable[[], str]:
+        def load() -> str:
+            return tenant
+
+        return load
+
+    with pytest.raises(TypeError, match="name="):
+        db.cached()(loader_for("acme"))
+
+
+def test_a_script_shares_results_with_its_workers_and_with_no_other_script(db: Client, key: str) -> None:
+    def script(module: str, file: str) -> Any:
+        variables: dict[str, Any] = {"__name__": module, "__file__": file}
+        exec("def load(argument): return __file__", variables)
+        return db.cached(ttl=600)(variables["load"])
+
+    users, invoices = script("__main__", "users.py"), script("__main__", "invoices.py")
+    assert (users(key), invoices(key)) == ("users.py", "invoices.py")
+    assert script("__mp_main__", "users.py").invalidate(key)
+
+
+def test_the_types_of_arguments_count_and_the_order_of_a_dict_does_not(db: Client, key: str) -> None:
+    text = db.cached()(named(key, repr))
+    arguments = [1, HTTPStatus.OK, 200, (1,), [1], {"a": 1, "b": 2}]
+    assert [text(argument) for argument in arguments] == [repr(argument) for argument in arguments]
+    assert text.invalidate({"b": 2, "a": 1})
 
 
 def test_names_and_versions_separate_results(db: Client, key: str) -> None:
