@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 
 import pytest
 
@@ -633,8 +634,8 @@ def check_state(db: Client, cases: list[Case], event: str) -> dict[str, int]:
     def check(case: Case) -> None:
         keys, groups, settings = expected(case.scenario)
         found = {}
-        for key in (key for key in stored if case.prefix in key):
-            name = key.replace(case.prefix, "").partition(":")[0]
+        for key in (key for key in stored if case.prefix in unquote(key)):  # `cached` escapes the colon
+            name = unquote(key).replace(case.prefix, "").partition(":")[0]
             (value, versions[key]), ttl = next(db.watch(key)), db.ttl(key)
             value = contents_of(db, key) if value is None else value
             value = "held" if name == "lock" else value
