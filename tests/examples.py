@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 from gimmal.store.collection import pack_score
+from gimmal.store.lists import DIGEST, digest_of_items
 from gimmal.store.queues.commands import CLIENT_BYTES, GROUP, ShardKey
 from gimmal.store.transactions.commands import PARTICIPANTS, PARTITION
 from gimmal.types import Command
@@ -18,7 +19,7 @@ from gimmal.wire.schema import Bool, Bytes, Extended, Int, Many, Maybe, Row, Sha
 
 # All keys have the hash tag of the shard, and so its partition.
 SHARD = b"{tasks/0}"
-KEYS = tuple(SHARD + name for name in (b"count", b"text", b"short", b"hash", b"board", b"missing"))
+KEYS = tuple(SHARD + name for name in (b"count", b"text", b"short", b"hash", b"board", b"list", b"missing"))
 GROUPS = b"default", b"audit", b"missing"
 CLIENT = bytes(range(CLIENT_BYTES))
 
@@ -72,6 +73,8 @@ def _byte_strings(shape: Bytes) -> tuple[bytes, ...]:
         return b"", SHARD, KEYS[0]
     if shape is GROUP:
         return GROUPS
+    if shape is DIGEST:
+        return (digest_of_items([CLIENT]),)
     known = b"", CLIENT, pack_integer(7), b"\xa4text", (1).to_bytes(8, "big") + pack_integer(7)
     return tuple(filter(shape.accepts, (*known, pack_score(1.5)))) or (bytes(shape.low),)
 

@@ -326,7 +326,7 @@ def wire_commands() -> str:
     names_by_code = _argument_names()
     for code, spec in sorted(commands.COMMANDS.items()):
         if not spec.is_internal:
-            rights = " or ".join(f"`{right}`" for right in spec.rights)
+            rights = " or ".join(f"`{right}`" for right in spec.rights) + (" and `read`" if spec.is_revealing else "")
             named = zip(names_by_code[code], spec.shapes, strict=True)
             arguments = "<br>".join(f"`{name}`: {_shape(shape)}" for name, shape in named)
             row = (code, f"`{spec.name}`", spec.kind.value, rights, arguments)

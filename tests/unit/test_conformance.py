@@ -24,8 +24,8 @@ from gimmal.node.data.reserve import may_use_reserve
 from gimmal.replication.replica import Replica
 from gimmal.security.access import Access
 from gimmal.store import keys as kv
-from gimmal.store import members, snapshot
-from gimmal.store.collection import HASH, SORTED_SET, kind_in, pack_score
+from gimmal.store import lists, members, snapshot
+from gimmal.store.collection import HASH, LIST, SORTED_SET, Collection, kind_in, pack_score
 from gimmal.store.engine import READ_STATE, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
@@ -57,12 +57,13 @@ NUMBER = 1_000
 
 TRANSACTION = b"prepared already"
 
-_COUNTER, _TEXT, _SHORT, _FIELDS, _BOARD, _ = KEYS
+_COUNTER, _TEXT, _SHORT, _FIELDS, _BOARD, _ITEMS, _ = KEYS
 KEY_WRITES: tuple[Command, ...] = (
     (kv.SET, _COUNTER, pack_integer(7), 0, 0, None),
     (kv.SET, _SHORT, b"\xa5short", 600_000, 0, None),
     (members.PUT_MEMBERS, _FIELDS, HASH, (CLIENT, pack_integer(7), b"\xa4text", b"\xa4text"), 0, 0, None),
     (members.PUT_MEMBERS, _BOARD, SORTED_SET, (CLIENT, pack_score(2.0)), 0, 0, None),
+    (lists.PUSH, _ITEMS, (CLIENT, pack_integer(7), b"\xa4text", CLIENT), 0, True, False),
     (kv.SET, _TEXT, b"\xa4text", 0, kv.VERSION, None),
 )
 """Create a key of each kind. The last one returns its version."""
@@ -244,9 +245,14 @@ def usage_of(engine: Engine) -> Footprint:
     return replace(engine.keys.footprint)
 
 
+def members_of(found: Collection) -> list[Any]:
+    """Return what clients can see of a collection. The positions in a list are hidden from them."""
+    return [value if found.kind == LIST else (member, value) for member, value in found.members.items()]
+
+
 def contents_of(engine: Engine, now_ms: int) -> tuple[Any, ...]:
     """Return what a backup has to keep. Messages in flight are ready again, so it has no states of deliveries."""
-    members_by_key = {key: list(found.members.items()) for key, found in engine.keys.collections.items()}
+    members_by_key = {key: members_of(found) for key, found in engine.keys.collections.items()}
     keys = {
         key: (record, engine.keys.expires_at_ms.get(key), members_by_key.get(key))
         for key, record in engine.keys.records.items()
@@ -423,6 +429,7 @@ def test_a_write_that_meets_the_largest_values_leaves_a_state_that_loads(spec: S
         engine = Engine(Footprint())
         for seq, key in enumerate(KEYS[:3], 1):
             engine.apply(seq, (1, 0, 0, 0, 0, (kv.SET, key, largest, 0, 0, None)))
+        engine.apply(len(KEYS) - 1, (1, 0, 0, 0, 0, (lists.PUSH, _ITEMS, (largest,), 0, True, False)))
         before = usage_of(engine).size_bytes
         _, size_bytes = growth(engine.keys, engine.queues, command)
         result = engine.apply(len(KEYS), (1, 0, 0, 0, 0, command))
@@ -470,6 +477,9 @@ def test_a_client_needs_a_right_for_all_that_it_changes(spec: Spec) -> None:
             assert (keys, shards) == (new_keys, new_shards), "a right for any name permits it"
             return
         needed = [*spec.rights, rights.WRITE] if spec.foreign_keys_index else list(spec.rights)
+        if spec.is_revealing:
+            assert not may(command, needed, ["*"])
+            needed.append(rights.READ)
         assert may(command, needed, ["*"]) is (spec.rights != (rights.ADMIN,))
         assert not may(command, everything, ["other*"])
         assert not may(command, [right for right in everything if right not in spec.rights], ["*"])
@@ -486,6 +496,7 @@ def test_a_client_needs_a_right_for_all_that_it_changes(spec: Spec) -> None:
 # removes an expired key before the handler meets it.
 
 _SEQ, _NOW_MS = 100, 1_000
+_LOADS = kv.LOAD, members.LOAD_COLLECTION, lists.LOAD_LIST
 
 
 def with_keys() -> Engine:
@@ -547,7 +558,7 @@ def test_a_changed_value_gets_the_version_of_its_entry(spec: Spec) -> None:
         before = values_of(engine)
         apply_to(engine, command)
         for key, value in values_of(engine).items():
-            is_restored = key not in before and spec.code in (kv.LOAD, members.LOAD_COLLECTION)  # with its version
+            is_restored = key not in before and spec.code in _LOADS  # with its version
             if value != before.get(key) and not is_restored:
                 assert kv.version_of(engine.keys.records[key]) == _SEQ, f"the record of {key!r} must start with `seq`"
 

@@ -35,7 +35,8 @@ from gimmal.cluster.table import ALIVE, Table
 from gimmal.errors import CommandError, GimmalError, OutOfDisk, OutOfMemory
 from gimmal.hashing import key_slot, partition_of
 from gimmal.store import keys as kv
-from gimmal.store import members
+from gimmal.store import lists, members
+from gimmal.store.collection import LIST
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, Footprint
 from gimmal.store.numbers import SKIP_NUMBERS
@@ -389,14 +390,19 @@ def key_commands(frozen: Frozen, partition_of: Callable[[bytes], int]) -> Iterat
 def collection_commands(frozen: Frozen, key: bytes) -> Iterator[Command]:
     """Yield the command that creates a collection, then those that add its other members.
 
-    The others keep what clients have written meanwhile, and do nothing if the key is deleted or has expired.
+    The others keep what clients have written meanwhile, and do nothing if the key is deleted or has expired. Only a
+    list without an expiry time is created again: workers may have emptied it. Its commands have to be applied in order.
     """
     found = frozen.collections[key]
     pairs = portions(found.members.items(), _COMMAND_BYTES)
     version = kv.version_of(frozen.records[key])
-    yield members.LOAD_COLLECTION, key, found.kind, next(pairs), frozen.expires_at_ms.get(key, 0), version
-    for more in pairs:
-        yield members.PUT_MEMBERS, key, found.kind, more, 0, kv.NX | members.KEY_EXISTS, None
+    at_ms = frozen.expires_at_ms.get(key, 0)
+    if found.kind == LIST:
+        yield lists.LOAD_LIST, key, next(pairs)[1::2], at_ms, version
+        yield from ((lists.PUSH, key, more[1::2], 0, True, bool(at_ms)) for more in pairs)
+    else:
+        yield members.LOAD_COLLECTION, key, found.kind, next(pairs), at_ms, version
+        yield from ((members.PUT_MEMBERS, key, found.kind, more, 0, kv.NX | members.KEY_EXISTS, None) for more in pairs)
 
 
 def _load_collections(frozen: Frozen, partition_of: Callable[[bytes], int]) -> Flow[int]:
@@ -406,9 +412,10 @@ def _load_collections(frozen: Frozen, partition_of: Callable[[bytes], int]) -> F
         results = yield Call([(partition_of(command[1]), command) for command in batch], list)
         created += sum(results)
         incomplete = [
-            key
-            for (_, key, _, pairs, _, _), is_new in zip(batch, results, strict=True)
-            if is_new and len(pairs) < 2 * frozen.collections[key].members.length
+            command[1]
+            for command, is_new in zip(batch, results, strict=True)
+            if is_new
+            and commands.COMMANDS[command[0]].step_count(command) < frozen.collections[command[1]].members.length
         ]
         for more in _batches(one for key in incomplete for one in islice(collection_commands(frozen, key), 1, None)):
             yield Call([(partition_of(command[1]), command) for command in more], list)
@@ -416,13 +423,16 @@ def _load_collections(frozen: Frozen, partition_of: Callable[[bytes], int]) -> F
 
 
 def _batches(loads: Iterator[Command]) -> Iterator[list[Command]]:
-    """Yield the commands for one call at a time. A node applies a member more slowly than a key."""
+    """Yield the commands for one call at a time. A node applies a member more slowly than a key.
+
+    A PUSH ends its call, because a retry can change the order of the commands in one.
+    """
     batch: list[Command] = []
     size_bytes = 0
     for command in loads:
         batch.append(command)
         size_bytes += commands.size_of(command)
-        if size_bytes >= _MEMBERS_CALL_BYTES:
+        if size_bytes >= _MEMBERS_CALL_BYTES or command[0] == lists.PUSH:
             yield batch
             batch, size_bytes = [], 0
     if batch:

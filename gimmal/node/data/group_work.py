@@ -2,7 +2,8 @@
 
 Each group has entries of its own for a message. So a command of a few kilobytes that adds or drops 1,000 messages can
 change 256,000 entries. Work is counted in messages times groups. These count in the same unit: writes of many
-members, a REMOVE_RANGE, and transactions (`change_work`, `removal_work` and `trial_work` of `gimmal.store.members`).
+members, a REMOVE_RANGE, and transactions (`change_work`, `removal_work` and `trial_work` of `gimmal.store.members`),
+and removals from lists (`gimmal.store.lists.costly_work`).
 
 Every replica does this work when the command has committed, and many commands may commit in one turn. So a command
 counts from its proposal until the end of the turn in which it commits.
@@ -12,6 +13,7 @@ from typing import Final
 
 from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
+from gimmal.store.lists import COSTLY, PUSH, costly_work
 from gimmal.store.members import PUT_MEMBERS, REMOVE_MEMBERS, change_work, trial_work
 from gimmal.store.queues.commands import PRODUCE
 from gimmal.store.transactions.commands import COMMIT, PREPARE
@@ -19,7 +21,7 @@ from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, keys_of
 
-PORTIONED: Final = frozenset([PRODUCE, PUT_MEMBERS, REMOVE_MEMBERS, PREPARE, COMMIT])
+PORTIONED: Final = frozenset([PRODUCE, PUT_MEMBERS, REMOVE_MEMBERS, PUSH, *COSTLY, PREPARE, COMMIT])
 """The commands for `GroupWork.portion_of`."""
 
 
@@ -47,10 +49,14 @@ class GroupWork:
 
         Of a PRODUCE, that is as many of its first messages as fit into one turn. The client sends the others again.
         """
-        if command[0] in (PUT_MEMBERS, REMOVE_MEMBERS):
+        if command[0] in (PUT_MEMBERS, REMOVE_MEMBERS, PUSH):
             return command, change_work(COMMANDS[command[0]].step_count(command))
+        if command[0] in COSTLY:
+            return command, costly_work(replica.engine.keys, command)
         if command[0] != PRODUCE:
-            works = [self.portion_of(replica, step)[1] for step in command[-1] if step[0] == PRODUCE]
+            works = [
+                self.portion_of(replica, step)[1] for step in command[-1] if step[0] == PRODUCE or step[0] in COSTLY
+            ]
             works.append(change_work(sum([COMMANDS[step[0]].step_count(step) for step in command[-1]])))
             if replica.engine.keys.collections:
                 works.append(trial_work(replica.engine.keys, keys_of(command)))

@@ -30,7 +30,7 @@ from gimmal.wire.messages import (
     Request,
     Subscribe,
 )
-from gimmal.wire.rights import ADMIN, WRITE
+from gimmal.wire.rights import ADMIN, READ, WRITE
 
 if TYPE_CHECKING:
     from gimmal.node.core import NodeCore
@@ -131,6 +131,8 @@ class Authorizer:
     def _explain_refusal(self, client: Client, command: Command) -> str:
         """Return why a client may not send a command. For a transaction, name the step."""
         spec = COMMANDS[command[0]]
+        if spec.is_revealing:
+            return f"it needs the rights to read and to write: {self._explain(client, (READ, *spec.rights))}"
         if not spec.has_steps:
             return self._explain(client, spec.rights)
         step = next(step for step in command[-1] if not client.may(step))

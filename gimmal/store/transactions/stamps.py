@@ -10,7 +10,7 @@ A partition records changes only after TRACK_CHANGES, which its leader logs befo
 from typing import Final, TypeAlias
 
 from gimmal.store import keys as kv
-from gimmal.store import members
+from gimmal.store import lists, members
 from gimmal.store.changes import Changes, RecentKeys
 from gimmal.store.keys import PART, Keys, Refused
 from gimmal.types import Command
@@ -94,6 +94,7 @@ STAMPED: Final = {
         (187, members.GET_MEMBERS),
         (188, members.RANGE),
         (189, members.RANK),
+        (190, lists.FIND),
     )
 }
 """The code of the stamped form of each read of keys."""

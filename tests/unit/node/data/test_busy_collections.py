@@ -7,7 +7,7 @@ import pytest
 from gimmal.client.collections import reads, writes
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.store import keys as kv
-from gimmal.store import members
+from gimmal.store import lists, members
 from gimmal.store.collection import HASH, SET, SORTED_SET, pack_score
 from gimmal.store.transactions.commands import COMMIT, ID_BYTES
 from gimmal.types import Command
@@ -102,5 +102,25 @@ def test_a_turn_takes_a_limited_number_of_large_writes_and_all_small_ones(kind: 
     planes = DataPlanes("n1")
     numbers = planes.send("n1", *map(large, range(5)), writes.sadd("small", ["a"], None))
     assert [number in planes.replies for number in numbers] == [True, True, False, False, False, True]
+    planes.run(0.2)
+    assert all(number in planes.replies for number in numbers)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        (lists.PUSH, b"k", (b"1",) * 1_000, 0, True, False),
+        (lists.POP, b"k", 1_000, True),
+        (lists.REMOVE, b"k", b"1", 1_000),
+        (lists.TRIM, b"k", 1_000, -1),
+        (COMMIT, bytes(ID_BYTES), 0, (), ((lists.TRIM, b"k", 1_000, -1),)),
+    ],
+)
+def test_a_turn_takes_a_limited_number_of_large_writes_to_a_list_and_all_small_ones(command: Command) -> None:
+    planes = DataPlanes("n1")
+    for _ in range(5):
+        planes.call("n1", (lists.PUSH, b"k", (b"1",) * 1_000, 0, True, False))
+    numbers = planes.send("n1", *[command] * 4, (lists.POP, b"k", 1, True))
+    assert [number in planes.replies for number in numbers] == [True, True, False, False, True]
     planes.run(0.2)
     assert all(number in planes.replies for number in numbers)
