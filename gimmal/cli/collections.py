@@ -35,7 +35,8 @@ ByScore = Annotated[
 ]
 
 
-def _print(key: str, name: str, result: Any, *, as_json: bool) -> None:
+def print_result(key: str, name: str, result: Any, *, as_json: bool) -> None:
+    """Print the result of a command on a key. In JSON, it is the field `name`."""
     if as_json:
         print_json({"key": given(key), name: result})
     else:
@@ -83,9 +84,9 @@ def _rank(word: str) -> int:
 
 @app.command("type")
 def type_(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
-    """Print what a key holds: hash, set, zset, string for any value, or none."""
+    """Print what a key holds: hash, set, zset, list, string for any value, or none."""
     with connected(seeds, timeout) as client:
-        _print(key, "type", client.type(given(key)), as_json=as_json)
+        print_result(key, "type", client.type(given(key)), as_json=as_json)
 
 
 # -- hashes -----------------------------------------------------------------------------------------------------
@@ -108,7 +109,7 @@ def hset(
     """
     mapping = {given(field): value_of(value) for field, value in _pairs(words, "FIELD VALUE")}
     with connected(seeds, timeout) as client:
-        _print(key, "added", client.hset(given(key), mapping=mapping, nx=nx, ttl=ttl), as_json=as_json)
+        print_result(key, "added", client.hset(given(key), mapping=mapping, nx=nx, ttl=ttl), as_json=as_json)
 
 
 @app.command(cls=TakesNegativeNumbers)
@@ -141,7 +142,7 @@ def hdel(
 ) -> None:
     """Remove fields of a hash and print how many existed."""
     with connected(seeds, timeout) as client:
-        _print(key, "removed", client.hdel(given(key), *map(given, fields)), as_json=as_json)
+        print_result(key, "removed", client.hdel(given(key), *map(given, fields)), as_json=as_json)
 
 
 @app.command(cls=TakesNegativeNumbers)
@@ -157,14 +158,14 @@ def hincrby(
 ) -> None:
     """Add AMOUNT to the integer in a field and print the new value."""
     with connected(seeds, timeout) as client:
-        _print(key, "value", client.hincrby(given(key), given(field), amount, ttl=ttl), as_json=as_json)
+        print_result(key, "value", client.hincrby(given(key), given(field), amount, ttl=ttl), as_json=as_json)
 
 
 @app.command()
 def hlen(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
     """Print the number of fields of a hash."""
     with connected(seeds, timeout) as client:
-        _print(key, "count", client.hlen(given(key)), as_json=as_json)
+        print_result(key, "count", client.hlen(given(key)), as_json=as_json)
 
 
 # -- sets -------------------------------------------------------------------------------------------------------
@@ -182,7 +183,7 @@ def sadd(
 ) -> None:
     """Add members to a set and print the number of new ones."""
     with connected(seeds, timeout) as client:
-        _print(key, "added", client.sadd(given(key), *map(given, members), ttl=ttl), as_json=as_json)
+        print_result(key, "added", client.sadd(given(key), *map(given, members), ttl=ttl), as_json=as_json)
 
 
 @app.command(cls=TakesNegativeNumbers)
@@ -191,7 +192,7 @@ def srem(
 ) -> None:
     """Remove members of a set and print how many existed."""
     with connected(seeds, timeout) as client:
-        _print(key, "removed", client.srem(given(key), *map(given, members)), as_json=as_json)
+        print_result(key, "removed", client.srem(given(key), *map(given, members)), as_json=as_json)
 
 
 @app.command(cls=TakesNegativeNumbers)
@@ -204,7 +205,7 @@ def sismember(
     """
     with connected(seeds, timeout) as client:
         is_member = client.sismember(given(key), given(member))
-    _print(key, "found", is_member, as_json=as_json)
+    print_result(key, "found", is_member, as_json=as_json)
     return DONE if is_member else FAILED
 
 
@@ -216,14 +217,14 @@ def smembers(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIME
     with connected(seeds, timeout) as client:
         members = sorted(client.smembers(given(key)), key=encode_member)
     for result in [members] if as_json else members:
-        _print(key, "members", result, as_json=as_json)
+        print_result(key, "members", result, as_json=as_json)
 
 
 @app.command()
 def scard(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
     """Print the number of members of a set."""
     with connected(seeds, timeout) as client:
-        _print(key, "count", client.scard(given(key)), as_json=as_json)
+        print_result(key, "count", client.scard(given(key)), as_json=as_json)
 
 
 # -- sorted sets ------------------------------------------------------------------------------------------------
@@ -244,7 +245,7 @@ def zadd(
     """Set scores in a sorted set and print the number of new members."""
     mapping = {given(member): _score(score) for score, member in _pairs(words, "SCORE MEMBER")}
     with connected(seeds, timeout) as client:
-        _print(key, "added", client.zadd(given(key), mapping, nx=nx, xx=xx, ttl=ttl), as_json=as_json)
+        print_result(key, "added", client.zadd(given(key), mapping, nx=nx, xx=xx, ttl=ttl), as_json=as_json)
 
 
 @app.command(cls=TakesNegativeNumbers)
@@ -261,7 +262,7 @@ def zincrby(
     """Add AMOUNT to the score of a member and print the new score."""
     with connected(seeds, timeout) as client:
         score = client.zincrby(given(key), amount, given(member), ttl=ttl)
-    _print(key, "score", score if as_json else str(score), as_json=as_json)
+    print_result(key, "score", score if as_json else str(score), as_json=as_json)
 
 
 @app.command(cls=TakesNegativeNumbers)
@@ -270,7 +271,7 @@ def zrem(
 ) -> None:
     """Remove members of a sorted set and print how many existed."""
     with connected(seeds, timeout) as client:
-        _print(key, "removed", client.zrem(given(key), *map(given, members)), as_json=as_json)
+        print_result(key, "removed", client.zrem(given(key), *map(given, members)), as_json=as_json)
 
 
 @app.command(cls=TakesNegativeNumbers)
@@ -318,7 +319,7 @@ def zcount(
 ) -> None:
     """Print the number of members of a sorted set, or of those with scores from MIN to MAX."""
     with connected(seeds, timeout) as client:
-        _print(key, "count", client.zcount(given(key), low, high), as_json=as_json)
+        print_result(key, "count", client.zcount(given(key), low, high), as_json=as_json)
 
 
 @app.command(cls=TakesNegativeNumbers)
@@ -362,4 +363,4 @@ def zremrange(
             removed = client.zremrangebyscore(given(key), _score(first), _score(last))
         else:
             removed = client.zremrangebyrank(given(key), _rank(first), _rank(last))
-    _print(key, "removed", removed, as_json=as_json)
+    print_result(key, "removed", removed, as_json=as_json)

@@ -21,6 +21,7 @@ _VALID: Final = (
     {"key": "user:7", "value": _VALUE, "ttl": 3599.2},
     {"key": "user:7", "type": "hash", "value": [["profile", _VALUE], [{"base64": "/w=="}, 1]], "ttl": 3599.2},
     {"key": "tags", "type": "set", "value": ["red", {"base64": "/w=="}]},
+    {"key": "steps", "type": "list", "value": ["wash", 2, None]},
     {"key": "board", "type": "zset", "value": [["ada", 2.5], ["bob", {"float": "inf"}]]},
 )
 _ODD_VALUES: Final[tuple[Any, ...]] = (

@@ -182,6 +182,19 @@ def transaction_on_collections(caller: Caller) -> object:
     return found
 
 
+def transaction_on_a_list(caller: Caller) -> object:
+    key = caller.c
+    with on_list(caller).transaction() as tx:
+        tx.rpush(key, "a", "b", "c")
+        tx.lpush(key, "d", "e")
+        tx.ltrim(key, 1, -1)
+        tx.lrem(key, 0, "a")
+        tx.lset(key, 1, "f")
+        tx.linsert(key, "AFTER", "f", "g")
+        taken = tx.lpop(key), tx.rpop(key, 1), tx.lmove(key, key)
+        return taken, tx.llen(key), tx.lindex(key, 1), tx.lpos(key, "f"), tx.lrange(key, 0, 0)
+
+
 def reads_in_transaction(caller: Caller) -> object:
     fields, members, scores = names = [caller.prefix + name for name in "hsz"]
     caller.db.hset(fields, "f", 1)
@@ -288,9 +301,30 @@ def on_board(caller: Caller) -> Any:
     return caller.db
 
 
+def on_list(caller: Caller) -> Any:
+    caller.db.rpush(caller.c, "x", "y")
+    return caller.db
+
+
 HASH, SET, BOARD = {"c": {"x": 1, "y": [2]}}, {"c": {"x", "y"}}, {"c": [("x", 1.0), ("y", 2.0)]}
 ONLY_Y = {"c": [("y", 2.0)]}
 COLLECTION_SCENARIOS = [
+    Scenario("Client.lpush", lambda c: c.db.lpush(c.c, 1, 2, ttl=DAY_S), 2, keys={"c": Expiring([2, 1], 24)}),
+    Scenario("Client.rpush, Client.lpop", lambda c: on_list(c).lpop(c.c), "x", keys={"c": ["y"]}),
+    Scenario("Client.rpop", lambda c: on_list(c).rpop(c.c, 5), ["y", "x"]),
+    Scenario("Client.blpop, Client.brpop", lambda c: (on_list(c).blpop(c.c)[1], c.db.brpop(c.c)[1]), ("x", "y")),
+    Scenario("Client.lmove", lambda c: on_list(c).lmove(c.c, c.c), "x", keys={"c": ["y", "x"]}),
+    Scenario("Client.blmove", lambda c: on_list(c).blmove(c.c, c.c), "x", keys={"c": ["y", "x"]}),
+    Scenario("Client.lset", lambda c: on_list(c).lset(c.c, -1, [2]), True, keys={"c": ["x", [2]]}),
+    Scenario("Client.linsert", lambda c: on_list(c).linsert(c.c, "AFTER", "x", 1), 3, keys={"c": ["x", 1, "y"]}),
+    Scenario("Client.lrem", lambda c: on_list(c).lrem(c.c, 0, "x"), 1, keys={"c": ["y"]}),
+    Scenario("Client.ltrim", lambda c: on_list(c).ltrim(c.c, 0, 0), True, keys={"c": ["x"]}),
+    Scenario(
+        "Client.llen, Client.lrange, Client.lindex, Client.lpos",
+        lambda c: (on_list(c).llen(c.c), c.db.lrange(c.c, 0, 0), c.db.lindex(c.c, -1), c.db.lpos(c.c, "y")),
+        (2, ["x"], "y", 1),
+        keys={"c": ["x", "y"]},
+    ),
     Scenario("Client.hset", lambda c: c.db.hset(c.c, "x", 1, ttl=DAY_S), 1, keys={"c": Expiring({"x": 1}, 24)}),
     Scenario("Client.hset: refused", lambda c: c.db.hset(c.a, "x", 1), gimmal.WrongType),
     Scenario("Client.hincrby", lambda c: on_hash(c).hincrby(c.c, "x", 4), 5, keys={"c": {"x": 5, "y": [2]}}),
@@ -440,6 +474,14 @@ TRANSACTION_SCENARIOS = [
             (3.0, 1, 2, 1),
             (["n", "m"], ["m"]),
         ],
+    ),
+    Scenario(
+        "Transaction.rpush, Transaction.lpush, Transaction.ltrim, Transaction.lrem, Transaction.lset, "
+        "Transaction.linsert, Transaction.lpop, Transaction.rpop, Transaction.lmove, Transaction.llen, "
+        "Transaction.lindex, Transaction.lpos, Transaction.lrange",
+        transaction_on_a_list,
+        (("d", ["c"], "f"), 4, "y", 3, ["g"]),
+        keys={"c": list("gybf")},
     ),
     Scenario("Client.transact", transact, None, keys={"a": 2}),
 ]
@@ -621,6 +663,8 @@ def counts_of(stats: Mapping[str, int]) -> tuple[int, ...]:
 def contents_of(db: Client, key: str) -> object:
     """Return the members of a collection."""
     kind = db.type(key)
+    if kind == "list":
+        return db.lrange(key, 0, -1)
     if kind == "zset":
         return db.zrange(key, 0, -1, withscores=True)
     return db.hgetall(key) if kind == "hash" else db.smembers(key)

@@ -120,8 +120,10 @@ def test_the_guide_copies_the_keys_of_redis(tmp_path: Path) -> None:
                 source.expire("user", 600)
                 source.sadd("tags", "a")
                 source.zadd("board", {"ada": 1.5})
-                source.rpush("list", "a")
-                assert names["copy"](source, db) == [b"list"]
+                source.rpush("list", "a", 2)
+                source.xadd("stream", {"a": 1})
+                assert names["copy"](source, db) == [b"stream"]
+                assert db.lrange("list", 0, -1) == [b"a", 2]
                 assert db.get_many(["count", "zip"]) == {"count": -41, "zip": b"01234"}
                 assert (db.hgetall("user"), db.smembers("tags")) == ({"visits": 3}, {"a"})
                 assert db.zscore("board", "ada") == 1.5

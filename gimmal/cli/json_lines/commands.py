@@ -21,7 +21,7 @@ def export(
 ) -> int:
     """Print all keys that start with PREFIX, or all keys, as JSON lines.
 
-    A hash, set or sorted set is one line, with its type.
+    A collection is one line, with its type.
 
     Keys that are written meanwhile may be missing or printed twice. Queues are not exported, `gimmal backup` includes
     them. --json changes only the form of errors. Exit status 1: values that cannot be read were left out; standard
@@ -40,7 +40,7 @@ def export(
 def import_(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
     """Set the keys of JSON lines from standard input, as `gimmal export` prints them.
 
-    Existing keys are replaced; for a hash, set or sorted set this takes several writes. After an
+    Existing keys are replaced; for a collection this takes several writes. After an
     error, keys of earlier lines may be set: repeat the command with all lines.
     """
     import asyncio  # noqa: PLC0415 - see gimmal.cli

@@ -4,7 +4,7 @@ A line is `{"key": "user:7", "value": {"name": "Ada"}, "ttl": 3599.2}`, without 
 Keys and values have the form of `gimmal.cli.json_values`, as everywhere in the command line.
 
 The line of a collection has a `type`, and a list as its value: `hash` with [field, value] pairs, `set` with members,
-or `zset` with [member, score] pairs.
+`zset` with [member, score] pairs, or `list` with items.
 """
 
 import asyncio
@@ -25,13 +25,14 @@ from gimmal.client.numbers import score
 from gimmal.client.values import Values
 from gimmal.errors import CommandError, GimmalError, InvalidArgument, RemoteProtocolError, TooLarge, WrongType
 from gimmal.store import keys as kv
-from gimmal.store.collection import HASH, SET, SORTED_SET, pack_score
+from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, pack_score
+from gimmal.store.lists import PUSH
 from gimmal.store.members import KEY_EXISTS, PUT_MEMBERS
 from gimmal.types import Command
 
 _KEYS_AT_ONCE: Final = 200
 _COMMAND_BYTES: Final = 1024 * 1024
-_KINDS: Final[dict[str, int]] = {reads.TYPES[kind]: kind for kind in (HASH, SET, SORTED_SET)}
+_KINDS: Final[dict[str, int]] = {reads.TYPES[kind]: kind for kind in (HASH, SET, SORTED_SET, LIST)}
 _FIELDS: Final = frozenset(["key", "value"])
 _VALUES: Final = Values()
 _COMMANDS: Final = Commands(1, _VALUES)  # only for its commands, not for their partitions
@@ -65,7 +66,9 @@ async def _line_of(client: AsyncClient, key: str | bytes) -> str | GimmalError |
     if found is None or not (ttl > 0 or ttl == -1):
         return None
     fields = {"value": found.value}
-    if found.kind:
+    if found.kind == LIST:
+        fields = {"type": "list"} | fields
+    elif found.kind:
         items = sorted(found.value, key=writes.encode_member) if found.kind == SET else list(found.value.items())
         fields = {"type": reads.TYPES[found.kind], "value": items}
     try:
@@ -126,8 +129,11 @@ def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any) -
     if type_name not in _KINDS:
         raise ValueError(f"the type is one of {', '.join(_KINDS)}")
     kind = _KINDS[type_name]
-    if not (isinstance(items, list) and items and (kind == SET or all(map(is_pair, items)))):
-        raise ValueError(f"the value of a {type_name} is a list of one or more {'members' if kind == SET else 'pairs'}")
+    parts = {SET: "members", LIST: "items"}.get(kind, "pairs")
+    if not (isinstance(items, list) and items and (parts != "pairs" or all(map(is_pair, items)))):
+        raise ValueError(f"the value of a {type_name} is a list of one or more {parts}")
+    if kind == LIST:
+        return _list_writes(encode_key(key), items, new_ttl_to_ms(ttl))
     if kind == SET:
         pairs = [(member, b"") for member in items]
     elif kind == HASH:
@@ -141,3 +147,10 @@ def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any) -
         (PUT_MEMBERS, data, kind, first, new_ttl_to_ms(ttl), 0, None),
         *[(PUT_MEMBERS, data, kind, more, 0, KEY_EXISTS, None) for more in others],
     ]
+
+
+def _list_writes(key: bytes, items: list[Any], ttl_ms: int) -> list[Command]:
+    """A list without a time to live is created again: workers may empty it in between."""
+    first, *others = writes.item_portions(map(_VALUES.encode, items), _COMMAND_BYTES)
+    pushes = [(PUSH, key, more, 0, True, bool(ttl_ms)) for more in others]
+    return [(kv.DELETE, key, None), (PUSH, key, first, ttl_ms, True, False), *pushes]

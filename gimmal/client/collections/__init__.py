@@ -1,1 +1,1 @@
-"""From the arguments of calls on hashes, sets and sorted sets to commands, and from their results to Python values."""
+"""From the arguments of calls on collections to commands, and from their results to Python values."""

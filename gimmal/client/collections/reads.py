@@ -17,13 +17,20 @@ from gimmal.client.values import Values, unreadable
 from gimmal.errors import Conflict, GimmalError, InvalidArgument
 from gimmal.store import keys as kv
 from gimmal.store import members
-from gimmal.store.collection import HASH, SCORE_BYTES, SET, SORTED_SET, kind_in, pack_score, score_of
+from gimmal.store.collection import HASH, LIST, SCORE_BYTES, SET, SORTED_SET, kind_in, pack_score, score_of
 from gimmal.wire import limits
 
 T = TypeVar("T")
 
-KeyType: TypeAlias = Literal["none", "string", "hash", "set", "zset"]
-TYPES: Final[dict[int | None, KeyType]] = {None: "none", 0: "string", HASH: "hash", SET: "set", SORTED_SET: "zset"}
+KeyType: TypeAlias = Literal["none", "string", "hash", "set", "zset", "list"]
+TYPES: Final[dict[int | None, KeyType]] = {
+    None: "none",
+    0: "string",
+    HASH: "hash",
+    SET: "set",
+    SORTED_SET: "zset",
+    LIST: "list",
+}
 """The name that Redis has for each kind of key."""
 
 _ATTEMPTS_MAX: Final = 5
@@ -46,7 +53,7 @@ ALL: Final = Window()
 
 
 class Contents(NamedTuple):
-    """What a key holds. For a collection, `value` is a dict of fields, a set, or a dict of scores in their order."""
+    """What a key holds. For a collection, `value` is a dict of fields, a set, a dict of scores, or a list."""
 
     kind: int
     value: Any
@@ -121,6 +128,14 @@ def field_value(values: Values, key: object, field: object, default: Any, data: 
         raise unreadable(f"field {field!r} of key {key!r}", error) from error
 
 
+def item_value(values: Values, key: object, data: bytes) -> Any:
+    """Return an item of a list from its stored bytes."""
+    try:
+        return values.decode(data)
+    except GimmalError as error:
+        raise unreadable(f"an item of key {key!r}", error) from error
+
+
 # -- several commands ---------------------------------------------------------------------------------------------
 
 
@@ -134,7 +149,7 @@ def stored_values(commands: Commands, key: object, kind: int, names: Iterable[ob
 
 
 def stored_items(commands: Commands, key: object, kind: int, window: Window) -> Flow[tuple[list[bytes], list[bytes]]]:
-    """Return the sort keys in a window at one moment, and their stored values if the key is a hash."""
+    """Return the sort keys in a window at one moment, and the stored values of a hash or list."""
     front = members.READ_WINDOW, encode_key(key), kind, tuple(window)
     for _ in range(_ATTEMPTS_MAX):
         version, total, first_keys, first_values = yield commands.one((*front, 0, 0))
@@ -147,9 +162,10 @@ def stored_items(commands: Commands, key: object, kind: int, window: Window) -> 
             values += page[3]
         else:
             return sort_keys, values
+    advice = "" if kind == LIST else ", or use hscan_iter, sscan_iter or zscan_iter"
     raise Conflict(
         f"read of {total:,} members of key {key!r}: it has changed during each of {_ATTEMPTS_MAX} attempts; read at "
-        f"most {limits.SNAPSHOT_MEMBERS_MAX:,} members at once, or use hscan_iter, sscan_iter or zscan_iter"
+        f"most {limits.SNAPSHOT_MEMBERS_MAX:,} members at once{advice}"
     )
 
 
@@ -185,6 +201,12 @@ def zrange(commands: Commands, key: object, window: Window, *, withscores: bool)
     return list(scores.items() if withscores else scores)
 
 
+def lrange(commands: Commands, values: Values, key: object, window: Window) -> Flow[list[Any]]:
+    """Return the items in a window of a list."""
+    _, stored = yield from stored_items(commands, key, LIST, window)
+    return [item_value(values, key, data) for data in stored]
+
+
 def contents(commands: Commands, values: Values, key: object) -> Flow[Contents | None]:
     """Return all that a key of any kind holds, or None. The version is that before the members were read."""
     found: Contents | None = yield header(commands, key)
@@ -195,6 +217,8 @@ def contents(commands: Commands, values: Values, key: object) -> Flow[Contents |
         value = yield from hgetall(commands, values, key)
     elif found.kind == SET:
         value = yield from smembers(commands, key)
+    elif found.kind == LIST:
+        value = yield from lrange(commands, values, key, ALL)
     else:
         value = yield from scored(commands, key, ALL)
     return found._replace(value=value) if value else None
@@ -211,7 +235,8 @@ def scanned_contents(commands: Commands, values: Values, key: object) -> Flow[Co
     scan, items = Scan(commands, values, key, found.kind), []
     while scan.is_open:
         items += yield scan.next_call()
-    return found._replace(value=set(items) if found.kind == SET else dict(items)) if items else None
+    value = items if found.kind == LIST else set(items) if found.kind == SET else dict(items)
+    return found._replace(value=value) if items else None
 
 
 def remove_range(commands: Commands, key: object, window: Window) -> Flow[int]:
@@ -241,7 +266,7 @@ class Scan:
         self._low = b""
 
     def next_call(self) -> Call[list[Any]]:
-        """Return the call for the next page: members of a set, else (field, value) or (member, score) for each."""
+        """Return the call for the next page: members or items; (field, value) or (member, score) for each."""
         return self._commands.one((members.SCAN_MEMBERS, encode_key(self._key), self._kind, self._low), self._take)
 
     def _take(self, results: list[Any]) -> list[Any]:
@@ -250,6 +275,8 @@ class Scan:
             self._low = names[-1] + b"\0"
         if self._kind == SET:
             return list(map(_text, names))
+        if self._kind == LIST:
+            return [item_value(self._values, self._key, data) for data in stored]
         pairs = zip(map(_text, names), stored, strict=True)
         if self._kind == HASH:
             return [(field, field_value(self._values, self._key, field, None, data)) for field, data in pairs]

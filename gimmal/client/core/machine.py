@@ -191,6 +191,8 @@ class ClientCore:
 
         They are not sent any more. Messages that still arrive for the call are returned to their queue.
         """
+        if call.outlasts_interrupts:
+            return
         if call.parts and call.first:
             self._pending_operations.forget(call, self._now)
         elif isinstance(call, PrepareCall):

@@ -31,7 +31,7 @@ _watchers: Final = count(1)
 class Change(NamedTuple, Generic[Value_co]):
     """A state of a watched key. If the key does not exist, `value` is None and `version` is 0.
 
-    For a hash, set or sorted set, `value` is None and `version` rises with each change of a member.
+    For a collection, `value` is None and `version` rises with each change of a member.
     """
 
     value: Value_co

@@ -1,12 +1,14 @@
 # Generated from aio/collections.py by `python tools/unasync.py`. Change that file, not this one.
-"""The calls on hashes, sets and sorted sets, for threads. Names, arguments and results are those of redis-py."""
+"""The calls on hashes, sets, sorted sets and lists, for threads. Names, arguments and results are those of redis-py."""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, TypeVar, overload
 
-from gimmal.client.collections import reads, writes
+from gimmal.client import pops
+from gimmal.client.collections import lists, reads, writes
+from gimmal.client.collections.lists import End, Side
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.commands import Key
 from gimmal.client.flows import Flow
@@ -14,7 +16,7 @@ from gimmal.client.numbers import Duration
 from gimmal.client.sync.keys import Keys
 from gimmal.client.typed import ANY, Default, TypeForm, Value
 from gimmal.client.values import Values
-from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
+from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, score_of
 from gimmal.types import Command
 from gimmal.wire.codec import unpack_value
 
@@ -23,13 +25,14 @@ Members = set[Any]  # in the class, `set` is a method
 
 
 class Collections(Keys):
-    """The part of an `Client` with the calls on hashes, sets and sorted sets.
+    """The part of an `Client` with the calls on hashes, sets, sorted sets and lists.
 
     Each collection is one key. Its members, and the fields of a hash, are str or bytes of up to 1,024 bytes. They are
     returned as str, or as bytes if they are not UTF-8. A missing key counts as an empty collection, and the removal of
     the last member deletes the key. A key that holds another kind of data raises `WrongType`.
 
-    The reads of a hash take the `type` of its values, as `get` does.
+    The items of a list are values, as those of a hash. Two items are equal if they are stored as the same bytes: 1 is
+    not 1.0, and the order in a dict counts. Reads and pops take the `type` of these values, as `get` does.
 
     A write names 1 to 1,000 members and is atomic. Its `ttl`, in seconds, applies only if it creates the key.
 
@@ -55,8 +58,24 @@ class Collections(Keys):
         while scan.is_open:
             yield from self._run(scan.next_call(), timeout)
 
+    def _pop(self, key: Key, count: int | None, type: Any, timeout: Duration | None, *, is_right: bool) -> Any:
+        decode = pops.decoder(self._values.typed(type))
+        flow = pops.pop(self._commands, decode, key, count=pops.count_of(count), is_right=is_right)
+        return pops.result_of(self._run_pages(flow, timeout), count)
+
+    def _pop_when_ready(
+        self, keys: Key | Iterable[Key], timeout: Duration | None, type: Any, *, is_right: bool
+    ) -> tuple[Any, Any] | None:
+        attempt = partial(pops.pop, self._commands, pops.decoder(self._values.typed(type)), count=1, is_right=is_right)
+        flow = pops.when_ready(self._commands, pops.names_of(keys), attempt, pops.wait_s_of(timeout))
+        found = self._run_pages(flow, None)
+        return None if found is None else (found[0], found[1][0])
+
     def type(self, key: Key, *, timeout: Duration | None = None) -> KeyType:
-        """Return what a key holds, in the words of Redis: "hash", "set", "zset", "string" for any value, or "none"."""
+        """Return what a key holds, in the words of Redis: "hash", "set", "zset", "list", "string" or "none".
+
+        Any value is a "string".
+        """
         return reads.TYPES[self._run(reads.kind_of(self._commands, key), timeout)]
 
     # -- hashes -----------------------------------------------------------------------------------------------
@@ -341,3 +360,266 @@ class Collections(Keys):
         """Remove the members with ranks from `min` to `max`, inclusive; otherwise as `zremrangebyscore`."""
         window = reads.by_rank(min, max, names=("min", "max"))
         return self._run_pages(reads.remove_range(self._commands, key, window), timeout)
+
+    # -- lists ------------------------------------------------------------------------------------------------
+
+    def rpush(
+        self, key: Key, *items: Any, xx: bool = False, ttl: Duration | None = None, timeout: Duration | None = None
+    ) -> int:
+        """Add up to 1,000 items and 15 MiB at the right end of a list, and return its new length.
+
+        An item is what `set` accepts. With `xx`, a missing list is not created, and the result is 0. `ttl` is as for
+        `hset`.
+
+        Raises:
+            WrongType: The key holds no list.
+
+        Example:
+            ```python
+            assert db.rpush("steps", "wash", "dry", {"fold": 3}) == 3
+            assert db.lpop("steps") == "wash"
+            assert db.lrange("steps", 0, -1) == ["dry", {"fold": 3}]
+            ```
+        """
+        return self._write_members(lists.push(self._values, key, items, is_right=True, xx=xx, ttl=ttl), timeout)
+
+    def lpush(
+        self, key: Key, *items: Any, xx: bool = False, ttl: Duration | None = None, timeout: Duration | None = None
+    ) -> int:
+        """Add items at the left end, one after the other, so that the last one is the first; otherwise as `rpush`."""
+        return self._write_members(lists.push(self._values, key, items, is_right=False, xx=xx, ttl=ttl), timeout)
+
+    @overload
+    def lpop(self, key: Key, count: int | None = None, *, timeout: Duration | None = None) -> Any: ...
+
+    @overload
+    def lpop(
+        self, key: Key, count: None = None, *, type: TypeForm[Value], timeout: Duration | None = None
+    ) -> Value | None: ...
+
+    @overload
+    def lpop(
+        self, key: Key, count: int, *, type: TypeForm[Value], timeout: Duration | None = None
+    ) -> list[Value] | None: ...
+
+    def lpop(self, key: Key, count: int | None = None, *, type: Any = ANY, timeout: Duration | None = None) -> Any:
+        """Remove the first item of a list, and return it. With `count`, return a list of up to so many.
+
+        The result is None if the list is empty. Each item goes to one caller. Up to 1,000 items and 4 MiB are removed
+        atomically. A pop needs the rights `read` and `write`.
+
+        If the call is interrupted, it waits for the reply and pushes the items back. It also does so if it cannot read
+        an item, as with `TypeMismatch`. Others may have popped later items meanwhile.
+
+        Raises:
+            OperationTimeout: With `maybe_applied`, the items may be removed, and then are lost. `lmove` and queues keep
+                them.
+        """
+        return self._pop(key, count, type, timeout, is_right=False)
+
+    @overload
+    def rpop(self, key: Key, count: int | None = None, *, timeout: Duration | None = None) -> Any: ...
+
+    @overload
+    def rpop(
+        self, key: Key, count: None = None, *, type: TypeForm[Value], timeout: Duration | None = None
+    ) -> Value | None: ...
+
+    @overload
+    def rpop(
+        self, key: Key, count: int, *, type: TypeForm[Value], timeout: Duration | None = None
+    ) -> list[Value] | None: ...
+
+    def rpop(self, key: Key, count: int | None = None, *, type: Any = ANY, timeout: Duration | None = None) -> Any:
+        """Remove the last item of a list, or up to `count` from the right end inwards; otherwise as `lpop`."""
+        return self._pop(key, count, type, timeout, is_right=True)
+
+    def blpop(
+        self, keys: Key | Iterable[Key], timeout: Duration | None = None, *, type: TypeForm[Value] = ANY
+    ) -> tuple[Any, Value] | None:
+        """Wait until one of up to 1,000 lists has an item, remove its first one, and return (key, item).
+
+        Earlier keys come first. The result is None after `timeout` seconds (None: never; 0 is refused). Until then the
+        client retries while the cluster is unavailable. A pop that is under way at that time is completed, and each of
+        its steps may take the client's own timeout. Waiting callers are served in no fixed order. Otherwise as `lpop`.
+
+        Example:
+            ```python
+            db.rpush("later", "sweep")
+            assert db.blpop(["urgent", "later"], timeout=5) == ("later", "sweep")
+            assert db.blpop("later", timeout=0.01) is None
+            ```
+        """
+        return self._pop_when_ready(keys, timeout, type, is_right=False)
+
+    def brpop(
+        self, keys: Key | Iterable[Key], timeout: Duration | None = None, *, type: TypeForm[Value] = ANY
+    ) -> tuple[Any, Value] | None:
+        """Wait for an item, and remove the last one of its list; otherwise as `blpop`."""
+        return self._pop_when_ready(keys, timeout, type, is_right=True)
+
+    @overload
+    def lmove(
+        self, source: Key, destination: Key, src: End = "LEFT", dest: End = "RIGHT", *, timeout: Duration | None = None
+    ) -> Any: ...
+
+    @overload
+    def lmove(
+        self,
+        source: Key,
+        destination: Key,
+        src: End = "LEFT",
+        dest: End = "RIGHT",
+        *,
+        type: TypeForm[Value],
+        timeout: Duration | None = None,
+    ) -> Value | None: ...
+
+    def lmove(
+        self,
+        source: Key,
+        destination: Key,
+        src: End = "LEFT",
+        dest: End = "RIGHT",
+        *,
+        type: Any = ANY,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Move the item at the end `src` of one list to the end `dest` of another, and return it; None without one.
+
+        The move is atomic: after any error, the item is in exactly one of the lists. If both keys have the same
+        `{tag}`, it is one write. Otherwise it is a read and a transaction, which callers on one list take in turns. The
+        keys may be equal. A move needs the rights `read` and `write` for both.
+
+        Example:
+            ```python
+            db.rpush("{jobs}:waiting", "wash")
+            job = db.lmove("{jobs}:waiting", "{jobs}:started")
+            assert db.lrem("{jobs}:started", 1, job) == 1
+            ```
+        """
+        attempt = pops.mover(self._commands, pops.decoder(self._values.typed(type)), destination, src, dest)
+        return pops.result_of(self._run_pages(attempt(source), timeout), None)
+
+    @overload
+    def blmove(
+        self, source: Key, destination: Key, timeout: Duration | None = None, src: End = "LEFT", dest: End = "RIGHT"
+    ) -> Any: ...
+
+    @overload
+    def blmove(
+        self,
+        source: Key,
+        destination: Key,
+        timeout: Duration | None = None,
+        src: End = "LEFT",
+        dest: End = "RIGHT",
+        *,
+        type: TypeForm[Value],
+    ) -> Value | None: ...
+
+    def blmove(
+        self,
+        source: Key,
+        destination: Key,
+        timeout: Duration | None = None,
+        src: End = "LEFT",
+        dest: End = "RIGHT",
+        *,
+        type: Any = ANY,
+    ) -> Any:
+        """Wait for an item as `blpop` does, and move it as `lmove` does. Return it, or None after `timeout` seconds."""
+        attempt = pops.mover(self._commands, pops.decoder(self._values.typed(type)), destination, src, dest)
+        found = self._run_pages(pops.when_ready(self._commands, [source], attempt, pops.wait_s_of(timeout)), None)
+        return None if found is None else found[1][0]
+
+    def llen(self, key: Key, *, timeout: Duration | None = None) -> int:
+        """Return the number of items of a list."""
+        return self._run(reads.count(self._commands, key, LIST), timeout)
+
+    def lrange(
+        self, key: Key, start: int, end: int, *, type: TypeForm[Value] = ANY, timeout: Duration | None = None
+    ) -> list[Value]:
+        """Return the items with indexes from `start` to `end`, inclusive, as they are at one moment.
+
+        Index 0 is the first item, and -1 the last.
+        """
+        flow = reads.lrange(self._commands, self._values.typed(type), key, reads.by_rank(start, end))
+        return self._run_pages(flow, timeout)
+
+    @overload
+    def lindex(self, key: Key, index: int, default: Any = None, *, timeout: Duration | None = None) -> Any: ...
+
+    @overload
+    def lindex(
+        self, key: Key, index: int, default: Default = ..., *, type: TypeForm[Value], timeout: Duration | None = None
+    ) -> Value | Default: ...
+
+    def lindex(
+        self, key: Key, index: int, default: Any = None, *, type: Any = ANY, timeout: Duration | None = None
+    ) -> Any:
+        """Return the item at an index, or `default` if there is none."""
+        return self._run(lists.lindex(self._commands, self._values.typed(type), key, index, default), timeout)
+
+    def lpos(
+        self,
+        key: Key,
+        item: Any,
+        rank: int | None = None,
+        count: int | None = None,
+        maxlen: int | None = None,
+        *,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Return the index of the first equal item, or None. With `count`, return a list of indexes.
+
+        Args:
+            key: The key of the list.
+            item: What to search for.
+            rank: Begin with this match: 2 skips the first one. A negative rank searches from the right end.
+            count: Return so many indexes at most; 0 for all. Up to 1,000 are those of one moment.
+            maxlen: Search only so many items; 0 for all.
+            timeout: Seconds to wait for the replies.
+        """
+        flow = lists.lpos(self._commands, self._values, key, item, rank=rank, count=count, maxlen=maxlen)
+        return self._run_pages(flow, timeout)
+
+    def lset(self, key: Key, index: int, item: Any, *, timeout: Duration | None = None) -> bool:
+        """Replace the item at an index, and return True.
+
+        Raises:
+            InvalidArgument: The list has no such index.
+        """
+        self._run(self._commands.one(lists.lset(self._values, key, index, item)), timeout)
+        return True
+
+    def linsert(self, key: Key, where: Side, pivot: Any, item: Any, *, timeout: Duration | None = None) -> int:
+        """Add an item "BEFORE" or "AFTER" the first one that equals `pivot`.
+
+        Return the new length; -1 if there is no such item, and 0 if there is no such key.
+
+        Raises:
+            TooLarge: About 4,000 insertions have alternated around this place, each between the two before it.
+        """
+        return self._write_members(lists.linsert(self._values, key, where, pivot, item), timeout)
+
+    def lrem(self, key: Key, count: int, item: Any, *, timeout: Duration | None = None) -> int:
+        """Remove the first `count` equal items, the last ones if it is negative, or all with 0. Return their number.
+
+        Atomic up to 2,000 items; each 8 KiB count as a further one. After an error, a part of them may be removed.
+        """
+        command = lists.lrem(self._values, key, count, item)
+        return self._run_pages(lists.remove_all(self._commands, command), timeout)
+
+    def ltrim(self, key: Key, start: int, end: int, *, timeout: Duration | None = None) -> bool:
+        """Keep only the items with indexes from `start` to `end`, inclusive, and return True. Atomic as `lrem` is.
+
+        Example:
+            ```python
+            db.lpush("latest", "a", "b", "c")
+            db.ltrim("latest", 0, 1)
+            assert db.lrange("latest", 0, -1) == ["c", "b"]
+            ```
+        """
+        self._run_pages(lists.trim_all(self._commands, lists.ltrim(key, start, end)), timeout)
+        return True

@@ -17,7 +17,7 @@ class KeyMap(ProcessBound, MutableMapping[str, Any]):
     `len` and `clear` are `count` and `delete_prefix` of the client, so they include keys that are not UTF-8; iteration
     does not. `pop` and `popitem` return each value to one caller only.
 
-    A hash, set or sorted set is read as a copy: a dict of fields, a set, or a dict of scores. To change the copy does
+    A collection is read as a copy: a dict of fields, a set, a dict of scores, or a list. To change the copy does
     not change the key, and an assignment replaces the collection with a plain value.
 
     A key that cannot be stored, such as one that is too long or no str, counts as absent; only storing it is an error.

@@ -1,4 +1,4 @@
-"""The commands on hashes, sets and sorted sets."""
+"""The commands on hashes, sets, sorted sets and lists."""
 
 import shlex
 
@@ -26,6 +26,23 @@ SCRIPTS = {
         ("sismember KEY red", 1, "false"),
         ("scard KEY", 0, "2"),
         ("type KEY", 0, "set"),
+    ],
+    "list": [
+        ("rpush KEY b -1 c --ttl 60", 0, "3"),
+        ("lpush KEY a null", 0, "5"),
+        ("lmove KEY KEY", 0, "null"),
+        ("linsert KEY b x --after", 0, "6"),
+        ("linsert KEY z x", 1, "does not have 'z'"),
+        ("lset KEY -1 d", 0, ""),
+        ("lrange KEY", 0, "a|b|x|-1|c|d"),
+        ("lpos KEY -1", 0, "3"),
+        ("lindex KEY -2", 0, "c"),
+        ("lrem KEY -1 x", 0, "1"),
+        ("ltrim KEY 1 -3", 0, "2"),
+        ("lpop KEY", 0, "b"),
+        ("rpop KEY --wait 60", 0, "-1"),
+        ("lpop KEY --wait 0.01", 1, "is empty"),
+        ("llen KEY", 0, "0"),
     ],
     "sorted set": [
         ("zadd KEY -inf last 2.5 ada 1e3 bob 7 eve", 0, "4"),

@@ -56,6 +56,8 @@ def test_exported_collections_replace_their_keys(
         client.sadd(tags, "red", b"\xff")
         client.zadd(board, {str(number): number for number in range(1_000)}, ttl=100)
         client.zadd(board, {"last": float("inf")})
+        client.rpush(gimmal_prefix + "items", *range(1_000))
+        client.rpush(gimmal_prefix + "items", VALUES, None, 0)
         before = dict(client.map(gimmal_prefix))
         status, lines, errors = gimmal("export", gimmal_prefix)
         assert (status, errors) == (0, "")
@@ -64,7 +66,7 @@ def test_exported_collections_replace_their_keys(
         client.persist(board)
 
         monkeypatch.setattr(sys, "stdin", input_of(lines))
-        assert gimmal.json("import") == (0, {"imported": 3})
+        assert gimmal.json("import") == (0, {"imported": 4})
         assert dict(client.map(gimmal_prefix)) == before
         assert (client.type(fields), client.ttl(tags), 0 < client.ttl(board) <= 100) == ("hash", -1, True)
 
@@ -99,7 +101,7 @@ def test_export_reports_unreadable_values_and_continues(
         ('{"key": "a", "value": {"$dict": ["ab"]}}', "line 2: $dict has a list of [key, value] pairs"),
         ('{"key": "a", "value": {"$dict": [[[], 1]]}}', "line 2: "),
         ('{"key": "a", "value": 1, "ttl": "long"}', "line 2: "),
-        ('{"key": "a", "type": "list", "value": [1]}', "line 2: the type is one of hash, set, zset"),
+        ('{"key": "a", "type": "stream", "value": [1]}', "line 2: the type is one of hash, set, zset, list"),
         ('{"key": "a", "type": "zset", "value": ["ab"]}', "line 2: the value of a zset is a list"),
         ('{"key": "", "value": 1}', "line 2: "),
         ('{"key": "a", "value": 18446744073709551616}', "line 2: "),

@@ -44,7 +44,9 @@ WRONG: dict[str, tuple[Any, ...]] = {
     "version": (*NO_INTEGERS, -1),
     "after": (*NO_INTEGERS, -1),
     "max_age": (*NO_DURATIONS, math.inf),
-    **dict.fromkeys(("amount", "start", "end", "num", "min", "max"), NO_INTEGERS),
+    **dict.fromkeys(("amount", "start", "end", "num", "min", "max", "index", "count"), NO_INTEGERS),
+    "rank": (*NO_INTEGERS, 0),
+    "maxlen": (*NO_INTEGERS, -1),
     "n": (*NO_INTEGERS, 0),
     "limit": (*NO_INTEGERS, 0),
     "concurrency": (*NO_INTEGERS, 0),
@@ -68,12 +70,16 @@ WRONG: dict[str, tuple[Any, ...]] = {
 SCORES = frozenset(["amount", "min", "max"])
 """Parameters that are scores if they are float."""
 
-MEMBERS = {"hset": ("k", "field", 1), **dict.fromkeys(("hmget", "hdel", "sadd", "srem", "zrem"), ("k", "member"))}
+MEMBERS = {
+    "hset": ("k", "field", 1),
+    **dict.fromkeys(("hmget", "hdel", "sadd", "srem", "zrem", "lpush", "rpush"), ("k", "member")),
+}
 """The first arguments of the calls that take any number of members."""
 
 NEEDED: dict[str, Any] = {
-    **dict.fromkeys(("key", "name", "channel", "prefix", "consumer_id"), "k"),
-    **dict.fromkeys(("value", "payload"), 1),
+    **dict.fromkeys(("key", "name", "channel", "prefix", "consumer_id", "source", "destination"), "k"),
+    **dict.fromkeys(("value", "payload", "item", "pivot", "index", "count"), 1),
+    "where": "AFTER",
     "message": "0-1",
     "queue": "k",
     **dict.fromkeys(("keys", "payloads", "messages", "queues"), ("k",)),

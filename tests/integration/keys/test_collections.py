@@ -1,12 +1,14 @@
-"""Hashes, sets and sorted sets on real nodes: failures, memory limits, backups and maps."""
+"""Collections on real nodes: failures, memory limits, backups and maps."""
 
+import asyncio
 import re
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from itertools import cycle
+from itertools import chain, cycle, repeat
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -63,6 +65,51 @@ def test_a_map_reads_and_pops_copies(gimmal_cluster: LocalCluster, gimmal_prefix
             db.pop(f"{gimmal_prefix}set")
         assert dict(items.popitem() for _ in expected) == expected
         assert not items
+
+
+def test_a_cancelled_pop_loses_no_item(gimmal_cluster: LocalCluster, key: str) -> None:
+    async def use() -> None:
+        async with gimmal_cluster.connect_async(timeout=PATIENCE_S) as db:
+            await db.rpush(key, *range(40))
+            popped = []
+            for turns in range(40):
+                task = asyncio.ensure_future(db.blpop(key))
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+                task.cancel()
+                (outcome,) = await asyncio.gather(task, return_exceptions=True)
+                popped += [outcome[1]] if isinstance(outcome, tuple) else []
+            assert popped + await db.lrange(key, 0, -1) == list(range(40))
+
+    asyncio.run(use())
+
+
+def test_a_pop_that_a_signal_interrupts_loses_no_item(gimmal_cluster: LocalCluster, key: str) -> None:
+    with gimmal_cluster.connect(timeout=PATIENCE_S) as db:
+        db.rpush(key, "a", "b")
+        waits = mock.Mock(side_effect=chain([KeyboardInterrupt], repeat(None)))
+        with mock.patch.object(db._current_network_client(), "_wait_briefly", waits), pytest.raises(KeyboardInterrupt):
+            db.blpop(key)
+        assert db.lrange(key, 0, -1) == ["a", "b"]
+
+
+@pytest.mark.slow
+def test_workers_pop_each_item_once_while_the_leader_is_killed() -> None:
+    def work() -> None:
+        while (found := db.blpop("jobs")) is not None and found[1] is not None:
+            popped.append(found[1])
+
+    popped: list[int] = []
+    with LocalCluster(3, partitions=16) as cluster, ThreadPoolExecutor() as pool, cluster.connect(timeout=60) as db:
+        workers = [pool.submit(work) for _ in range(4)]
+        for first in range(0, 400, 100):
+            db.rpush("jobs", *range(first, first + 100))
+            if first == 100:
+                cluster.kill(cluster.leader_of("jobs"))
+        db.rpush("jobs", *[None] * len(workers))
+        for worker in workers:
+            worker.result()
+    assert sorted(popped) == list(range(400))
 
 
 @pytest.mark.slow

@@ -25,6 +25,8 @@ from gimmal.node.config import SETTINGS, NodeConfig, load_config
 COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "get", "set", "del", "incr", "ttl"]
 COMMANDS += ["watch", "type", "hset", "hget", "hgetall", "hdel", "hincrby", "hlen", "sadd", "srem", "sismember"]
 COMMANDS += ["smembers", "scard", "zadd", "zincrby", "zrem", "zscore", "zrank", "zcount", "zrange", "zremrange"]
+COMMANDS += ["lpush", "rpush", "lpop", "rpop", "lmove", "lrange", "lindex", "llen", "lpos", "lset", "linsert"]
+COMMANDS += ["lrem", "ltrim"]
 COMMANDS += ["count", "publish", "subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor"]
 COMMANDS += ["backup", "restore", "export", "import", "redis", "dev"]
 

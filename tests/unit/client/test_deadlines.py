@@ -22,7 +22,9 @@ STEP_S = 0.3  # two steps take longer than the timeout
 ARGUMENTS: dict[str, Any] = {
     **dict.fromkeys(("key", "value", "prefix", "channel", "payload", "name", "consumer_id"), "k"),
     **dict.fromkeys(("keys", "payloads", "queues", "fields"), ("a", "b")),
-    **dict.fromkeys(("field", "member"), "a"),
+    **dict.fromkeys(("field", "member", "item", "pivot", "source", "destination"), "a"),
+    **dict.fromkeys(("index", "count"), 1),
+    "where": "AFTER",
     **dict.fromkeys(("ttl", "lease", "n", "amount", "start", "end", "min", "max"), 1),
     "after": {"a": 0, "b": 0},
     "mapping": {"a": 1, "b": 2},
@@ -129,9 +131,12 @@ def test_each_method_ends_within_its_timeout(network: SlowNetwork, db: Any) -> N
         assert not (new := set(names) - known.keys()), f"add a valid value for {new} of {name}() to ARGUMENTS"
         arguments = {parameter: known[parameter] for parameter in names}
         arguments |= {"field": "a", "value": 1} if name == "hset" else {}
-        positional = [arguments.pop("key"), "a"] if name in ("hdel", "sadd", "srem", "zrem") else []
+        positional = [arguments.pop("key"), "a"] if name in ("hdel", "sadd", "srem", "zrem", "lpush", "rpush") else []
         arguments |= {"max_retries": 1} if name == "update" else {}
-        wait_s, started_at = 0.1 if {"consume", "watch"} & set(name.split("_")) else 0.0, network.world.now
+        wait_s, started_at = (
+            0.1 if {"consume", "watch", "blpop", "brpop", "blmove"} & set(name.split("_")) else 0.0,
+            network.world.now,
+        )
         with suppress(GimmalError):
             done(getattr(target, name)(*positional, **arguments, timeout=wait_s or TIMEOUT_S))
         if network.world.now - started_at > wait_s + TIMEOUT_S + 0.02:

@@ -16,8 +16,8 @@ from gimmal import AsyncClient, AsyncConsumer, AsyncQueue, AsyncSubscription, Cl
 WRITTEN_TWICE = [(Consumer, AsyncConsumer), (Subscription, AsyncSubscription)]
 
 WITHOUT_A_REQUEST = {"queue", "lock", "cached", "transaction", "counters", "is_closed"}
-WITH_A_TIME_TO_WAIT = {"close", "consume", "consume_many"}
-"""Their `timeout` is the time to wait for handlers or for a message."""
+WITH_A_TIME_TO_WAIT = {"close", "consume", "consume_many", "blpop", "brpop", "blmove"}
+"""Their `timeout` is the time to wait for handlers, a message or an item."""
 
 
 def public_names(kind: type) -> list[str]:

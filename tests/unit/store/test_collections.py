@@ -16,7 +16,7 @@ from gimmal.client.flows import Flow
 from gimmal.client.numbers import Duration
 from gimmal.client.sync.collections import Collections
 from gimmal.client.values import Values
-from gimmal.errors import CommandError, InvalidArgument, NotAnInteger, TooLarge, WrongType
+from gimmal.errors import CommandError, GimmalError, InvalidArgument, NotAnInteger, TooLarge, WrongType
 from gimmal.node.data.windows import KeptWindows
 from gimmal.store import collection, members, snapshot, sorted_map
 from gimmal.store import keys as kv
@@ -63,9 +63,12 @@ class Direct(Collections):
         outcome = None
         try:
             while True:
-                call = flow.send(outcome)
+                call = flow.throw(outcome) if isinstance(outcome, GimmalError) else flow.send(outcome)
                 assert isinstance(call, Call)
-                outcome = self._run(call, None)
+                try:
+                    outcome = self._run(call, None)
+                except GimmalError as error:
+                    outcome = error
                 self.after_command()
         except StopIteration as end:
             return end.value
@@ -383,6 +386,7 @@ def test_a_node_refuses_values_that_do_not_fit_the_kind() -> None:
 _FILLS: dict[str, Callable[[Direct, str, range], object]] = {
     "hash": lambda db, key, numbers: db.hset(key, mapping={f"field:{n}": "v" * (n % 40) for n in numbers}),
     "set": lambda db, key, numbers: db.sadd(key, *(f"member:{n}" for n in numbers)),
+    "list": lambda db, key, numbers: db.rpush(key, *(f"item:{n}" for n in numbers)),
     "sorted set": lambda db, key, numbers: db.zadd(key, {f"member:{n}": n * 7919 % 10_007 for n in numbers}),
 }
 

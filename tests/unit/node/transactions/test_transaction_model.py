@@ -8,6 +8,7 @@ import inspect
 from collections import Counter
 from collections.abc import Sequence
 from copy import deepcopy
+from functools import partial
 from itertools import combinations, permutations
 from random import Random
 from typing import Any, NamedTuple
@@ -20,12 +21,14 @@ from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
 from tests.harness.cluster.queue_world import QueueWorld
 from tests.harness.cluster.replicated_network import three_replicas
 from tests.slow import slow_after
+from tests.unit.store import list_model
 from tests.unit.store.test_collections import Model
 
 HOUR_S = 3_600
-KEYS = "h", "s", "z", "v"
+LISTS = "l", "{l}:beside", "m"  # only the first two share a partition
+KEYS = "h", "s", "z", "v", *LISTS
 WRITES = {"set", "delete", "incr", "decr", "expire", "persist", "hset", "hdel", "hincrby", "sadd", "srem"}
-WRITES |= {"zadd", "zincrby", "zrem"}
+WRITES |= {"zadd", "zincrby", "zrem", "lpush", "rpush", "lset", "linsert", "lrem", "ltrim"}
 
 
 class Step(NamedTuple):
@@ -47,6 +50,7 @@ class KeyModel(Model):
     def __init__(self) -> None:
         super().__init__()
         self.hours: dict[str, int] = {}
+        self._lists = list_model.ListModel()
 
     def apply(self, step: Step) -> Any:
         name, key, arguments, options = step
@@ -56,13 +60,30 @@ class KeyModel(Model):
             return {one: self.on_get(one) for one in key if one in self.data}
         options, is_new = dict(options), key not in self.data
         ttl = options.pop("ttl", None)
-        handler = getattr(self, f"on_{name}", None)
+        handler = partial(self._on_list, name) if name in list_model.NAMES else getattr(self, f"on_{name}", None)
         result = handler(key, *arguments, **options) if handler else self.call(name, key, *arguments, **options)
         if key not in self.data:
             self.hours.pop(key, None)
         elif ttl and (is_new or name in ("set", "expire")):
             self.hours[key] = ttl // HOUR_S
         return result
+
+    def _on_list(self, name: str, key: str, *arguments: Any, **options: Any) -> Any:
+        kind, stored = self.data.get(key, ("list", {"": []}))
+        if kind != "list":
+            raise WrongType
+        result = getattr(self._lists, name)(stored[""], *arguments, **options)
+        self.data[key] = kind, stored
+        if not stored[""]:
+            del self.data[key]
+        return result
+
+    def on_lmove(self, key: str, destination: str, src: str, dest: str) -> Any:
+        item = self._on_list("lindex", key, 0 if src == "LEFT" else -1)
+        if item is not None and (key, src) != (destination, dest):
+            self._on_list(f"{dest[0].lower()}push", destination, item)
+            self._on_list(f"{src[0].lower()}pop", key)
+        return item
 
     def on_get(self, key: str) -> Any:
         kind, items = self.data.get(key, ("string", {"": None}))
@@ -131,8 +152,13 @@ def random_step(rng: Random, size: int, *, in_transaction: bool) -> Step:
             ("zrangebyscore", (*bounds, rng.randrange(3), rng.randint(-1, 4)), desc),
         ],
     }
-    key = rng.choice("vhszz")
+    move = rng.choice(LISTS), rng.choice(["LEFT", "RIGHT"]), rng.choice(["LEFT", "RIGHT"])
+    on_lists = list_model.list_calls(rng, size, count_max=3) + [("lmove", move, {})] * 2
+    by_key |= dict.fromkeys(LISTS, on_lists)
+    key = rng.choice([*"vhszzlll", rng.choice(LISTS)])
     name, arguments, options = rng.choice(by_key[key])
+    if name.endswith("push") and not options["xx"]:
+        options = ttl
     if rng.random() < 0.25:
         name = rng.choice(["delete", "expire", "persist", "exists", "type", "ttl", "ttl"])
         return Step(name, key, (), {"ttl": 3 * HOUR_S} if name == "expire" else {})
@@ -196,6 +222,8 @@ async def contents(db: SimulatedClient) -> tuple[dict[str, Any], dict[str, int]]
             data[key] = kind, dict.fromkeys(await db.smembers(key))
         elif kind == "zset":
             data[key] = kind, dict(await db.zrange(key, 0, -1, withscores=True))
+        elif kind == "list":
+            data[key] = kind, {"": await db.lrange(key, 0, -1)}
         if (ttl := await db.ttl(key)) > 0:
             hours[key] = round(ttl / HOUR_S)
     return data, hours

@@ -2,15 +2,16 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import product
+from random import Random
 from typing import Any
 
 import pytest
 
 from gimmal import AsyncTransaction
 from gimmal.client.aio import transaction
-from gimmal.errors import Conflict, InvalidArgument, NotAnInteger, OperationTimeout, WrongType
+from gimmal.errors import CommandError, Conflict, InvalidArgument, NotAnInteger, OperationTimeout, WrongType
 from gimmal.store.transactions.commands import COMMIT
 from gimmal.wire import limits
 from gimmal.wire.codec import encode
@@ -19,6 +20,7 @@ from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
 from tests.harness.cluster.queue_world import QueueWorld
 from tests.harness.cluster.replicated_network import three_replicas
 from tests.harness.cluster.transactions import delaying, keys_in
+from tests.unit.store.list_model import ListModel, list_calls
 
 
 @pytest.fixture
@@ -143,6 +145,55 @@ def test_each_range_merges_the_own_writes(db: SimulatedClient, world: QueueWorld
             )
 
     attempt(db, use)
+
+
+def test_reads_fetch_only_the_items_that_they_need(db: SimulatedClient, world: QueueWorld) -> None:
+    run(world, db.rpush("l", *[f"item {number}" for number in range(1_000)]))
+    reply_bytes = []
+
+    def measure(address: str, message: Message) -> float:
+        reply_bytes.append(len(encode(message)) if isinstance(message, Reply) else 0)
+        return 0.001
+
+    async def use(tx: AsyncTransaction) -> None:
+        tx.lrem("l", 0, "item 500")
+        tx.linsert("l", "AFTER", "item 501", "new")
+        assert (await tx.lpop("l"), await tx.llen("l"), await tx.lpos("l", "new")) == ("item 0", 999, 500)
+        assert await tx.lrange("l", 498, 500) == ["item 499", "item 501", "new"]
+
+    world.fate = measure
+    attempt(db, use)
+    assert sum(reply_bytes) < 2_000, "all items take 20,000"
+
+
+def test_reads_of_a_list_see_many_own_writes(
+    db: SimulatedClient, world: QueueWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "MEMBERS_MAX", 3)
+    rng, model, items = Random(1), ListModel(), list[Any]()
+
+    async def use(tx: AsyncTransaction) -> None:
+        for _ in range(6):
+            items.extend(new := rng.choices([1, 2, "text"], k=3))
+            await db.rpush("l", *new)
+        for _ in range(40):
+            name, arguments, options = rng.choice(list_calls(rng, len(items) + 1, count_max=5))
+            with suppress(CommandError):  # of the model; the step would fail the commit
+                expected = getattr(model, name)(items, *arguments, **options)
+                if (read := getattr(tx, name)("l", *arguments, **options)) is not None:
+                    assert await read == expected, (name, arguments)
+        assert await tx.lrange("l", 0, -1) == items
+
+    for _ in range(8):
+        attempt(db, use)
+        assert run(world, db.lrange("l", 0, -1)) == items
+
+
+def test_overlapping_pops_get_different_items(db: SimulatedClient, world: QueueWorld) -> None:
+    run(world, db.rpush("l", 1, 2, 3))
+    tx = run(world, db.transaction().__aenter__())
+    finish(world, *(tasks := [Task(world, tx.lpop("l")) for _ in range(2)]))
+    assert (sorted(task.result() for task in tasks), run(world, tx.lrange("l", 0, -1))) == ([1, 2], [3])
 
 
 def test_the_removal_of_the_last_member_ends_the_key_and_its_time_to_live(db: SimulatedClient) -> None:

@@ -1,0 +1,138 @@
+"""The calls on lists, but those that take items from an end (`gimmal.client.pops`).
+
+A client sends each write as a call, and a transaction as a step. Invalid arguments raise an error before anything is
+sent.
+"""
+
+from collections.abc import Iterable
+from typing import Any, Literal, TypeAlias
+
+from gimmal.client.collections import reads
+from gimmal.client.collections.reads import Window, item_value
+from gimmal.client.commands import Commands, encode_key, new_ttl_to_ms
+from gimmal.client.core.calls import Call
+from gimmal.client.flows import Flow
+from gimmal.client.numbers import integer
+from gimmal.client.values import Values
+from gimmal.errors import InvalidArgument, TooLarge
+from gimmal.store import lists, members
+from gimmal.store.collection import LIST
+from gimmal.types import Command
+from gimmal.wire import limits
+
+End: TypeAlias = Literal["LEFT", "RIGHT", "left", "right"]
+Side: TypeAlias = Literal["BEFORE", "AFTER", "before", "after"]
+
+
+def is_right(what: str, end: object) -> bool:
+    """Return whether an argument names the right end of a list."""
+    return _is_second(what, end, "LEFT", "RIGHT")
+
+
+def _is_second(what: str, word: object, first: str, second: str) -> bool:
+    if not isinstance(word, str) or word.upper() not in (first, second):
+        raise InvalidArgument(f"{what} is {first!r} or {second!r}, not {word!r}")
+    return word.upper() == second
+
+
+def _checked_size(items: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    if (size_bytes := sum(map(len, items))) > limits.SET_MANY_BYTES_MAX:
+        raise TooLarge(f"the items take {size_bytes} bytes: a write has at most {limits.SET_MANY_BYTES_MAX}")
+    return items
+
+
+# -- writes -------------------------------------------------------------------------------------------------------
+
+
+def push(values: Values, key: object, items: Iterable[Any], *, is_right: bool, xx: bool, ttl: object) -> Command:
+    """Return the write that adds items at one end."""
+    stored = tuple(map(values.encode, items))
+    if not 0 < len(stored) <= limits.MEMBERS_MAX:
+        advice = "; use several calls" if stored else ""
+        raise InvalidArgument(f"a push has 1 to {limits.MEMBERS_MAX} items, this one {len(stored)}{advice}")
+    if xx and ttl is not None:
+        raise InvalidArgument("ttl applies only to a new list, and xx creates none: use expire")
+    return lists.PUSH, encode_key(key), _checked_size(stored), new_ttl_to_ms(ttl), is_right, bool(xx)
+
+
+def lset(values: Values, key: object, index: object, item: Any) -> Command:
+    """Return the write that replaces an item."""
+    return lists.REPLACE, encode_key(key), integer("index", index), values.encode(item)
+
+
+def linsert(values: Values, key: object, where: object, pivot: Any, item: Any) -> Command:
+    """Return the write that adds an item beside another."""
+    both = _checked_size((values.encode(pivot), values.encode(item)))
+    return lists.INSERT, encode_key(key), *both, _is_second("where", where, "BEFORE", "AFTER")
+
+
+def lrem(values: Values, key: object, count: object, item: Any) -> Command:
+    """Return the write that removes equal items. `remove_all` sends it."""
+    return lists.REMOVE, encode_key(key), values.encode(item), integer("count", count)
+
+
+def ltrim(key: object, start: object, end: object) -> Command:
+    """Return the write that keeps a range. `trim_all` sends it."""
+    return lists.TRIM, encode_key(key), integer("start", start), integer("end", end)
+
+
+def remove_all(commands: Commands, command: Command) -> Flow[int]:
+    """Send a REMOVE until it has removed all its items, and return their number."""
+    code, key, item, count = command
+    total = 0
+    while True:
+        left = count + total if count < 0 else count and count - total
+        work, removed = yield commands.one((code, key, item, left))
+        total += int(removed)
+        if work < limits.REMOVAL_WORK_MAX or removed == abs(left):
+            return total
+
+
+def trim_all(commands: Commands, command: Command) -> Flow[None]:
+    """Send a TRIM until it has removed all its items."""
+    code, key, start, end = command
+    while True:
+        work, left, right = yield commands.one((code, key, start, end))
+        if work < limits.REMOVAL_WORK_MAX:
+            return
+        start, end = (index + right if index < 0 else index - left for index in (start, end))
+
+
+# -- reads --------------------------------------------------------------------------------------------------------
+
+
+def lindex(commands: Commands, values: Values, key: object, index: object, default: Any) -> Call[Any]:
+    """Return the call for one item."""
+
+    def decode(results: list[Any]) -> Any:
+        _, _, items = results[0]
+        return item_value(values, key, items[0]) if items else default
+
+    window = reads.by_rank(index, index, names=("index", "index"))
+    return commands.one((members.RANGE, encode_key(key), LIST, tuple(window), 1), decode)
+
+
+def first_items(commands: Commands, key: bytes, count: int, *, is_right: bool) -> Call[tuple[bytes, ...]]:
+    """Return the call for up to `count` stored items from one end inwards: as many as fit into a page."""
+    window = Window(stop=count, is_reverse=is_right)
+    return commands.one((members.RANGE, key, LIST, tuple(window), count), lambda results: tuple(results[0][2]))
+
+
+def lpos(
+    commands: Commands, values: Values, key: object, item: Any, *, rank: object, count: object, maxlen: object
+) -> Flow[Any]:
+    """Return the index of an equal item or None; with `count`, a list of indexes."""
+    first = 1 if rank is None else integer("rank", rank, -limits.INTEGER_MAX)
+    if not first:
+        raise InvalidArgument("rank is 1 for the first equal item, or -1 for the last one, not 0")
+    wanted = 1 if count is None else integer("count", count, 0) or limits.INTEGER_MAX
+    within = (0 if maxlen is None else integer("maxlen", maxlen, 0)) or limits.INTEGER_MAX
+    front = lists.FIND, encode_key(key), values.encode(item)
+    found: list[int] = []
+    while limit := min(wanted - len(found), limits.MEMBERS_MAX):
+        length, indexes = yield commands.one((*front, abs(first) - 1 + len(found), limit, first < 0))
+        near = [index for index in indexes if (length - 1 - index if first < 0 else index) < within]
+        found += near
+        if len(near) < limit:
+            break
+    return next(iter(found), None) if count is None else found

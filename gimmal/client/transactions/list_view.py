@@ -1,0 +1,94 @@
+"""A list of the cluster with the writes of a transaction applied to it, without fetching its items."""
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from typing import Final, TypeAlias
+
+from gimmal.store import lists
+from gimmal.store.keys import Refused
+from gimmal.types import Command
+
+Run: TypeAlias = range | tuple[bytes, ...]
+"""Neighbouring items: their indexes in the cluster, or the items themselves if the transaction has added them."""
+
+WRITES: Final = frozenset([lists.PUSH, lists.INSERT, lists.REPLACE, lists.REMOVE, lists.TRIM])
+
+
+def searched_by(commands: Iterable[Command]) -> list[bytes]:
+    """Return the items that writes search for."""
+    return [command[2] for command in commands if command[0] in (lists.INSERT, lists.REMOVE)]
+
+
+class ListView:
+    """The items as a sequence of runs. `stored_indexes` must have an item before a write or read searches for it."""
+
+    def __init__(self, stored_length: int) -> None:
+        self.stored_indexes: dict[bytes, list[int]] = {}
+        self._runs: list[Run] = [range(stored_length)]
+
+    @property
+    def length(self) -> int:
+        """The number of items."""
+        return sum(map(len, self._runs))
+
+    def between(self, start: int, stop: int) -> list[Run]:
+        """Return the items from `start` to below `stop`. Their indexes in the cluster rise."""
+        found: list[Run] = []
+        for run in self._runs:
+            if part := run[max(0, start) : max(0, stop)]:
+                found.append(part)
+            start, stop = start - len(run), stop - len(run)
+        return found
+
+    def indexes_of(self, item: bytes) -> list[int]:
+        """Return the indexes of all equal items."""
+        stored, found, first = self.stored_indexes[item], list[int](), 0
+        for run in self._runs:
+            if isinstance(run, range):
+                found += [first + index - run.start for index in _within(stored, run.start, run.stop)]
+            else:
+                found += [first + index for index, other in enumerate(run) if other == item]
+            first += len(run)
+        return found
+
+    def apply(self, command: Command) -> Refused | None:
+        """Apply one of `WRITES`, as its handler in `gimmal.store.lists` does."""
+        code, _, *arguments = command
+        length = self.length
+        if code == lists.PUSH:
+            items, _, is_right, _ = arguments
+            self._runs = [*self._runs, items] if is_right else [items[::-1], *self._runs]
+        elif code == lists.TRIM:
+            self._runs = self.between(*lists.kept_by_trim(length, *arguments))
+        elif code == lists.REPLACE:
+            index, item = arguments
+            if not -length <= index < length:
+                return lists.no_such_index(index, length)
+            self._replace(index % length, index % length + 1, item)
+        elif code == lists.INSERT:
+            pivot, item, is_after = arguments
+            for index in self.indexes_of(pivot)[:1]:
+                self._replace(index + is_after, index + is_after, item)
+        else:
+            item, count = arguments
+            indexes = self.indexes_of(item)
+            self._remove(indexes[count:] if count < 0 else indexes[: count or None])
+        return None
+
+    def _replace(self, start: int, stop: int, item: bytes) -> None:
+        self._runs = [*self.between(0, start), (item,), *self.between(stop, self.length)]
+
+    def _remove(self, indexes: list[int]) -> None:
+        runs, first = list[Run](), 0
+        for run in self._runs:
+            start = 0
+            for index in _within(indexes, first, first + len(run)):
+                runs.append(run[start : index - first])
+                start = index - first + 1
+            runs.append(run[start:])
+            first += len(run)
+        self._runs = [run for run in runs if run]
+
+
+def _within(indexes: Sequence[int], start: int, stop: int) -> Sequence[int]:
+    return indexes[bisect_left(indexes, start) : bisect_left(indexes, stop)]
