@@ -7,12 +7,14 @@ from functools import partial
 from typing import Final
 
 from gimmal.gateway.connection import Connection
-from gimmal.gateway.handlers import channels, collections, handshake, keys, scripts, strings, topology
+from gimmal.gateway.handlers import channels, collections, handshake, keys, lists, scripts, strings, topology
 from gimmal.gateway.resp import Reply, ReplyError, shown
 
 # Positions of the keys in a request: first, last, step.
 _NONE: Final = 0, 0, 0
 _FIRST: Final = 1, 1, 1
+_FIRST_TWO: Final = 1, 2, 1
+_ALL_BUT_LAST: Final = 1, -2, 1
 _ALL: Final = 1, -1, 1
 _PAIRS: Final = 1, -1, 2
 
@@ -33,7 +35,7 @@ class Command:
         """Call the handler. It receives keys as the cluster has them, with the prefix of the database."""
         first, last, step = self.key_positions
         if first:
-            positions = slice(first - 1, None if last < 0 else last, step)
+            positions = slice(first - 1, (last + 1 or None) if last < 0 else last, step)
             arguments = arguments.copy()
             arguments[positions] = map(connection.database.key_of, arguments[positions])
         return await self._handler(connection, *arguments)
@@ -102,6 +104,28 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"ZREVRANGEBYSCORE": Command(partial(collections.zrange_with, (b"BYSCORE", b"REV")), _FIRST),
     b"ZREMRANGEBYSCORE": Command(collections.zremrangebyscore, _FIRST),
     b"ZREMRANGEBYRANK": Command(collections.zremrangebyrank, _FIRST),
+    b"LPUSH": Command(partial(lists.push, is_right=False), _FIRST),
+    b"RPUSH": Command(partial(lists.push, is_right=True), _FIRST),
+    b"LPUSHX": Command(partial(lists.push, is_right=False, xx=True), _FIRST),
+    b"RPUSHX": Command(partial(lists.push, is_right=True, xx=True), _FIRST),
+    b"LPOP": Command(partial(lists.pop, is_right=False), _FIRST),
+    b"RPOP": Command(partial(lists.pop, is_right=True), _FIRST),
+    b"BLPOP": Command(partial(lists.bpop, is_right=False), _ALL_BUT_LAST),
+    b"BRPOP": Command(partial(lists.bpop, is_right=True), _ALL_BUT_LAST),
+    b"LMPOP": Command(lists.lmpop),
+    b"BLMPOP": Command(lists.blmpop),
+    b"LMOVE": Command(lists.lmove, _FIRST_TWO),
+    b"BLMOVE": Command(lists.blmove, _FIRST_TWO),
+    b"RPOPLPUSH": Command(lists.rpoplpush, _FIRST_TWO),
+    b"BRPOPLPUSH": Command(lists.brpoplpush, _FIRST_TWO),
+    b"LLEN": Command(lists.llen, _FIRST),
+    b"LRANGE": Command(lists.lrange, _FIRST),
+    b"LINDEX": Command(lists.lindex, _FIRST),
+    b"LPOS": Command(lists.lpos, _FIRST),
+    b"LSET": Command(lists.lset, _FIRST),
+    b"LINSERT": Command(lists.linsert, _FIRST),
+    b"LREM": Command(lists.lrem, _FIRST),
+    b"LTRIM": Command(lists.ltrim, _FIRST),
     b"EXPIRE": Command(partial(keys.expire, b"EX"), _FIRST),
     b"PEXPIRE": Command(partial(keys.expire, b"PX"), _FIRST),
     b"EXPIREAT": Command(partial(keys.expire, b"EXAT"), _FIRST),
@@ -156,8 +180,8 @@ def parse(words: list[bytes]) -> tuple[bytes, list[bytes]]:
     name, arguments = b" ".join(words[:length]).upper(), words[length:]
     if name not in COMMANDS and name not in BATCH_COMMANDS:
         raise ReplyError(
-            f"ERR unknown command '{shown(name)}': the gimmal gateway has strings, hashes, sets, sorted sets and "
-            "channels, but not all their commands; `gimmal redis --commands` lists its commands"
+            f"ERR unknown command '{shown(name)}': the gimmal gateway has strings, hashes, sets, sorted sets, lists "
+            "and channels, but not all their commands; `gimmal redis --commands` lists its commands"
         )
     if len(arguments) not in (COMMANDS[name].argument_counts if name in COMMANDS else [0]):
         raise ReplyError(f"ERR wrong number of arguments for '{shown(name).lower()}' command")

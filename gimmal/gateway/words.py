@@ -23,7 +23,7 @@ _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _SCORE: Final = re.compile(rb"[-+]?((?P<digits>(\d+(\.\d*)?|\.\d+)(e[-+]?\d+)?)|inf|infinity)", re.IGNORECASE)
 
 COLLECTION: Final = object()
-"""Stands for the value of a hash, set or sorted set."""
+"""Stands for the value of a collection."""
 
 
 def value_of(word: bytes) -> bytes | int:

@@ -80,6 +80,23 @@ def exchange(port: int, data: bytes) -> str:
         return "|".join(replies.read().decode().splitlines())
 
 
+def test_a_blocked_pop_takes_no_item_for_a_client_that_has_left(client: Any, port: int) -> None:
+    with raw(port) as waiting, waiting.makefile("rb") as replies:
+        waiting.sendall(requests("BLPOP a b 0"))
+        assert exchange(port, requests("BLPOP b 0")).startswith("-ERR")
+        client.rpush("b", "first", "second")
+        assert [replies.readline().strip() for _ in range(5)][2::2] == [b"b", b"first"]
+    assert client.lrange("b", 0, -1) == [b"second"]
+
+
+def test_a_pop_leaves_an_item_that_is_no_word(client: Any, cluster: LocalCluster) -> None:
+    with cluster.connect() as db:
+        db.rpush("a", {"only": "for Python"})
+    with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
+        client.lpop("a")
+    assert client.llen("a") == 1
+
+
 def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
     page = (ROOT / "docs/how-to/integrations/redis.md").read_text(encoding="utf-8")
     table = page.partition("## Scope\n\n")[2].partition("\n\n")[0]
@@ -91,7 +108,7 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
 @pytest.mark.parametrize(
     ("script", "replies"),
     [
-        ("LPUSH a 1; ping", "-ERR unknown command 'LPUSH': the gimmal gateway has...|+PONG"),
+        ("XADD a 1; ping", "-ERR unknown command 'XADD': the gimmal gateway has...|+PONG"),
         ("CLIENT KILL a", "-ERR unknown command 'CLIENT KILL'..."),
         ("X\r\n+OK", "-ERR unknown command..."),
         ("GET; GET a b; MSET a 1 b", "-ERR wrong number...|-ERR wrong number...|-ERR wrong number..."),
@@ -118,7 +135,10 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
         ("INCRBYFLOAT a 0.1; INCRBYFLOAT a 0.2; INCRBYFLOAT a 99.7; INCR a", "$3|0.1|$3|0.3|$3|100|:101"),
         ("INCRBYFLOAT a nan; INCRBYFLOAT a 1e999", "-ERR ...valid float|-ERR ...Infinity"),
         ("MULTI; SET a x; INCR a; GET a; EXEC", "+OK|+QUEUED|+QUEUED|+QUEUED|*3|+OK|-ERR value...|$1|x"),
-        ("MULTI; SET a 1; LPUSH b c; EXEC; GET a", "+OK|+QUEUED|-ERR unknown...|-EXECABORT...|$-1"),
+        ("MULTI; SET a 1; XADD b c; EXEC; GET a", "+OK|+QUEUED|-ERR unknown...|-EXECABORT...|$-1"),
+        ("MULTI; BLPOP a 0; BLMOVE a b LEFT LEFT 0; EXEC", "+OK|+QUEUED|+QUEUED|*2|*-1|$-1"),
+        ("BLPOP a 0; SET b 1", "-ERR the client has closed the connection..."),
+        ("SELECT 1; RPUSH a x; LMPOP 2 b a LEFT; LSET a 0 y", "+OK|:1|*2|$1|a|*1|$1|x|-ERR no such key"),
         ("MULTI; SET a 1; DISCARD; EXEC; GET a", "+OK|+QUEUED|+OK|-ERR EXEC without MULTI|$-1"),
         (
             "SADD a x; SET b 1; MGET a b; GET a; INCR a; APPEND a x",

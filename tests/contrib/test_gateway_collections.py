@@ -1,4 +1,4 @@
-"""Random commands on hashes, sets and sorted sets get the same replies from the gateway as from redis-server."""
+"""Random commands on collections get the same replies from the gateway as from redis-server."""
 
 import shutil
 import socket
@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("redis-server"), reason="needs: apt-get install redis-server"),
 ]
 
-# Each capital letter is an argument: a key, a member, a value, an integer, a score, or options.
+# Each capital letter is an argument: a key, a member, a value, an integer, a score, an end, or options.
 FORMS = (
     *("hset H M V", "hset H M V M V M V", "hmset H M V", "hsetnx H M V", "hincrby H M I", "hdel H M M", "hget H M"),
     *("hexists H M", "hmget H M M M", "hgetall H", "hkeys H", "hvals H", "hlen H"),
@@ -32,12 +32,24 @@ FORMS = (
     *("zcount Z S S", "zrange Z I I W", "zrange Z I I rev W", "zrevrange Z I I W", "zrange Z S S byscore L W"),
     *("zrange Z S S byscore rev L", "zrangebyscore Z S S W L", "zrevrangebyscore Z S S L W"),
     *("zremrangebyscore Z S S", "zremrangebyrank Z I I", "type K", "exists K", "get K", "mget K K", "set K V nx"),
+    *["lpush Q V V V", "rpush Q V V V", "linsert Q P V V"] * 3,
+    *("lpushx Q V", "rpushx Q V V", "lpop Q", "rpop Q", "lpop Q N", "rpop Q N", "llen Q", "lrange Q I I", "lindex Q I"),
+    *("lset Q I V", "lrem Q I V", "ltrim Q I I", "lpos Q V", "lpos Q V R C X", "lmove Q Q E E", "rpoplpush Q Q"),
+    *("lmpop 2 Q Q E C", "blpop Q Q B", "brpop Q B", "blmove Q Q E E B", "brpoplpush Q Q B", "blmpop B 1 Q E C"),
 )
 RARE_FORMS = ("del K", "set K V", "incr K", "append K V", "getdel K", "expire K 900 nx", "persist K")
 KEYS = "hash", "tags", "board", "other"
 WORDS = {
     "K": KEYS,
     **{letter: (*KEYS, *[key] * 30) for letter, key in zip("HTZ", KEYS, strict=False)},
+    "Q": (*KEYS, *["jobs", "{jobs}:beside", "done"] * 20),
+    "P": ("before", "AFTER"),
+    "E": ("left", "RIGHT"),
+    "N": ("0", "1", "3", "2000", "-1"),
+    "R": ("", "rank 2", "rank -1", "rank -2", "rank 0"),
+    "C": ("", "count 0", "count 2", "count -1"),
+    "X": ("", "maxlen 0", "maxlen 3"),
+    "B": ("0.01", "0.01", "0.01", "-1", "soon"),
     "M": [f"m{number}" for number in range(25)] + ["ä"],
     "V": ("1", "-7", "007", "text", "9223372036854775807", "2.5"),
     "I": [str(number) for number in range(-12, 13)],
@@ -73,7 +85,9 @@ def read_reply(replies: BinaryIO) -> Any:
     line = replies.readline().rstrip()
     marker, rest = line[:1], line[1:]
     if marker in b"*~%":
-        return marker, [read_reply(replies) for _ in range(int(rest) * (2 if marker == b"%" else 1))]
+        return marker, None if rest == b"-1" else [
+            read_reply(replies) for _ in range(int(rest) * (2 if marker == b"%" else 1))
+        ]
     if marker == b"$" and int(rest) >= 0:
         rest = replies.read(int(rest) + 2)[:-2]
     if marker == b"," or (marker == b"$" and (b"." in rest or b"e+" in rest or b"0" * 10 in rest)):
@@ -115,5 +129,5 @@ def test_random_commands_get_the_replies_of_redis(
             assert found == expected, f"command {number}, {' '.join(words)}; repeat with --fault-seed={seed}"
             refused += expected[0] == b"-"
             if expected[1] == b"WRONGTYPE" and rng.random() < 0.1:  # or the key would keep the wrong kind
-                replies_to(["del", words[1]])
+                replies_to(["del", *words[1:3]])
     report(f"RESP{protocol}, seed {seed}: {count:,} commands with equal replies, {refused:,} of them errors")

@@ -23,7 +23,7 @@ _rng: Final = SystemRandom()
 async def attempts(connection: Connection, key: bytes) -> AsyncIterator[tuple[Any, int]]:
     """Yield the present value and version of a key for each attempt to change it; None and 0 if it is missing.
 
-    The value of a hash, set or sorted set is `COLLECTION`.
+    The value of a collection is `COLLECTION`.
     """
     for attempt in range(_ATTEMPTS_MAX):
         kind, value, version = await connection.run(reads.header, key) or (0, None, 0)
