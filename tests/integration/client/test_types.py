@@ -23,7 +23,7 @@ class Email:
 ADA, WRONG = Email("ada"), {"from": "ada"}
 NO_ADDRESS = "does not fit Email: to: Field required"
 
-# (client or transaction, key with a value, key with a hash) -> the object
+# (client or transaction, key with a value, key with a hash) -> the object. The first key with ":list" has a list.
 READS: dict[str, Callable[[Any, str, str], Any]] = {
     "get": lambda db, key, _: db.get(key, type=Email),
     "get: max_age": lambda db, key, _: db.get(key, type=Email, max_age=60),
@@ -36,6 +36,14 @@ READS: dict[str, Callable[[Any, str, str], Any]] = {
     "hmget": lambda db, _, key: db.hmget(key, "field", "missing", type=Email)[0],
     "hgetall": lambda db, _, key: db.hgetall(key, type=Email)["field"],
     "hscan_iter": lambda db, _, key: next(db.hscan_iter(key, type=Email))[1],
+    "lindex": lambda db, key, _: db.lindex(f"{key}:list", 0, type=Email),
+    "lrange": lambda db, key, _: db.lrange(f"{key}:list", 0, -1, type=Email)[0],
+    "lpop": lambda db, key, _: db.lpop(f"{key}:list", type=Email),
+    "rpop": lambda db, key, _: db.rpop(f"{key}:list", type=Email),
+    "blpop": lambda db, key, _: db.blpop(f"{key}:list", PATIENCE_S, type=Email)[1],
+    "brpop": lambda db, key, _: db.brpop(f"{key}:list", PATIENCE_S, type=Email)[1],
+    "lmove": lambda db, key, _: db.lmove(f"{key}:list", f"{key}:moved", type=Email),
+    "blmove": lambda db, key, _: db.blmove(f"{key}:list", f"{key}:moved", PATIENCE_S, type=Email),
 }
 
 
@@ -53,6 +61,8 @@ def with_a_type(kind: type) -> set[str]:
 def write(db: Any, key: str, value: object) -> tuple[str, str]:
     db.set(key, value)
     db.hset(f"{key}:hash", "field", value)
+    db.delete(f"{key}:list")
+    db.rpush(f"{key}:list", value, value)  # a pop leaves one for the next read
     return key, f"{key}:hash"
 
 
