@@ -96,7 +96,7 @@ def test_two_beat_processes_send_each_time_once_while_one_is_killed(
             stack.callback(process.kill)
         wait_until(lambda: sent(db, name) >= 4, "tasks are sent")
         holder = db.get(f"lock:{name}celery-beat")
-        next(process for process in processes if holder.endswith(f" {process.pid}")).kill()
+        next(process for process in processes if f" process {process.pid}," in holder).kill()
         wait_until(lambda: sent(db, name) >= 8, "the other process sends tasks")
     gaps = [later.created_at - earlier.created_at for earlier, later in pairwise(queue.consume_many(100))]
     report(f"two beat processes, one killed: seconds between tasks: {[round(gap, 1) for gap in gaps]}")
