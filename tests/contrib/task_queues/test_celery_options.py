@@ -153,3 +153,12 @@ def test_the_command_line_needs_no_application(url: str, db: gimmal.Client, name
     command = sys.executable, "-m", "celery", "-b", url, "--result-backend", url, "call", "task", "--queue", name
     subprocess.run(command, check=True, timeout=2 * PATIENCE_S)
     assert db.queue(name).stats()["pending"] == 1
+
+
+def test_reports_show_a_url_with_several_nodes_and_hide_other_passwords() -> None:
+    url = "gimmal://127.0.0.1:7700,127.0.0.1:7710"
+    with celery.Celery(broker=url, backend=url, set_as_current=False) as app:
+        app.conf.other_backend = "redis://:hidden@127.0.0.1:6379/0"
+        report = app.bugreport()
+    assert f"results:{url}" in report
+    assert "hidden" not in report
