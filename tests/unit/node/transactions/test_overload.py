@@ -248,9 +248,8 @@ def shape_of(name: str) -> Callable[[Steps, int], Steps]:
     ("shape", "tasks", "clients"), [("two keys", 400, 1), ("with a message", 400, 1), ("behind a free key", 128, 8)]
 )
 def test_a_hot_key_keeps_its_rate(shape: str, tasks: int, clients: int) -> None:
-    few, many = rate_of(shape_of(shape), 10, 1, 1.0, 1.0), rate_of(shape_of(shape), tasks, clients, 2.0, 3.0)
-    assert few > 10
-    assert many >= 0.7 * few
+    few, many = rate_of(shape_of(shape), 10, 1, 1.0, 3.0), rate_of(shape_of(shape), tasks, clients, 2.0, 3.0)
+    assert many >= 0.7 * few > 10
 
 
 @pytest.mark.slow
