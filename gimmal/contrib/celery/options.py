@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
+import celery
 from celery.app.defaults import DEFAULTS
 from celery.exceptions import ImproperlyConfigured
 
@@ -75,6 +76,8 @@ def check_backend(settings: Any) -> None:
     _check_prefix("result_backend_transport_options", options)
     names = (f"redis_{name}" for name in _REDIS_SETTINGS.split())
     _refuse("the backend's settings", [name for name in names if settings.get(name) not in (None, DEFAULTS.get(name))])
+    if settings.result_compression and celery.VERSION < (5, 7):
+        raise ImproperlyConfigured("result_compression would have no effect: remove it, or install Celery 5.7 or newer")
 
 
 def _refuse(where: str, names: Iterable[str], honoured: Collection[str] = ()) -> None:

@@ -111,9 +111,13 @@ def test_failures_expire_on_their_own(url: str, db: gimmal.Client, name: str) ->
     assert backend.get_result(name) == 1
 
 
-@pytest.mark.skipif(celery.VERSION < (5, 7), reason="earlier versions of Celery compress the results of no backend")
-def test_results_are_compressed(url: str, db: gimmal.Client, name: str) -> None:
-    backend = make_app(url, result_compression="gzip").backend
+def test_results_are_compressed_or_the_setting_is_refused(url: str, db: gimmal.Client, name: str) -> None:
+    app = make_app(url, result_compression="gzip")
+    if celery.VERSION < (5, 7):
+        with pytest.raises(ImproperlyConfigured, match=r"result_compression .*Celery 5\.7"):
+            _ = app.backend
+        return
+    backend = app.backend
     backend.mark_as_done(name, "a" * 10_000)
     assert len(db.get(backend.get_key_for_task(name))) < 1000
     assert backend.get_result(name) == "a" * 10_000
