@@ -42,6 +42,7 @@ class Operator:
         self._repeated: set[tuple[Any, ...]] = set()  # the commands that `_order` has not seen take effect
         self.recovered_without_loss: set[int] = set()  # `gimmal recover` has said that no loss is to be expected
         self.lost_at = -inf  # when a machine was lost for good
+        self.leader_lost_at = -inf  # the same, if it led the meta group
         self._is_loss_postponed = False
         self._is_repairing = False
 
@@ -112,6 +113,8 @@ class Operator:
             return
         self._world.counts["machines_lost"] += 1
         self._world.note(f"{host.name} is lost for good")
+        if host.raft is not None and host.raft.is_leader:
+            self.leader_lost_at = self._world.now
         self._world.kill(host)
         host.retired = True
         self.lost_at = self._world.now

@@ -337,8 +337,9 @@ class Simulation:
         history = world.checks.raft.history(world.checks.tables.cluster_by_group[HOME])
         term_before = history.term_max
         world.run(ends_at)
-        if self.operator.lost_at >= began_at:
-            return  # the lost machine may have been the leader
+        has_lost_majority = self.operator.lost_at >= began_at and not self.budget.may_retire(isolated)
+        if has_lost_majority or self.operator.leader_lost_at >= began_at:
+            return  # a lost machine, not the isolated one, has ended the leadership
         leaders = [host for host in others if host.raft is not None and host.raft.is_leader]
         if len(leaders) != 1 or history.term_max != term_before:
             raise Violation(
