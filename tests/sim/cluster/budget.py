@@ -17,8 +17,8 @@
 - The files of one machine may be damaged in any way if a crash without its disk would be allowed, or if all machines
   store their replicas. Its disk then counts as the one that may fail. A single replica does not survive that
   (docs/explanation/durability.md), so its files are damaged only if the schedule `may_lose` partitions.
-- If a node bootstraps a second cluster, a first member that has not heard of the first one may join it. Nothing tells
-  it that it should not, so the majority must hold without it.
+- If a node bootstraps a second cluster, a first member that has not heard of the first one may join it. So a second
+  cluster begins only if the majority holds without such members, although they might stay in the first one.
 - A second node may take the name of a single replica that is on a disk. The first node has to return with its data.
   While partitions wait for that disk, it may be their only copy. So only the files of other machines are damaged then.
 
