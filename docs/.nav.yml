@@ -37,6 +37,7 @@ nav:
       - reference/protocol.md
       - reference/commands.md
       - reference/systems.md
+      - reference/glossary.md
   - Explanation:
       - explanation/guarantees.md
       - explanation/comparison.md
