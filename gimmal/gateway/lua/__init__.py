@@ -1,0 +1,10 @@
+"""Runs the Lua scripts of Redis clients in a sandbox, with the API of Redis 7.0.
+
+`interpreters.py` is the side of the gateway. `worker.py` starts a process in which `sandbox.lua` serves the scripts,
+with the libraries of `cjson.lua` and `binary.lua`. Decision 0043 has the reasons.
+"""
+
+from gimmal.gateway.lua.interpreters import Interpreters, ScriptAborted
+from gimmal.gateway.lua.shebang import is_read_only
+
+__all__ = ["Interpreters", "ScriptAborted", "is_read_only"]

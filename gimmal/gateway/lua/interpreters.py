@@ -1,0 +1,259 @@
+"""Runs scripts in a pool of worker processes, and kills a worker whose script exceeds a limit.
+
+The gateway sends RESP to a worker. A worker sends arrays of words, which are checked like the requests of a client. The
+first word says what it is:
+
+    call PROTOCOL WORD...   execute a command; the answer is its reply, or STOP, which ends the script silently
+    code                    the script is not in the cache; the answer is its code
+    sha1 DATA, log LEVEL TEXT
+    reply ITEM...           the script has ended; an item is a marker of RESP, and a value or a number of elements
+    abort REASON            the script has exceeded a limit, and the worker exits
+"""
+
+import asyncio
+import hashlib
+import importlib.util
+import logging
+import os
+import secrets
+import socket
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final, Self, TypeAlias
+
+from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.gateway.lua.shebang import split_shebang
+from gimmal.gateway.resp import REPLY_BYTES_MAX, Boolean, Pairs, Reply, ReplyError, Unordered, encode, read_request
+from gimmal.security.escaping import escaped
+
+Call: TypeAlias = Callable[[list[bytes], int], Awaitable[Reply]]
+"""Executes a command of a script, for version 2 or 3 of the protocol. It returns an error reply as a value."""
+
+WORKERS_MAX: Final = 16
+"""Further scripts wait. A script also keeps its worker while it waits for the cluster."""
+
+_START_TIMEOUT_S: Final = 30.0
+_STOP: Final = b"!\r\n"
+_LOG_LEVELS: Final = {b"0": logging.DEBUG, b"1": logging.DEBUG, b"2": logging.INFO, b"3": logging.WARNING}
+_INHERITED: Final = ("LD_LIBRARY_PATH",)  # some builds of Python do not start without it
+
+log: Final = logging.getLogger(__name__)
+
+
+class ScriptAborted(ReplyError):
+    """A script has exceeded a limit, or its worker has died. The caller applies none of its writes."""
+
+
+class Interpreters:
+    """The workers of a gateway. They start on demand, and end with the block of `async with`.
+
+    A script may run for `seconds_max`, without the waits for its commands. It may use `bytes_max` of memory, including
+    its arguments and its garbage.
+
+    Raises:
+        ConfigError: lupa is not installed.
+    """
+
+    def __init__(self, *, seconds_max: float = 5.0, bytes_max: int = 64 * 2**20) -> None:
+        lupa = importlib.util.find_spec("lupa")
+        if lupa is None or lupa.origin is None:
+            raise ConfigError("the Redis gateway needs the package lupa for scripts: pip install 'gimmal[redis]'")
+        self._arguments = str(Path(lupa.origin).parents[1]), str(bytes_max), str(os.getpid())
+        self._seconds_max = seconds_max
+        self._places = asyncio.Semaphore(WORKERS_MAX)
+        self._workers: set[_Worker] = set()
+        self._idle: list[_Worker] = []
+        self._is_closed = False
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._is_closed = True
+        for worker in list(self._workers):
+            self._discard(worker)
+
+    async def check(self, text: bytes) -> None:
+        """Compile a script without running it.
+
+        Raises:
+            ReplyError: the script is invalid.
+        """
+        reply = await self._serve([b"check"], text, None)
+        if isinstance(reply, ReplyError):
+            raise reply
+
+    async def run(self, text: bytes, keys: Sequence[bytes], arguments: Sequence[bytes], call: Call) -> Reply:
+        """Run a script, and return its reply or its error. An exception of `call` ends the script, and propagates.
+
+        Raises:
+            ScriptAborted: the script has exceeded a limit, or its worker has died.
+        """
+        return await self._serve([b"run", keys, arguments, secrets.randbits(31)], text, call)
+
+    async def _serve(self, request: list[Reply], text: bytes, call: Call | None) -> Reply:
+        try:
+            _, code = split_shebang(text)
+        except ReplyError as error:
+            return error
+        async with self._places:
+            worker = await self._take()
+            try:
+                return await worker.serve([_sha1(text), *request], code, call, self._seconds_max)
+            finally:
+                if worker.is_idle:
+                    self._idle.append(worker)
+                else:
+                    self._discard(worker)
+
+    async def _take(self) -> "_Worker":
+        if self._is_closed:
+            raise _aborted("the gateway is stopping")
+        while self._idle:
+            worker = self._idle.pop()  # the one that was used last probably has the script in its cache
+            if worker.is_alive():
+                return worker
+            self._discard(worker)
+        try:
+            worker = await _Worker.start(self._arguments)
+        except OSError as error:
+            raise _aborted(f"cannot start an interpreter: {error.strerror}") from None
+        self._workers.add(worker)
+        try:
+            await worker.exchange(b"", _START_TIMEOUT_S)
+        except BaseException as error:
+            self._discard(worker)
+            if isinstance(error, TimeoutError):
+                raise _aborted("its interpreter did not start in time") from None
+            raise
+        return worker
+
+    def _discard(self, worker: "_Worker") -> None:
+        self._workers.discard(worker)
+        worker.kill()
+
+
+class _Worker:
+    """One process, which runs one script at a time."""
+
+    def __init__(
+        self, process: "subprocess.Popen[bytes]", reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self._process, self._reader, self._writer = process, reader, writer
+        self.is_idle = False
+
+    @classmethod
+    async def start(cls, arguments: Sequence[str]) -> Self:
+        ours, theirs = socket.socketpair()
+        with theirs:
+            reader, writer = await asyncio.open_unix_connection(sock=ours)
+            try:
+                process = subprocess.Popen(  # noqa: S603 - our own interpreter and file
+                    [sys.executable, "-I", "-S", str(Path(__file__).with_name("worker.py")), *arguments],
+                    stdin=theirs.fileno(),
+                    stdout=theirs.fileno(),
+                    cwd="/",
+                    env={name: os.environ[name] for name in _INHERITED if name in os.environ},
+                    start_new_session=True,  # Ctrl-C is for the gateway
+                )
+            except OSError:
+                writer.close()
+                raise
+        return cls(process, reader, writer)
+
+    def is_alive(self) -> bool:
+        return self._process.poll() is None
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.wait()
+        if not self._writer.is_closing():
+            self._writer.transport.abort()
+
+    async def exchange(self, data: bytes, timeout_s: float) -> list[bytes]:
+        """Send bytes, and return the next message of the worker."""
+        if timeout_s <= 0:  # a message that has arrived already would be returned in spite of the timeout
+            raise TimeoutError
+        self._writer.write(data)
+        async with asyncio.timeout(timeout_s):
+            try:
+                return await read_request(self._reader, REPLY_BYTES_MAX)
+            except RemoteProtocolError:
+                raise _aborted(f"its reply or one of its commands exceeds {REPLY_BYTES_MAX >> 20} MiB") from None
+            except (EOFError, OSError):
+                raise _aborted("its interpreter has died") from None
+
+    async def serve(self, request: Reply, code: bytes, call: Call | None, seconds_max: float) -> Reply:
+        """Send a request, and answer the messages of the worker until it has the reply."""
+        clock = asyncio.get_running_loop().time
+        deadline_s = clock() + seconds_max
+        self.is_idle = False
+        answer, protocol = request, 2
+        while True:
+            try:
+                message = await self.exchange(encode(answer, protocol), deadline_s - clock())
+            except TimeoutError:
+                raise _aborted(f"it ran for more than {seconds_max:g} s") from None
+            match message:
+                case [b"call", version, *words] if call and words:
+                    protocol, called_s = 3 if version == b"3" else 2, clock()
+                    try:
+                        answer = await call(words, protocol)
+                    except BaseException:
+                        self._writer.write(_STOP)
+                        self.is_idle = True
+                        raise
+                    deadline_s += clock() - called_s
+                case [b"code"]:
+                    answer = code
+                case [b"sha1", data]:
+                    answer = _sha1(data)
+                case [b"log", level, line] if level in _LOG_LEVELS:
+                    log.log(_LOG_LEVELS[level], "a script says: %s", escaped(_text(line)))
+                    answer = None
+                case [b"reply", *items]:
+                    reply = _reply(iter(items))
+                    self.is_idle = True
+                    return reply
+                case [b"abort", reason]:
+                    raise _aborted(_text(reason))
+                case _:
+                    raise _aborted("its interpreter has sent an invalid message")
+
+
+def _reply(items: Iterator[bytes]) -> Reply:
+    item = next(items)
+    value = item[1:]
+    match item[:1]:
+        case b"$":
+            return value
+        case b":":
+            return int(value)
+        case b",":
+            return float(value)
+        case b"#":
+            return Boolean(value == b"t")
+        case b"+":
+            return _text(value)
+        case b"-":
+            return ReplyError(_text(value))
+        case b"*" | b"~" | b"%" as marker:
+            kind = Unordered if marker == b"~" else Pairs if marker == b"%" else list
+            return kind([_reply(items) for _ in range(int(value))])
+        case _:
+            return None
+
+
+def _text(data: bytes) -> str:
+    """Return bytes of a script as one line, which cannot forge a further reply."""
+    return data.replace(b"\r", b" ").replace(b"\n", b" ").decode(errors="backslashreplace")
+
+
+def _sha1(data: bytes) -> bytes:
+    return hashlib.sha1(data, usedforsecurity=False).hexdigest().encode()
+
+
+def _aborted(reason: str) -> ScriptAborted:
+    return ScriptAborted(f"ERR the script was stopped, and none of its writes were applied: {reason}")

@@ -1,0 +1,45 @@
+"""Reads the first line of a script, such as `#!lua flags=no-writes`."""
+
+from typing import Final
+
+from gimmal.gateway.resp import ReplyError, shown
+
+# All but the first two concern only the replicas of Redis and its cluster mode. A gateway is neither.
+_FLAGS: Final = frozenset((b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"))
+
+
+def is_read_only(text: bytes) -> bool:
+    """Return whether a script has the flag `no-writes`. An invalid shebang has no flags: such a script never runs."""
+    try:
+        return b"no-writes" in split_shebang(text)[0]
+    except ReplyError:
+        return False
+
+
+def split_shebang(text: bytes) -> tuple[set[bytes], bytes]:
+    """Return the flags of a script, and its Lua code with unchanged line numbers.
+
+    Raises:
+        ReplyError: the shebang is invalid, or has a flag that the gateway cannot honour.
+    """
+    if not text.startswith(b"#!"):
+        return set(), text
+    end = text.find(b"\n")
+    if end < 0:
+        raise ReplyError("ERR Invalid script shebang")
+    engine, *options = text[:end].split()
+    if engine != b"#!lua":
+        raise ReplyError(f"ERR Unexpected engine in script shebang: {shown(engine)}")
+    flags: set[bytes] = set()
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise ReplyError(f"ERR Unknown lua shebang option: {shown(option)}")
+        if names := option.removeprefix(b"flags="):
+            flags.update(names.split(b","))
+    if unknown := flags - _FLAGS:
+        raise ReplyError(f"ERR Unexpected flag in script shebang: {shown(min(unknown))}")
+    if b"allow-oom" in flags and b"no-writes" not in flags:
+        raise ReplyError(
+            "ERR the flag allow-oom needs no-writes, because a full node refuses the writes of all scripts"
+        )
+    return flags, text[end:]
