@@ -33,7 +33,8 @@ local function float_bytes(value, size)
     if power <= bias then exponent, fraction = power + bias - 1 + floor(rounded / 2 ^ bits), rounded % 2 ^ bits end
   end
   local sign, tail = tostring(value):find("^%-") and 0x8000 or 0, 256 ^ (size - 2)
-  return integer_bytes(sign + exponent * 2 ^ bits / tail + floor(fraction / tail), 2) .. integer_bytes(fraction, size - 2)
+  local head = sign + exponent * 2 ^ bits / tail + floor(fraction / tail)
+  return integer_bytes(head, 2) .. integer_bytes(fraction, size - 2)
 end
 
 local function float_of(bytes)
@@ -123,11 +124,13 @@ local function unpacked(data, limit, offset)
     for i = 1, code < 0xA0 and code % 16 or integer_of(take(code % 2 == 0 and 2 or 4)) do
       local key = i
       if is_map then key = read(depth + 1) end
-      items[key] = read(depth + 1)
+      rawset(items, key, (read(depth + 1))) -- its error for a key that is nil names no line of this file
     end
     return items
   end
-  if offset < 0 or limit < 0 then fail("Invalid request to unpack with offset of %d and limit of %d.", offset, #data) end
+  if offset < 0 or limit < 0 then
+    fail("Invalid request to unpack with offset of %d and limit of %d.", offset, #data)
+  end
   if offset > #data then fail("Start offset %d greater than input length %d.", offset, #data) end
   local values, count = {}, 0
   while offset < #data and count < limit do values[count + 1], count = read(1), count + 1 end
@@ -215,7 +218,8 @@ end
 
 function struct.size(layout)
   return each_field("size", layout, 0, function(option, size, offset)
-    if size == 0 then fail("bad argument #1 to 'size' (option '%s' has no fixed size)", option == "c" and "c0" or option) end
+    option = option == "c" and "c0" or option
+    if size == 0 then fail("bad argument #1 to 'size' (option '%s' has no fixed size)", option) end
     return offset + size
   end)
 end

@@ -92,8 +92,11 @@ local function read_token(text, at)
   if MARKS[first] then return MARKS[first], at + 1 end
   if first == '"' then return read_string(text, at + 1) end
   local word = text:match("^[%w.+-]*", at)
-  if WORDS[word] ~= nil then return word == "null" and "T_NULL" or "T_BOOLEAN", at + #word, WORDS[word] end
-  if tonumber(word) and first ~= "." then return "T_NUMBER", at + #word, tonumber(word) end
+  while word ~= "" and first ~= "." do -- only invalid text needs a second round, to find where its error starts
+    if WORDS[word] ~= nil then return word == "null" and "T_NULL" or "T_BOOLEAN", at + #word, WORDS[word] end
+    if tonumber(word) then return "T_NUMBER", at + #word, tonumber(word) end
+    word = word:sub(1, math.min(#word - 1, 64))
+  end
   return first:find("[%d+-]") and "invalid number" or "invalid token", at
 end
 

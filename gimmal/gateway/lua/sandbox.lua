@@ -1,7 +1,7 @@
 -- Serves the scripts of a gateway, one at a time. `interpreters.py` describes the messages.
 --
--- This file uses the real globals of Lua. A script sees only `shared` and `libraries`, through empty tables that are new
--- for each run. So even a raw write, as that of `table.insert`, reaches nothing that a later script sees.
+-- This file uses the real globals of Lua. A script sees only `shared` and `libraries`, through empty tables that are
+-- new for each run. So even a raw write, as that of `table.insert`, reaches nothing that a later script sees.
 
 local cjson_source, binary_source, bytes_max = ...
 local type, rawget, select, concat, format = type, rawget, select, table.concat, string.format
@@ -63,7 +63,13 @@ local function receive()
     local items = {}
     for i = 1, tonumber(text) do
       local item = receive()
-      if marker == "%" then items[item] = receive() elseif marker == "~" then items[item] = true else items[i] = item end
+      if marker == "*" then
+        items[i] = item
+      elseif marker == "~" then
+        items[item] = true
+      else
+        items[item] = receive()
+      end
     end
     return marker == "%" and { map = items } or marker == "~" and { set = items } or items
   end
@@ -143,11 +149,12 @@ local function fail(text, ...)
   error((line and "user_script:" .. line .. ": " or "") .. format(text, ...), 0)
 end
 
--- Returns an argument of a library function as a "string" or a "number".
+-- Checks the type of an argument of a library function, and returns it. Strings and numbers are converted.
 local function argument(name, index, value, kind)
   local found = type(value)
+  if found == kind then return value end
   local converted = kind == "number" and tonumber(value) or kind == "string" and found == "number" and tostring(value)
-  return found == kind and value or converted or fail("bad argument #%d to '%s' (%s expected, got %s)", index, name, kind, found)
+  return converted or fail("bad argument #%d to '%s' (%s expected, got %s)", index, name, kind, found)
 end
 
 -- All results of protected calls pass through here, so that a script catches neither a limit nor its end.
@@ -168,8 +175,10 @@ getmetatable("").__metatable = SEALED
 local function refuse_change() fail("Attempt to modify a readonly table") end
 local function read_only(content) return { __index = content, __newindex = refuse_change, __metatable = SEALED } end
 
-local function unless_read_only(change)
+local function unless_read_only(name)
+  local change = _G[name]
   return function(target, ...)
+    argument(name, 1, target, "table")
     if getmetatable(target) == SEALED then error("Attempt to modify a readonly table", 0) end
     return change(target, ...)
   end
@@ -180,10 +189,9 @@ local function with_error_text(is_ok, ...)
   return false, field(..., "err", "string") or ...
 end
 
-local shared = { rawset = unless_read_only(rawset), setmetatable = unless_read_only(setmetatable) }
-for name in ("_VERSION assert error gcinfo ipairs next pairs rawequal rawget select tonumber tostring type"):gmatch("%S+") do
-  shared[name] = _G[name]
-end
+local shared = { rawset = unless_read_only("rawset"), setmetatable = unless_read_only("setmetatable") }
+local HARMLESS = "_VERSION assert error gcinfo ipairs next pairs rawequal rawget select tonumber tostring type"
+for name in HARMLESS:gmatch("%S+") do shared[name] = _G[name] end
 setmetatable(shared, {
   __index = function(_, name) fail("Script attempted to access nonexistent global variable '%s'", tostring(name)) end,
 })
@@ -203,11 +211,11 @@ function shared.xpcall(body, handler)
 end
 
 function shared.unpack(list, first, last)
-  if type(list) ~= "table" then argument("unpack", 1, list, "table") end
+  argument("unpack", 1, list, "table")
   first, last = argument("unpack", 2, first or 1, "number"), argument("unpack", 3, last or #list, "number")
   if first > last then return end
   -- The count overflows in the `unpack` of Lua 5.1 (CVE-2025-46817).
-  if not (last - first < 7997 and -2 ^ 31 < first and last < 2 ^ 31) then fail("too many results to unpack") end
+  if not (last - first < 7997 and -2 ^ 31 < first and last < 2 ^ 31 - 1) then fail("too many results to unpack") end
   return unpack(list, first, last)
 end
 
@@ -312,7 +320,7 @@ end
 function redis.replicate_commands() return true end
 
 function redis.set_repl(targets)
-  if targets ~= redis.REPL_ALL then refuse("all writes are replicated, so redis.set_repl() accepts only redis.REPL_ALL") end
+  if targets ~= redis.REPL_ALL then refuse("all writes are replicated, so redis.set_repl() accepts only REPL_ALL") end
 end
 
 local libraries = { redis = redis, string = string, table = table, math = math, coroutine = coroutine }
@@ -336,7 +344,7 @@ end
 -- Our libraries are in Lua, so a tail call as in `return redis.call(...)` would lose the line for an error.
 -- A call of a function with `...` overruns the stack of Lua 5.1 if it omits many other parameters (CVE-2014-5461).
 local function reviewed(bytecode)
-  local OP_CALL, OP_TAILCALL = 28, 29
+  local OP_CALL, OP_TAILCALL, OP_SETLIST = 28, 29, 34
   local is_little_endian, int_size, length_size = bytecode:byte(7) == 1, bytecode:byte(8, 9)
   local at, parts, copied, problem = 13, {}, 0, nil
   local function skip(size) at = at + size end
@@ -360,7 +368,7 @@ local function reviewed(bytecode)
         parts[#parts + 1] = bytecode:sub(copied + 1, low - 1) .. string.char(instruction % 256 - OP_TAILCALL + OP_CALL)
         copied = low
       end
-      is_operand = not is_operand and instruction % 64 == 34 and instruction % 2 ^ 23 < 2 ^ 14
+      is_operand = not is_operand and instruction % 64 == OP_SETLIST and instruction % 2 ^ 23 < 2 ^ 14
     end
     for _ = 1, number(int_size) do -- constants: nil, boolean, number or string
       local kind = number(1)
@@ -398,7 +406,8 @@ local function run(script, sha, keys, arguments, seed)
   end)
   setfenv(script, NO_GLOBALS)
   if is_stopped or caught(is_ok, result) then return result end
-  local text = type(result) ~= "table" and "ERR " .. tostring(result) or field(result, "err", "string") or "ERR unknown error"
+  local text = field(result, "err", "string")
+    or "ERR " .. (type(result) == "table" and "unknown error" or tostring(result))
   return { err = text .. (line and format(" script: %s, on %s:%d.", sha, SOURCE, line) or "") }
 end
 

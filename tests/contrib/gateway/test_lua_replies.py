@@ -84,6 +84,7 @@ redis.call = 1
 string.rep = nil
 rawset(_G, 'a', 1)
 setmetatable(_G, {})
+return setmetatable(1, {})
 getmetatable(_G).__index = {}
 return nil + 1
 return ('a'):rep()
@@ -127,7 +128,7 @@ return cjson.decode(nil)
 return cjson.decode(false)
 return cjson.decode(('['):rep(1001))
 """
-INVALID_JSON = r"""|[|[1|[1,]|{1}|{"a"}|{"a":1|{"a":1,}|1 2|"a|"\x"|"\ud800"|"\u12"|-|nul|'a'|[1}|.5"""
+INVALID_JSON = r"""|[|[1|[1,]|{1}|{"a"}|{"a":1|{"a":1,}|1 2|"a|"\x"|"\ud800"|"\u12"|-|nul|'a'|[1}|[1x]|[truex]|.5"""
 CMSGPACK = r"""
 return cmsgpack.pack(0, 127, 128, 255, 256, 65535, 65536, 2^32 - 1, 2^32, 2^53, 2^63, 1700000000123)
 return cmsgpack.pack(-1, -32, -33, -128, -129, -32768, -32769, -2^31, -2^31 - 1, -2^63)
@@ -143,6 +144,7 @@ return cjson.encode({cmsgpack.unpack('\220\0\1\1\221\0\0\0\1\2\222\0\1\161a\1\22
 return tostring(cmsgpack.unpack('\207\255\255\255\255\255\255\255\255'))
 return {cmsgpack.unpack('')}
 return cmsgpack.unpack('\146\1')
+return cmsgpack.unpack('\129\192\1')
 return cmsgpack.unpack('\196\1a')
 return cmsgpack.unpack('\221\255\255\255\255')
 return {{cmsgpack.unpack_one('\1\2\3')}, {cmsgpack.unpack_one('\1\2\3', 2)}, {cmsgpack.unpack_limit('\1\2\3', 2)}}

@@ -129,7 +129,7 @@ MANY_PARAMETERS = ", ".join(f"p{number}" for number in range(150))
     [
         pytest.param("return {unpack({1}, -2^31, 2^31 - 1)}", "too many results", id="CVE-2025-46817"),
         pytest.param("return {unpack({1}, 0, 2^31 - 1)}", "too many results", id="CVE-2025-46817 from 0"),
-        pytest.param("return {unpack({1}, 2^31, 2^31 - 1)}", "[]", id="CVE-2025-46817 by truncation"),
+        pytest.param("return {unpack({1}, 2^31, 2^31 + 1)}", "too many results", id="CVE-2025-46817 by truncation"),
         pytest.param("return {unpack({1}, 0/0, 1)}", "too many results", id="CVE-2025-46817 by NaN"),
         pytest.param("return bit.tohex(65535, -2147483648)", "0000FFFF", id="CVE-2024-31449"),
         pytest.param("return struct.pack('>I2147483648', 1)", "size overflow", id="CVE-2020-14147"),
@@ -137,7 +137,7 @@ MANY_PARAMETERS = ", ".join(f"p{number}" for number in range(150))
         pytest.param("return #cmsgpack.pack(unpack({}, 1, 7000))", "7000", id="CVE-2018-11218"),
         pytest.param("return cmsgpack.unpack('\\219\\255\\255\\255\\255')", "Missing bytes", id="CVE-2022-24834"),
         pytest.param(f"return [{'=' * 2**19}[a]{'=' * 2**19}]", "b'a'", id="CVE-2025-46819"),
-        pytest.param(f"local function f({MANY_PARAMETERS}, ...) end f()", "at most 4", id="CVE-2014-5461"),
+        pytest.param(f"local function f({MANY_PARAMETERS}, ...) return ... end f()", "at most 4", id="CVE-2014-5461"),
         pytest.param("return " + "(" * 1000, "too many syntax levels", id="deep syntax"),
         pytest.param("return cmsgpack.unpack(('\\145'):rep(1e5))", "stack overflow", id="deep cmsgpack"),
         pytest.param("local function f() pcall(f) end f() return 1", "1", id="deep pcall"),
