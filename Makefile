@@ -121,12 +121,14 @@ simulate.mutants = $(BIN)/python -m tests.sim.mutants
 sim: $(VENV)/.dev $(PACKAGE) ## simulate faults (PART=cluster|replication|leases|mutants; SEEDS=1000 or MINUTES=8, FIRST=1; SEED=7 replays one)
 	@$(simulate.$(call part,cluster replication leases mutants)) $(ARGS)
 
-faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes under load (PART=processes|docker; MINUTES=10, TRIES=30; SEED=7 repeats a plan)
+faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes under load (PART=processes|soak|docker; MINUTES=10, TRIES=30; SEED=7 repeats a plan)
 ifeq ($(PART),docker)
 	@$(RUN) -m pytest tests/docker --tries $(or $(TRIES),10) --minutes $(or $(MINUTES),5) \
 	    $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
+else ifeq ($(PART),soak)
+	@$(RUN) -m pytest tests/integration/faults/test_soak.py --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
 else
-	@: $(call part,processes docker)
+	@: $(call part,processes soak docker)
 	@$(RUN) -m pytest tests/integration/faults --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
 	@# ARGS may select only tests of the first command; pytest then exits with 5.
 	@$(if $(SEED),,$(RUN) -m pytest tests/integration/cluster/test_meta_group.py --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS) \

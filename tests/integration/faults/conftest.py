@@ -8,6 +8,7 @@ _RANDOM_TESTS = (
     "test_no_acknowledged_write_is_lost",
     "test_no_message_is_lost_or_delivered_after_its_ack",
     "test_each_transfer_is_applied_once",
+    "test_nothing_grows_under_a_steady_load",
 )
 
 

@@ -1,4 +1,4 @@
-"""The checks of the fault tests detect lost writes, unhealthy clusters and unexplained gaps."""
+"""The checks of the fault tests detect lost writes, unhealthy clusters, unexplained gaps and growth."""
 
 import time
 from dataclasses import replace
@@ -11,6 +11,7 @@ from gimmal.errors import NotEnoughReplicas, OperationTimeout
 from gimmal.testing import ConsistencyViolation
 from tests.integration.faults import scripts, test_key_faults
 from tests.integration.faults.budget import unhealthy_reason
+from tests.integration.faults.curves import Curve
 from tests.integration.faults.gaps import Gaps
 from tests.integration.faults.plan import Kind
 from tests.integration.faults.record import Record
@@ -126,3 +127,19 @@ def test_unexplained_gaps_are_reported() -> None:
     text = gaps.stalls([FaultInterval(Kind.KILL, ("n2",), 16.5, 18.0)], [("n1", "n2", "n3")], 0.0)
     assert text.startswith("1 gaps of more than 3.5 s")
     assert "5.00 s of 5.00 s from 10.0 s on, partition 0" in text
+
+
+def test_a_curve_that_keeps_rising_has_grown_but_not_one_that_fills_or_has_a_peak() -> None:
+    def has_grown(samples: list[float]) -> bool:
+        return Curve("memory", "MiB", allowance=3, samples=samples).has_grown()
+
+    assert has_grown([40 + 0.1 * second for second in range(100)])
+    assert not has_grown([40 + min(second, 25) for second in range(100)])
+    assert not has_grown([90 if second == 90 else 40 for second in range(100)])
+
+
+def test_a_latency_has_grown_only_if_the_machine_has_not_slowed_down_as_much() -> None:
+    steady, slower, faster = (Curve("latency", "ms", samples=[9, 9, last, last]) for last in (9, 27, 3))
+    assert slower.is_slower(reference=steady)
+    assert not slower.is_slower(reference=slower)
+    assert not steady.is_slower(reference=faster)
