@@ -12,20 +12,20 @@ VOTER: Final = "voter"
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """One node.
+    """One node in the result of `db.cluster()`.
 
     Attributes:
         name: its name in the cluster.
-        addresses: its client and pubsub address, by the name of the network.
-        state: "alive"; "fenced" if the cluster has declared it failed; "unreachable" if it is alive, but this client
+        addresses: maps the name of each network to the node's client address and pubsub address there.
+        state: "alive", "fenced" if the cluster has declared it failed, or "unreachable" if it is alive but this client
             has no connection to it, or could not connect within 1 s.
-        incarnation: the number of this run of the node.
-        role: "voter" if it votes in the meta group, else empty.
-        zone: its failure domain.
-        weight: its relative share of the replicas; 0 if it was drained.
-        partitions_led: the number of partitions that it leads.
-        partitions_held: the number of its replicas, with those that are being added.
-        partitions_in_sync: the number of its replicas that are in sync.
+        incarnation: a number that identifies this run of the node, and changes when it restarts.
+        role: "voter" if the node is a member of the meta group, or else empty.
+        zone: its failure domain, such as a rack.
+        weight: its relative share of the replicas, or 0 if it was drained.
+        partitions_led: how many partitions it leads.
+        partitions_held: how many replicas it has, including those that are being added.
+        partitions_in_sync: how many of its replicas are in sync.
     """
 
     name: str
@@ -42,19 +42,20 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class PartitionInfo:
-    """One partition. Nodes are given by their names.
+    """One partition in the result of `db.cluster()`. Nodes are given by their names.
 
     Attributes:
-        leader: None if there is none.
-        replicas: the nodes with a replica.
-        in_sync: those of them that are in sync.
-        is_lost: whether all nodes with the complete data have restarted without it.
-        adding: the nodes that get a replica in a reassignment.
-        removing: those of `replicas` that will lose theirs.
-        eligible: the nodes that have the complete data and are not in sync.
-        returned: (node, number of its last entry) of each restored replica that waits for others.
+        leader: the node that leads the partition, or None.
+        replicas: the nodes that have a replica.
+        in_sync: the nodes whose replica is in sync.
+        is_lost: whether all nodes that had the complete data have restarted without it.
+        adding: the nodes that are getting a replica, while the partition moves.
+        removing: the nodes that will give up their replica when the move is complete.
+        eligible: the nodes that are not in sync but have the complete data, so that they could still lead.
+        returned: the replicas that were loaded from disk and are waiting for the others, each as (node, number of its
+            last log entry).
         has_lost_writes: whether a loss of acknowledged writes was accepted.
-        intact: the nodes of `returned` that have restored all their writes.
+        intact: the nodes in `returned` that have recovered all their writes.
     """
 
     leader: str | None
@@ -76,16 +77,16 @@ class PartitionInfo:
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """A cluster at one version of its table.
+    """The state of a cluster, as `db.cluster()` returns it.
 
     Attributes:
-        id: 32 hex digits.
-        table_version: the version of the cluster table.
-        voters: the names of the nodes that vote in the meta group.
+        id: identifies the cluster, as 32 hex digits.
+        table_version: the version of the cluster table that this state comes from.
+        voters: the names of the members of the meta group.
         nodes: all nodes.
         partitions: all partitions, in the order of their numbers.
-        replication_factor: the replicas that each partition should have. It has fewer if there are fewer nodes.
-        rebalancing: the replicas that the cluster moves: "all", "repairs" (only to replace missing ones) or "none".
+        replication_factor: how many replicas each partition should have. It has fewer if there are too few nodes.
+        rebalancing: which replicas the cluster may move: "all", "repairs" (only to replace missing ones) or "none".
     """
 
     id: str

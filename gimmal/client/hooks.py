@@ -15,13 +15,13 @@ logger = logging.getLogger("gimmal.client")
 
 
 class FinishedCall(NamedTuple):
-    """A call that has returned or raised an error.
+    """What a hook learns about a call that has returned or raised an error.
 
     Attributes:
-        name: its command, such as `get` or `produce`; the last one if it had several.
-        nodes: the addresses of the leaders of its partitions when it ended.
-        started_at: Unix time in seconds.
-        seconds: its duration, with all retries.
+        name: the call's command, such as `get` or `produce`. If it sent several, this is the last one.
+        nodes: the addresses of the nodes that led the call's partitions when it finished.
+        started_at: when it started, in Unix seconds.
+        seconds: how long it took, including retries.
         error: the exception that it raised, or None.
     """
 
@@ -38,10 +38,10 @@ HOOKS: Final[dict[CallHook, None]] = {}
 
 
 def add_call_hook(hook: CallHook) -> None:
-    """Call a function at the end of each call, in the thread or task of the caller. Its exceptions are logged.
+    """Have a function called with a `FinishedCall` after each call, for example to collect metrics.
 
-    All clients of the process call it, for calls on keys and queues, and for `publish`. The hook must not block, or use
-    a client.
+    The hook sees the calls on keys and queues, and `publish`, of all clients in this process. It runs in the caller's
+    thread or task, so it must not block or use a client. Its exceptions are logged.
 
     Example:
         ```python
@@ -56,7 +56,7 @@ def add_call_hook(hook: CallHook) -> None:
 
 
 def remove_call_hook(hook: CallHook) -> None:
-    """Stop calling a hook. Without effect if it was not added."""
+    """Stop calling a hook. This does nothing if the hook was not added."""
     HOOKS.pop(hook, None)
 
 

@@ -281,11 +281,11 @@ class NodeConfig:
     join: tuple[str, ...] = setting(
         (),
         Parser("HOST[:PORT],...", _parse_peers),
-        "Peer addresses of nodes to join or to form a cluster with; default port 7701.",
+        "Other nodes to join or to form a cluster with, by their peer address (default port 7701).",
         heading="Forming a cluster",
     )
     expect: int | None = setting(
-        None, _COUNT, "Number of nodes that form a new cluster. Implies --bootstrap.", unset="1"
+        None, _COUNT, "Wait for this many nodes before forming a new cluster. Implies --bootstrap.", unset="1"
     )
     bootstrap: bool | None = setting(
         None, _SWITCH, "Form a new cluster if no node in --join has one.", unset="with --expect, or without --join"
@@ -305,40 +305,48 @@ class NodeConfig:
     storage: str | None = setting(
         None,
         _one_of(MEMORY, DISK),
-        "Whether to store keys and queues in --data-dir.",
+        "Store keys and queues on disk in --data-dir, or only in memory.",
         unset="disk, if there is a --data-dir",
     )
     fsync: str = setting(
         ALWAYS,
         _one_of(ALWAYS, INTERVAL),
-        "With --storage disk: sync before each acknowledgement, or five times a second.",
+        "When to flush writes to the disk: before each is acknowledged, or five times a second.",
     )
     zone: str = setting(
         "",
         Parser("NAME", _parse_zone),
-        "Failure domain, such as a rack. Replicas go to different zones.",
+        "Label for nodes that may fail together, such as a rack. Replicas go to different zones.",
         heading="Replicas",
     )
-    weight: int = setting(1, Parser("NUMBER", _parse_weight), "Relative share of the partitions.")
+    weight: int = setting(
+        1, Parser("NUMBER", _parse_weight), "This node's share of the data: weight 2 gets twice as much as weight 1."
+    )
     partitions: int = setting(
         PARTITIONS_DEFAULT,
         Parser("NUMBER", lambda value: check_partitions(_parse_count(value))),
-        "Partitions of a new cluster, a power of two.",
+        "Number of partitions in a new cluster, a power of two.",
     )
     replicas: int = setting(
-        3, Parser("NUMBER", _parse_replicas), "Replicas of each partition in a new cluster, at most one per node."
+        3, Parser("NUMBER", _parse_replicas), "Number of copies of the data in a new cluster, at most one per node."
     )
     on_total_loss: str | None = setting(
         None,
         _one_of("refuse", "empty"),
-        "For partitions without a complete replica: refuse operations, or reset to empty.",
+        "What a partition does when all its complete replicas are lost: refuse calls, or start empty.",
         unset="empty for a single replica in memory, else refuse",
     )
-    lost_after_s: float = setting(60.0, _SECONDS, "When to replace the replicas of a failed node; equal on all nodes.")
+    lost_after_s: float = setting(
+        60.0,
+        _SECONDS,
+        "How long to wait for a failed node before replacing its replicas. Use the same value on all nodes.",
+    )
     max_entries: int | None = setting(None, _COUNT, "Maximum number of keys.", unset="no limit", heading="Limits")
     max_memory: int | None = setting(None, _BYTES, "Maximum memory for data, such as 512mb.", unset="no limit")
     policy: Literal["refuse", "lru"] = setting(
-        "refuse", _one_of("refuse", "lru"), "At a limit: refuse writes, or evict keys."
+        "refuse",
+        _one_of("refuse", "lru"),
+        "What a full node does: refuse writes, or evict the least recently used keys.",
     )
     subscriber_backlog: int = setting(64 * 1024**2, _BYTES, "Maximum buffer for each slow subscriber, such as 8mb.")
     copy_rate: int = setting(32 * 1024**2, _BYTES, "Maximum bytes per second for moving replicas, such as 32mb.")
@@ -347,7 +355,7 @@ class NodeConfig:
     http: str | None = setting(
         None,
         Parser("[HOST:]PORT", _parse_http),
-        "Serve metrics, probes and a live page; on 127.0.0.1 without a host.",
+        "Serve metrics, health probes and a live page here. The default host is 127.0.0.1.",
         unset="no HTTP",
         heading="Monitoring",
     )
@@ -363,16 +371,18 @@ class NodeConfig:
     peer: str = setting("127.0.0.1:7701", _ADDRESS, "Listen address for other nodes.", unset="--listen, port + 1")
     pubsub: str = setting("127.0.0.1:7702", _ADDRESS, "Listen address for subscribers.", unset="--listen, port + 2")
     advertise_client: str | None = setting(
-        None, _ADDRESS, "Address for clients elsewhere.", unset="--advertise or --client"
+        None, _ADDRESS, "Address at which clients reach this node.", unset="--advertise or --client"
     )
-    advertise_peer: str | None = setting(None, _ADDRESS, "Address for nodes elsewhere.", unset="--advertise or --peer")
+    advertise_peer: str | None = setting(
+        None, _ADDRESS, "Address at which other nodes reach this node.", unset="--advertise or --peer"
+    )
     advertise_pubsub: str | None = setting(
-        None, _ADDRESS, "Address for subscribers elsewhere.", unset="--advertise or --pubsub"
+        None, _ADDRESS, "Address at which subscribers reach this node.", unset="--advertise or --pubsub"
     )
     networks: Networks = setting(
         (),
         Parser("NAME=CLIENT/PUBSUB,...", _parse_networks),
-        "Addresses of the node in further networks, for clients there.",
+        "Additional addresses for clients in other networks, for example outside of Docker.",
     )
     has_default_name: bool = field(default=False, compare=False)
     """No source has set `name`, so the name in the data directory takes precedence. This is no setting."""

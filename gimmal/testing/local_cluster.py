@@ -191,16 +191,22 @@ _POLL_INTERVAL_S: Final = 0.2
 
 
 class LocalCluster:
-    """A cluster of `nodes` nodes named n1, n2, ... All of them serve when the constructor returns. A context manager.
+    """A cluster of real node processes on this machine, named n1, n2 and so on, in which tests can cause failures.
 
-    `max_entries`, `max_memory` (bytes, or text such as `"512mb"`), `policy`, `subscriber_backlog`, `on_total_loss`,
-    `lost_after_s`, `storage`, `fsync` and `log_level` are settings of every node. Each partition has `replicas`
-    replicas, at most one per node. With `zones`, the nodes belong to that many zones in turn: n1 to z1, n2 to z2. With
-    `data_dir`, each node has a data directory, which it finds again after a restart. If `data_dir` is a path, they are
-    in it, and stay for the next cluster of at least as many nodes. With `keys`, connections are encrypted, and
-    `connect` uses the key of the cluster, which has all rights. With `http`, nodes serve `urls`. With `listen`, a
-    loopback `HOST[:PORT]`, n1 has this address instead of free ports, and each further node is 10 ports higher.
-    Without `network_faults`, nodes run as in production, and `isolate`, `partition`, `slow` and `heal` are refused.
+    All nodes are ready when the constructor returns. Use the cluster in a `with` block, or call `close`.
+
+    - `nodes` is the number of nodes. Each partition has `replicas` replicas, at most one per node.
+    - `zones` spreads the nodes over that many zones in turn: n1 is in z1, n2 in z2, and so on.
+    - `data_dir=True` gives each node a temporary data directory, which survives a restart of the node. If you pass a
+      path, the directories are created there and kept, for a later cluster with at least as many nodes.
+    - `keys=True` turns on authentication and encryption. `connect` then uses the cluster's own credentials, which have
+      all permissions.
+    - `http=True` makes the nodes serve metrics and the live page at `urls`.
+    - `listen` is a loopback `HOST[:PORT]` for n1, instead of a free port. Each further node is 10 ports higher.
+    - `network_faults=False` runs the nodes as in production, without the cost of fault injection. `isolate`,
+      `partition`, `slow` and `heal` are then refused.
+    - `max_entries`, `max_memory` (bytes, or text such as `"512mb"`), `policy`, `subscriber_backlog`, `on_total_loss`,
+      `lost_after_s`, `storage`, `fsync` and `log_level` are passed to every node as its settings.
 
     Raises:
         InvalidArgument: an argument is out of range.
@@ -382,12 +388,13 @@ class LocalCluster:
     # -- health ---------------------------------------------------------------------------------------------
 
     def wait_healthy(self, timeout: Duration = START_TIMEOUT_S) -> None:
-        """Wait until all running nodes serve, have leases and the same cluster table, and see only each other alive.
+        """Wait until the cluster has recovered so far that it can lose another node. `timeout` is in seconds.
 
-        The meta group then has all its voters, so the cluster can lose a node again. `timeout` is in seconds.
+        By then all running nodes serve requests, hold leases, have the same cluster table and agree on who is alive,
+        and the meta group has all its voters.
 
         Raises:
-            NoRoute: a node has ended by itself, or is not ready in time; the message has the last lines of its log.
+            NoRoute: a node has exited by itself, or is not ready in time. The message has the last lines of its log.
         """
         self._check_open()
         self._checks.wait(self._checks.check_healthy, timeout)
@@ -396,19 +403,19 @@ class LocalCluster:
     # -- replicas of nodes that join and leave ----------------------------------------------------------------
 
     def wait_balanced(self, timeout: Duration = MOVE_TIMEOUT_S) -> None:
-        """Wait until all replicas are in sync and spread evenly over the nodes, and so are the leaderships.
+        """Wait until all replicas are in sync, and replicas and leaders are spread evenly over the nodes.
 
-        Failed nodes keep their replicas for a minute, in case that they return: `forget` them first.
+        A failed node keeps its replicas for a minute in case it returns. To avoid that wait, `forget` it first.
 
         Raises:
-            NoRoute: that is not so in time; the message says what is missing.
+            NoRoute: the cluster is not balanced in time. The message says what is missing.
         """
         self._check_open()
         with self.connect() as client:
             self._checks.wait(lambda: self._checks.check_balanced(client, self.names[0]), timeout, _POLL_INTERVAL_S)
 
     def drain(self, name: str, timeout: Duration = MOVE_TIMEOUT_S) -> None:
-        """Move the replicas and the vote of a running node to the others, and wait for it: then `stop` it.
+        """Move a running node's replicas and its vote to the other nodes, and wait for that. You can then `stop` it.
 
         Raises:
             InvalidArgument: too few other nodes are left for the replicas.
@@ -520,10 +527,10 @@ class LocalCluster:
         return leader
 
     def compare_replicas(self, timeout: Duration = 5.0) -> ReplicasReport:
-        """Compare the replicas of all partitions on the running nodes. Call it while no client writes.
+        """Check that the replicas on the running nodes have the same data. Call it while no client is writing.
 
-        The result counts the `equal` partitions, and lists the `differing` ones. `unsettled` are those with writes
-        during the whole comparison.
+        In the result, `equal` is the number of partitions whose replicas match, and `differing` lists those that do
+        not. `unsettled` has those that could not be compared, because they were written to all the time.
 
         Raises:
             NoRoute: a node did not reply within `timeout` seconds.
@@ -549,10 +556,10 @@ class LocalCluster:
     # -- faults ---------------------------------------------------------------------------------------------
 
     def stop(self, name: str) -> None:
-        """Stop a node with SIGTERM, and wait until it has ended.
+        """Stop a node with SIGTERM, and wait until it has exited.
 
         Raises:
-            NoRoute: it did not end within 10 s and was killed; the message has the last lines of its log.
+            NoRoute: it did not exit within 10 s and was killed. The message has the last lines of its log.
         """
         process = self._running(name)
         process.terminate()
@@ -568,7 +575,7 @@ class LocalCluster:
         self._has_ended(name)
 
     def kill(self, *names: str) -> None:
-        """Kill nodes with SIGKILL, all at once. They may be paused."""
+        """Kill nodes with SIGKILL, all at the same time. This also works for paused nodes."""
         processes = {name: self._running(name) for name in names}
         for process in processes.values():
             process.kill()
@@ -587,9 +594,9 @@ class LocalCluster:
         self._running(name).send_signal(signal.SIGCONT)
 
     def isolate(self, name: str, *, clients: bool = False) -> None:
-        """Drop all messages between a node and the other nodes until `heal`; with `clients`, also those of clients.
+        """Drop all messages between a node and the other nodes until `heal`. With `clients`, cut clients off too.
 
-        Connections stay up and no errors occur, as in a network that drops packets.
+        Connections stay open and report no errors, as in a network that drops packets.
         """
         self._check_name(name)
         self._faults.isolate(name, clients=clients)
@@ -629,7 +636,7 @@ class LocalCluster:
     # -- closing --------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """End all nodes, and remove their logs and temporary data. In a forked process this does nothing."""
+        """Stop all nodes, and remove their logs and temporary data. In a forked process, this does nothing."""
         if self._pid != os.getpid():
             return
         self._is_closed = True

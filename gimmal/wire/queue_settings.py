@@ -70,26 +70,63 @@ class Settings(NamedTuple):
         int, Setting("max_retries", Unit.NUMBER, 0, limits.RETRIES_MAX, "Failures until a message is a dead letter.")
     ] = 3
     lease_ms: Annotated[
-        int, Setting("lease", Unit.SECONDS, 1, limits.LEASE_MS_MAX, "Time that a consumer has to settle a message.")
+        int,
+        Setting(
+            "lease",
+            Unit.SECONDS,
+            1,
+            limits.LEASE_MS_MAX,
+            "How long a consumer may hold a message before it is delivered again.",
+        ),
     ] = 30_000
     backoff_ms: Annotated[
-        int, Setting("backoff", Unit.SECONDS, 0, limits.BACKOFF_MS_MAX, "Delay after the first failure; it doubles.")
+        int,
+        Setting(
+            "backoff",
+            Unit.SECONDS,
+            0,
+            limits.BACKOFF_MS_MAX,
+            "Pause before the first retry. It doubles with each further failure.",
+        ),
     ] = 500
     backoff_max_ms: Annotated[
-        int, Setting("backoff_max", Unit.SECONDS, 0, limits.BACKOFF_MS_MAX, "Longest delay after a failure.")
+        int, Setting("backoff_max", Unit.SECONDS, 0, limits.BACKOFF_MS_MAX, "Maximum pause before a retry.")
     ] = 300_000
     shards: Annotated[
-        int, Setting("shards", Unit.NUMBER, 1, limits.SHARDS_MAX, "Number of shards; it cannot be changed.")
+        int,
+        Setting(
+            "shards",
+            Unit.NUMBER,
+            1,
+            limits.SHARDS_MAX,
+            "Number of parts that spread the queue over nodes. It cannot be changed.",
+        ),
     ] = 1
     max_length: Annotated[
-        int, _limit("max_length", Unit.NUMBER, limits.INTEGER_MAX, "Most unsettled messages of a consumer group.")
+        int,
+        _limit(
+            "max_length", Unit.NUMBER, limits.INTEGER_MAX, "Maximum number of unfinished messages per consumer group."
+        ),
     ] = 0
     idle_ttl_ms: Annotated[
         int,
-        _limit("idle_ttl", Unit.SECONDS, limits.TTL_MS_MAX, "Time without use until deletion.", needs_one_shard=True),
+        _limit(
+            "idle_ttl",
+            Unit.SECONDS,
+            limits.TTL_MS_MAX,
+            "Delete the queue when it has not been used for this long.",
+            needs_one_shard=True,
+        ),
     ] = 0
     max_lost_consumers: Annotated[
-        int, Setting("max_lost_consumers", Unit.NUMBER, 0, limits.RETRIES_MAX, "Lost consumers until a dead letter.")
+        int,
+        Setting(
+            "max_lost_consumers",
+            Unit.NUMBER,
+            0,
+            limits.RETRIES_MAX,
+            "A message becomes a dead letter when this many consumers have crashed or vanished while holding it.",
+        ),
     ] = 10
     # The sequence number of the entry in shard 0 that set them. Other shards take settings with a higher one.
     version: Annotated[
@@ -101,7 +138,7 @@ class Settings(NamedTuple):
             "rate",
             Unit.PER_SECOND,
             limits.RATE_MAX * RATE_PERIOD_S,
-            "Most deliveries per second to a consumer group.",
+            "Maximum number of deliveries per second to each consumer group.",
             needs_one_shard=True,
         ),
     ] = 0
@@ -111,19 +148,36 @@ class Settings(NamedTuple):
             "max_in_flight",
             Unit.NUMBER,
             limits.INTEGER_MAX,
-            "Most messages that the consumers of a group hold at a time.",
+            "Maximum number of messages that the consumers of a group hold at the same time.",
             needs_one_shard=True,
         ),
     ] = 0
     paused: Annotated[int, Setting("paused", Unit.NUMBER, 0, 1, "1: no message is delivered.", is_argument=False)] = 0
     retention_ms: Annotated[
-        int, _limit("retention", Unit.SECONDS, limits.TTL_MS_MAX, "Time for which messages are kept for replay.")
+        int,
+        _limit(
+            "retention",
+            Unit.SECONDS,
+            limits.TTL_MS_MAX,
+            "How long messages are kept for replay, even after their acknowledgement.",
+        ),
     ] = 0
     retention_length: Annotated[
-        int, _limit("retention_length", Unit.NUMBER, limits.INTEGER_MAX, "Most messages that are kept for replay.")
+        int,
+        _limit(
+            "retention_length", Unit.NUMBER, limits.INTEGER_MAX, "Maximum number of messages that are kept for replay."
+        ),
     ] = 0
     log_only: Annotated[
-        int, Setting("log_only", Unit.NUMBER, 0, 1, "Keep no messages for an unused default group.", is_flag=True)
+        int,
+        Setting(
+            "log_only",
+            Unit.NUMBER,
+            0,
+            1,
+            "For a queue without workers: the default group keeps no messages until it is first used.",
+            is_flag=True,
+        ),
     ] = 0
 
     def to_wire(self) -> tuple[int, ...]:

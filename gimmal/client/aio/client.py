@@ -41,14 +41,13 @@ T = TypeVar("T")
 
 
 class AsyncClient(AsyncOperations, ProcessBound):
-    """A connection to a cluster, for one event loop. Created by `gimmal.connect_async`; `await` it or use `async with`.
+    """A connection to a cluster, for one event loop. Create it with `gimmal.connect_async`.
 
-    Every operation takes `timeout` in seconds (default: the client's), and raises errors of `gimmal.errors`:
-    `InvalidArgument` or `TypeError` before anything is sent, a `CommandError` if the cluster refused it, `Unavailable`
-    if it was not applied, `OperationTimeout` if no reply arrived in time.
+    It has the same methods and raises the same errors as `Client`, but its methods are coroutines. `scan` returns an
+    asynchronous iterator, and there is no `map`.
 
-    Its methods are those of `Client`, as coroutines. `scan` returns an asynchronous iterator, and there is no `map`.
-    Operations that start in the same turn of the event loop are sent as one message for each node.
+    You need no pipeline to be fast: the client collects the operations that start in the same turn of the event loop,
+    and sends them to each node in one message.
 
     Example:
         ```python
@@ -155,16 +154,22 @@ class AsyncClient(AsyncOperations, ProcessBound):
         await self.close()
 
     async def close(self, timeout: Duration | None = None) -> bool:
-        """Close the client; calls under way end with `ClientClosed`. Further calls do nothing.
+        """Stop the client's consumers, finish sending its messages, and disconnect. A second call does nothing.
 
-        Its consumers stop first. This waits until their handlers have ended, for at most `timeout` seconds (None: no
-        limit), while the leases of their messages are renewed. It returns whether all have ended. If not, it cancels
-        them, and logs the messages that are redelivered. Other messages that the client holds are redelivered at once,
-        without a failure. The last user of a local store then waits until its node has ended, for `timeout` at most.
+        The call waits for running handlers, whose leases are still renewed, and for the messages passed to `submit`. It
+        waits for at most `timeout` seconds, or without a limit if that is None. Handlers that are still running then
+        are cancelled, and their messages are logged and delivered again. Other messages that the client holds are
+        delivered again at once, which does not count as a failure. Calls that are still in progress raise
+        `ClientClosed`.
 
-        Within the same time, this waits for the messages of `submit`. It returns False if one has no reply, or has an
-        error that no `flush` has raised. Without a `timeout`, the unsent messages of a queue fail with `ClientClosed`
-        as soon as one of its messages has timed out.
+        Without a `timeout`, an outage does not block this call for ever: as soon as one submitted message has timed
+        out, the unsent messages of its queue fail with `ClientClosed`.
+
+        The last client of a local store also waits for the store's node to exit, again for at most `timeout` seconds.
+
+        Returns:
+            True if all handlers have finished. False if not, or if a submitted message has no reply, or has failed with
+                an error that no `flush` has raised.
         """
         limit_s = math.inf if timeout is None else wait_seconds(timeout)
         give_up_at = time.monotonic() + limit_s
@@ -189,7 +194,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
 
     @property
     def is_closed(self) -> bool:
-        """Whether `close` was called, or the directory of its local store is gone."""
+        """Whether the client is closed: by `close`, or because the directory of its local store is gone."""
         return self._is_closed or bool(self._store and self._store.why_lost)
 
     def _current_network_client(self, timeout: float | None = None) -> AsyncNetworkClient:
@@ -262,9 +267,10 @@ def connect_async(
     serializer: Serializer | None = None,
     key: KeySource = None,
 ) -> AsyncClient:
-    """Return a client for asyncio: `async with gimmal.connect_async("127.0.0.1:7700") as db`, or `await` it.
+    """Return a client for asyncio: `async with gimmal.connect_async("127.0.0.1:7700") as db`.
 
-    Arguments and errors are those of `gimmal.connect`. The client connects when it is awaited.
+    The client connects when you enter the block, or when you `await` it. The arguments and errors are the same as for
+    `gimmal.connect`.
     """
     return AsyncClient(seeds, timeout=timeout, network=network, serializer=serializer, key=key)
 
@@ -272,9 +278,10 @@ def connect_async(
 def open_async(
     directory: str | os.PathLike[str], *, timeout: Duration | None = None, serializer: Serializer | None = None
 ) -> AsyncClient:
-    """Return an asyncio client of the local store in a directory: `async with gimmal.open_async("./state") as db`.
+    """Return an asyncio client for a local store: `async with gimmal.open_async("./state") as db`.
 
-    Arguments and errors are those of `gimmal.open`. The client opens the store when it is awaited.
+    The client opens the store when you enter the block, or when you `await` it. The arguments and errors are the same
+    as for `gimmal.open`.
     """
     return AsyncClient(url_of(directory), timeout=timeout, serializer=serializer)
 
@@ -286,9 +293,10 @@ _clients_by_loop: Final = PerProcess[_ClientsByLoop](dict)
 
 
 async def shared_async(url: str) -> AsyncClient:
-    """Return the client of the running event loop for a URL; connect at the first call, and after it was closed.
+    """Return the running event loop's shared client for a URL. This is `gimmal.shared` for asyncio.
 
-    It is closed at the end of `asyncio.run`. It raises the errors of `gimmal.connect_async`, and fails fast as
+    The first call connects, and so does a call after the client was closed. The client is closed at the end of
+    `asyncio.run`. The call raises the same errors as `gimmal.connect_async`, and fails fast during an outage, as
     `gimmal.shared` does.
     """
     loop, clients_by_loop = asyncio.get_running_loop(), _clients_by_loop.get()

@@ -28,16 +28,18 @@ _WATCH_S: Final = 10.0
 
 
 class AsyncLock(ProcessBound):
-    """A lock that one task at a time holds, of all tasks of all clients. Created by `db.lock`.
+    """A lock that only one task can hold at a time, among all tasks of all clients. Create it with `db.lock`.
 
-    Use `async with`, or `acquire` and `release`. This object can be shared: each task holds the lock for itself. The
-    lock is not reentrant.
+    Use `async with`, or call `acquire` and `release`. Several tasks can share this object, and each of them acquires
+    the lock for itself. The lock is not reentrant.
 
-    Another task may release or extend the lock with this object too, unless a holder has lost its lease before: then
-    it could release the lock of the next holder. The same applies while a `release` without a reply was not repeated.
+    The lock expires when its lease runs out. So a holder that is paused for longer than the lease loses the lock
+    without noticing. If that could do harm, pass `token` to the resource that the lock protects, and have the resource
+    refuse any token that is lower than one it has seen.
 
-    A task that was paused for longer than its lease has lost the lock without noticing it. If that must not do harm,
-    pass `token` to the resource that the lock protects, and let it refuse lower ones.
+    A task can also release or extend a lock that another one has acquired through this object. That is refused
+    once a holder has lost its lease, because the call could then release the next holder's lock. It is also refused
+    while a `release` that got no reply has not been repeated.
 
     Example:
         ```python
@@ -87,7 +89,7 @@ class AsyncLock(ProcessBound):
 
     @property
     def token(self) -> int:
-        """The fencing token: each holder of the lock has a higher one than all before.
+        """The fencing token: a number that is higher for each new holder of the lock.
 
         Raises:
             StaleLease: the lock was not acquired with this object, or was released.
@@ -98,11 +100,14 @@ class AsyncLock(ProcessBound):
         return token
 
     async def acquire(self, timeout: Duration | None = None) -> bool:
-        """Acquire the lock; return False if others held it for `timeout` seconds (default: that of the lock).
+        """Acquire the lock. Return True, or False if it did not become free within `timeout` seconds.
 
-        With a `timeout` of 0 this does not wait. If nodes do not reply, it takes up to the client's own timeout longer.
-        If the call is interrupted or raises an error, it leaves no lock: the client frees it in the background. If the
-        client is closed first, or reaches no leader for 30 s, the lock ends with its lease.
+        The default is the `timeout` given to `db.lock`, and 0 means not to wait. If nodes do not reply, the call can
+        take longer, by up to the client's own timeout.
+
+        A call that is interrupted or raises an error does not leave the lock held: the client frees it in the
+        background. Only if the client is closed first, or reaches no leader for 30 s, does the lock stay held until its
+        lease runs out.
 
         Example:
             ```python
@@ -134,11 +139,11 @@ class AsyncLock(ProcessBound):
     async def release(self) -> None:
         """Release the lock.
 
-        If the call is interrupted or nodes do not reply, the client continues in the background, and `release` can be
-        repeated. A repetition cannot tell whether the lease had expired, and raises no `StaleLease`.
+        If the call is interrupted or nodes do not reply, the client keeps trying in the background, and you may call
+        `release` again. That second call cannot tell whether the lease had expired, so it never raises `StaleLease`.
 
         Raises:
-            StaleLease: the lock is not held here, or its lease had expired: others may have held it meanwhile.
+            StaleLease: you do not hold the lock, or its lease had expired, so that others may have held it meanwhile.
         """
         token = self.token
         is_repeated = token in self._releasing
@@ -166,7 +171,11 @@ class AsyncLock(ProcessBound):
         self._releasing.discard(token)
 
     async def extend(self, lease: Duration | None = None) -> None:
-        """Let the lease end in `lease` seconds from now (default: that of the lock). Raises StaleLease as `release`."""
+        """Make the lease run out `lease` seconds from now. The default is the `lease` given to `db.lock`.
+
+        Raises:
+            StaleLease: you do not hold the lock, or its lease has expired.
+        """
         lease_s = self._lease_s if lease is None else seconds("lease", lease, above_zero=True)
         if not await self._call(self._commands.expire(self._key, lease_s, self.token)):
             raise self._lost()

@@ -29,9 +29,9 @@ _watchers: Final = count(1)
 
 
 class Change(NamedTuple, Generic[Value_co]):
-    """A state of a watched key. If the key does not exist, `value` is None and `version` is 0.
+    """The state of a watched key: its `value` and its `version`. For a missing key, these are None and 0.
 
-    For a collection, `value` is None and `version` rises with each change of a member.
+    For a collection, `value` is None, and `version` rises whenever a member changes.
     """
 
     value: Value_co

@@ -28,10 +28,10 @@ class ChannelMessage(NamedTuple, Generic[Value_co]):
 
 
 class Gap(NamedTuple):
-    """Published messages that this subscription missed: `missed` of them, or None if their number is unknown.
+    """Tells a subscriber that it has missed messages at this point.
 
-    `channel` is the channel or pattern of the subscription. With None there may be no missed message: the leader has
-    failed, and its last messages may be lost.
+    `channel` is the channel or pattern of the subscription. `missed` is the number of messages, or None if that is
+    unknown, for example because the channel's leader has failed. With None, it is possible that nothing was missed.
     """
 
     channel: str | bytes

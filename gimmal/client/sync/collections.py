@@ -27,21 +27,22 @@ Members = set[Any]  # in the class, `set` is a method
 class Collections(Keys):
     """The part of an `Client` with the calls on hashes, sets, sorted sets and lists.
 
-    Each collection is one key. Its members, and the fields of a hash, are str or bytes of up to 1,024 bytes. They are
-    returned as str, or as bytes if they are not UTF-8. A missing key counts as an empty collection, and the removal of
-    the last member deletes the key. A key that holds another kind of data raises `WrongType`.
+    As in Redis, each collection is stored under one key. A missing key counts as an empty collection, and removing the
+    last member deletes the key. A call on a key that holds another kind of data raises `WrongType`.
 
-    The items of a list are values, as those of a hash. Two items are equal if they are stored as the same bytes: 1 is
-    not 1.0, and the order in a dict counts. Reads and pops take the `type` of these values, as `get` does.
+    Set members and hash fields are str or bytes, up to 1,024 bytes long. They are returned as str, or as bytes if they
+    are not UTF-8. Hash values and list items can be anything that `set` accepts, and the calls that return them take a
+    `type`, as `get` does. Two list items are equal if they are stored as the same bytes. So 1 is not equal to 1.0, and
+    the order of a dict matters.
 
-    A write names 1 to 1,000 members and is atomic. Its `ttl`, in seconds, applies only if it creates the key.
+    A write is atomic, and can name 1 to 1,000 members. Its `ttl`, in seconds, applies only if it creates the key.
 
-    A read of a whole collection, or of a range, returns the members of one moment. Up to 100,000 members, writers do
-    not disturb it. A larger read raises `Conflict` if the key keeps changing: use `hscan_iter`, `sscan_iter` or
-    `zscan_iter` then.
+    A read of a whole collection or of a range returns a consistent snapshot. For up to 100,000 members, this works
+    however busy the writers are. A larger read raises `Conflict` if the key keeps changing. In that case, use
+    `hscan_iter`, `sscan_iter` or `zscan_iter`.
 
-    A read or a removal of more than 1,000 members, or of 4 MiB, takes several commands. `timeout` is for all of them.
-    Without it, the call lasts as long as the nodes reply.
+    Reading or removing more than 1,000 members or 4 MiB takes several requests, and `timeout` covers all of them.
+    Without a `timeout`, such a call continues for as long as the nodes reply.
     """
 
     _values: Values
@@ -72,9 +73,9 @@ class Collections(Keys):
         return None if found is None else (found[0], found[1][0])
 
     def type(self, key: Key, *, timeout: Duration | None = None) -> KeyType:
-        """Return what a key holds, in the words of Redis: "hash", "set", "zset", "list", "string" or "none".
+        """Return what a key holds, with Redis's names: "hash", "set", "zset", "list", "string" or "none".
 
-        Any value is a "string".
+        Every plain value counts as a "string", even a number or a dict.
         """
         return reads.TYPES[self._run(reads.kind_of(self._commands, key), timeout)]
 
@@ -91,13 +92,14 @@ class Collections(Keys):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> int:
-        """Set a field of a hash, or the fields in `mapping`, and return the number of new fields.
+        """Set one field of a hash, or all the fields in `mapping`. Return the number of fields that were added.
 
-        A value is what `set` accepts. With `nx`, existing fields keep their values. `ttl` is in seconds, and applies
-        only if the call creates the key. One call sets at most 1,000 fields and 15 MiB, atomically.
+        A value can be anything that `set` accepts. With `nx=True`, existing fields keep their values. `ttl` is in
+        seconds, and applies only if the call creates the key. The call is atomic, and takes up to 1,000 fields and
+        15 MiB.
 
         Raises:
-            WrongType: The key holds no hash.
+            WrongType: the key holds something other than a hash.
 
         Example:
             ```python
@@ -137,24 +139,24 @@ class Collections(Keys):
     def hmget(
         self, key: Key, fields: Key | Iterable[Key], *more: Key, type: Any = ANY, timeout: Duration | None = None
     ) -> list[Any]:
-        """Return the values of fields, in their order; None for a missing one. Atomic up to 1,000 fields and 4 MiB."""
+        """Return the values of several fields in the given order, with None for a missing field.
+
+        The read is atomic for up to 1,000 fields and 4 MiB.
+        """
         return self._run_pages(reads.hmget(self._commands, self._values.typed(type), key, fields, more), timeout)
 
     def hgetall(self, key: Key, *, type: TypeForm[Value] = ANY, timeout: Duration | None = None) -> dict[Any, Value]:
-        """Return all fields with their values, sorted by field, as they are at one moment.
-
-        Fields are str, or bytes if they are not UTF-8.
-        """
+        """Return a snapshot of a hash as a dict, sorted by field. Fields are str, or bytes if they are not UTF-8."""
         return self._run_pages(reads.hgetall(self._commands, self._values.typed(type), key), timeout)
 
     def hscan_iter(
         self, key: Key, *, type: TypeForm[Value] = ANY, timeout: Duration | None = None
     ) -> Iterator[tuple[Any, Value]]:
-        """Iterate over (field, value) of a hash of any size, with the guarantee of `sscan_iter`."""
+        """Iterate over the (field, value) pairs of a hash of any size, with the same guarantee as `sscan_iter`."""
         return self._scan_members(key, HASH, timeout, type)
 
     def hdel(self, key: Key, *fields: Key, timeout: Duration | None = None) -> int:
-        """Remove up to 1,000 fields, and return how many existed. The removal of the last one deletes the key."""
+        """Remove up to 1,000 fields, and return how many existed. Removing the last field deletes the key."""
         return self._write_members(writes.remove(key, HASH, fields), timeout)
 
     def hlen(self, key: Key, *, timeout: Duration | None = None) -> int:
@@ -164,11 +166,11 @@ class Collections(Keys):
     def hincrby(
         self, key: Key, field: Key, amount: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> int:
-        """Add to the integer in a field, and return it. A missing field counts as 0. `ttl` is as for `hset`.
+        """Add to the integer in a field, and return the result. A missing field counts as 0. `ttl` works as in `hset`.
 
         Raises:
-            NotAnInteger: The field has another value.
-            IntegerOverflow: The sum is outside signed 64 bits. The field keeps its value.
+            NotAnInteger: the field's value is not an integer.
+            IntegerOverflow: the result does not fit into a signed 64-bit integer. The field keeps its value.
         """
         total = self._run(self._commands.one(writes.hincrby(key, field, amount, ttl)), timeout)
         return int(unpack_value(total))
@@ -176,12 +178,12 @@ class Collections(Keys):
     # -- sets -------------------------------------------------------------------------------------------------
 
     def sadd(self, key: Key, *members: Key, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
-        """Add up to 1,000 members to a set, and return the number of new ones. `ttl` is as for `hset`.
+        """Add up to 1,000 members to a set, and return how many were new. `ttl` works as in `hset`.
 
-        A member is str or bytes, and has at most 1,024 bytes.
+        A member is a str or bytes, up to 1,024 bytes long.
 
         Raises:
-            WrongType: The key holds no set.
+            WrongType: the key holds something other than a set.
 
         Example:
             ```python
@@ -196,19 +198,19 @@ class Collections(Keys):
         return self._write_members(writes.remove(key, SET, members), timeout)
 
     def sismember(self, key: Key, member: Key, *, timeout: Duration | None = None) -> bool:
-        """Return whether a set has a member."""
+        """Return whether `member` is in a set."""
         call = reads.value_of(self._commands, key, SET, member, lambda data: data is not None)
         return self._run(call, timeout)
 
     def smembers(self, key: Key, *, timeout: Duration | None = None) -> Members:
-        """Return the members that a set has at one moment: str, or bytes if they are not UTF-8."""
+        """Return a snapshot of a set. Its members are str, or bytes if they are not UTF-8."""
         return self._run_pages(reads.smembers(self._commands, key), timeout)
 
     def sscan_iter(self, key: Key, *, timeout: Duration | None = None) -> Iterator[Any]:
-        """Iterate over the members of a set of any size, in the order of their bytes. `timeout` is for each page.
+        """Iterate over the members of a set of any size, sorted by their bytes.
 
         A member that exists during the whole iteration is returned exactly once. One that is added or removed meanwhile
-        is returned once or not at all.
+        is returned once or not at all. Members are fetched in pages, and `timeout` applies to each page.
 
         Example:
             ```python
@@ -242,18 +244,18 @@ class Collections(Keys):
         A score is a float, and may be infinite, but not NaN. Members with the same score are sorted by their bytes.
 
         Args:
-            key: The key of the sorted set.
-            mapping: The score of each member.
-            nx: Only add new members.
-            xx: Only change existing members.
-            ch: Also count the members whose scores have changed.
-            gt: Change a score only to a greater one.
-            lt: Change a score only to a lower one.
-            ttl: Seconds after which the key expires, if the call creates it.
-            timeout: Seconds to wait for the reply.
+            key: the key of the sorted set.
+            mapping: the score of each member.
+            nx: only add new members.
+            xx: only change existing members.
+            ch: also count the members whose scores have changed.
+            gt: change a score only to a greater one.
+            lt: change a score only to a lower one.
+            ttl: seconds after which the key expires, if the call creates it.
+            timeout: seconds to wait for the reply.
 
         Raises:
-            WrongType: The key holds no sorted set.
+            WrongType: the key holds something other than a sorted set.
 
         Example:
             ```python
@@ -268,10 +270,10 @@ class Collections(Keys):
     def zincrby(
         self, key: Key, amount: float, member: Key, *, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> float:
-        """Add to the score of a member, and return it. A missing member counts as 0. `ttl` is as for `zadd`.
+        """Add to a member's score, and return the result. A missing member counts as 0. `ttl` works as in `zadd`.
 
         Raises:
-            InvalidArgument: The sum is not a number, as that of both infinities.
+            InvalidArgument: the result would be NaN, which happens if you add positive and negative infinity.
         """
         return score_of(self._run(self._commands.one(writes.zincrby(key, amount, member, ttl)), timeout))
 
@@ -285,7 +287,7 @@ class Collections(Keys):
         return self._run(call, timeout)
 
     def zrank(self, key: Key, member: Key, *, desc: bool = False, timeout: Duration | None = None) -> int | None:
-        """Return the rank of a member, or None. Rank 0 has the lowest score, or the highest with `desc`."""
+        """Return a member's rank, or None if it is missing. Rank 0 has the lowest score, or the highest with `desc`."""
         found = self._run(reads.rank(self._commands, key, member, desc=desc), timeout)
         return None if found is None else found[0]
 
@@ -307,10 +309,10 @@ class Collections(Keys):
         withscores: bool = False,
         timeout: Duration | None = None,
     ) -> list[Any]:
-        """Return the members with ranks from `start` to `end`, inclusive, as they are at one moment.
+        """Return a snapshot of the members with ranks from `start` to `end`, inclusive.
 
-        Rank 0 has the lowest score, or the highest with `desc`; rank -1 is the last. With `withscores`, each item is
-        (member, score).
+        Rank 0 has the lowest score, or the highest with `desc=True`, and rank -1 is the last. With `withscores=True`,
+        each item is a (member, score) pair.
         """
         flow = reads.zrange(self._commands, key, reads.by_rank(start, end, desc=desc), withscores=withscores)
         return self._run_pages(flow, timeout)
@@ -327,10 +329,11 @@ class Collections(Keys):
         withscores: bool = False,
         timeout: Duration | None = None,
     ) -> list[Any]:
-        """Return the members with scores from `min` to `max`, inclusive, as they are at one moment.
+        """Return a snapshot of the members with scores from `min` to `max`, inclusive.
 
-        `start` and `num` are given together: skip `start` members, and return at most `num`, or all if it is negative.
-        With `desc`, the highest score comes first, and `min` is still the lower bound. `withscores` is as for `zrange`.
+        To get one page, pass both `start` and `num`. The call then skips `start` members and returns at most `num`, or
+        all the rest if `num` is negative. With `desc=True`, the highest score comes first, but `min` is still the lower
+        bound. `withscores` works as in `zrange`.
 
         Example:
             ```python
@@ -343,21 +346,21 @@ class Collections(Keys):
         return self._run_pages(reads.zrange(self._commands, key, window, withscores=withscores), timeout)
 
     def zscan_iter(self, key: Key, *, timeout: Duration | None = None) -> Iterator[tuple[Any, float]]:
-        """Iterate over (member, score) of a sorted set of any size, in the order of the members' bytes.
+        """Iterate over the (member, score) pairs of a sorted set of any size, sorted by the members' bytes.
 
-        It has the guarantee of `sscan_iter`, also for a member whose score changes.
+        The guarantee is the same as for `sscan_iter`, even for a member whose score changes meanwhile.
         """
         return self._scan_members(key, SORTED_SET, timeout)
 
     def zremrangebyscore(self, key: Key, min: float, max: float, *, timeout: Duration | None = None) -> int:
         """Remove the members with scores from `min` to `max`, inclusive, and return their number.
 
-        Atomic up to 1,000 members. After an error, a part of the members may be removed.
+        The call is atomic for up to 1,000 members. With more, an error can leave some of them removed.
         """
         return self._run_pages(reads.remove_range(self._commands, key, reads.by_score(min, max)), timeout)
 
     def zremrangebyrank(self, key: Key, min: int, max: int, *, timeout: Duration | None = None) -> int:
-        """Remove the members with ranks from `min` to `max`, inclusive; otherwise as `zremrangebyscore`."""
+        """Remove the members with ranks from `min` to `max`, inclusive. It works like `zremrangebyscore`."""
         window = reads.by_rank(min, max, names=("min", "max"))
         return self._run_pages(reads.remove_range(self._commands, key, window), timeout)
 
@@ -366,13 +369,13 @@ class Collections(Keys):
     def rpush(
         self, key: Key, *items: Any, xx: bool = False, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> int:
-        """Add up to 1,000 items and 15 MiB at the right end of a list, and return its new length.
+        """Append items at the right end of a list, and return its new length.
 
-        An item is what `set` accepts. With `xx`, a missing list is not created, and the result is 0. `ttl` is as for
-        `hset`.
+        An item can be anything that `set` accepts, and one call takes up to 1,000 items and 15 MiB. With `xx=True`, a
+        missing list is not created, and the result is 0. `ttl` works as in `hset`.
 
         Raises:
-            WrongType: The key holds no list.
+            WrongType: the key holds something other than a list.
 
         Example:
             ```python
@@ -386,7 +389,7 @@ class Collections(Keys):
     def lpush(
         self, key: Key, *items: Any, xx: bool = False, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> int:
-        """Add items at the left end, one after the other, so that the last one is the first; otherwise as `rpush`."""
+        """Add items at the left end, one by one, so that the last argument ends up first. It works like `rpush`."""
         return self._write_members(lists.push(self._values, key, items, is_right=False, xx=xx, ttl=ttl), timeout)
 
     @overload
@@ -403,17 +406,17 @@ class Collections(Keys):
     ) -> list[Value] | None: ...
 
     def lpop(self, key: Key, count: int | None = None, *, type: Any = ANY, timeout: Duration | None = None) -> Any:
-        """Remove the first item of a list, and return it. With `count`, return a list of up to so many.
+        """Remove and return the first item of a list, or None if it is empty. With `count`, return a list of items.
 
-        The result is None if the list is empty. Each item goes to one caller. Up to 1,000 items and 4 MiB are removed
-        atomically. A pop needs the rights `read` and `write`.
+        Each item goes to only one caller. Up to 1,000 items and 4 MiB are removed atomically. The client needs both the
+        `read` and the `write` permission.
 
-        If the call is interrupted, it waits for the reply and pushes the items back. It also does so if it cannot read
-        an item, as with `TypeMismatch`. Others may have popped later items meanwhile.
+        If the call is interrupted, or cannot decode an item (for example with `TypeMismatch`), it waits for the reply
+        and pushes the items back. Other clients may have popped later items in the meantime.
 
         Raises:
-            OperationTimeout: With `maybe_applied`, the items may be removed, and then are lost. `lmove` and queues keep
-                them.
+            OperationTimeout: with `maybe_applied`, the items may have been removed, and are then lost. If you cannot
+                afford that, use `lmove` or a queue.
         """
         return self._pop(key, count, type, timeout, is_right=False)
 
@@ -431,17 +434,20 @@ class Collections(Keys):
     ) -> list[Value] | None: ...
 
     def rpop(self, key: Key, count: int | None = None, *, type: Any = ANY, timeout: Duration | None = None) -> Any:
-        """Remove the last item of a list, or up to `count` from the right end inwards; otherwise as `lpop`."""
+        """Remove and return the last item of a list, or up to `count` items from the right. It works like `lpop`."""
         return self._pop(key, count, type, timeout, is_right=True)
 
     def blpop(
         self, keys: Key | Iterable[Key], timeout: Duration | None = None, *, type: TypeForm[Value] = ANY
     ) -> tuple[Any, Value] | None:
-        """Wait until one of up to 1,000 lists has an item, remove its first one, and return (key, item).
+        """Wait until one of the lists has an item, pop its first item as `lpop` does, and return (key, item).
 
-        Earlier keys come first. The result is None after `timeout` seconds (None: never; 0 is refused). Until then the
-        client retries while the cluster is unavailable. A pop that is under way at that time is completed, and each of
-        its steps may take the client's own timeout. Waiting callers are served in no fixed order. Otherwise as `lpop`.
+        You can pass up to 1,000 keys, and earlier keys are tried first. If several callers are waiting, they are served
+        in no particular order.
+
+        The result is None after `timeout` seconds. To wait for ever, pass None: unlike in Redis, 0 is refused. The
+        client keeps retrying while the cluster is unavailable. A pop that has begun when the time is up is still
+        completed, and each of its steps can take as long as the client's own timeout.
 
         Example:
             ```python
@@ -455,7 +461,7 @@ class Collections(Keys):
     def brpop(
         self, keys: Key | Iterable[Key], timeout: Duration | None = None, *, type: TypeForm[Value] = ANY
     ) -> tuple[Any, Value] | None:
-        """Wait for an item, and remove the last one of its list; otherwise as `blpop`."""
+        """Wait until one of the lists has an item, and pop its last item. It works like `blpop`."""
         return self._pop_when_ready(keys, timeout, type, is_right=True)
 
     @overload
@@ -485,11 +491,14 @@ class Collections(Keys):
         type: Any = ANY,
         timeout: Duration | None = None,
     ) -> Any:
-        """Move the item at the end `src` of one list to the end `dest` of another, and return it; None without one.
+        """Move one item from the list `source` to the list `destination` and return it, or None if there is none.
 
-        The move is atomic: after any error, the item is in exactly one of the lists. If both keys have the same
-        `{tag}`, it is one write. Otherwise it is a read and a transaction, which callers on one list take in turns. The
-        keys may be equal. A move needs the rights `read` and `write` for both.
+        `src` and `dest` choose the end of each list, "LEFT" or "RIGHT". The two keys can be the same. The client needs
+        the `read` and the `write` permission for both.
+
+        The move is atomic: after any error, the item is in exactly one of the lists. It is fastest if both keys have
+        the same `{tag}`, because it is then a single write. Otherwise it takes a read and a transaction, and callers
+        that use the same list have to take turns.
 
         Example:
             ```python
@@ -540,7 +549,7 @@ class Collections(Keys):
     def lrange(
         self, key: Key, start: int, end: int, *, type: TypeForm[Value] = ANY, timeout: Duration | None = None
     ) -> list[Value]:
-        """Return the items with indexes from `start` to `end`, inclusive, as they are at one moment.
+        """Return a snapshot of the items with indexes from `start` to `end`, inclusive.
 
         Index 0 is the first item, and -1 the last.
         """
@@ -571,15 +580,15 @@ class Collections(Keys):
         *,
         timeout: Duration | None = None,
     ) -> Any:
-        """Return the index of the first equal item, or None. With `count`, return a list of indexes.
+        """Return the index of the first item that equals `item`, or None. With `count`, return a list of indexes.
 
         Args:
-            key: The key of the list.
-            item: What to search for.
-            rank: Begin with this match: 2 skips the first one. A negative rank searches from the right end.
-            count: Return so many indexes at most; 0 for all. Up to 1,000 are those of one moment.
-            maxlen: Search only so many items; 0 for all.
-            timeout: Seconds to wait for the replies.
+            key: the key of the list.
+            item: what to search for.
+            rank: which match to start with: 2 skips the first one. A negative rank searches from the right end.
+            count: the maximum number of indexes to return, or 0 for all. Up to 1,000 are read atomically.
+            maxlen: the maximum number of items to search, or 0 for all.
+            timeout: how long to wait for the replies, in seconds.
         """
         flow = lists.lpos(self._commands, self._values, key, item, rank=rank, count=count, maxlen=maxlen)
         return self._run_pages(flow, timeout)
@@ -588,31 +597,35 @@ class Collections(Keys):
         """Replace the item at an index, and return True.
 
         Raises:
-            InvalidArgument: The list has no such index.
+            InvalidArgument: the list has no such index.
         """
         self._run(self._commands.one(lists.lset(self._values, key, index, item)), timeout)
         return True
 
     def linsert(self, key: Key, where: Side, pivot: Any, item: Any, *, timeout: Duration | None = None) -> int:
-        """Add an item "BEFORE" or "AFTER" the first one that equals `pivot`.
+        """Insert an item "BEFORE" or "AFTER" the first item that equals `pivot`.
 
-        Return the new length; -1 if there is no such item, and 0 if there is no such key.
+        Return the new length of the list, -1 if `pivot` is not in it, or 0 if there is no such key.
 
         Raises:
-            TooLarge: About 4,000 insertions have alternated around this place, each between the two before it.
+            TooLarge: there is no position left at this place. This takes about 4,000 insertions in a row, each between
+                the two previous ones.
         """
         return self._write_members(lists.linsert(self._values, key, where, pivot, item), timeout)
 
     def lrem(self, key: Key, count: int, item: Any, *, timeout: Duration | None = None) -> int:
-        """Remove the first `count` equal items, the last ones if it is negative, or all with 0. Return their number.
+        """Remove the first `count` items that equal `item`, and return how many were removed.
 
-        Atomic up to 2,000 items; each 8 KiB count as a further one. After an error, a part of them may be removed.
+        A negative `count` removes the last ones, and 0 removes all. The call is atomic for up to 2,000 items, where
+        every 8 KiB of data count as one more item. With more, an error can leave some of them removed.
         """
         command = lists.lrem(self._values, key, count, item)
         return self._run_pages(lists.remove_all(self._commands, command), timeout)
 
     def ltrim(self, key: Key, start: int, end: int, *, timeout: Duration | None = None) -> bool:
-        """Keep only the items with indexes from `start` to `end`, inclusive, and return True. Atomic as `lrem` is.
+        """Keep only the items with indexes from `start` to `end`, inclusive, and return True.
+
+        The call is atomic within the same limit as `lrem`.
 
         Example:
             ```python

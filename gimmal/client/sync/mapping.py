@@ -12,15 +12,15 @@ _ABSENT: Final = object()
 
 
 class KeyMap(ProcessBound, MutableMapping[str, Any]):
-    """A view of the keys under a prefix: `db.map("prefix:")`. Each access is an operation on the cluster.
+    """The keys with a prefix, as a mutable mapping: `db.map("prefix:")`. Each access is a request to the cluster.
 
-    `len` and `clear` are `count` and `delete_prefix` of the client, so they include keys that are not UTF-8; iteration
-    does not. `pop` and `popitem` return each value to one caller only.
+    If several clients `pop` the same key or call `popitem`, only one of them gets each value.
 
-    A collection is read as a copy: a dict of fields, a set, a dict of scores, or a list. To change the copy does
-    not change the key, and an assignment replaces the collection with a plain value.
+    A collection is returned as a copy: a dict of fields, a set, a dict of scores, or a list. Changing the copy does not
+    change the key, and an assignment replaces the collection with a plain value.
 
-    A key that cannot be stored, such as one that is too long or no str, counts as absent; only storing it is an error.
+    Iteration skips keys that are not UTF-8, but `len` and `clear` include them. An invalid key, for example one that is
+    too long or is not a str, counts as absent. Only storing it raises an error.
     """
 
     def __init__(self, client: Any, prefix: str) -> None:

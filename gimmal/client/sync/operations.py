@@ -73,27 +73,28 @@ class Operations(Collections):
     def queue(self, name: Key, *, type: TypeForm[Value], **settings: Unpack[QueueSettings]) -> Queue[Value]: ...
 
     def queue(self, name: Key, *, type: Any = ANY, **settings: Unpack[QueueSettings]) -> Queue:
-        """Return a queue by its name. Nothing is sent yet: the first produce or consume creates it if necessary.
+        """Return the queue with this name. Nothing is sent yet: the first `produce` or `consume` creates the queue.
 
-        With `type`, such as a dataclass, the payloads are objects of that type. They are stored as plain values, and
-        the cluster does not know the type. A payload that does not fit becomes a dead letter when it is consumed. This
-        needs `gimmal[pydantic]`.
+        The keyword arguments are the queue's settings, which the cluster stores when it creates the queue. The defaults
+        are `max_retries=3`, `lease=30.0`, `backoff=0.5`, `backoff_max=300.0` (all times in seconds), `shards=1`,
+        `max_lost_consumers=10`, and no limits. For an existing queue you can omit the settings. If you give one that
+        differs from the stored one, calls raise `QueueSettingsMismatch`. Use `Queue.update` to change it.
 
-        A setting that is None is as the queue has it. A new queue has `max_retries=3`, `lease=30.0`, `backoff=0.5`,
-        `backoff_max=300.0` (seconds), `shards=1`, `max_lost_consumers=10`, and no limits. If a given setting differs
-        from that of the queue, its operations raise `QueueSettingsMismatch`; `Queue.update` changes the queue. A name
-        with a `{tag}` requires `shards=1`, and is placed like a key of that name.
+        Pass a `type`, such as a dataclass, to produce and consume objects of that type. This needs `gimmal[pydantic]`.
+        The cluster stores plain values and does not know the type, so a payload that does not fit is noticed when it is
+        consumed, and becomes a dead letter.
 
-        `rate` (deliveries per second) and `max_in_flight` (leases at a time) limit all consumers of a group together.
-        They need `shards=1`, as `idle_ttl` does.
+        `rate` (deliveries per second) and `max_in_flight` (messages being handled at once) limit all consumers of a
+        group together. These two settings, `idle_ttl`, and a name with a `{tag}` all need `shards=1`. A queue with a
+        tag is in the same partition as the keys with that tag.
 
-        With `retention` (seconds), messages stay for `Queue.read` and `Queue.create_group(since=...)`, also after they
-        are acknowledged. `retention_length` limits their number, in equal parts for the shards. They take memory that
-        is never evicted. The default group still keeps each message until it is settled. For a queue without
-        workers, give `log_only=True`: its default group keeps no messages of its own until it is first used.
+        With `retention`, the queue keeps its messages for that many seconds even after they are acknowledged, so that
+        `Queue.read` and `Queue.create_group(since=...)` can replay them. They take memory and are never evicted, so
+        consider a `retention_length`, which is divided equally among the shards. If no worker consumes the queue, also
+        pass `log_only=True`. Otherwise the default group keeps every message until it is acknowledged.
 
         Raises:
-            InvalidArgument: A setting is out of its range, or needs `shards=1` or a `retention`.
+            InvalidArgument: a setting is out of its range, or needs `shards=1` or a `retention`.
             TypeError: pydantic cannot use `type`.
 
         Example:
@@ -109,9 +110,9 @@ class Operations(Collections):
         return Queue(client, QueueShards(queue_name, given, self._queue_cache), self._producer, type)
 
     def queues(self, *, timeout: Duration | None = None) -> list[QueueSummary]:
-        """Return all queues, ordered by name, with their settings and the counts of their consumer groups.
+        """Return a summary of each queue, with its settings and message counts, ordered by name.
 
-        Each node receives one message.
+        The call takes one request per node.
 
         Example:
             ```python
@@ -130,12 +131,13 @@ class Operations(Collections):
         *,
         group: Key = DEFAULT_GROUP,
     ) -> Message | None:
-        """Return the next message of one of several queues, given as objects or names; otherwise as `Queue.consume`.
+        """Return the next message from any of several queues, given as objects or names. It works like `Queue.consume`.
 
-        Messages of the first queues come first. `Message.queue` is the name of the queue, which settles the message:
+        Queues earlier in the list are served first, so a busy queue can hold up those behind it. A queue object with a
+        `type` delivers objects of that type.
+
+        `Message.queue` tells you where a message came from. Acknowledge it there:
         `db.queue(message.queue).ack(message)`.
-
-        A busy queue can delay those behind it. A queue object with a `type` delivers objects of that type.
 
         Example:
             ```python
@@ -155,21 +157,25 @@ class Operations(Collections):
     # -- transactions -----------------------------------------------------------------------------------------
 
     def transact(self, function: Callable[[Transaction], T], *, timeout: Duration | None = None) -> T:
-        """Call a function with a transaction, apply all its steps or none, and return its result.
+        """Run a function as a transaction, so that all its writes are applied or none. Return the function's result.
 
-        The steps may use any keys and queues. Transactions and calls on single keys are strictly serializable. If a key
-        that the function has read changes before the commit, the function runs again: it must have no other effects.
-        If it raises an error, nothing is applied. It also runs again then, if its reads are outdated: the error may
-        come from a state that never existed.
+        The function receives a `Transaction`, and can use any keys and queues. If a key that it has read changes before
+        the commit, the function runs again, so it must have no other side effects. Transactions and calls on single
+        keys behave as if they ran one after the other: they are strictly serializable.
 
-        Each read and each commit may take `timeout` seconds, and no new attempt starts after `timeout`. After an error
-        nothing was applied, except after `DataLost`, `ClientClosed` and an `OperationTimeout` with `maybe_applied`.
+        If the function raises an exception, nothing is applied, and you get the exception. But if its reads were
+        outdated, the function runs again, because it may have failed on a state that never existed.
+
+        Each read and each commit can take up to `timeout` seconds, and no new attempt starts once `timeout` has passed.
+        An error means that nothing was applied, with three exceptions where the outcome is unknown: `DataLost`,
+        `ClientClosed`, and an `OperationTimeout` with `maybe_applied`.
 
         Raises:
-            Conflict: each attempt within `timeout` has met a changed key.
-            StaleLease: a message to acknowledge was redelivered, or is settled.
-            CommandError: a step was refused, with the error of its plain call. The text names the step.
-            OperationTimeout: with `maybe_applied`, all steps were applied or none. With an `ack`, a retry is safe.
+            Conflict: in every attempt within `timeout`, another client changed a key that the function had read.
+            StaleLease: a message that the transaction acknowledges was delivered again, or is settled already.
+            CommandError: a step was refused. The error is the same as outside a transaction, and names the step.
+            OperationTimeout: with `maybe_applied`, either all steps were applied or none. If one of the steps is an
+                `ack`, it is safe to try again.
 
         Example:
             ```python
@@ -186,9 +192,9 @@ class Operations(Collections):
         return run_transaction(begin, function, self._timeout_or_default(timeout))
 
     def transaction(self, *, timeout: Duration | None = None) -> Transaction:
-        """Return a transaction as a context manager. It commits at the end of the block, unless that raises an error.
+        """Return a transaction for `with`. It commits at the end of the block, unless that raises an exception.
 
-        This is one attempt of `transact`. It raises `Conflict` if a key that it has read has changed.
+        Unlike `transact`, this makes only one attempt: it raises `Conflict` if a key that it has read has changed.
 
         Example:
             ```python
@@ -209,20 +215,20 @@ class Operations(Collections):
     # -- channels ---------------------------------------------------------------------------------------------
 
     def publish(self, channel: Key, message: Any, *, timeout: Duration | None = None) -> int:
-        """Publish a message to the current subscribers of a channel; return the number of their subscriptions.
+        """Send a message to everyone who is subscribed to a channel now, and return the number of subscriptions.
 
-        `channel` is str or bytes, 1 to 256 bytes. `message` is any value that a key can have. The client sends it once.
-        If a node refuses it, it has reached no subscriber, and the client retries.
+        `channel` is a str or bytes, 1 to 256 bytes long. `message` is any value that you could store under a key. A
+        message is never published twice: the client retries only after a refusal, when no subscriber can have it.
 
         Raises:
             TooLarge: the message exceeds 8 MiB.
-            OperationTimeout: no reply arrived, or the leader has failed. With `maybe_applied`, some or all subscribers
-                may have the message. It may still arrive, also after later messages of this client.
+            OperationTimeout: no reply arrived, or the channel's leader has failed. With `maybe_applied`, some or all
+                subscribers may have the message. It may also still arrive, even after this client's later messages.
         """
         return self._run(self._commands.publish(channel_bytes(channel), (message,)), timeout)
 
     def publish_many(self, channel: Key, messages: Iterable[Any], *, timeout: Duration | None = None) -> int:
-        """Publish up to 1,000 messages and 15 MiB at once, in their order; otherwise as `publish`."""
+        """Publish several messages in order, as `publish` does for one. The limit is 1,000 messages and 15 MiB."""
         return self._run(self._commands.publish(channel_bytes(channel), messages), timeout)
 
     @overload
@@ -264,21 +270,28 @@ class Operations(Collections):
         overflow: Overflow = "drop_oldest",
         timeout: Duration | None = None,
     ) -> Subscription:
-        """Subscribe to a channel; return when every message published from now on will arrive.
+        """Subscribe to a channel. The subscription receives the messages that are published after this call returns.
 
-        Iterate over the subscription for `ChannelMessage(channel, payload)` and `Gap(channel, missed)`, in order. With
-        a `callback`, the client calls it with each payload instead, in the background, and logs its exceptions.
+        Iterate over the subscription to get each `ChannelMessage(channel, payload)` in order. If messages were missed,
+        you get a `Gap(channel, missed)` in their place.
 
-        With `pattern` the channel is a glob pattern (`*`, `?`, `[a-z]`). `on_gap` is called with each `Gap`, which
-        otherwise is iterated over, or logged. The client keeps up to `max_pending` messages that were not taken. Beyond
-        that, `overflow` drops the oldest, or the newest with "drop_newest", and adds a `Gap` in their place.
-
-        `type` is that of the payloads, as for `get`. A message that does not fit is logged, and becomes a `Gap`.
+        Args:
+            channel: the name of the channel, or a pattern.
+            callback: a function to call in the background with each payload, instead of iterating. Its exceptions are
+                logged.
+            type: the type of the payloads, as in `get`. A message that does not fit is logged, and becomes a `Gap`.
+            pattern: treat `channel` as a glob pattern, with `*`, `?` and `[a-z]`.
+            on_gap: a function to call with each `Gap`. Without it, gaps appear in the iteration, or are logged if there
+                is a `callback`.
+            max_pending: the maximum number of unread messages that the client buffers.
+            overflow: which messages to drop when the buffer is full: "drop_oldest" or "drop_newest". A `Gap` takes
+                their place.
+            timeout: how long to wait for the subscription to be set up, in seconds.
 
         Raises:
-            NoRoute: not all leaders of the channel or pattern replied within `timeout`.
-            Overloaded: a node accepts no more subscriptions, or no more different patterns.
-            PermissionDenied: the key of this client has no right to subscribe.
+            NoRoute: a node that serves the channel or pattern did not reply within `timeout`.
+            Overloaded: a node has reached its maximum number of subscriptions, or of different patterns.
+            PermissionDenied: the client has no permission to subscribe to this channel.
 
         Example:
             ```python
@@ -295,9 +308,10 @@ class Operations(Collections):
     # -- the cluster ------------------------------------------------------------------------------------------
 
     def cluster(self, *, timeout: Duration | None = None) -> Cluster:
-        """Return the nodes and partitions, by the newest table that this client or a node that it asks has.
+        """Return the cluster's nodes and partitions.
 
-        If a node does not reply, the client asks another one.
+        The client asks a node for the cluster table, and uses its own copy if that is newer. If the node does not
+        reply, the client asks another one.
 
         Raises:
             OperationTimeout: no node replied in time.
@@ -313,14 +327,15 @@ class Operations(Collections):
         return self._current_network_client(timeout_s).cluster_info(timeout_s)
 
     def counters(self) -> dict[str, int]:
-        """Return the counters of this client by name.
+        """Return a dict of counters that show how often this client had to retry, and why.
 
-        | counter | counts |
+        | counter | what it counts |
         |---|---|
-        | `redirects` | refusals by nodes that do not lead the partition |
-        | `overloaded` | refusals by overloaded nodes |
-        | `resent_reads`, `resent_writes` | further attempts after an attempt without a reply |
-        | `sessions_opened`, `sessions_expired` | write sessions |
-        | `problems`, `protocol_errors` | messages rejected by a node, and by this client |
+        | `redirects` | requests refused because the node does not lead the partition |
+        | `overloaded` | requests refused because the node was overloaded |
+        | `resent_reads`, `resent_writes` | requests sent again because no reply came |
+        | `sessions_opened`, `sessions_expired` | write sessions that the client opened, and that expired |
+        | `problems` | messages of this client that a node rejected as invalid |
+        | `protocol_errors` | messages of nodes that this client rejected as invalid |
         """
         return dict(self._current_core().counters)

@@ -73,10 +73,12 @@ class Subscriptions:
 
 
 class Subscription(ProcessBound, Generic[Value_co]):
-    """Messages of a channel or pattern, in order: `for event in subscription` yields `ChannelMessage` and `Gap`.
+    """A subscription to a channel or pattern. Create it with `db.subscribe`.
 
-    As a context manager, it unsubscribes at its end. Messages that have arrived by then can still be taken. A
-    subscription without a callback also ends when it is garbage-collected.
+    `for event in subscription` yields each `ChannelMessage` in order, and a `Gap` where messages were missed.
+
+    The subscription ends when you call `unsubscribe`, leave its `with` block or close the client. You can still read
+    the messages that had arrived by then. Without a callback, it also ends when it is garbage-collected.
 
     Example:
         ```python
@@ -112,12 +114,12 @@ class Subscription(ProcessBound, Generic[Value_co]):
         return event
 
     def get(self, timeout: Duration | None = None) -> ChannelMessage[Value_co] | Gap | None:
-        """Return the next event; None if there is none within `timeout` seconds, or the subscription has ended.
+        """Return the next `ChannelMessage` or `Gap`. Return None after `timeout` seconds, or if the subscription ends.
 
-        Without a `timeout`, this waits for as long as the subscription lasts.
+        Without a `timeout`, the call waits for as long as the subscription lasts.
 
         Raises:
-            PermissionDenied: the right to the channel was withdrawn, which has ended the subscription.
+            PermissionDenied: the client has lost its permission for the channel, which ends the subscription.
         """
         if os.getpid() != self._pid:
             raise ClientClosed("this subscription belongs to another process: subscribe again in this one")

@@ -21,12 +21,12 @@ _SHOWN_MAX: Final = 8
 class CounterResult:
     """The result of `CounterLedger.check`.
 
-    - `least`, `most`: the range of correct values for `final`.
-    - `lost`: `least` - `final`, if positive. `phantoms`: `final` - `most`, if positive.
-    - `duplicates`: returned totals that include the same increment as another one.
+    - `least`, `most`: the lowest and the highest value that `final` may have, given the recorded increments.
+    - `lost`: by how much `final` is too low. `phantoms`: by how much it is too high.
+    - `duplicates`: returned totals that show that two calls were counted as the same increment.
     - `impossible`: returned totals that the counter cannot have had.
-    - `backwards`: pairs of totals. The second increment began after the first had returned, but its total is not
-      higher.
+    - `backwards`: pairs of totals where the second increment began after the first had returned, but did not return a
+      higher total.
     """
 
     final: int
@@ -39,7 +39,7 @@ class CounterResult:
     backwards: tuple[tuple[int, int], ...]
 
     def raise_if_wrong(self) -> None:
-        """Return if no violation was found.
+        """Fail the test if the check has found a violation.
 
         Raises:
             ConsistencyViolation: the message lists the violations.
@@ -57,9 +57,10 @@ class CounterResult:
 
 
 class CounterLedger:
-    """The increments of one counter, each by 1 or more, from the value `start`.
+    """Checks that a counter has every acknowledged increment, and none twice.
 
-    Times are in seconds of one monotonic clock.
+    Record each increment, and call `check` with the final value. The counter begins at `start`, and each increment is
+    at least 1. All times are seconds from the same monotonic clock.
 
     Example:
         ```python
@@ -165,7 +166,7 @@ class SetResult:
     duplicates: tuple[Hashable, ...]
 
     def raise_if_wrong(self) -> None:
-        """Return if no violation was found.
+        """Fail the test if the check has found a violation.
 
         Raises:
             ConsistencyViolation: the message lists the violations.
@@ -182,9 +183,10 @@ class SetResult:
 
 
 class SetLedger:
-    """Elements that are written once and never removed, such as keys set with `nx`.
+    """Checks that nothing is lost or invented among elements that are written once, such as keys set with `nx`.
 
-    If an element is written several times, acknowledged takes precedence over unknown, and unknown over refused.
+    The elements must never be removed. If you record several attempts to write one, an acknowledged attempt counts
+    before one with an unknown outcome, and that before a refused one.
 
     Example:
         ```python

@@ -19,27 +19,29 @@ from gimmal.testing.checkers.ledgers import raise_for
 
 @dataclass(frozen=True)
 class QueueResult:
-    """The result of `QueueLedger.check`. Messages are given by their payloads.
+    """The result of `QueueLedger.check`. Messages are identified by their payloads.
 
-    Violations:
+    These attributes list violations:
 
-    - `lost`: produced, but neither settled, nor dead letters, nor left in the queue.
-    - `phantoms`: delivered, dead or left, but never produced. `undead`: the same, although producing was refused.
-    - `twice`: messages with two ids.
-    - `after_ack`: delivered again, dead or left after a successful acknowledgement.
-    - `shared`: one delivery went to two consumers.
-    - `acked_twice`: two deliveries were acknowledged successfully.
-    - `after_cancel`: `cancel` returned True, but the message is dead or left, or a consumer had it: a delivery has no
-      recorded reason (`QueueLedger.came_back`).
-    - `out_of_order`: pairs with the same group key, the second delivered before the last delivery of the first.
+    - `lost`: messages that were produced, but are neither settled, nor dead letters, nor left in the queue.
+    - `phantoms`: messages that turned up although they were never produced.
+    - `undead`: messages that turned up although `produce` was refused.
+    - `twice`: messages that were stored twice, with two ids.
+    - `after_ack`: messages that turned up again after a successful acknowledgement.
+    - `shared`: messages of which the same delivery went to two consumers.
+    - `acked_twice`: messages of which two deliveries were acknowledged successfully.
+    - `after_cancel`: messages for which `cancel` returned True, but which are dead letters, are left in the queue, or
+      were held by a consumer. A delivery counts as held unless you have recorded its end with `QueueLedger.came_back`.
+    - `out_of_order`: pairs with the same group key, where the second was delivered before the last delivery of the
+      first.
 
-    No violations:
+    These are for information only:
 
-    - `redelivered`: number of deliveries after the first of each message.
-    - `cancelled`: number of messages for which `cancel` returned True.
-    - `expired`: number of messages that had an expiry time and are missing.
-    - `unexplained`: messages redelivered without a recorded reason (`QueueLedger.came_back`). If your test records all
-      reasons, it can require that this is empty.
+    - `redelivered`: the number of deliveries beyond the first of each message.
+    - `cancelled`: the number of messages for which `cancel` returned True.
+    - `expired`: the number of missing messages that had an expiry time.
+    - `unexplained`: messages that were delivered again without a reason recorded by `QueueLedger.came_back`. If your
+      test records all reasons, it can require this to be empty.
     """
 
     produced: int
@@ -60,7 +62,7 @@ class QueueResult:
     unexplained: tuple[Hashable, ...]
 
     def raise_if_wrong(self) -> None:
-        """Return if no violation was found.
+        """Fail the test if the check has found a violation.
 
         Raises:
             ConsistencyViolation: the message lists the violations.
@@ -147,9 +149,10 @@ class _Story:
 
 
 class QueueLedger:
-    """The messages of one queue and their deliveries to one consumer group. Thread-safe.
+    """Checks that a queue does not lose, invent, reorder or wrongly repeat messages for one consumer group.
 
-    Each message carries a unique payload. Record what the queue returned, delivered and acknowledged.
+    Give each message a unique payload, record what was produced, delivered and acknowledged, and then call `check`. The
+    ledger is thread-safe.
 
     Example:
         ```python

@@ -16,15 +16,16 @@ from gimmal.testing.checkers.ledgers import raise_for
 
 @dataclass(frozen=True)
 class TransactionResult:
-    """The result of `TransactionLedger.check`. `applied` counts the transactions with a receipt.
+    """The result of `TransactionLedger.check`. `applied` is the number of transactions that have left a receipt.
 
-    - `lost`: transactions that have committed, and have no receipt.
-    - `duplicates`: transactions with several receipts.
-    - `phantoms`: receipts of transactions that have failed, or have never begun.
-    - `acknowledged_twice`: messages that several applied transactions have acknowledged.
-    - `wrong_values`: (key, final value, least, most), if the applied writes do not give the value.
-    - `wrong_totals`: (total that was read, correct total).
-    - `backwards`: (lowest correct value, first value, second value) of counters that rise together.
+    - `lost`: transactions that committed but left no receipt.
+    - `duplicates`: transactions that left several receipts.
+    - `phantoms`: receipts of transactions that failed or never began.
+    - `acknowledged_twice`: messages that were acknowledged by more than one applied transaction.
+    - `wrong_values`: keys whose final value does not follow from the applied writes, each as (key, final value,
+      minimum, maximum).
+    - `wrong_totals`: reads that saw a wrong sum, each as (total that was read, correct total).
+    - `backwards`: reads that saw counters go backwards, each as (lowest correct value, first value, second value).
     """
 
     applied: int = 0
@@ -37,7 +38,7 @@ class TransactionResult:
     backwards: tuple[tuple[int, int, int], ...] = ()
 
     def raise_if_wrong(self) -> None:
-        """Return if no violation was found.
+        """Fail the test if the check has found a violation.
 
         Raises:
             ConsistencyViolation: the message lists the violations.
@@ -64,9 +65,11 @@ class _Transaction:
 
 
 class TransactionLedger:
-    """Checks that transactions are applied whole and once, and that no read sees a part of one.
+    """Checks that transactions are applied completely and only once, and that no read sees half of one.
 
-    Keys have their value in `start`, or 0. A transaction without `committed` or `failed` may have been applied.
+    It is for transactions that add amounts to keys, such as transfers between accounts. Have each one also leave a
+    receipt, which is a message or a key of its own. The receipts show which transactions were applied, even those for
+    which you could record neither `committed` nor `failed`. Each key begins with its value in `start`, or 0.
 
     Example:
         ```python

@@ -83,7 +83,7 @@ def test_bytecode_is_not_loaded(run: Run) -> None:
 
 
 def test_a_script_leaves_nothing_to_the_next(run: Run, lua: Interpreters) -> None:
-    """CVE-2022-24735, CVE-2022-24736 and CVE-2025-46818 change what the scripts of other users see."""
+    """CVE-2022-24735 and CVE-2025-46818 change what the scripts of other users see."""
     targets = "_G, redis, string, table, math, coroutine, cjson, cmsgpack, struct, bit, KEYS, ARGV"
     targets = f"{{{targets}, getmetatable(''), getmetatable(_G), getmetatable(redis)}}"
     look = f"local n = 0 for _, t in ipairs({targets}) do n = n + (next(t) and 1 or 0) end"
