@@ -9,7 +9,7 @@ ratios within one run. Every reply is checked, and a missed target stays in the 
 | `processes`, `servers`, `connections` | child processes; the measured servers; clients for several suites |
 | `workers`, `keys`, `queues`, `structures`, `channels` | the default suites: their rows, loads and clients |
 | `production` | a default suite with a memory limit, a disk and many client processes |
-| `storage`, `security` | the same loads with disks, and with encryption and rights |
+| `storage`, `security` | the same loads with disks, and with encryption and permissions |
 | `failover`, `builds`, `first_use` | commands of their own |
 | `scale`, `membership`, `placement`, `pages` | commands that write pages of the documentation |
 """

@@ -71,7 +71,7 @@ def serve(fsync: str, access: str) -> None:
                     runner.run(clients.aclose())
                     load, opened = replace(ROWS[name].load), name
                     session = Session(f"secure-{name}", ROWS[name].systems[0], servers, clients, not load.tasks)
-                    runner.run(load.open(session))  # the name is one that the key with rights may use
+                    runner.run(load.open(session))  # the name is one that the key with permissions may use
                 print(json.dumps(runner.run(run_round(load, servers, load.length * float(seconds)))), flush=True)
         finally:
             runner.run(clients.aclose())
@@ -128,20 +128,23 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=11, help="rounds of each row and build (%(default)s)")
     parser.add_argument("--seconds", type=float, default=0.3, help="length of a round (%(default)s)")
     parser.add_argument("--fsync", choices=("always", "interval"), default="", help="store the replicas on the disk")
-    parser.add_argument("--rights", action="store_true", help="encrypt, and check the rights of the client")
+    parser.add_argument("--permissions", action="store_true", help="encrypt, and check the permissions of the client")
     parser.add_argument("--output", type=Path, default=RESULTS / "builds", metavar="STEM", help="STEM.md, STEM.json")
     options = parser.parse_args()
     if missing := [each for each in options.directories if not (each / "gimmal" / "__init__.py").exists()]:
         parser.error(f"{missing[0]} does not contain the package gimmal")
-    if options.rights and "celery-results" in options.only:
-        parser.error("Celery needs other rights: name the other rows with --only")
+    if options.permissions and "celery-results" in options.only:
+        parser.error("Celery needs other permissions: name the other rows with --only")
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     head = facts() | {"rounds": f"{options.rounds} of {options.seconds:g} s"}
     del head["gimmal"]
     results: dict[str, tuple[list[Round], list[Round]]] = {name: ([], []) for name in options.only}
     with ExitStack() as stack:
-        builds = [Build(stack, each, options.fsync, "rights" if options.rights else "") for each in options.directories]
+        builds = [
+            Build(stack, each, options.fsync, "permissions" if options.permissions else "")
+            for each in options.directories
+        ]
         head |= {"before": builds[0].wait(), "after": builds[1].wait()}
         for name, rounds in results.items():
             for number in range(options.rounds):

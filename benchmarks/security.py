@@ -1,4 +1,4 @@
-"""The suite about the cost of encryption and rights: each row of the default suites that measures a speed."""
+"""The suite about the cost of encryption and permissions: each row of the default suites that measures a speed."""
 
 from dataclasses import replace
 
@@ -7,25 +7,25 @@ from benchmarks.harness.metrics import RATE, TIME, TOTAL_CPU
 from benchmarks.harness.rows import Row, Suite, Target
 from benchmarks.keys import rows as keys
 from benchmarks.queues import rows as queues
-from benchmarks.servers import RIGHTS, Gimmal
+from benchmarks.servers import PERMISSIONS, Gimmal
 
 NOTES = """\
-With an admin key, all connections are encrypted. With rights, the key of the clients also has three prefixes in each
-right, the last of which matches. The targets are for the CPU time per operation of clients and nodes together."""
+With an admin key, all connections are encrypted. With permissions, the key of the clients has three prefixes in each
+permission, the last of which matches. The targets are for the CPU time per operation of clients and nodes together."""
 
 TARGETS = (
     Target(1.2, "gimmal (no keys)", "gimmal (admin key)", TOTAL_CPU),
-    Target(1.05, "gimmal (admin key)", "gimmal (rights)", TOTAL_CPU),
+    Target(1.05, "gimmal (admin key)", "gimmal (permissions)", TOTAL_CPU),
 )
 
 
 def secured(row: Row) -> Row:
-    """Return a row that compares gimmal without keys, with an admin key, and with rights."""
+    """Return a row that compares gimmal without keys, with an admin key, and with permissions."""
     gimmal = row.systems[0]
     assert isinstance(gimmal.deployment, Gimmal)
     systems = [
         gimmal._replace(deployment=replace(gimmal.deployment, access=access), variant=access)
-        for access in ("no keys", *RIGHTS)
+        for access in ("no keys", *PERMISSIONS)
     ]
     return Row(f"secure-{row.name}", row.title.removesuffix(", WAIT"), row.load, systems, TARGETS)
 

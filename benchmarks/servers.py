@@ -20,9 +20,9 @@ from gimmal.testing import LocalCluster
 
 NODES = 3
 SLOTS = 16_384
-RIGHTS: Mapping[str, Mapping[str, object]] = {
+PERMISSIONS: Mapping[str, Mapping[str, object]] = {
     "admin key": {"admin": True},
-    "rights": {  # the last prefix matches
+    "permissions": {  # the last prefix matches
         **dict.fromkeys(("read", "write"), ("page:*", "user:*", "key:*")),
         **dict.fromkeys(("produce", "consume", "publish"), ("emails-*", "news-*", "secure-*")),
         "subscribe": True,
@@ -68,7 +68,7 @@ def _flags(options: Mapping[str, object]) -> list[str]:
 
 @dataclass(frozen=True)
 class Gimmal:
-    """Nodes without fault injection. With `fsync` they use a disk; `access` names the `RIGHTS` of the clients' key."""
+    """Nodes without fault injection. With `fsync` they use a disk; `access` names the clients' `PERMISSIONS`."""
 
     replicas: int = NODES
     nodes: int = NODES
@@ -86,11 +86,11 @@ class Gimmal:
             data_dir=self.fsync is not None,
             fsync=self.fsync,
             max_memory=self.max_memory,
-            keys=self.access in RIGHTS,
+            keys=self.access in PERMISSIONS,
             network_faults=False,
         )
         stack.enter_context(cluster)
-        key = f"/?key={cluster.new_key('bench', **RIGHTS[self.access])}" if self.access in RIGHTS else ""
+        key = f"/?key={cluster.new_key('bench', **PERMISSIONS[self.access])}" if self.access in PERMISSIONS else ""
         return Servers(list(cluster.pids.values()), url=f"gimmal://{cluster.seeds}{key}")
 
 

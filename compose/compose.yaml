@@ -24,11 +24,11 @@ x-node: &node
   healthcheck:
     test: [CMD, timeout, -s, KILL, "8", gimmal, health]
   depends_on:
-    keys:
+    auth:
       condition: service_completed_successfully
 
 # A directory, because a container does not see the replacement of a file that is mounted alone.
-x-keys: &keys ${CLUSTER_SECRETS_DIR:-./secrets}/nodes:/etc/gimmal:ro
+x-secrets: &secrets ${CLUSTER_SECRETS_DIR:-./secrets}/nodes:/etc/gimmal:ro
 
 x-settings: &settings
   GIMMAL_LISTEN: 0.0.0.0
@@ -52,16 +52,16 @@ x-initial: &initial
   GIMMAL_EXPECT: "3"
 
 services:
-  # Makes the keys before the first start, and exits. To add a client: docker compose run --rm keys new NAME ...
-  keys:
+  # Makes the key files before the first start, and exits. To add a client: docker compose run --rm auth new NAME ...
+  auth:
     <<: *container
-    entrypoint: [sh, /keys.sh]
+    entrypoint: [sh, /auth.sh]
     user: "0"
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER, FSETID]
     network_mode: none
     healthcheck:
       disable: true
-    volumes: ["./keys.sh:/keys.sh:ro", "${CLUSTER_SECRETS_DIR:-./secrets}:/secrets"]
+    volumes: ["./auth.sh:/auth.sh:ro", "${CLUSTER_SECRETS_DIR:-./secrets}:/secrets"]
 
   # A node is named after its advertised host.
   # Each node has addresses in two networks. A client uses the network in which its seed address appears.
@@ -73,7 +73,7 @@ services:
       GIMMAL_NETWORKS: "internal=node1:7700/node1:7702,\
         host=127.0.0.1:${NODE1_CLIENT_PORT:-7700}/127.0.0.1:${NODE1_PUBSUB_PORT:-7702}"
     ports: ["127.0.0.1:${NODE1_CLIENT_PORT:-7700}:7700", "127.0.0.1:${NODE1_PUBSUB_PORT:-7702}:7702"]
-    volumes: ["node1:/data", *keys]
+    volumes: ["node1:/data", *secrets]
 
   node2:
     <<: *node
@@ -83,7 +83,7 @@ services:
       GIMMAL_NETWORKS: "internal=node2:7700/node2:7702,\
         host=127.0.0.1:${NODE2_CLIENT_PORT:-7710}/127.0.0.1:${NODE2_PUBSUB_PORT:-7712}"
     ports: ["127.0.0.1:${NODE2_CLIENT_PORT:-7710}:7700", "127.0.0.1:${NODE2_PUBSUB_PORT:-7712}:7702"]
-    volumes: ["node2:/data", *keys]
+    volumes: ["node2:/data", *secrets]
 
   node3:
     <<: *node
@@ -93,7 +93,7 @@ services:
       GIMMAL_NETWORKS: "internal=node3:7700/node3:7702,\
         host=127.0.0.1:${NODE3_CLIENT_PORT:-7720}/127.0.0.1:${NODE3_PUBSUB_PORT:-7722}"
     ports: ["127.0.0.1:${NODE3_CLIENT_PORT:-7720}:7700", "127.0.0.1:${NODE3_PUBSUB_PORT:-7722}:7702"]
-    volumes: ["node3:/data", *keys]
+    volumes: ["node3:/data", *secrets]
 
   # Further nodes: extra-1, extra-2, ... They share a volume, with a directory each. Docker's name server has the number of
   # a container: PROJECT-extra-2.NETWORK. They advertise this name, because the host name changes with each new container.
@@ -112,7 +112,7 @@ services:
         --networks "internal=$$name:7700/$$name:7702,host=$$1:7700/$$1:7702"
     environment:
       <<: *settings
-    volumes: ["extra:/data", *keys]
+    volumes: ["extra:/data", *secrets]
 
 volumes:
   node1:

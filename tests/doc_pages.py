@@ -36,10 +36,10 @@ PLACEHOLDER = re.compile(r"\s*[A-Z]{2,}\s*")
 PLACEHOLDER_IN_OUTPUT = re.compile(r"=\s*[A-Z]{6,}\s*=")
 OPERATORS = frozenset(("|", "||", "&&", ";", "&"))
 ASKS_A_CLUSTER = frozenset(("get", "set", "del", "incr", "ttl", "count", "queue", "publish", "status", "health"))
-ASKS_A_CLUSTER |= {"drain", "forget", "weight", "replicas", "rebalance", "doctor"}
+ASKS_A_CLUSTER |= {"keys", "drain", "forget", "weight", "replicas", "rebalance", "doctor"}
 ASKS_A_CLUSTER |= {"backup", "restore", "export", "import"}
 STANDS_FOR = {"make demo": "gimmal demo"}
-GROUPS = frozenset(("queue", "keys"))
+GROUPS = frozenset(("queue", "auth"))
 """Subcommands of gimmal that have subcommands."""
 
 

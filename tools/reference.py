@@ -326,12 +326,14 @@ def wire_commands() -> str:
     names_by_code = _argument_names()
     for code, spec in sorted(commands.COMMANDS.items()):
         if not spec.is_internal:
-            rights = " or ".join(f"`{right}`" for right in spec.rights) + (" and `read`" if spec.is_revealing else "")
+            permissions = " or ".join(f"`{permission}`" for permission in spec.permissions) + (
+                " and `read`" if spec.is_revealing else ""
+            )
             named = zip(names_by_code[code], spec.shapes, strict=True)
             arguments = "<br>".join(f"`{name}`: {_shape(shape)}" for name, shape in named)
-            row = (code, f"`{spec.name}`", spec.kind.value, rights, arguments)
+            row = (code, f"`{spec.name}`", spec.kind.value, permissions, arguments)
             rows_by_part.setdefault(spec.part.name, []).append(row)
-    header = ("code", "name", "kind", "right", "arguments")
+    header = ("code", "name", "kind", "permission", "arguments")
     return "\n".join(f"## {part.capitalize()}\n\n{_table(header, rows)}" for part, rows in rows_by_part.items())
 
 

@@ -1,6 +1,6 @@
 # An example with three nodes: kubectl apply -f gimmal.yaml
 #
-# Before, make the keys that it mounts: ../README.md.
+# First create the key files that it mounts: ../README.md.
 # Set `image` to an image that your cluster can pull; compose/Dockerfile builds it. Programs in the cluster connect to
 # "gimmal:7700", or to "gimmal.NAMESPACE:7700" from another namespace.
 

@@ -13,7 +13,7 @@ GENERAL: Final = "General"
 
 COMMANDS_BY_SUBJECT: Final = {
     "Run": ("dev", "node", "redis", "demo"),
-    "Keys and values": ("get", "set", "del", "incr", "ttl", "count", "watch", "type"),
+    "Keys and values": ("get", "set", "del", "incr", "ttl", "keys", "count", "watch", "type"),
     "Hashes": ("hset", "hget", "hgetall", "hdel", "hincrby", "hlen"),
     "Sets": ("sadd", "srem", "sismember", "smembers", "scard"),
     "Sorted sets": ("zadd", "zincrby", "zrem", "zscore", "zrank", "zcount", "zrange", "zremrange"),
@@ -36,7 +36,7 @@ COMMANDS_BY_SUBJECT: Final = {
     "Inspect a cluster": ("status", "health", "doctor", "verify"),
     "Change a cluster": ("drain", "forget", "weight", "replicas", "rebalance"),
     "Backup and recovery": ("backup", "restore", "export", "import", "recover", "unsafe-elect"),
-    "Security": ("keys",),
+    "Security": ("auth",),
 }
 _OTHER_COMMANDS: Final = "Commands"
 _SUMMARY_MAX: Final = 160

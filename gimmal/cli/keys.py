@@ -1,4 +1,4 @@
-"""`gimmal get`, `set`, `del`, `incr`, `ttl`, `count` and `watch`: operations on keys."""
+"""`gimmal get`, `set`, `del`, `incr`, `ttl`, `keys`, `count` and `watch`: operations on keys."""
 
 import os
 import re
@@ -206,6 +206,36 @@ def ttl(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S
         print_json({"key": given(key), "ttl": left})
     else:
         print_text(f"{left:g}" if left < 0 else f"{left:.3f}")
+
+
+@app.command("keys")
+def list_keys(
+    pattern: Annotated[str, typer.Argument(metavar="PATTERN", help="For example 'user:*'. Default: all keys.")] = "*",
+    *,
+    seeds: Seeds = DEFAULT_SEEDS,
+    timeout: Timeout = _TIMEOUT_S,
+    as_json: Json = False,
+) -> None:
+    """Print the keys that match a pattern, one per line and in no order.
+
+    As in Redis, `*` matches any text, `?` one byte, and `[a-c]` one of several. Quote the pattern, or your shell may
+    expand it. The nodes keep serving other requests meanwhile. To create key files, use `gimmal auth`.
+    """
+    from gimmal.node.pubsub.patterns import Patterns  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.wire import limits, topics  # noqa: PLC0415
+
+    encoded, patterns = os.fsencode(pattern), Patterns[str]()
+    if len(encoded) > limits.CHANNEL_BYTES_MAX:
+        raise InvalidArgument(f"cannot list keys: the pattern is longer than {limits.CHANNEL_BYTES_MAX} bytes")
+    patterns.add(encoded, pattern)
+    with connected(seeds, timeout) as client:
+        for key in client.scan(topics.literal_prefix(encoded)):
+            if not patterns.matching(key):
+                continue
+            if as_json:
+                print_json({"key": given(os.fsdecode(key))})
+            else:
+                print_value(key)
 
 
 @app.command()

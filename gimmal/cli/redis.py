@@ -40,8 +40,8 @@ def redis(
 ) -> None:
     """Serve Redis clients: strings, counters, expiry, SCAN, channels and known scripts.
 
-    Clients get the rights of the gateway's key (GIMMAL_KEY_FILE). With a key, or on an address other than loopback, it
-    needs a password. Connections of Redis clients are not encrypted.
+    Clients get the permissions of the gateway's key (GIMMAL_KEY_FILE). With a key, or on an address other than
+    loopback, it needs a password. Connections of Redis clients are not encrypted.
     """
     import asyncio  # noqa: PLC0415 - see gimmal.cli
     import logging  # noqa: PLC0415
@@ -62,8 +62,8 @@ def redis(
     key = find_own_key(seeds)
     if key is None and find_key(None) is not None:
         raise ConfigError(
-            "cannot start the gateway: the environment has only the key of the cluster, which has all rights. Make a "
-            "key for the gateway with `gimmal keys new`, and name it in GIMMAL_KEY_FILE"
+            "cannot start the gateway: the environment has only the cluster's key file, which has all permissions. "
+            "Create a key file for the gateway with `gimmal auth new`, and name it in GIMMAL_KEY_FILE"
         )
     settings = Settings(
         listen=listen,

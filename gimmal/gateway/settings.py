@@ -1,4 +1,4 @@
-"""The settings of a gateway. Its clients have the rights of its key, so it is not reachable by accident."""
+"""The settings of a gateway. Its clients have the permissions of its key, so it is not reachable by accident."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -28,7 +28,7 @@ class Settings:
             raise ConfigError("cannot use the password: it needs 16 to 512 bytes; make one with `openssl rand -hex 24`")
         if self.has_key and not (self.password or self.is_insecure):
             raise ConfigError(
-                "cannot serve a key without a password: every user of this machine would get its rights. Use "
+                "cannot serve a key without a password: every user of this machine would get its permissions. Use "
                 "--password-file or GIMMAL_REDIS_PASSWORD, or --insecure if all users are trusted"
             )
         for address in (self.listen, *self.gateway_by_node.values()):
@@ -42,7 +42,7 @@ class Settings:
             raise ConfigError(f"cannot listen on {self.listen}: {error}") from None
         if not (ip_address(endpoint.address[0]).is_loopback or self.password or self.is_insecure):
             raise ConfigError(
-                f"cannot listen on {self.listen} without a password: other machines would get the rights of the "
+                f"cannot listen on {self.listen} without a password: other machines would get the permissions of the "
                 "gateway. Use --password-file or GIMMAL_REDIS_PASSWORD, or --insecure in a trusted network"
             )
         return endpoint

@@ -291,9 +291,9 @@ class NodeConfig:
         None, _SWITCH, "Form a new cluster if no node in --join has one.", unset="with --expect, or without --join"
     )
     cluster_key_file: Path | None = setting(
-        None, _FILE, "Key that all nodes share (gimmal keys new cluster). Clients then need keys too.", heading="Keys"
+        None, _FILE, "Key that all nodes share (gimmal auth new cluster). Clients then need keys too.", heading="Keys"
     )
-    access_file: Path | None = setting(None, _FILE, "Clients and their rights.", unset="only the cluster's key")
+    access_file: Path | None = setting(None, _FILE, "Clients and their permissions.", unset="only the cluster's key")
     insecure: bool = setting(False, _SWITCH, "Allow addresses that other machines can reach without a key.")
     data_dir: Path | None = setting(
         None,

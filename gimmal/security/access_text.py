@@ -8,10 +8,10 @@ from typing import Final
 from gimmal.errors import ConfigError
 from gimmal.security.access import KEYS, Access
 from gimmal.security.key_pairs import encode
-from gimmal.wire.rights import ADMIN, FOR_NAMES, SUBSCRIBE
+from gimmal.wire.permissions import ADMIN, FOR_NAMES, SUBSCRIBE
 
 _HEADER: Final = (
-    "# The clients of a gimmal cluster and their rights: the same file on all nodes. It has no secrets.\n"
+    "# The clients of a gimmal cluster and their permissions: the same file on all nodes. It has no secrets.\n"
     "# read and write are for keys, produce and consume for queues, publish and subscribe for channels: names, or\n"
     '# prefixes such as "page:*". What is not granted is not allowed.\n'
 )
@@ -21,11 +21,12 @@ _BARE: Final = re.compile(r"[A-Za-z0-9_-]+")
 def with_key(text: str, name: str, key: bytes, grants: Mapping[str, Sequence[str] | bool]) -> str:
     """Return the text with one more public key for a client, which gets a new entry if it has none.
 
-    `grants` has the names for each right, or True for `subscribe` and `admin`.
+    `grants` has the names for each permission, or True for `subscribe` and `admin`.
 
     Raises:
         ValueError: the text is invalid, or a grant is.
-        ConfigError: the client has an entry with a form that this function cannot change, or other rights were given.
+        ConfigError: the client has an entry with a form that this function cannot change, or other permissions were
+            given.
     """
     before = Access.parse(text)
     client = before.clients.get(name)
@@ -34,7 +35,7 @@ def with_key(text: str, name: str, key: bytes, grants: Mapping[str, Sequence[str
         Access.parse(changed)
         return changed
     if any(grants.values()):
-        raise ConfigError(f"client {name!r} has rights already: change them in the access file")
+        raise ConfigError(f"client {name!r} has permissions already: change them in the access file")
     changed = _add_key(text, name, encode(key))
     wanted = {**before.clients, name: replace(client, keys=(*client.keys, key))}
     if changed == text or Access.parse(changed).clients != wanted:
@@ -50,11 +51,11 @@ def _entry(name: str, key: bytes, grants: Mapping[str, Sequence[str] | bool]) ->
     lines = ["", _table(name), f'{KEYS} = ["{encode(key)}"]']
     if grants.get(ADMIN):
         return "\n".join([*lines, f"{ADMIN} = true", ""])
-    for right in FOR_NAMES:
-        names = ["*"] if right == SUBSCRIBE and grants.get(right) is True else grants.get(right) or ()
+    for permission in FOR_NAMES:
+        names = ["*"] if permission == SUBSCRIBE and grants.get(permission) is True else grants.get(permission) or ()
         if isinstance(names, bool | str):  # the characters of "news.*" would grant "*"
-            raise ValueError(f"{right!r} is a list of texts")
-        lines.append(f"{right} = [{', '.join(map(_quoted, names))}]")
+            raise ValueError(f"{permission!r} is a list of texts")
+        lines.append(f"{permission} = [{', '.join(map(_quoted, names))}]")
     return "\n".join([*lines, ""])
 
 

@@ -78,7 +78,7 @@ def parse_cluster_key(text: str, source: str) -> ClusterKey:
 
 
 def parse_client_key(text: str, source: str) -> ClientKey:
-    """Return the key in the content of a client's key file, or in that of a cluster, which has all rights.
+    """Return the key in the content of a client's key file, or in that of a cluster, which has all permissions.
 
     Raises:
         ConfigError: it is no key.
@@ -102,10 +102,10 @@ def _parse(text: str, source: str) -> ClientKey | ClusterKey:
             (secret,) = _texts([tree["secret"]])
             return ClientKey(name, KeyPair.parse(secret), tuple(map(decode_public, _texts(tree["cluster"]))))
     except (tomllib.TOMLDecodeError, RecursionError):  # the message may repeat a part of the content
-        raise ConfigError(f"{source} is not TOML: make a key with `gimmal keys new`") from None
+        raise ConfigError(f"{source} is not TOML: make a key with `gimmal auth new`") from None
     except ValueError as reason:
         raise ConfigError(f"{source} has no valid key: {reason}") from None
-    raise ConfigError(f"{source} is no key file: make one with `gimmal keys new`")
+    raise ConfigError(f"{source} is no key file: make one with `gimmal auth new`")
 
 
 def _texts(values: Any) -> list[str]:

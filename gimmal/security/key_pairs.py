@@ -31,7 +31,7 @@ class KeyPair:
     @classmethod
     def create(cls) -> "KeyPair":
         """Return a new random pair."""
-        from zmq import curve_keypair  # noqa: PLC0415 - `gimmal keys --help` needs no sockets
+        from zmq import curve_keypair  # noqa: PLC0415 - `gimmal auth --help` needs no sockets
         from zmq.utils import z85  # noqa: PLC0415
 
         public, secret = curve_keypair()

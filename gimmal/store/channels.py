@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from gimmal.wire import limits, rights
+from gimmal.wire import limits, permissions
 from gimmal.wire.commands import VALUE, Key, Part
 from gimmal.wire.schema import Many
 
@@ -11,5 +11,5 @@ PART: Final = Part("channels")
 _CHANNEL: Final = Key(1, limits.CHANNEL_BYTES_MAX)
 _MESSAGES: Final = Many(VALUE, high=limits.PUBLISH_MAX)
 
-PUBLISH: Final = PART.on_leader(11, "publish", _CHANNEL, _MESSAGES, right=rights.PUBLISH)
+PUBLISH: Final = PART.on_leader(11, "publish", _CHANNEL, _MESSAGES, permission=permissions.PUBLISH)
 """The result is the number of receivers."""

@@ -5,7 +5,7 @@ from typing import Final, TypeAlias
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import Part
-from gimmal.wire.rights import ADMIN
+from gimmal.wire.permissions import ADMIN
 from gimmal.wire.schema import Int
 
 PART: Final = Part("numbers")
@@ -46,7 +46,7 @@ def _skip_numbers(numbers: Numbers, seq: int, now_ms: int, command: Command) -> 
 
 
 _NUMBER: Final = Int(0, limits.SKIPPED_NUMBER_MAX)
-SKIP_NUMBERS: Final = PART.write(25, "skip numbers", _skip_numbers, _NUMBER, right=ADMIN, growth=None)
+SKIP_NUMBERS: Final = PART.write(25, "skip numbers", _skip_numbers, _NUMBER, permission=ADMIN, growth=None)
 
 
 def _do_nothing(numbers: Numbers, seq: int, now_ms: int, command: Command) -> None:

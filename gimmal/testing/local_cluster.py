@@ -92,12 +92,12 @@ class ClusterKeys:
         write_new(directory / "http.password", HTTP_PASSWORD)
         self.flags.append(f"--http-password-file={directory / 'http.password'}")
 
-    def add(self, name: str, rights: dict[str, Sequence[str] | bool]) -> Path:
+    def add(self, name: str, permissions: dict[str, Sequence[str] | bool]) -> Path:
         """Make a key for a client, and add it to the access file; return the key file."""
         key = ClientKey(name, KeyPair.create(), self.cluster.publics)
         try:
             check_name(name)
-            text = with_key(self.access_file.read_text(encoding="utf-8"), name, key.pair.public, rights)
+            text = with_key(self.access_file.read_text(encoding="utf-8"), name, key.pair.public, permissions)
         except ValueError as reason:
             raise InvalidArgument(f"cannot make a key for client {name!r}: {reason}") from None
         file = self._directory / f"{name}.key"
@@ -483,15 +483,16 @@ class LocalCluster:
         self._check_open()
         return connect_async(self.seeds, **{"key": self._key, **options})
 
-    def new_key(self, name: str, **rights: Any) -> Path:
+    def new_key(self, name: str, **permissions: Any) -> Path:
         """Make a key for a client, and return its file when all running nodes accept it. Needs `keys=True`.
 
-        `rights` are those of the access file: `read=["page:*"]`, `subscribe=["news.*"]` or `admin=True`, for example.
+        `permissions` are those of the access file: `read=["page:*"]`, `subscribe=["news.*"]` or `admin=True`, for
+        example.
         """
         self._check_open()
         if self._keys is None:
             raise InvalidArgument(f"cannot make a key for client {name!r}: the cluster has no keys; use keys=True")
-        file = self._keys.add(name, rights)
+        file = self._keys.add(name, permissions)
         digest = self._keys.digest()
         self._checks.wait(lambda: self._checks.check_access(digest), START_TIMEOUT_S)
         return file
@@ -538,11 +539,6 @@ class LocalCluster:
         self._check_open()
         addresses = {name: self.addresses[name] for name in self.pids}
         return compare_replicas(addresses, seconds("timeout", timeout), self._key)
-
-    # The names of 0.1.0.
-    owner_of = leader_of
-    owner_of_queue = leader_of_queue
-    compare_copies = compare_replicas
 
     def logs(self, name: str) -> str:
         """Return the complete log of a node."""

@@ -434,9 +434,9 @@ def test_unsafe_and_invalid_options_are_refused(option: str, error: str, capsys:
 
 def test_a_subscriber_is_disconnected_when_its_subscription_fails() -> None:
     connection, subscription = mock.Mock(), mock.MagicMock()
-    subscription.__aiter__.side_effect = gimmal.PermissionDenied("the right was withdrawn")
+    subscription.__aiter__.side_effect = gimmal.PermissionDenied("the permission was withdrawn")
     asyncio.run(channels._forward(connection, subscription, (b"message",)))
-    assert "the right was withdrawn" in connection.disconnect.call_args.args[0]
+    assert "the permission was withdrawn" in connection.disconnect.call_args.args[0]
 
 
 @pytest.mark.parametrize(
@@ -476,7 +476,7 @@ def test_clients_without_the_password_can_do_nothing(cluster: LocalCluster, monk
 
 
 @pytest.mark.slow
-def test_clients_have_the_rights_of_the_gateway(tmp_path: Path) -> None:
+def test_clients_have_the_permissions_of_the_gateway(tmp_path: Path) -> None:
     (file := tmp_path / "password").write_text(f"{PASSWORD}\n", encoding="utf-8")
     with LocalCluster(nodes=1, partitions=16, keys=True) as cluster:
         key = cluster.new_key("gateway", read=["page:*", "redis-db:1:*"], write=["page:*", "redis-db:1:*"])

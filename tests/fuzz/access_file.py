@@ -1,4 +1,4 @@
-"""Fuzzes `access.toml` of a running node. The node uses the new file, or keeps its rights and reports the problem."""
+"""Fuzzes `access.toml` of a running node. The node uses the new file, or keeps the old one and reports the problem."""
 
 import json
 import logging
@@ -14,7 +14,7 @@ from gimmal.node.net.authenticator import AccessControl
 from gimmal.security.key_pairs import ClusterKey, KeyPair, encode
 from gimmal.wire import topics
 from gimmal.wire.codec import pack_tree
-from gimmal.wire.rights import FOR_NAMES
+from gimmal.wire.permissions import FOR_NAMES
 from tests.examples import command_of, specs
 from tests.fuzz.mutations import ODD_VALUES, mutated, mutated_bytes
 
@@ -22,7 +22,7 @@ _CLUSTER: Final = ClusterKey((KeyPair(bytes(32), bytes(32)),))
 _KEYS: Final = [encode(bytes([number]) * 32) for number in (1, 2, 3)]
 _VALID: Final = {
     "clients": {
-        "web": {"keys": _KEYS[:2], **{right: ["page:*", "tasks"] for right in FOR_NAMES}},
+        "web": {"keys": _KEYS[:2], **{permission: ["page:*", "tasks"] for permission in FOR_NAMES}},
         "operator": {"keys": _KEYS[2:], "admin": True, "subscribe": True},
     }
 }
@@ -43,9 +43,9 @@ def case(rng: Random, note: Callable[[str], None]) -> Counter[str]:
     after, status = [access.client_of(key) for key in _KEYS], access.status()
     pack_tree(tuple(status.items()))
     if status["access_problem"]:
-        assert after == before, "an invalid file has changed the rights"
+        assert after == before, "an invalid file has changed the permissions"
         assert "access.toml" in str(status["access_problem"]), "the problem does not name the file"
-        return Counter(["previous rights kept"])
+        return Counter(["previous permissions kept"])
     for client in filter(None, after):
         client.may(command_of(rng.choice(specs()), rng))
         client.may_subscribe_to(topics.PATTERN + b"page:*")

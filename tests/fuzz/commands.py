@@ -1,10 +1,11 @@
-"""Fuzzes a node with sequences of commands from the table, sent by clients with different rights.
+"""Fuzzes a node with sequences of commands from the table, sent by clients with different permissions.
 
 Clients repeat operation numbers, and use the sessions, message numbers and tokens of each other. They send internal
 commands and extreme values. Time passes, the disk stalls, and the node restarts. The checks:
 
 - No exception ends the node, and each reply can be encoded and decoded.
-- A client gets results only with the right of the command, and neither reads nor changes what it has no right for.
+- A client gets results only with the permission of the command, and neither reads nor changes what it has no permission
+  for.
 - Each state has the same digest after a snapshot, and after the log is read again.
 """
 
@@ -27,7 +28,7 @@ from gimmal.store.queues import Settings
 from gimmal.store.queues import commands as q
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command, Instant, Operation
-from gimmal.wire import rights
+from gimmal.wire import permissions
 from gimmal.wire.codec import decode, encode, frames
 from gimmal.wire.commands import COMMANDS, Spec
 from gimmal.wire.messages import (
@@ -54,16 +55,16 @@ from tests.sim.violation import require
 _STEPS: Final = 60
 _HOME: Final = home((kv.GET, SHARD))
 _ADMIN: Final = b"admin"
-_RIGHTS: Final = {
-    _ADMIN: (rights.ADMIN,),
-    b"worker": rights.FOR_NAMES,
-    b"producer": (rights.PRODUCE, rights.WRITE),
-    b"consumer": (rights.CONSUME, rights.READ),
+_PERMISSIONS: Final = {
+    _ADMIN: (permissions.ADMIN,),
+    b"worker": permissions.FOR_NAMES,
+    b"producer": (permissions.PRODUCE, permissions.WRITE),
+    b"consumer": (permissions.CONSUME, permissions.READ),
     b"guest": (),
 }
 _GRANTED: Final = ["tasks", f"{SHARD.decode()}s*", *(key.decode() for key in KEYS)]
 
-# No right covers these. They are in the partition of the others, and no command has the name of the hidden key.
+# No permission covers these. They are in the partition of the others, and no command has the name of the hidden key.
 _GUARDED_KEY: Final = SHARD + b"guarded"
 _GUARDED_SHARD: Final = SHARD + b"guarded/"
 _SECRET: Final = b"top secret"
@@ -84,9 +85,9 @@ def _key_of(peer: bytes) -> str:
 
 def _access_control() -> AccessControl:
     lines = []
-    for peer, granted in _RIGHTS.items():
+    for peer, granted in _PERMISSIONS.items():
         lines += [f"[clients.{peer.decode()}]", f"keys = [{_key_of(peer)!r}]"]
-        lines += [f"{right} = {'true' if right == rights.ADMIN else _GRANTED}" for right in granted]
+        lines += [f"{permission} = {'true' if permission == permissions.ADMIN else _GRANTED}" for permission in granted]
     access = AccessControl(ClusterKey((KeyPair(bytes(32), bytes(32)),)))
     access._adopt("\n".join(lines))
     return access
@@ -99,7 +100,7 @@ class _Socket(KeyedClientSocket):
     """What the authorizer uses of the socket."""
 
     def __init__(self, on_message: Callable[[bytes, Message], None]) -> None:
-        self.key_by_peer = {peer: _key_of(peer) for peer in _RIGHTS}
+        self.key_by_peer = {peer: _key_of(peer) for peer in _PERMISSIONS}
         self._on_message = on_message
 
     def send(self, peer: bytes, frame: Any) -> bool:
@@ -120,7 +121,7 @@ class FuzzedNode(StoredNode):
         self._number = 0
         # A case with few kinds of commands reaches deeper states than one with all.
         self._specs = [*rng.sample(specs(), rng.choice((6, 12, 40))), COMMANDS[q.PRODUCE], COMMANDS[q.CONSUME]]
-        self._peers = [b"worker"] * 3 + [*_RIGHTS]
+        self._peers = [b"worker"] * 3 + [*_PERMISSIONS]
         settings = rng.choice(_MEMORY_LIMITS)
         if settings.get("policy") or rng.random() < 0.5:  # eviction and an administrator may change everything
             self._peers += [_ADMIN] * 3
@@ -145,7 +146,7 @@ class FuzzedNode(StoredNode):
             (q.DECLARE, SHARD, (self._choose.randrange(3), 1_000, *defaults[2:])),
         ):
             self._request(_ADMIN, [(self._next_number(), _HOME, 0, 0, 0, command)])
-        for peer in _RIGHTS:
+        for peer in _PERMISSIONS:
             self._request(peer, [(self._next_number(), _HOME, 0, 0, 0, (OPEN_SESSION,))])
 
     # -- steps
@@ -218,7 +219,7 @@ class FuzzedNode(StoredNode):
     def reply(self, replies: list[tuple[bytes, Message]], now: Instant) -> None:
         for peer, reply in replies:
             for _, frame in frames(reply):
-                require(peer == _ADMIN or _SECRET not in frame, "rights", f"{peer!r} has read a secret")
+                require(peer == _ADMIN or _SECRET not in frame, "permissions", f"{peer!r} has read a secret")
                 self._on_message(peer, decode(frame))
 
     def _on_message(self, peer: bytes, message: Message) -> None:
@@ -231,7 +232,7 @@ class FuzzedNode(StoredNode):
         for number, result in zip(message.numbers, message.results, strict=True):
             self.outcomes["results"] += 1
             sent = self._sent[peer, number]
-            require(any(_may(peer, spec) for spec in sent), "rights", f"{peer!r} has a result of {sent[0].name}")
+            require(any(_may(peer, spec) for spec in sent), "permissions", f"{peer!r} has a result of {sent[0].name}")
             if sent == [COMMANDS[OPEN_SESSION]] and type(result) is int:
                 self._sessions[peer] = result
             else:
@@ -248,7 +249,7 @@ class FuzzedNode(StoredNode):
 
     def check_snapshots(self) -> None:
         is_unchanged = _ADMIN in self._peers or self._guarded_state() == self._guarded
-        require(is_unchanged, "rights", "a client has changed what it has no right for")
+        require(is_unchanged, "permissions", "a client has changed what it has no permission for")
         stored = StoredReplicas()
         for partition, replica in self.core.data.serving.replica_manager.replicas.items():
             for part in state_parts(partition, copy_of(replica), is_repeated=False):
@@ -274,11 +275,13 @@ class FuzzedNode(StoredNode):
 
 
 def _may(peer: bytes, spec: Spec) -> bool:
-    return not spec.is_internal and (peer == _ADMIN or not spec.rights or bool({*spec.rights} & {*_RIGHTS[peer]}))
+    return not spec.is_internal and (
+        peer == _ADMIN or not spec.permissions or bool({*spec.permissions} & {*_PERMISSIONS[peer]})
+    )
 
 
 def _aimed_at_guarded(item: Any, rng: Random) -> Command:
-    """Return a command in which some keys are those for which only the administrator has a right."""
+    """Return a command in which some keys are those for which only the administrator has a permission."""
     if isinstance(item, tuple):
         return tuple(_aimed_at_guarded(inner, rng) for inner in item)
     guarded: Any = _GUARDED_SHARD if item == SHARD else _GUARDED_KEY if item in KEYS and rng.random() < 0.6 else item

@@ -37,10 +37,10 @@ def _hide_duplicates(apply: Callable[..., Any]) -> Callable[..., Any]:
     ("change", "check"),
     [
         ((Sessions, "apply", _hide_duplicates), "no error in a node"),
-        ((Patterns, "cover", lambda _: lambda *_: True), "rights"),
-        ((Patterns, "cover_prefix", lambda _: lambda *_: True), "rights"),
+        ((Patterns, "cover", lambda _: lambda *_: True), "permissions"),
+        ((Patterns, "cover_prefix", lambda _: lambda *_: True), "permissions"),
     ],
-    ids=["repeated numbers", "rights for names", "rights for prefixes"],
+    ids=["repeated numbers", "permissions for names", "permissions for prefixes"],
 )
 def test_the_fuzzer_of_commands_detects_a_fault(change: Change, check: str) -> None:
     outcomes = (cases_of("commands").run_one(seed, (change,)) for seed in range(1, 400))

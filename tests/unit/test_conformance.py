@@ -41,7 +41,7 @@ from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.commands import PREPARE
 from gimmal.store.transactions.stamps import EXACT_CHECK, TRACK_CHANGES, stamp_of
 from gimmal.types import Command
-from gimmal.wire import rights
+from gimmal.wire import permissions
 from gimmal.wire.codec import decode, encode, pack_integer, pack_tree, unpack_tree
 from gimmal.wire.commands import CODES, COMMANDS, KEY, VALUE, Spec, Write, is_entry, is_request
 from gimmal.wire.limits import SESSION_REPLY_BYTES_MAX, TRANSACTION_HOLD_MS_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
@@ -461,9 +461,9 @@ def test_keys_expire_without_a_read(spec: Spec, inherits: bool) -> None:
 
 
 @pytest.mark.parametrize("spec", OF_CLIENTS, ids=name_of)
-def test_a_client_needs_a_right_for_all_that_it_changes(spec: Spec) -> None:
+def test_a_client_needs_a_permission_for_all_that_it_changes(spec: Spec) -> None:
     def may(command: Command, granted: list[str], names: list[str]) -> bool:
-        lines = [f"{right} = {names}" for right in granted if right != rights.ADMIN]
+        lines = [f"{permission} = {names}" for permission in granted if permission != permissions.ADMIN]
         return Access.parse("\n".join(["[clients.web]", *lines])).clients["web"].may(command)
 
     def check(command: Command) -> None:
@@ -472,18 +472,18 @@ def test_a_client_needs_a_right_for_all_that_it_changes(spec: Spec) -> None:
         target.send(command)
         new_keys, new_shards = contents_of(target.engine, 0)
         changed = [key.decode() for key in {*keys, *new_keys} if keys.get(key) != new_keys.get(key)]
-        everything = list(rights.FOR_NAMES)
-        if spec.rights == rights.ANY_WRITE and not spec.has_steps:
-            assert (keys, shards) == (new_keys, new_shards), "a right for any name permits it"
+        everything = list(permissions.FOR_NAMES)
+        if spec.permissions == permissions.ANY_WRITE and not spec.has_steps:
+            assert (keys, shards) == (new_keys, new_shards), "a permission for any name permits it"
             return
-        needed = [*spec.rights, rights.WRITE] if spec.foreign_keys_index else list(spec.rights)
+        needed = [*spec.permissions, permissions.WRITE] if spec.foreign_keys_index else list(spec.permissions)
         if spec.is_revealing:
             assert not may(command, needed, ["*"])
-            needed.append(rights.READ)
-        assert may(command, needed, ["*"]) is (spec.rights != (rights.ADMIN,))
+            needed.append(permissions.READ)
+        assert may(command, needed, ["*"]) is (spec.permissions != (permissions.ADMIN,))
         assert not may(command, everything, ["other*"])
-        assert not may(command, [right for right in everything if right not in spec.rights], ["*"])
-        assert not (spec.is_write and may(command, [rights.READ, rights.SUBSCRIBE], ["*"]))
+        assert not may(command, [permission for permission in everything if permission not in spec.permissions], ["*"])
+        assert not (spec.is_write and may(command, [permissions.READ, permissions.SUBSCRIBE], ["*"]))
         for key in changed:
             assert not may(command, everything, [other.decode() for other in KEYS if other.decode() != key])
 
@@ -611,6 +611,6 @@ def _keeps_version(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> No
 def test_a_handler_that_breaks_a_rule_is_detected(handler: Write, test: Callable[[Spec], None]) -> None:
     free_code = min(set(range(1, CODES)) - COMMANDS.keys())
     with mock.patch.dict(COMMANDS):
-        kv.PART.write(free_code, "faulty", handler, KEY, VALUE, right=rights.WRITE)
+        kv.PART.write(free_code, "faulty", handler, KEY, VALUE, permission=permissions.WRITE)
         with pytest.raises(AssertionError, match="command 'faulty'"):
             test(COMMANDS[free_code])

@@ -128,4 +128,4 @@ def test_only_a_check_that_restarts_no_container_needs_a_majority() -> None:
     assert '"health", "--live"]' in (COMPOSE / "Dockerfile").read_text(encoding="utf-8")
     for name in ("node1", "extra"):
         assert services()[name]["healthcheck"]["test"][-2:] == ["gimmal", "health"]
-        assert list(services()[name]["depends_on"]) == ["keys"]
+        assert list(services()[name]["depends_on"]) == ["auth"]

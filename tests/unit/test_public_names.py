@@ -9,7 +9,6 @@ import pytest
 
 import gimmal
 from gimmal import errors
-from gimmal.testing import LocalCluster
 
 ERRORS = sorted(
     name for name, member in vars(errors).items() if inspect.isclass(member) and issubclass(member, Exception)
@@ -57,9 +56,3 @@ def test_type_checkers_see_the_names_that_are_exported() -> None:
     }
     assert imported.pop("errors") == "gimmal"
     assert imported | dict.fromkeys(ERRORS, "gimmal.errors") == gimmal._MODULE_BY_NAME
-
-
-def test_a_local_cluster_still_has_the_names_of_the_first_release() -> None:
-    assert LocalCluster.owner_of is LocalCluster.leader_of
-    assert LocalCluster.owner_of_queue is LocalCluster.leader_of_queue
-    assert LocalCluster.compare_copies is LocalCluster.compare_replicas

@@ -4,5 +4,6 @@
 `Inbox` of each subscription. The user takes it from a `Subscription` or an `AsyncSubscription`.
 
 A client subscribes at every node with a replica of the channel's partition, since each may be the next leader and then
-publishes at once. It subscribes to patterns at every node. With the right to some channels only, it uses `RelayLinks`.
+publishes at once. It subscribes to patterns at every node. With the permission to some channels only, it uses
+`RelayLinks`.
 """

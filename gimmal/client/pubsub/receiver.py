@@ -166,7 +166,7 @@ class Receiver:
         Raises:
             NoRoute: not all leaders replied within `timeout` seconds.
             Overloaded: a node accepts no more subscriptions.
-            PermissionDenied: the key of the client has no right to this topic.
+            PermissionDenied: the key of the client has no permission to this topic.
         """
         if self._is_closed:
             raise ClientClosed("this client was closed: connect a new one")

@@ -95,7 +95,7 @@ class Topology:
             self._forget(name)
 
     def delete(self, name: str) -> None:
-        """Delete a queue with its messages and bindings. Without the right `admin`, a temporary one expires later."""
+        """Delete a queue with its messages and bindings. Without `admin` permission, a temporary one expires later."""
         declaration = self.declaration_of(name)
         is_durable = declaration is not None and declaration.idle_ttl_s is None
         queue = self._db.queue(self._prefix + name)

@@ -233,7 +233,7 @@ class DataPlane:
         self._refuse_all(peer, request, Refusal.MOVED, reason[: limits.TEXT_BYTES_MAX])
 
     def forbid(self, peer: bytes, refusals: list[tuple[int, str]], now: Instant) -> None:
-        """Refuse operations of a client that has no right to them: (number, reason) for each."""
+        """Refuse operations of a client that has no permission to them: (number, reason) for each."""
         self._begin_work(now)
         self._clients.seen(peer, now)
         for number, reason in refusals:

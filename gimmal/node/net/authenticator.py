@@ -1,7 +1,7 @@
-"""The keys that a node accepts, the rights of their owners, and the socket that admits connections by their keys.
+"""The keys that a node accepts, the permissions of their owners, and the socket that admits connections by their keys.
 
-With the key of the cluster, a client has all rights. Other clients have those of the access file. The node reads both
-files again when their content has changed. A file that cannot be used changes nothing.
+With the key of the cluster, a client has all permissions. Other clients have those of the access file. The node reads
+both files again when their content has changed. A file that cannot be used changes nothing.
 """
 
 import logging
@@ -55,16 +55,16 @@ class AccessControl:
         self.client_by_key = owners | dict.fromkeys(map(encode, self.key.publics), CLUSTER_CLIENT)
 
     def reload(self) -> bool:
-        """Read the files again; return whether the key or the rights have changed. Log an error once."""
+        """Read the files again; return whether the key or the permissions have changed. Log an error once."""
         before, problems = (self.key, self._text), []
-        for reload in (self._reload_key, self._reload_rights):
+        for reload in (self._reload_key, self._reload_permissions):
             try:
                 reload()
             except ConfigError as reason:
                 problems.append(str(reason))
         problem = "; ".join(problems)
         if problem not in ("", self._problem):
-            logger.error("access rights unchanged: %s", problem)
+            logger.error("access permissions unchanged: %s", problem)
         self._problem = problem
         return (self.key, self._text) != before
 
@@ -76,18 +76,18 @@ class AccessControl:
             return
         if key.pairs[0] not in self.key.pairs or self.key.pairs[0] not in key.pairs:
             raise ConfigError(
-                f"{self._key_file} skips a step of `gimmal keys rotate`, so other nodes would refuse this one. Take "
+                f"{self._key_file} skips a step of `gimmal auth rotate`, so other nodes would refuse this one. Take "
                 "each step on all nodes, or restart all of them with the new file"
             )
         self.key = key
         self._adopt(self._text)
         logger.info("key of the cluster changed: %s", self.status()["cluster_keys"])
 
-    def _reload_rights(self) -> None:
+    def _reload_permissions(self) -> None:
         text = read_text(self._file, "access file") if self._file is not None else ""
         if text != self._text:
             self._adopt(text)
-            logger.info("access rights changed: %d clients in %s", len(self._access.clients), self._file)
+            logger.info("access permissions changed: %d clients in %s", len(self._access.clients), self._file)
 
     def key_for_nodes(self) -> ClientKey:
         """Return the key for a new connection to another node."""
@@ -144,7 +144,7 @@ def _check_exposure(config: NodeConfig) -> None:
     danger = f"node {config.name} without a key serves every program that reaches {config.exposed_address}"
     if not config.insecure:
         raise ConfigError(
-            f"{danger}. Give it a key (gimmal keys new cluster, then --cluster-key-file), or use --insecure if all "
+            f"{danger}. Give it a key (gimmal auth new cluster, then --cluster-key-file), or use --insecure if all "
             "programs in this network are trusted"
         )
     logger.warning("%s", danger)

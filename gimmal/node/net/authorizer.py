@@ -1,6 +1,6 @@
-"""Passes the messages of clients with keys to the core, without the operations for which a client has no right.
+"""Passes the messages of clients with keys to the core, without the operations for which a client has no permission.
 
-A key that was withdrawn ends its connections: libzmq asks the authenticator only about new ones. So does a right
+A key that was withdrawn ends its connections: libzmq asks the authenticator only about new ones. So does a permission
 that was withdrawn: operations are checked when they arrive, and a consume request may then wait for a minute.
 """
 
@@ -30,18 +30,18 @@ from gimmal.wire.messages import (
     Request,
     Subscribe,
 )
-from gimmal.wire.rights import ADMIN, READ, WRITE
+from gimmal.wire.permissions import ADMIN, READ, WRITE
 
 if TYPE_CHECKING:
     from gimmal.node.core import NodeCore
 
 _TEXT_MAX: Final = 300
 _FOR_ALL: Final = frozenset([FetchTable, FetchStatus, KeepAlive, Disconnect, Mark])
-"""Messages that need no right."""
+"""Messages that need no permission."""
 
 
 class Authorizer:
-    """Checks the rights of clients by the key of each message. The server reads the `authenticator`."""
+    """Checks the permissions of clients by the key of each message. The server reads the `authenticator`."""
 
     def __init__(
         self, access: AccessControl, listeners: Listeners, connections: Connections, core: "NodeCore", relay: Relay
@@ -57,7 +57,7 @@ class Authorizer:
         self._relay = relay
 
     def status(self) -> dict[str, int | str]:
-        """Return the part of the node's status about keys and rights."""
+        """Return the part of the node's status about keys and permissions."""
         return {"keys_refused": self.authenticator.refused, **self._access.status()}
 
     def update(self) -> bytes | None:
@@ -73,7 +73,7 @@ class Authorizer:
         return key.pairs[0].secret if key.pairs[0] != before.pairs[0] else None
 
     def _end_withdrawn(self) -> None:
-        """End the connections and subscriptions of clients that have lost the right to them."""
+        """End the connections and subscriptions of clients that have lost the permission to them."""
         self._relay.update(self._access)
         for socket, domain, end in (
             (self._clients, CLIENTS, self._connections.end_client),
@@ -85,7 +85,7 @@ class Authorizer:
                     end(descriptor)
 
     def _end_restricted(self, before: Mapping[str, Client]) -> None:
-        """End the connections of clients that have lost a right. They connect again, and resend their operations."""
+        """End the connections of clients that have lost a permission. They reconnect and resend their operations."""
         now = self._access.client_by_key
         keys = {key for key in before.keys() & now.keys() if not now[key].keeps_commands_of(before[key])}
         for descriptor, key in list(self._clients.key_by_descriptor.items()):
@@ -93,7 +93,7 @@ class Authorizer:
                 self._connections.end_client(descriptor)
 
     def receive(self, peer: bytes, message: Message, now: Instant) -> None:
-        """Pass on a message as far as the client has the rights that it needs."""
+        """Pass on a message as far as the client has the permissions that it needs."""
         client = self._access.client_of(self._clients.key_by_peer[peer])
         if client is None:
             return  # its key was withdrawn, and its connection is ending
@@ -109,7 +109,7 @@ class Authorizer:
         self._core.receive(peer, message, now)
 
     def may_subscribe(self, descriptor: int) -> bool:
-        """Return whether the client of a connection to the XPUB still has the right to it.
+        """Return whether the client of a connection to the XPUB still has the permission to it.
 
         `update` does not know the key of a connection before its first subscription.
         """
@@ -132,21 +132,23 @@ class Authorizer:
         """Return why a client may not send a command. For a transaction, name the step."""
         spec = COMMANDS[command[0]]
         if spec.is_revealing:
-            return f"it needs the rights to read and to write: {self._explain(client, (READ, *spec.rights))}"
+            return f"it needs the permissions to read and to write: {self._explain(client, (READ, *spec.permissions))}"
         if not spec.has_steps:
-            return self._explain(client, spec.rights)
+            return self._explain(client, spec.permissions)
         step = next(step for step in command[-1] if not client.may(step))
         spec = COMMANDS[step[0]]
         key = client.forbidden_foreign_key(step)
-        action, name, rights = (spec.name, spec.names(step)[0], spec.rights) if key is None else ("lock", key, (WRITE,))
+        action, name, permissions = (
+            (spec.name, spec.names(step)[0], spec.permissions) if key is None else ("lock", key, (WRITE,))
+        )
         text = name[:64].decode(errors="backslashreplace")
-        return f"{action} {text!r} in a transaction: {self._explain(client, rights)}"
+        return f"{action} {text!r} in a transaction: {self._explain(client, permissions)}"
 
-    def _explain(self, client: Client, rights: Sequence[str]) -> str:
-        return f"{client.explain(rights)[:_TEXT_MAX]} (access file of node {self._core.name})"
+    def _explain(self, client: Client, permissions: Sequence[str]) -> str:
+        return f"{client.explain(permissions)[:_TEXT_MAX]} (access file of node {self._core.name})"
 
 
 def _restricted(operation: Operation) -> Operation:
-    """Return an operation as it is executed for a client without the right `admin`."""
+    """Return an operation as it is executed for a client without the permission `admin`."""
     restricted = COMMANDS[operation[-1][0]].restricted
     return operation if restricted is None else (*operation[:-1], restricted(operation[-1]))

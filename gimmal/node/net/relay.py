@@ -18,7 +18,7 @@ from gimmal.security.access import Client
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import ErrorCode, ErrorReply, Relayed, Subscribe, SubscribeReply
-from gimmal.wire.rights import SUBSCRIBE
+from gimmal.wire.permissions import SUBSCRIBE
 
 if TYPE_CHECKING:
     from gimmal.node.core import NodeCore
@@ -32,7 +32,7 @@ _TEXT_MAX: Final = 300
 
 @dataclass(slots=True)
 class _Connection:
-    """A connection that has sent a `Subscribe`. Its receivers were checked against the rights of `client`."""
+    """A connection that has sent a `Subscribe`. Its receivers were checked against the permissions of `client`."""
 
     descriptor: int
     key: str
@@ -91,7 +91,7 @@ class Relay:
                 self._remove(peer, receiver)
 
     def update(self, access: AccessControl) -> None:
-        """End the subscriptions that the current rights do not permit."""
+        """End the subscriptions that the current permissions do not permit."""
         for peer, connection in list(self._connections.items()):
             client = access.client_of(connection.key)
             if client is None:
@@ -99,7 +99,7 @@ class Relay:
             elif client != connection.client:
                 connection.client = client
                 for receiver in list(connection.receivers):
-                    if not self._check_right(peer, receiver):
+                    if not self._check_permission(peer, receiver):
                         self._remove(peer, receiver)
 
     def on_connection_ended(self, peer: bytes) -> None:
@@ -110,7 +110,7 @@ class Relay:
             del self._connections[peer]
 
     def _add(self, peer: bytes, receiver: bytes) -> None:
-        if not self._check_right(peer, receiver):
+        if not self._check_permission(peer, receiver):
             return
         connection = self._connections[peer]
         if len(connection.receivers) >= limits.RELAYED_RECEIVERS_MAX:
@@ -143,7 +143,7 @@ class Relay:
         else:
             del self._changed[receiver]
 
-    def _check_right(self, peer: bytes, receiver: bytes) -> bool:
+    def _check_permission(self, peer: bytes, receiver: bytes) -> bool:
         """Return whether a connection may have a receiver; otherwise send the refusal."""
         client = self._connections[peer].client
         if client.may_subscribe_to(topics.topic_received(receiver)):

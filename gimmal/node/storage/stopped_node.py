@@ -100,7 +100,7 @@ class StoppedNodes:
 
 
 def _lock(directory: Path, locks: ExitStack) -> None:
-    """Take a shared lock, which needs no right to write. A copy of a directory may lack the file."""
+    """Take a shared lock, which needs no permission to write. A copy of a directory may lack the file."""
     try:
         if LOCK in os.listdir(directory):
             fcntl.flock(locks.enter_context((directory / LOCK).open("rb")), fcntl.LOCK_SH | fcntl.LOCK_NB)

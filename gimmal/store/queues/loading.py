@@ -29,8 +29,8 @@ from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import ENTRY_BYTES, VALUE
 from gimmal.wire.messages import Refusal
+from gimmal.wire.permissions import ADMIN
 from gimmal.wire.queue_settings import STORED, STORED_0_1, Settings
-from gimmal.wire.rights import ADMIN
 from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row
 
 _COMMAND_BYTES: Final = 1024 * 1024
@@ -191,7 +191,7 @@ LOAD_QUEUE: Final = PART.write(
     NATURAL,
     _GROUPS,
     BOOL,
-    right=ADMIN,
+    permission=ADMIN,
     growth=_queue_growth,
     rule=_groups_differ,
 )
@@ -203,7 +203,7 @@ LOAD_QUEUE_0_1: Final = PART.write(
     STORED_0_1,
     NATURAL,
     _GROUPS,
-    right=ADMIN,
+    permission=ADMIN,
     growth=_queue_growth,
     rule=_groups_differ,
 )
@@ -222,7 +222,7 @@ def _load_cursor(queues: Queues, seq: int, now_ms: int, command: Command) -> boo
     return True
 
 
-LOAD_CURSOR: Final = PART.write(158, "load cursor", _load_cursor, SHARD, GROUP, POSITIVE, right=ADMIN, growth=None)
+LOAD_CURSOR: Final = PART.write(158, "load cursor", _load_cursor, SHARD, GROUP, POSITIVE, permission=ADMIN, growth=None)
 
 
 def _load_messages(queues: Queues, seq: int, now_ms: int, command: Command) -> int | Refused:
@@ -320,7 +320,7 @@ def _messages_row(code: int, name: str) -> int:
         name,
         _load_messages,
         *_CONTENT,
-        right=ADMIN,
+        permission=ADMIN,
         growth=_messages_growth,
         rule=_messages_agree,
         size=_messages_size,
@@ -355,5 +355,5 @@ _DEDUP_IDS: Final = Many(
     Bytes(1, limits.KEY_BYTES_MAX), POSITIVE, NATURAL, high=limits.LOAD_MAX
 )  # id, number, until_ms
 LOAD_DEDUP_IDS: Final = PART.write(
-    55, "load dedup ids", _load_dedup_ids, SHARD, _DEDUP_IDS, right=ADMIN, growth=_dedup_growth
+    55, "load dedup ids", _load_dedup_ids, SHARD, _DEDUP_IDS, permission=ADMIN, growth=_dedup_growth
 )

@@ -12,7 +12,7 @@ from gimmal.store.queues.commands import GROUP, PART, SHARD, group_of
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.shard import Queues, Shard
 from gimmal.types import Command
-from gimmal.wire import limits, rights
+from gimmal.wire import limits, permissions
 from gimmal.wire.schema import Int, Maybe
 
 PENDING: Final = 0
@@ -85,6 +85,6 @@ PEEK: Final = PART.scan(
     Maybe(Int(PENDING, IN_FLIGHT)),
     Int(0, limits.CONSUME_MAX),
     Int(1, limits.CONSUME_MAX),
-    right=rights.CONSUME,
+    permission=permissions.CONSUME,
     steps=_peek_steps,
 )

@@ -11,7 +11,7 @@ from gimmal.store.queues.commands import GROUP, NO_QUEUE, PART, SHARD, create_gr
 from gimmal.store.queues.retained import RetainedMessages
 from gimmal.store.queues.shard import Queues
 from gimmal.types import Command
-from gimmal.wire import limits, rights
+from gimmal.wire import limits, permissions
 from gimmal.wire.messages import Refusal
 from gimmal.wire.schema import NATURAL, Int
 
@@ -44,7 +44,7 @@ CREATE_GROUP_SINCE: Final = PART.write(
     SHARD,
     GROUP,
     NATURAL,
-    right=rights.CONSUME,
+    permission=permissions.CONSUME,
     growth=create_group_growth,
 )
 
@@ -79,5 +79,12 @@ def _read_steps(queues: Queues, command: Command) -> int:
 
 
 READ_RETAINED: Final = PART.scan(
-    157, "read retained", _read, SHARD, NATURAL, Int(1, limits.CONSUME_MAX), right=rights.CONSUME, steps=_read_steps
+    157,
+    "read retained",
+    _read,
+    SHARD,
+    NATURAL,
+    Int(1, limits.CONSUME_MAX),
+    permission=permissions.CONSUME,
+    steps=_read_steps,
 )

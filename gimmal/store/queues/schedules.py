@@ -18,7 +18,7 @@ from gimmal.store.queues.commands import NO_QUEUE, PART, PRIORITY, QUEUE_USER, S
 from gimmal.store.queues.message import Schedule, Terms
 from gimmal.store.queues.shard import Queues, Shard, message_bytes, schedule_bytes
 from gimmal.types import Command
-from gimmal.wire import limits, rights
+from gimmal.wire import limits, permissions
 from gimmal.wire.commands import Name
 from gimmal.wire.messages import Refusal
 from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row
@@ -118,7 +118,13 @@ def _schedule_growth(queues: Queues, command: Command) -> tuple[int, int]:
 
 _DEFINITION: Final = SHARD, NAME, RULE, TEMPLATE
 SCHEDULE: Final = PART.write(
-    140, "schedule", _schedule, *_DEFINITION, right=rights.PRODUCE, growth=_schedule_growth, rule=_is_definition
+    140,
+    "schedule",
+    _schedule,
+    *_DEFINITION,
+    permission=permissions.PRODUCE,
+    growth=_schedule_growth,
+    rule=_is_definition,
 )
 
 
@@ -139,7 +145,7 @@ LOAD_SCHEDULE: Final = PART.write(
     NATURAL,
     NATURAL,
     FIRED,
-    right=rights.ADMIN,
+    permission=permissions.ADMIN,
     growth=_schedule_growth,
     rule=_is_loadable,
 )
@@ -151,7 +157,7 @@ def _unschedule(queues: Queues, seq: int, now_ms: int, command: Command) -> bool
     return NO_QUEUE if shard is None else shard.remove_schedule(command[2])
 
 
-UNSCHEDULE: Final = PART.write(142, "unschedule", _unschedule, SHARD, NAME, right=rights.PRODUCE, growth=None)
+UNSCHEDULE: Final = PART.write(142, "unschedule", _unschedule, SHARD, NAME, permission=permissions.PRODUCE, growth=None)
 
 
 def _named_by(queues: Queues, fire: Command) -> Schedule | None:
@@ -223,7 +229,7 @@ def _list_steps(queues: Queues, command: Command) -> int:
     return 0 if shard is None else len(shard.schedules)
 
 
-LIST_SCHEDULES: Final = PART.scan(144, "list schedules", _list, SHARD, right=QUEUE_USER, steps=_list_steps)
+LIST_SCHEDULES: Final = PART.scan(144, "list schedules", _list, SHARD, permission=QUEUE_USER, steps=_list_steps)
 
 
 # -- in the logs of version 0.1, where times and dates are the same -----------------------------------------------
@@ -241,7 +247,7 @@ _LOAD_WITHOUT_DATES: Final = PART.write(
     *_DEFINITION,
     NATURAL,
     NATURAL,
-    right=rights.ADMIN,
+    permission=permissions.ADMIN,
     growth=_schedule_growth,
     rule=_is_definition,
 )

@@ -17,7 +17,7 @@ from gimmal.store.transactions.state import PAUSED, Transactions
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
-from gimmal.wire.rights import ADMIN, ANY_WRITE
+from gimmal.wire.permissions import ADMIN, ANY_WRITE
 from gimmal.wire.schema import BOOL, POSITIVE, Int
 
 _TOO_MANY: Final = Refused(Refusal.OVERLOADED, f"{limits.PAUSES_MAX} backups have paused the transactions; retry")
@@ -35,7 +35,7 @@ def _pause(state: Transactions, seq: int, now_ms: int, command: Command) -> Refu
 
 
 PAUSE: Final = PART.write(
-    170, "pause transactions", _pause, POSITIVE, Int(0, limits.PAUSE_MS_MAX), right=ADMIN, growth=None
+    170, "pause transactions", _pause, POSITIVE, Int(0, limits.PAUSE_MS_MAX), permission=ADMIN, growth=None
 )
 
 
@@ -44,7 +44,7 @@ def _resumed(state: Transactions, now_ms: int, command: Command) -> Refused | No
     return PAUSED if state.is_paused(now_ms) else None
 
 
-RESUMED: Final = PART.read(171, "wait for backup", _resumed, right=ANY_WRITE)
+RESUMED: Final = PART.read(171, "wait for backup", _resumed, permission=ANY_WRITE)
 
 
 def _decided(state: Transactions, now_ms: int, command: Command) -> Refused | tuple[int, int]:
@@ -53,4 +53,4 @@ def _decided(state: Transactions, now_ms: int, command: Command) -> Refused | tu
     return _UNFINISHED if must_be_finished and state.decisions else (state.decided_last, len(state.decisions))
 
 
-DECIDED: Final = PART.read(172, "read decisions", _decided, BOOL, right=ADMIN)
+DECIDED: Final = PART.read(172, "read decisions", _decided, BOOL, permission=ADMIN)

@@ -21,7 +21,7 @@ from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import STEPS, Name, Part
 from gimmal.wire.messages import Refusal
-from gimmal.wire.rights import ANY_WRITE
+from gimmal.wire.permissions import ANY_WRITE
 from gimmal.wire.schema import BOOL, NATURAL, Bytes, Int, Many
 
 Vote: TypeAlias = tuple[int, int, bytes]
@@ -76,7 +76,7 @@ def _has_no_ack(command: Command) -> bool:
 
 _PREPARE: Final = ID, PARTITION, Int(1, limits.TRANSACTION_HOLD_MS_MAX), BOOL, STEPS
 PREPARE: Final = PART.write(
-    97, "prepare", _prepare, *_PREPARE, right=ANY_WRITE, growth=_prepare_growth, rule=_has_no_ack
+    97, "prepare", _prepare, *_PREPARE, permission=ANY_WRITE, growth=_prepare_growth, rule=_has_no_ack
 )
 
 
@@ -109,7 +109,7 @@ def _commit_growth(state: Any, command: Command) -> tuple[int, int]:
 
 
 COMMIT: Final = PART.write(
-    98, "commit", _commit, ID, NATURAL, PARTICIPANTS, STEPS, right=ANY_WRITE, growth=_commit_growth
+    98, "commit", _commit, ID, NATURAL, PARTICIPANTS, STEPS, permission=ANY_WRITE, growth=_commit_growth
 )
 
 
@@ -131,7 +131,7 @@ def _abort(state: Transactions, seq: int, now_ms: int, command: Command) -> bool
     return state.release(command[1]) is not None
 
 
-ABORT: Final = PART.write(99, "abort", _abort, ID, right=ANY_WRITE, growth=None)
+ABORT: Final = PART.write(99, "abort", _abort, ID, permission=ANY_WRITE, growth=None)
 
 
 # -- between leaders: `gimmal.node.transactions.coordinator` ------------------------------------------------------

@@ -15,7 +15,7 @@ from gimmal.store.changes import Changes, RecentKeys
 from gimmal.store.keys import PART, Keys, Refused
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS, KEY, as_step
-from gimmal.wire.rights import WRITE
+from gimmal.wire.permissions import WRITE
 from gimmal.wire.schema import NATURAL
 
 Stamp: TypeAlias = tuple[int, int]
@@ -61,7 +61,9 @@ def is_unchanged(keys: Keys, now_ms: int, command: Command) -> bool:
     )
 
 
-EXACT_CHECK: Final = PART.read(181, "exact check", is_unchanged, KEY, NATURAL, NATURAL, right=WRITE)  # it locks its key
+EXACT_CHECK: Final = PART.read(
+    181, "exact check", is_unchanged, KEY, NATURAL, NATURAL, permission=WRITE
+)  # it locks its key
 
 as_step(EXACT_CHECK)
 
@@ -79,8 +81,8 @@ def _add_stamped(code: int, plain_code: int) -> int:
 
     name = f"stamped {plain.name}"
     if plain.steps is None:
-        return PART.read(code, name, read_stamped, *plain.shapes, right=plain.rights)
-    return PART.scan(code, name, read_stamped, *plain.shapes, right=plain.rights, steps=plain.steps)
+        return PART.read(code, name, read_stamped, *plain.shapes, permission=plain.permissions)
+    return PART.scan(code, name, read_stamped, *plain.shapes, permission=plain.permissions, steps=plain.steps)
 
 
 STAMPED: Final = {

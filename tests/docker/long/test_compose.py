@@ -143,7 +143,7 @@ def test_a_client_is_added_and_removed_while_the_nodes_run(project: Project) -> 
         return digests == {Access.parse(file.read_text()).digest}
 
     before = shutil.copy(file, file.with_suffix(".before"))
-    project.run("run", "--rm", "-T", "keys", "new", "web", "--write", "page:*")
+    project.run("run", "--rm", "-T", "auth", "new", "web", "--write", "page:*")
     wait_until(is_adopted)
     with gimmal.connect(project.seeds, key=key) as web:
         assert web.set("page:7", "x")
@@ -158,7 +158,7 @@ def test_a_client_is_added_and_removed_while_the_nodes_run(project: Project) -> 
 def test_running_nodes_can_read_a_replaced_cluster_key(project: Project) -> None:
     file = project.secrets / "nodes/cluster.key"
     for step in ("add", "drop"):
-        assert gimmal_command("keys", "rotate", step, f"--cluster-key-file={file}").returncode == 0
+        assert gimmal_command("auth", "rotate", step, f"--cluster-key-file={file}").returncode == 0
         assert project.run("exec", "-T", "node1", "cat", "/etc/gimmal/cluster.key") == file.read_text()
 
 
@@ -167,7 +167,7 @@ def test_keys_are_made_once_and_closed_to_other_users(project: Project) -> None:
     project.run("up", "-d")
     assert {file: file.read_text() for file in before} == before
     for path in (project.secrets, *before):
-        assert (path.stat().st_uid, path.stat().st_mode & 0o007) == ((ROOT / "compose/keys.sh").stat().st_uid, 0)
+        assert (path.stat().st_uid, path.stat().st_mode & 0o007) == ((ROOT / "compose/auth.sh").stat().st_uid, 0)
 
 
 def test_added_nodes_hold_data_until_they_are_drained(project: Project) -> None:

@@ -69,6 +69,11 @@ def test_the_command_line_has_the_same(
     for words, printed in (
         (("incr", f"{gimmal_prefix}a", "--ttl", "600"), "1"),
         (("count", gimmal_prefix), "1"),
+        (("keys", f"{gimmal_prefix}*"), f"{gimmal_prefix}a"),
+        (("incr", f"{gimmal_prefix}bc"), "1"),
+        (("keys", f"{gimmal_prefix}[a-b]"), f"{gimmal_prefix}a"),
+        (("keys", f"{gimmal_prefix}?c", "--json"), f'{{"key": "{gimmal_prefix}bc"}}'),
+        (("del", f"{gimmal_prefix}bc"), "1"),
         (("del", "--prefix", gimmal_prefix), "1"),
         (("count", gimmal_prefix), "0"),
     ):

@@ -18,7 +18,7 @@ from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.backups import RESUMED
 from gimmal.store.transactions.commands import ABORT
 from gimmal.testing import LocalCluster
-from gimmal.wire import rights
+from gimmal.wire import permissions
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Refusal, Reply, Request
 from tests.examples import command_of, specs
@@ -144,17 +144,19 @@ def test_a_removed_client_cannot_begin_to_subscribe_on_an_open_connection(cluste
 
 
 def test_forbidden_commands_reach_no_log() -> None:
-    # Any right that writes permits the commands without names, and this key has such rights for other names.
+    # Any right that writes permits the commands without names, and this key has such permissions for other names.
     # ABORT needs the secret id of its transaction.
     without_names = OPEN_SESSION, ABORT, RESUMED
-    forbidden = [command_of(spec) for spec in specs() if spec.rights and spec.code not in without_names]
+    forbidden = [command_of(spec) for spec in specs() if spec.permissions and spec.code not in without_names]
     operations = tuple((number, home(command), 0, 0, 0, command) for number, command in enumerate(forbidden, 1))
     with (
         LocalCluster(nodes=1, keys=True, partitions=PARTITIONS) as cluster,
         zmq.Context() as context,
         context.socket(zmq.DEALER) as client,
     ):
-        key = find_key(cluster.new_key("near", **dict.fromkeys(rights.FOR_NAMES, ("k:*", "prefix", "task", "tasks:*"))))
+        key = find_key(
+            cluster.new_key("near", **dict.fromkeys(permissions.FOR_NAMES, ("k:*", "prefix", "task", "tasks:*")))
+        )
         assert key is not None
         before = ask_digests(cluster.seeds, LONG_S, cluster._key)
         for option, value in {zmq.LINGER: 0, zmq.RCVTIMEO: LONG_MS, **connecting_options(key)}.items():

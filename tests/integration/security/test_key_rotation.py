@@ -38,7 +38,7 @@ class Operator:
         self._steps = 0
 
     def rotate(self, step: str) -> ClusterKey:
-        assert self._shell("keys", "rotate", step, f"--cluster-key-file={self._file}")[0] == 0
+        assert self._shell("auth", "rotate", step, f"--cluster-key-file={self._file}")[0] == 0
         self._steps += 1
         wait_until(lambda: self._count("key of the cluster changed") == {self._steps}, f"all nodes {step} the key")
         return parse_cluster_key(self._file.read_text(), "the file")

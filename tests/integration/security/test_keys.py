@@ -1,4 +1,4 @@
-"""A cluster with keys: who gets in, what each client may do, and how rights change."""
+"""A cluster with keys: who gets in, what each client may do, and how permissions change."""
 
 import asyncio
 import time
@@ -27,7 +27,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
-def test_a_client_has_the_rights_of_the_access_file(cluster: LocalCluster) -> None:
+def test_a_client_has_the_permissions_of_the_access_file(cluster: LocalCluster) -> None:
     key = cluster.new_key("web", read=["page:*"], produce=["emails"], subscribe=True)
     with cluster.connect() as admin, cluster.connect(key=key) as web:
         admin.set("page:7", "x")
@@ -54,9 +54,9 @@ def test_a_client_has_the_rights_of_the_access_file(cluster: LocalCluster) -> No
             assert next(iter(news)).payload == "hello"  # type: ignore[union-attr]
 
 
-def test_a_client_without_the_right_cannot_subscribe(cluster: LocalCluster) -> None:
+def test_a_client_without_the_permission_cannot_subscribe(cluster: LocalCluster) -> None:
     with cluster.connect(key=cluster.new_key("deaf", publish=["*"])) as client:
-        with pytest.raises(PermissionDenied, match="'deaf' lacks the right 'subscribe'"):
+        with pytest.raises(PermissionDenied, match="'deaf' lacks the permission 'subscribe'"):
             client.subscribe("news", timeout=30.0)
         assert client.publish("news", "x") == 0
 

@@ -113,7 +113,7 @@ def test_no_output_has_a_secret(
                     failing()
                 texts += [repr(caught.value), *traceback.format_exception(caught.value)]
         keys.replace_access(f'[clients.web]\nkeys = ["{web.pair.encoded_secret()}"]')
-        wait_until(lambda: "access rights unchanged" in cluster.logs("n1"), "the node has read the invalid file")
+        wait_until(lambda: "access permissions unchanged" in cluster.logs("n1"), "the node has read the invalid file")
         monkeypatch.setenv("GIMMAL_KEY", file.with_name("cluster.key").read_text())
         for words in (("status", "--seeds", cluster.seeds), ("health", "--node", cluster.addresses["n1"])):
             texts.append(str(Shell(capsys).json(*words)))
@@ -126,7 +126,7 @@ def test_no_output_has_a_secret(
 
 @pytest.mark.parametrize(
     ("variable", "command"),
-    [("GIMMAL_KEY_FILE", "status"), ("GIMMAL_CLUSTER_KEY_FILE", "node"), ("GIMMAL_CLUSTER_KEY_FILE", "keys new web")],
+    [("GIMMAL_KEY_FILE", "status"), ("GIMMAL_CLUSTER_KEY_FILE", "node"), ("GIMMAL_CLUSTER_KEY_FILE", "auth new web")],
 )
 def test_a_secret_in_the_place_of_a_file_name_is_not_printed(
     variable: str, command: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

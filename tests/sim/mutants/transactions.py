@@ -469,7 +469,7 @@ TRANSACTIONS: Final = (
         order.test_an_undecided_transaction_delays_no_messages_without_its_keys,
     ),
     of_test(
-        "ORDER needs no right to its keys",
+        "ORDER needs no permission to its keys",
         (Client, "forbidden_foreign_key", always(None)),
         access.test_the_order_of_messages_locks_only_keys_that_the_client_may_write,
     ),

@@ -28,7 +28,7 @@ COMMANDS += ["smembers", "scard", "zadd", "zincrby", "zrem", "zscore", "zrank", 
 COMMANDS += ["lpush", "rpush", "lpop", "rpop", "lmove", "lrange", "lindex", "llen", "lpos", "lset", "linsert"]
 COMMANDS += ["lrem", "ltrim"]
 COMMANDS += ["count", "publish", "subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor"]
-COMMANDS += ["backup", "restore", "export", "import", "redis", "dev"]
+COMMANDS += ["backup", "restore", "export", "import", "redis", "dev", "keys"]
 
 QUEUE_COMMANDS = [
     "produce",
@@ -56,7 +56,7 @@ QUEUE_COMMANDS = [
 
 
 @pytest.mark.parametrize(
-    "command", [*COMMANDS, *(f"queue {command}" for command in QUEUE_COMMANDS), "keys new", "keys rotate", "keys check"]
+    "command", [*COMMANDS, *(f"queue {command}" for command in QUEUE_COMMANDS), "auth new", "auth rotate", "auth check"]
 )
 def test_every_command_has_help_and_json(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*command.split(), "--help"]) == 0
@@ -66,15 +66,21 @@ def test_every_command_has_help_and_json(command: str, capsys: pytest.CaptureFix
     assert errors == ""
 
 
+@pytest.mark.parametrize("words", ["new cluster", "new --help", "rotate add", "check web read page:7"])
+def test_the_former_subcommands_of_keys_name_their_new_place(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["keys", *words.split()]) == 2
+    assert f"now called `gimmal auth {words.split(maxsplit=1)[0]}`" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("words", [[], ["--help"]])
 def test_the_help_of_gimmal_lists_the_commands(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(words) == 0
     sections = sections_in(capsys.readouterr().out)
     assert sections == {**COMMANDS_BY_SUBJECT, "General": ("--version", "--help")}, "each command has a subject"
-    assert sorted(chain(*COMMANDS_BY_SUBJECT.values())) == sorted([*COMMANDS, "queue", "keys"])
+    assert sorted(chain(*COMMANDS_BY_SUBJECT.values())) == sorted([*COMMANDS, "queue", "auth"])
 
 
-@pytest.mark.parametrize("name", [*COMMANDS, "queue", "keys"])
+@pytest.mark.parametrize("name", [*COMMANDS, "queue", "auth"])
 def test_only_the_parser_of_the_named_command_is_built(name: str) -> None:
     application()
     group: Any = typer.main.get_command(app._narrowed_to(name))

@@ -1,4 +1,4 @@
-"""Rights: what `access.toml` grants, for each command."""
+"""Permissions: what `access.toml` grants, for each command."""
 
 import re
 from itertools import product
@@ -17,9 +17,9 @@ from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.commands import PREPARE
 from gimmal.store.transactions.steps import ORDER
 from gimmal.types import Command
-from gimmal.wire import rights, topics
+from gimmal.wire import permissions, topics
 from gimmal.wire.commands import COMMANDS
-from gimmal.wire.rights import FOR_NAMES
+from gimmal.wire.permissions import FOR_NAMES
 from tests.examples import command_of
 
 SHARD = b"{emails/3}"
@@ -66,28 +66,28 @@ def granting(text: str) -> Client:
 
 
 @pytest.mark.parametrize("code", PERMITTED)
-def test_a_command_needs_one_of_its_rights_for_all_of_its_names(code: int) -> None:
+def test_a_command_needs_one_of_its_permissions_for_all_of_its_names(code: int) -> None:
     command = (code, *PERMITTED[code])
-    needed = COMMANDS[code].rights
-    for right in needed:
-        assert granting(f'{right} = ["page:*", "emails"]').may(command)
-        assert granting(f'{right} = ["*"]').may(command)
-        assert not granting(f'{right} = ["page:70*", "page:", "email", "emails:*", "{{emails*"]').may(command)
-        assert not granting(f"{right} = []").may(command)
-    others = [f'{right} = ["*"]' for right in rights.FOR_NAMES if right not in needed]
+    needed = COMMANDS[code].permissions
+    for permission in needed:
+        assert granting(f'{permission} = ["page:*", "emails"]').may(command)
+        assert granting(f'{permission} = ["*"]').may(command)
+        assert not granting(f'{permission} = ["page:70*", "page:", "email", "emails:*", "{{emails*"]').may(command)
+        assert not granting(f"{permission} = []").may(command)
+    others = [f'{permission} = ["*"]' for permission in permissions.FOR_NAMES if permission not in needed]
     assert not granting("\n".join(others)).may(command)
     assert granting("admin = true").may(command)
 
 
-@pytest.mark.parametrize("code", [code for code, spec in COMMANDS.items() if spec.rights == (rights.ADMIN,)])
-def test_administration_needs_the_right_to_it(code: int) -> None:
+@pytest.mark.parametrize("code", [code for code, spec in COMMANDS.items() if spec.permissions == (permissions.ADMIN,)])
+def test_administration_needs_the_permission_to_it(code: int) -> None:
     command = command_of(COMMANDS[code])
-    assert not granting("\n".join(f'{right} = ["*"]' for right in rights.FOR_NAMES)).may(command)
+    assert not granting("\n".join(f'{permission} = ["*"]' for permission in permissions.FOR_NAMES)).may(command)
     assert granting("admin = true").may(command)
     assert CLUSTER_CLIENT.may(command)
 
 
-def test_one_name_without_the_right_refuses_a_command() -> None:
+def test_one_name_without_the_permission_refuses_a_command() -> None:
     web = granting('read = ["page:*"]\nwrite = ["page:*"]')
     assert not web.may((kv.GET_MANY, (b"page:7", b"user:7")))
     assert not web.may((kv.SET_MANY, (b"page:7", b"x", b"user:7", b"page:7"), 0))
@@ -100,21 +100,21 @@ def test_a_prefix_lies_within_a_granted_one() -> None:
         assert web.may((kv.SCAN, prefix, 0, 0)) is is_allowed
 
 
-def test_only_rights_for_all_queues_allow_to_list_them() -> None:
+def test_only_permissions_for_all_queues_allow_to_list_them() -> None:
     assert not granting('consume = ["emails*"]').may((queue_commands.LIST_QUEUES, b""))
     assert granting('consume = ["*"]').may((queue_commands.LIST_QUEUES, b""))
 
 
-@pytest.mark.parametrize("right", FOR_NAMES)
-def test_a_write_session_needs_a_right_that_writes(right: str) -> None:
-    assert granting(f'{right} = ["one"]').may((OPEN_SESSION,)) is (right in ("write", "produce", "consume"))
-    assert not granting(f"{right} = []").may((OPEN_SESSION,))
+@pytest.mark.parametrize("permission", FOR_NAMES)
+def test_a_write_session_needs_a_permission_that_writes(permission: str) -> None:
+    assert granting(f'{permission} = ["one"]').may((OPEN_SESSION,)) is (permission in ("write", "produce", "consume"))
+    assert not granting(f"{permission} = []").may((OPEN_SESSION,))
 
 
 def test_a_refusal_says_what_is_allowed() -> None:
     web = granting('write = ["session:*"]\nproduce = ["emails"]')
     assert web.explain(["write"]) == "client 'web' may write session:*, and nothing else"
-    assert web.explain(["read"]) == "client 'web' lacks the right 'read'"
+    assert web.explain(["read"]) == "client 'web' lacks the permission 'read'"
     many = granting(f"read = [{', '.join(f'{chr(34)}key{number}{chr(34)}' for number in range(1_000))}]")
     assert len(many.explain(["read"])) < 200
 
@@ -191,7 +191,7 @@ def test_a_subscription_lies_within_the_granted_names(kind: bytes, permitted: by
     assert [name for name in names if client.may_subscribe_to(topics.topic_of(kind, name))] == permitted.split()
 
 
-def test_only_the_right_to_all_channels_opens_the_pubsub_address() -> None:
+def test_only_the_permission_to_all_channels_opens_the_pubsub_address() -> None:
     grants = "true", '["*"]', '["news.*"]', "[]", "false"
     assert [one for one in grants if granting(f"subscribe = {one}").may_subscribe_to_all] == ["true", '["*"]']
 
@@ -222,7 +222,7 @@ def test_a_text_is_not_granted_as_its_characters() -> None:
         ("admin = true", 'read = ["*"]', False),
     ],
 )
-def test_a_lost_right_is_detected(before: str, after: str, keeps: bool) -> None:
+def test_a_lost_permission_is_detected(before: str, after: str, keeps: bool) -> None:
     earlier, later = (Access.parse(f"[clients.web]\n{text}").clients["web"] for text in (before, after))
     assert later.keeps_commands_of(earlier) == keeps
 

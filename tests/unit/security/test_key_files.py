@@ -21,8 +21,8 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_a_client_file_has_all_that_a_client_needs(directory: Path) -> None:
-    assert main(["keys", "new", "cluster"]) == 0
-    assert main(["keys", "new", "web", "--read", "page:*"]) == 0
+    assert main(["auth", "new", "cluster"]) == 0
+    assert main(["auth", "new", "web", "--read", "page:*"]) == 0
     cluster = parse_cluster_key((directory / "cluster.key").read_text(), "cluster.key")
     key = parse_client_key((directory / "web.key").read_text(), "web.key")
     assert (key.name, key.cluster) == ("web", cluster.publics)
@@ -35,36 +35,36 @@ def test_a_client_file_has_all_that_a_client_needs(directory: Path) -> None:
 
 def test_a_key_is_never_overwritten(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("cluster", "web"):
-        assert main(["keys", "new", name]) == 0
+        assert main(["auth", "new", name]) == 0
         before = [file.read_text() for file in sorted(directory.iterdir())]
-        assert main(["keys", "new", name]) == 2
+        assert main(["auth", "new", name]) == 2
         assert "never overwritten" in capsys.readouterr().err
         assert [file.read_text() for file in sorted(directory.iterdir())] == before
 
 
 def test_check_names_the_pattern_that_decides(capsys: pytest.CaptureFixture[str]) -> None:
-    main(["keys", "new", "cluster"])
-    main(["keys", "new", "web", "--read", "page:*", "--subscribe", "news.*"])
-    main(["keys", "new", "ops", "--admin"])
+    main(["auth", "new", "cluster"])
+    main(["auth", "new", "web", "--read", "page:*", "--subscribe", "news.*"])
+    main(["auth", "new", "ops", "--admin"])
     capsys.readouterr()
     for words, status, answer in (
         ("web read page:7", 0, "yes: client 'web' may read 'page:*'"),
         ("web read page:7*", 0, "yes: client 'web' may read 'page:*'"),
         ("web read pag*", 1, "no: client 'web' may read page:*, and nothing else"),
-        ("web write page:7", 1, "no: client 'web' lacks the right 'write'"),
+        ("web write page:7", 1, "no: client 'web' lacks the permission 'write'"),
         ("web subscribe news.eu", 0, "yes: client 'web' may subscribe 'news.*'"),
         ("web subscribe *", 1, "no: client 'web' may subscribe news.*, and nothing else"),
         ("ops consume emails", 0, "yes: client 'ops' has admin = true"),
         ("nobody read x", 1, "no: there is no client 'nobody'"),
     ):
-        assert main(["keys", "check", *words.split()]) == status
+        assert main(["auth", "check", *words.split()]) == status
         assert capsys.readouterr().out == f"{answer}\n"
     for words in ("web raed x", "web read", "web admin x"):
-        assert main(["keys", "check", *words.split()]) == 2
+        assert main(["auth", "check", *words.split()]) == 2
 
 
 def test_the_cluster_key_as_a_kubernetes_secret(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["keys", "new", "cluster", "--kubernetes"]) == 0
+    assert main(["auth", "new", "cluster", "--kubernetes"]) == 0
     printed = capsys.readouterr().out
     assert "kind: Secret" in printed
     content = printed.partition("cluster.key: |\n")[2]
@@ -115,9 +115,9 @@ def test_a_key_shows_no_secret() -> None:
 
 
 def test_a_client_finds_its_key(directory: Path) -> None:
-    main(["keys", "new", "cluster"])
+    main(["auth", "new", "cluster"])
     for name in ("web", "url", "file", "content"):
-        main(["keys", "new", name])
+        main(["auth", "new", name])
     seeds = "gimmal://n1:7700,n2:7700?key=url.key"
     environment = {"GIMMAL_KEY_FILE": "file.key", "GIMMAL_KEY": (directory / "content.key").read_text()}
     node = {"GIMMAL_CLUSTER_KEY_FILE": "cluster.key"}
@@ -142,21 +142,21 @@ def test_a_client_finds_its_key(directory: Path) -> None:
 
 def test_the_key_of_the_cluster_is_replaced_in_three_steps(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = directory / "cluster.key"
-    main(["keys", "new", "cluster"])
+    main(["auth", "new", "cluster"])
 
     def publics() -> tuple[bytes, ...]:
         return parse_cluster_key(file.read_text(), "").publics
 
     (old,) = publics()
     for early in ("use", "drop", "nonsense"):
-        assert main(["keys", "rotate", early]) == 2
-    assert main(["keys", "rotate", "add"]) == 0
+        assert main(["auth", "rotate", early]) == 2
+    assert main(["auth", "rotate", "add"]) == 0
     _, new = publics()
-    assert [main(["keys", "rotate", step]) for step in ("add", "drop")] == [0, 2]
+    assert [main(["auth", "rotate", step]) for step in ("add", "drop")] == [0, 2]
     assert publics() == (old, new)
-    assert [main(["keys", "rotate", step]) for step in ("use", "use", "add")] == [0, 0, 2]
+    assert [main(["auth", "rotate", step]) for step in ("use", "use", "add")] == [0, 0, 2]
     assert publics() == (new, old)
-    assert [main(["keys", "rotate", step]) for step in ("drop", "drop")] == [0, 2]
+    assert [main(["auth", "rotate", step]) for step in ("drop", "drop")] == [0, 2]
     named = f"nodes use the new secret {shown(encode(new))} and refuse the old one {shown(encode(old))}"
     assert named in capsys.readouterr().out
     assert publics() == (new,)
@@ -165,27 +165,29 @@ def test_the_key_of_the_cluster_is_replaced_in_three_steps(directory: Path, caps
 
 def test_a_replaced_file_keeps_its_mode(directory: Path) -> None:
     file = directory / "shared.key"
-    assert main(["keys", "new", "cluster", f"--cluster-key-file={file}"]) == 0
+    assert main(["auth", "new", "cluster", f"--cluster-key-file={file}"]) == 0
     file.chmod(0o640)
     umask = os.umask(0o077)
     try:
-        assert main(["keys", "rotate", "add", f"--cluster-key-file={file}"]) == 0
+        assert main(["auth", "rotate", "add", f"--cluster-key-file={file}"]) == 0
     finally:
         os.umask(umask)
     assert file.stat().st_mode & 0o777 == 0o640
 
 
 def test_a_client_gets_a_new_key_after_its_only_one_was_deleted(directory: Path) -> None:
-    main(["keys", "new", "cluster"])
+    main(["auth", "new", "cluster"])
     (directory / "access.toml").write_text('[clients.web]\nkeys = []\nread = ["page:*"]\n')
-    assert main(["keys", "new", "web"]) == 0
+    assert main(["auth", "new", "web"]) == 0
     key = parse_client_key((directory / "web.key").read_text(), "web.key")
     assert Access.parse((directory / "access.toml").read_text()).clients["web"].keys == (key.pair.public,)
 
 
-def test_a_second_key_is_reported_with_the_same_rights(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    main(["keys", "new", "cluster"])
-    main(["keys", "new", "ops", "--admin"])
+def test_a_second_key_is_reported_with_the_same_permissions(
+    directory: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    main(["auth", "new", "cluster"])
+    main(["auth", "new", "ops", "--admin"])
     (directory / "ops.key").unlink()
-    assert main(["keys", "new", "ops"]) == 0
-    assert "one more key, with the same rights" in capsys.readouterr().out
+    assert main(["auth", "new", "ops"]) == 0
+    assert "one more key, with the same permissions" in capsys.readouterr().out

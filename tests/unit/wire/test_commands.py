@@ -176,15 +176,15 @@ def test_only_the_leader_chooses_the_id_of_a_session() -> None:
     assert not commands.is_entry((OPEN_SESSION,))
 
 
-def test_a_row_cannot_reuse_a_code_or_hide_a_key_from_the_rights() -> None:
+def test_a_row_cannot_reuse_a_code_or_hide_a_key_from_the_permissions() -> None:
     with pytest.raises(AssertionError, match="code of another command"):
-        kv.PART.on_leader(kv.GET, "again", right="read")
+        kv.PART.on_leader(kv.GET, "again", permission="read")
     for hidden in (Row(commands.KEY), Maybe(commands.KEY), Many(Row(commands.KEY), high=1)):
         with pytest.raises(AssertionError, match="neither an argument nor"):
-            kv.PART.on_leader(commands.CODES - 1, "hidden", hidden, right="read")
+            kv.PART.on_leader(commands.CODES - 1, "hidden", hidden, permission="read")
     for shapes in ((commands.KEY, commands.PREFIX), (commands.PREFIX, commands.KEY), (Row(commands.PREFIX),)):
-        with pytest.raises(AssertionError, match="cannot be derived"):
-            kv.PART.on_leader(commands.CODES - 1, "hidden", *shapes, right="read")
+        with pytest.raises(AssertionError, match="cannot derive"):
+            kv.PART.on_leader(commands.CODES - 1, "hidden", *shapes, permission="read")
 
 
 def test_loaded_keys_are_limited() -> None:

@@ -1,4 +1,4 @@
-"""Subscriptions of clients with keys: their rights, their limits, and changes of the rights."""
+"""Subscriptions of clients with keys: their permissions, their limits, and changes of the permissions."""
 
 import asyncio
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 def grant(cluster: LocalCluster, name: str, channels: str) -> None:
-    """Change the right `subscribe` of a client, and wait until all nodes use it."""
+    """Change the permission `subscribe` of a client, and wait until all nodes use it."""
     keys = cluster._keys
     assert keys is not None
     before, table, rest = keys.access_file.read_text().partition(f"[clients.{name}]")
@@ -106,7 +106,7 @@ def test_the_pubsub_address_gets_the_key_that_the_client_address_has(
         assert len(switches) == 1
 
 
-def test_narrower_rights_end_only_the_subscriptions_outside(cluster: LocalCluster) -> None:
+def test_narrower_permissions_end_only_the_subscriptions_outside(cluster: LocalCluster) -> None:
     key = cluster.new_key("narrowed", subscribe=["a", "b"], publish=["*"])
 
     async def use() -> None:
@@ -126,7 +126,7 @@ def test_narrower_rights_end_only_the_subscriptions_outside(cluster: LocalCluste
 
 
 @pytest.mark.slow
-def test_a_client_that_loses_the_right_to_all_channels_keeps_the_granted_ones(cluster: LocalCluster) -> None:
+def test_a_client_that_loses_the_permission_to_all_channels_keeps_the_granted_ones(cluster: LocalCluster) -> None:
     key = cluster.new_key("demoted", subscribe=True, publish=["*"])
     with cluster.connect(key=key, timeout=PATIENCE_S) as client:
         kept, lost = client.subscribe("c"), client.subscribe("d")

@@ -1,4 +1,4 @@
-"""`gimmal keys ...` makes the keys of a cluster and of its clients, and explains rights."""
+"""`gimmal auth ...` makes the keys of a cluster and of its clients, and explains permissions."""
 
 import os
 from contextlib import suppress
@@ -15,10 +15,12 @@ if TYPE_CHECKING:
     from gimmal.security.access import Access
     from gimmal.security.key_pairs import ClusterKey
 
-keys = typer.Typer(name="keys", help="Make keys for a cluster and its clients.", rich_markup_mode=None)
-app.add_typer(keys)
+auth = typer.Typer(
+    name="auth", help="Create key files for nodes and clients, and check permissions.", rich_markup_mode=None
+)
+app.add_typer(auth)
 
-_RIGHTS: Final = "Rights of a client"
+_PERMISSIONS: Final = "Permissions of a client"
 _PUBLIC_MODE: Final = 0o644
 _CLUSTER_FILE: Final = Path("cluster.key")
 _ACCESS_FILE: Final = Path("access.toml")
@@ -38,17 +40,19 @@ ClusterKeyFile = Annotated[
     typer.Option(envvar="GIMMAL_CLUSTER_KEY_FILE", metavar="FILE", help="The key of the cluster."),
 ]
 AccessFile = Annotated[
-    Path, typer.Option(envvar="GIMMAL_ACCESS_FILE", metavar="FILE", help="The clients and their rights.")
+    Path, typer.Option(envvar="GIMMAL_ACCESS_FILE", metavar="FILE", help="The clients and their permissions.")
 ]
 
 
 def _granted(things: str) -> Any:
     return typer.Option(
-        metavar="NAME", help=f"{things}, or a prefix such as 'page:*'. Repeat it for more.", rich_help_panel=_RIGHTS
+        metavar="NAME",
+        help=f"{things}, or a prefix such as 'page:*'. Repeat it for more.",
+        rich_help_panel=_PERMISSIONS,
     )
 
 
-@keys.command()
+@auth.command()
 def new(
     name: Annotated[str, typer.Argument(metavar="NAME", help="`cluster`, or the name of a client.")],
     *,
@@ -58,7 +62,9 @@ def new(
     consume: Annotated[list[str] | None, _granted("A queue that it may consume from")] = None,
     publish: Annotated[list[str] | None, _granted("A channel that it may publish on")] = None,
     subscribe: Annotated[list[str] | None, _granted("A channel that it may subscribe to")] = None,
-    admin: Annotated[bool, typer.Option("--admin", help="It has all rights.", rich_help_panel=_RIGHTS)] = False,
+    admin: Annotated[
+        bool, typer.Option("--admin", help="It has all permissions.", rich_help_panel=_PERMISSIONS)
+    ] = False,
     kubernetes: Annotated[
         bool, typer.Option("--kubernetes", help="Also print the cluster's key as a Kubernetes Secret.")
     ] = False,
@@ -68,21 +74,23 @@ def new(
 ) -> None:
     """Make the key of the cluster, or that of a client.
 
-    `gimmal keys new cluster` writes cluster.key, which all nodes need. `gimmal keys new web` writes web.key for the
+    `gimmal auth new cluster` writes cluster.key, which all nodes need. `gimmal auth new web` writes web.key for the
     client `web`, and adds it to access.toml. If the client has an entry there, it gets one more key, to replace the
     first. A key file is never overwritten.
     """
     from gimmal.security.key_pairs import CLUSTER, ClientKey, ClusterKey, KeyPair, check_name  # noqa: PLC0415
 
     grants = {"read": read, "write": write, "produce": produce, "consume": consume, "publish": publish}
-    given = {right: names or [] for right, names in (grants | {"subscribe": subscribe}).items()} | {"admin": admin}
+    given = {permission: names or [] for permission, names in (grants | {"subscribe": subscribe}).items()} | {
+        "admin": admin
+    }
     if name == CLUSTER:
         if any(given.values()):
-            raise InvalidArgument("the key of the cluster has all rights: give rights to clients")
+            raise InvalidArgument("the key of the cluster has all permissions: give permissions to clients")
         _make_cluster_key(ClusterKey((KeyPair.create(),)), cluster_key_file, as_json=as_json, prints=kubernetes)
         return
     if kubernetes:
-        raise InvalidArgument("--kubernetes is for the key of the cluster: gimmal keys new cluster --kubernetes")
+        raise InvalidArgument("--kubernetes is for the key of the cluster: gimmal auth new cluster --kubernetes")
     try:
         check_name(name)
     except ValueError as reason:
@@ -110,10 +118,10 @@ def new(
         print_json({"client": name, "key_file": str(file), "access_file": str(access_file)})
         return
     print_text(f"{file}: the key of client {name!r}")
-    rights = "its rights" if any(given.values()) else "it has no rights yet: grant some there"
+    permissions = "its permissions" if any(given.values()) else "it has no permissions yet: grant some there"
     if name in Access.parse(text).clients:
-        rights = "one more key, with the same rights"
-    print_text(f"{access_file}: {rights}. Then copy the file to all nodes")
+        permissions = "one more key, with the same permissions"
+    print_text(f"{access_file}: {permissions}. Then copy the file to all nodes")
 
 
 def _make_cluster_key(key: "Any", file: Path, *, as_json: bool, prints: bool) -> None:
@@ -147,7 +155,7 @@ def _replace(file: Path, text: str) -> None:
         raise ConfigError(f"cannot write {file}: {reason.strerror}") from None
 
 
-@keys.command()
+@auth.command()
 def rotate(
     step: Annotated[str, typer.Argument(metavar="STEP", help="add, use or drop, in this order.")],
     *,
@@ -196,17 +204,17 @@ def _rotated(key: "ClusterKey", step: str, file: Path) -> "ClusterKey":
     if step == last:
         return key
     if step != due:
-        raise InvalidArgument(f"cannot {step} a secret: the next step for {file} is `gimmal keys rotate {due}`")
+        raise InvalidArgument(f"cannot {step} a secret: the next step for {file} is `gimmal auth rotate {due}`")
     if step == "add":
         return ClusterKey((key.served, KeyPair.create()))
     return ClusterKey(key.pairs[::-1], has_switched=True) if step == "use" else ClusterKey((key.served,))
 
 
-@keys.command()
+@auth.command()
 def check(
     name: Annotated[str, typer.Argument(metavar="NAME", help="A client.")],
-    right: Annotated[
-        str, typer.Argument(metavar="RIGHT", help="read, write, produce, consume, publish, subscribe or admin.")
+    permission: Annotated[
+        str, typer.Argument(metavar="PERMISSION", help="read, write, produce, consume, publish, subscribe or admin.")
     ],
     target: Annotated[
         str, typer.Argument(metavar="TARGET", help="A key, queue or channel, or a prefix with * behind it.")
@@ -215,7 +223,7 @@ def check(
     access_file: AccessFile = _ACCESS_FILE,
     as_json: Json = False,
 ) -> int:
-    """Show if a client has a right, and what decides it. Exit status 1: it does not."""
+    """Show if a client has a permission, and what decides it. Exit status 1: it does not."""
     from gimmal.security.access import Access  # noqa: PLC0415 - see gimmal.cli
     from gimmal.security.key_files import read_text  # noqa: PLC0415
 
@@ -223,30 +231,36 @@ def check(
         access = Access.parse(read_text(access_file, "access file"))
     except ValueError as reason:
         raise ConfigError(f"{access_file}: {reason}") from None
-    is_allowed, reason_text = _decide(access, name, right, target)
+    is_allowed, reason_text = _decide(access, name, permission, target)
     if as_json:
-        print_json({"client": name, "right": right, "target": target, "allowed": is_allowed, "reason": reason_text})
+        print_json(
+            {"client": name, "permission": permission, "target": target, "allowed": is_allowed, "reason": reason_text}
+        )
     else:
         print_text(f"{'yes' if is_allowed else 'no'}: {reason_text}")
     return DONE if is_allowed else FAILED
 
 
-def _decide(access: "Access", name: str, right: str, target: str) -> tuple[bool, str]:
+def _decide(access: "Access", name: str, permission: str, target: str) -> tuple[bool, str]:
     from gimmal.security.access import Patterns  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.wire.rights import ADMIN, FOR_NAMES  # noqa: PLC0415
+    from gimmal.wire.permissions import ADMIN, FOR_NAMES  # noqa: PLC0415
 
-    if right not in (*FOR_NAMES, ADMIN):
-        raise InvalidArgument(f"unknown right {right!r}: the rights are {', '.join((*FOR_NAMES, ADMIN))}")
-    if (right in FOR_NAMES) != bool(target):
-        raise InvalidArgument(f"{right} {'needs a name, or *' if right in FOR_NAMES else 'is for everything: no name'}")
+    if permission not in (*FOR_NAMES, ADMIN):
+        raise InvalidArgument(
+            f"unknown permission {permission!r}: the permissions are {', '.join((*FOR_NAMES, ADMIN))}"
+        )
+    if (permission in FOR_NAMES) != bool(target):
+        raise InvalidArgument(
+            f"{permission} {'needs a name, or *' if permission in FOR_NAMES else 'is for everything: no name'}"
+        )
     client = access.clients.get(name)
     if client is None:
         return False, f"there is no client {name!r}"
     if client.is_admin:
         return True, f"client {name!r} has admin = true"
     encoded = os.fsencode(target)
-    for text in client.patterns.get(right, Patterns()).texts:
+    for text in client.patterns.get(permission, Patterns()).texts:
         one = Patterns.parse([text])
         if one.cover_prefix(encoded[:-1]) if target.endswith("*") else one.cover([encoded]):
-            return True, f"client {name!r} may {right} {text!r}"
-    return False, client.explain([right])
+            return True, f"client {name!r} may {permission} {text!r}"
+    return False, client.explain([permission])

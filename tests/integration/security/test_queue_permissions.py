@@ -1,4 +1,4 @@
-"""Rights for queues: only an administrator changes settings, and a withdrawn right ends a consume that waits."""
+"""Permissions for queues: only an admin changes settings, and a withdrawn permission ends a consume that waits."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -33,7 +33,7 @@ def test_a_producer_cannot_replace_settings_with_a_declaration() -> None:
 
 
 @pytest.mark.slow
-def test_a_consume_that_waits_ends_when_its_right_is_withdrawn() -> None:
+def test_a_consume_that_waits_ends_when_its_permission_is_withdrawn() -> None:
     with (
         LocalCluster(1, keys=True, partitions=1) as cluster,
         cluster.connect(key=cluster.new_key("worker", consume=["jobs"], read=["motd"]), timeout=CALL_S) as worker,
