@@ -2,8 +2,8 @@
 nav:
   - Home: index.md
   - Tutorials:
-      - tutorial/first-cluster.md
       - tutorial/first-worker.md
+      - tutorial/first-cluster.md
       - Examples: tutorial/examples.md
       - tutorial/*.md
   - How-to guides:

@@ -2,7 +2,8 @@
 
 `bash` blocks run if they contain a `gimmal` command, `kill`, or a program of the page. Each Python block is a program
 of its own; one with a file name is only written. `console` blocks run as in `doc_pages`. 127.0.0.1 is replaced by
-another loopback address, on which the page's ports are free.
+another loopback address, on which the page's ports are free. `kill -9` with a number stands for the command that
+`gimmal dev` has printed.
 """
 
 import contextlib
@@ -22,6 +23,7 @@ _PAGE_HOST = "127.0.0.1"
 _PRINTED = re.compile(r"^ *print\(.*\)  # (.+)$", re.MULTILINE)
 _RUNS = re.compile(r"^(gimmal |kill |export GIMMAL_SEEDS=|python \w+\.py)", re.MULTILINE)
 _JOB_NOTICE = re.compile(r"^bash: line \d+: +\d+ Killed .*\n", re.MULTILINE)  # comes with the next command
+_KILL = re.compile(r"kill -9 \d+")
 _DEFAULT_SEEDS = ("7700", "7710", "7720")
 _REPEATED = ("gimmal status", "gimmal health", "gimmal doctor", "gimmal queue stats")
 """A reader repeats these commands until they print what the page shows."""
@@ -93,8 +95,16 @@ class Reader:
                     if doc_pages.runs_for_real(command) or doc_pages.runs_a_file(command, files):
                         self._run_command(command)
             elif block.tag == "bash" and _RUNS.search(block.text):
-                status, output = self.run(block.text)
+                status, output = self.run(_KILL.sub(lambda _: self._printed_kill(), block.text))
                 assert status == 0, f"line {block.line}: the commands end with {status}\n{output}"
+
+    def _printed_kill(self) -> str:
+        def printed() -> list[str]:
+            outputs = self._directory.glob("output_*.txt")
+            return _KILL.findall("".join(path.read_text(encoding="utf-8") for path in outputs))
+
+        wait_until(lambda: bool(printed()), "gimmal dev has printed the command that kills a node")
+        return printed()[0]
 
     def _run_python(self, block: Block) -> None:
         is_pytest = doc_pages.is_pytest(block)
