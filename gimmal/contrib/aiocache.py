@@ -20,10 +20,10 @@ _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 
 
 class GimmalCache(LenientCache, BaseCache):
-    """A cache in the cluster at `url`. Its keys are `key_prefix`, the namespace with a colon, and the name.
+    """An aiocache cache in the cluster at `url`. A key consists of `key_prefix`, the namespace, a colon and the name.
 
-    With `ignore_errors`, an error of the cluster or the end of `timeout` is a miss or a failed write. `add`,
-    `increment`, `clear` and locks still raise it.
+    With `ignore_errors`, a cluster error or a timeout is not raised: a read counts as a miss, and a write reports that
+    it has failed. `add`, `increment`, `clear` and locks still raise the error.
     """
 
     NAME = "gimmal"

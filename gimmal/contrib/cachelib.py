@@ -14,9 +14,10 @@ _Timeout: TypeAlias = int | timedelta | None
 
 
 class GimmalCache(LenientCache, BaseCache):
-    """A cache in the cluster at `url`. An entry with a timeout of 0 does not expire; a negative one has expired.
+    """A cachelib cache in the cluster at `url`. Its keys start with `key_prefix`, by default `cachelib:`.
 
-    The default `key_prefix` is `cachelib:`. With `ignore_errors`, an error of the cluster is a miss or a failed write.
+    An entry with a timeout of 0 never expires, and one with a negative timeout is expired at once. With
+    `ignore_errors`, a cluster error is not raised: a read counts as a miss, and a write reports that it has failed.
     """
 
     serializer: Any = pickle
@@ -71,7 +72,7 @@ class GimmalCache(LenientCache, BaseCache):
         return list(mapping) if self.attempt(lambda: self.client.set_many(entries, ttl or None)) else []
 
     def add(self, key: str, value: Any, timeout: _Timeout = None) -> bool:
-        """Store a value; return False if the key exists."""
+        """Store a value only if the key does not exist. Return whether it was stored."""
         stored_key, ttl = self._namespace.key(key), self._normalize_timeout(timeout)
         if ttl < 0:
             return bool(self.attempt(lambda: not self.client.exists(stored_key)))
@@ -92,7 +93,7 @@ class GimmalCache(LenientCache, BaseCache):
         return self.attempt(lambda: self.client.incr(self._namespace.key(key), delta))
 
     def dec(self, key: str, delta: int = 1) -> int | None:
-        """Subtract from a counter; otherwise as `inc`."""
+        """Subtract from a counter atomically, and return it. It works like `inc`."""
         return self.inc(key, -delta)
 
     def clear(self) -> bool:

@@ -23,7 +23,10 @@ _processed: Final[ContextVar[Delivery | None]] = ContextVar("processed", default
 
 
 class GimmalBroker(dramatiq.Broker):
-    """A broker whose queues are named `NAMESPACE:QUEUE`. `queue_settings` are arguments of `Client.queue`."""
+    """A dramatiq broker. Each dramatiq queue is the gimmal queue `NAMESPACE:QUEUE`.
+
+    `queue_settings` are passed to `Client.queue` for each of them.
+    """
 
     def __init__(
         self,
@@ -46,7 +49,7 @@ class GimmalBroker(dramatiq.Broker):
             self.emit_after("declare_queue", queue_name)
 
     def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
-        """Add a message that is delivered after `delay` milliseconds, by its option `broker_priority` (0 to 9)."""
+        """Add a message, to be delivered after `delay` milliseconds. Its option `broker_priority` can be 0 to 9."""
         self.emit_before("enqueue", message, delay)
         delay_s, priority = max(delay or 0, 0) / 1000, message.options.get("broker_priority") or 0
         cause = _processed.get()  # after an error here, a worker would only log it, and acknowledge that message
@@ -147,7 +150,7 @@ class _Consumer(dramatiq.Consumer):
 
 
 class GimmalResultBackend(ResultBackend):
-    """Stores results as keys that start with `NAMESPACE:`."""
+    """A dramatiq result backend. It stores results under keys that start with `NAMESPACE:`."""
 
     def __init__(
         self, url: str, *, namespace: str = "dramatiq-results", encoder: dramatiq.Encoder | None = None
@@ -156,9 +159,10 @@ class GimmalResultBackend(ResultBackend):
         self._url = url
 
     def store_result(self, message: Any, result: Any, ttl: int) -> None:
-        """Store a result for `ttl` milliseconds; retry for 60 s while the cluster is unavailable.
+        """Store a result for `ttl` milliseconds, retrying for 60 s while the cluster is unavailable.
 
-        After an error, a worker would acknowledge the message. So it is requeued after an outage, and fails otherwise.
+        dramatiq would acknowledge a message even though its result could not be stored. To prevent that, the message is
+        requeued if the cause is an outage, and fails on any other error.
         """
         try:
             super().store_result(message, result, ttl)

@@ -130,7 +130,10 @@ class _Windows(TimestampedSlidingWindow):
 
 
 class GimmalStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, TimestampedSlidingWindow):
-    """Counts hits in the cluster at `uri`, for all three strategies. Its keys start with `key_prefix` and a colon."""
+    """A storage for limits that counts hits in the cluster at `uri`. It supports all three strategies.
+
+    Its keys start with `key_prefix` and a colon.
+    """
 
     STORAGE_SCHEME = ["gimmal"]  # noqa: RUF012 - declared by the base class
 

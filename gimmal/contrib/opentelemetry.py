@@ -14,7 +14,7 @@ _SYSTEM: Final = "gimmal"
 
 
 class Tracing:
-    """Creates spans for the calls of all clients until `close`. The default provider is the global one."""
+    """Creates a span for each call of every client, until `close`. By default it uses the global tracer provider."""
 
     def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
         self._tracer = trace.get_tracer(__name__, gimmal.__version__, tracer_provider)
@@ -31,7 +31,7 @@ class Tracing:
         return headers
 
     def process(self, message: gimmal.Message) -> AbstractContextManager[trace.Span]:
-        """Return a span for the handling of a message, in the trace of its producer. Use it in a `with` statement."""
+        """Return a span for handling a message, as part of the producer's trace. Use it in a `with` statement."""
         attributes = {
             "messaging.system": _SYSTEM,
             "messaging.operation.type": "process",

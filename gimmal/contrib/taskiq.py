@@ -29,7 +29,10 @@ _result_error: Final[ContextVar[Exception | None]] = ContextVar("result_error", 
 
 
 class GimmalBroker(AsyncBroker):
-    """A broker on one queue. A worker holds up to `prefetch` messages; `queue_settings` are those of `Client.queue`."""
+    """A taskiq broker that uses one queue.
+
+    Each worker holds up to `prefetch` messages at a time. `queue_settings` are passed to `Client.queue`.
+    """
 
     def __init__(
         self, url: str, *, queue_name: str = "taskiq", prefetch: int = 100, queue_settings: dict[str, Any] | None = None
@@ -42,7 +45,7 @@ class GimmalBroker(AsyncBroker):
         self._listening_clients: list[gimmal.AsyncClient] = []
 
     async def kick(self, message: BrokerMessage) -> None:
-        """Add a message, by its labels `delay` (seconds), `priority` (0 to 9) and `queue_name`."""
+        """Add a message. Its labels `delay` (in seconds), `priority` (0 to 9) and `queue_name` are honoured."""
         labels, db = message.labels, await gimmal.shared_async(self._url)
         queue = db.queue(labels.get("queue_name") or self._queue_name, **self._queue_settings)
         delay_s, priority = float(labels.get("delay") or 0), int(labels.get("priority") or 0)
@@ -128,7 +131,10 @@ class _Delivery:
 
 
 class GimmalResultBackend(AsyncResultBackend[_T]):
-    """Stores results and progress for `ttl` (seconds or a timedelta; None: no expiry), by default as JSON."""
+    """A taskiq result backend. It stores results and progress, by default as JSON.
+
+    They expire after `ttl`, which is seconds or a timedelta, or never if it is None.
+    """
 
     def __init__(
         self,
@@ -144,10 +150,10 @@ class GimmalResultBackend(AsyncResultBackend[_T]):
         self._serializer = serializer or JSONSerializer()
 
     async def set_result(self, task_id: str, result: TaskiqResult[_T]) -> None:
-        """Store the result of a task; retry for 60 s while the cluster is unavailable.
+        """Store a task's result, retrying for 60 s while the cluster is unavailable.
 
-        After an error, `GimmalBroker` does not acknowledge the task. It is requeued after an outage, and becomes a dead
-        letter otherwise.
+        If the result cannot be stored, `GimmalBroker` does not acknowledge the task. The task is requeued if the cause
+        is an outage, and becomes a dead letter on any other error.
         """
         _result_error.set(None)
         try:

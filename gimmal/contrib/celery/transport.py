@@ -25,7 +25,7 @@ _STEPS_PER_TURN: Final = 8
 
 
 class Transport(virtual.Transport):
-    """The transport for `gimmal://`. Its option `queue_settings` has arguments of `Client.queue`.
+    """The kombu transport for `gimmal://`. Its option `queue_settings` is passed to `Client.queue`.
 
     Raises:
         ImproperlyConfigured: the connection has an option that this transport does not honour.

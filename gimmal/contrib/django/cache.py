@@ -33,10 +33,10 @@ _DELETED_AT_ONCE: Final = 1_000
 
 
 class GimmalCache(LenientCache, BaseCache):
-    """The backend. `LOCATION` is the URL of a cluster.
+    """A Django cache backend. Set its `LOCATION` to the URL of a cluster.
 
-    With the option `IGNORE_EXCEPTIONS`, an error of the cluster is a miss for `get` and `get_many`. The other methods
-    return None then, except for `iter_keys` and locks.
+    With the option `IGNORE_EXCEPTIONS`, a cluster error is not raised. `get` and `get_many` then report a miss, and the
+    other methods return None. `iter_keys` and locks still raise the error.
     """
 
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
@@ -54,7 +54,7 @@ class GimmalCache(LenientCache, BaseCache):
 
     @property
     def client(self) -> gimmal.Client:
-        """The client of this process, also for queues and channels."""
+        """This process's gimmal client, which you can also use for queues and channels."""
         return gimmal.shared(self._url)
 
     def strict(self) -> Self:
@@ -91,14 +91,14 @@ class GimmalCache(LenientCache, BaseCache):
         nx: bool = False,
         xx: bool = False,
     ) -> bool:
-        """Store a value; return False if the key exists despite `nx`, or is missing despite `xx`."""
+        """Store a value, and return whether it was stored. With `nx` the key must be new, with `xx` it must exist."""
         stored_key = self._key(key, version)
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return not self.client.exists(stored_key) if nx else self.client.delete(stored_key)
         return self.client.set(stored_key, dump(value, self._serializer), ttl=ttl, nx=nx, xx=xx)
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool | None:
-        """Store a value; return False if the key exists."""
+        """Store a value only if the key does not exist. Return whether it was stored."""
         return self.set(key, value, timeout, version, nx=True)
 
     @ignorable
@@ -195,7 +195,7 @@ class GimmalCache(LenientCache, BaseCache):
         return None if left_s == -1 else max(0, math.floor(left_s + 0.5))
 
     def expire(self, key: str, timeout: float | timedelta, version: int | None = None) -> bool | None:
-        """Let a key expire in `timeout` seconds; return whether it exists."""
+        """Make a key expire in `timeout` seconds, and return whether it exists."""
         if timeout is None:
             raise TypeError(f"cannot set the expiry of key {key!r} to None: use `persist`")
         return self.touch(key, timeout.total_seconds() if isinstance(timeout, timedelta) else timeout, version)
@@ -207,7 +207,7 @@ class GimmalCache(LenientCache, BaseCache):
 
     @ignorable
     def keys(self, search: str, version: int | None = None) -> list[str]:
-        """Return the keys that match a pattern of Redis, such as `user:*`, in no order."""
+        """Return the keys that match a Redis glob pattern, such as `user:*`, in no particular order."""
         return list(dict.fromkeys(self.iter_keys(search, version=version)))
 
     def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:
@@ -235,11 +235,12 @@ class GimmalCache(LenientCache, BaseCache):
         blocking_timeout: float | None = None,
         thread_local: bool = True,
     ) -> CacheLock:
-        """Return a lock. Processes share it even if their caches differ in `VERSION`. Nothing is sent yet.
+        """Return a lock, without acquiring it yet. Processes share it even if their caches differ in `VERSION`.
 
-        It is held for up to `timeout` seconds (None: until it is released). With `blocking`, `acquire` waits for
-        up to `blocking_timeout` seconds (None: no limit). It does not poll, so it notices a release sooner than any
-        `sleep`. With `thread_local`, only the thread that has acquired the lock can release it.
+        The lock expires after `timeout` seconds, or never if that is None. With `blocking`, `acquire` waits for up to
+        `blocking_timeout` seconds, or without a limit if that is None. A waiter does not poll but is woken at once, so
+        it notices a release sooner than with any `sleep`. With `thread_local`, only the thread that has acquired the
+        lock can release it.
         """
         return CacheLock(
             lambda: self.client,

@@ -42,7 +42,7 @@ class CacheLock:
 
     @property
     def token(self) -> int:
-        """The fencing token: each holder of the lock has a higher one than all before. Raises StaleLease."""
+        """The fencing token, which is higher for each new holder. Raises StaleLease if the lock is not held here."""
         token: int | None = getattr(self._holder, "token", None)
         if token is None:
             raise gimmal.StaleLease(f"lock {self.name!r} is not held here: acquire it first")
@@ -54,9 +54,9 @@ class CacheLock:
         blocking: bool | None = None,  # noqa: FBT001 - the signature of redis-py
         blocking_timeout: float | None = None,
     ) -> bool:
-        """Acquire the lock; return False if others hold it for too long. The defaults are those of the lock.
+        """Acquire the lock, or return False if it does not become free in time. The defaults come from `cache.lock`.
 
-        `sleep` bounds how late a release is noticed. A waiter is woken at once, which meets any bound.
+        In redis-py, `sleep` is the polling interval. Here a waiter is woken at once, which is never later than that.
         """
         is_blocking = self.blocking if blocking is None else blocking
         wait_s = self.blocking_timeout if blocking_timeout is None else blocking_timeout
@@ -81,7 +81,7 @@ class CacheLock:
         return True
 
     def reacquire(self) -> bool:
-        """Let the lease end in `timeout` seconds from now; otherwise as `extend`."""
+        """Restart the lease, so that it runs out in `timeout` seconds. The result and errors are as in `extend`."""
         return self.extend(self.timeout or 0.0, replace_ttl=True)
 
     def locked(self) -> bool:

@@ -13,7 +13,7 @@ from gimmal.errors import GimmalError
 
 
 class SessionStore(cache.SessionStore):
-    """A session in the cache `SESSION_CACHE_ALIAS`. It raises errors of the cluster, even if the cache ignores them."""
+    """A session in the cache `SESSION_CACHE_ALIAS`. It raises cluster errors even if the cache ignores them."""
 
     def __init__(self, session_key: str | None = None) -> None:
         super().__init__(session_key)
