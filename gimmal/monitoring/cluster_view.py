@@ -9,7 +9,7 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.client.options import KeySource
 from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow
 from gimmal.errors import GimmalError
-from gimmal.monitoring.readiness import outage, shown_state
+from gimmal.monitoring.readiness import DOWN, outage, shown_state
 from gimmal.node.clocks import read_clocks
 from gimmal.node.core import NodeCore
 
@@ -50,7 +50,7 @@ class ClusterView:
         elif row.status == ALIVE:
             status = await asyncio.wrap_future(self._threads.submit(self._fetch_status, row.name, address))
         else:
-            status = {"state": row.status}
+            status = {"state": DOWN}
         shown = {key: status.get(key) for key in _SHOWN}
         return {"name": row.name, "address": address, "zone": row.zone, "state": shown_state(status), **shown}
 

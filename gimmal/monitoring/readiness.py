@@ -7,8 +7,12 @@ The texts name no nodes, because probes need no password.
 """
 
 from collections.abc import Iterable, Mapping
+from typing import Final
 
 from gimmal.errors import with_way_out
+
+DOWN: Final = "down"
+"""The state that operators see for a node that the meta group has fenced."""
 
 
 def outage(statuses: Iterable[Mapping[str, int | str]]) -> str:

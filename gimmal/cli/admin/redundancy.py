@@ -158,9 +158,7 @@ def notes(report: "ClusterReport") -> list[str]:
     for node in usable:
         if not _is_alive(node) and (node.partitions_held or node.role):
             forget = f"if it will not return, run gimmal forget {node.name}"
-            found.append(
-                f"{node.name} has failed: {forget if len(alive) >= factor else 'start it again, or add a node'}"
-            )
+            found.append(f"{node.name} is down: {forget if len(alive) >= factor else 'start it again, or add a node'}")
     found += [f"{name} votes, but lacks a part of the log of the meta group" for name in voters_without_log(report)]
     found += _unavailable(cluster)
     found += unwritable(report)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cli.admin.meta_group import fetch_cluster
 from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute, RemoteProtocolError
-from gimmal.monitoring.readiness import outage, shown_state
+from gimmal.monitoring.readiness import DOWN, outage, shown_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,13 +50,13 @@ class NodeReport:
     def state(self) -> str:
         """The node's own state, or what the table says about its replicas if it serves.
 
-        A fenced node that does not reply is "failed"; another one without a reply is "unreachable".
+        A fenced node that does not reply is "down"; another one without a reply is "unreachable".
         """
         row, own = self.row, shown_state(self.status) if self.status else "unreachable"
         if row is None or own == "loading":
             return own
         if row.state not in ("alive", "unreachable"):
-            return row.state if self.status else "failed"
+            return row.state if self.status else DOWN
         if own != "serving":
             return own
         if not row.weight:

@@ -53,6 +53,9 @@ def status(
     *,
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Timeout = _STATUS_TIMEOUT_S,
+    wide: Annotated[
+        bool, typer.Option("--wide", help="Also show each node's load, role, versions and disk statistics.")
+    ] = False,
     watch: Annotated[bool, typer.Option("--watch", help="Repeat until Ctrl-C.")] = False,
     interval: Annotated[
         float,
@@ -64,10 +67,12 @@ def status(
 ) -> int:
     """Show the nodes of a cluster and their state.
 
-    A node that does not reply within the timeout is shown as unreachable. A narrow terminal shows fewer columns. With
-    --watch and --json, each report is one line. Exit status 1: no node replied, the nodes have not formed a cluster
-    yet, none of them has a lease, a partition has no leader or cannot be written, replicas have diverged, a node is
-    shut out with its replicas, or a node of another cluster replied.
+    A healthy node is `serving`, and has all its replicas in sync. A node is `down` once the cluster has declared it
+    failed, and `unreachable` if it merely does not reply to this command. The lines below the table say what is wrong
+    and what you can do. With --watch and --json, each report is one line.
+
+    The exit status is 0 if all data can be read and written, even if a node is down. Otherwise it is 1. It is also 1
+    if replicas have diverged, a node is shut out with its replicas, or a node of another cluster replied.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -75,7 +80,7 @@ def status(
     addresses = parse_seeds(seeds)
     check_timeout(timeout)
     if watch:
-        return _watch(addresses, timeout, interval, as_json=as_json)
+        return _watch(addresses, timeout, interval, wide=wide, as_json=as_json)
     report = fetch_report(addresses, timeout)
     if as_json:
         print_json(_fields(report))
@@ -86,12 +91,12 @@ def status(
         )
 
         output = console()
-        output.print(rendered(report, output.width))
+        output.print(rendered(report, output.width, wide=wide))
     is_available = report.cluster is not None and not _needs_recovery(report) and not unwritable(report)
     return DONE if is_available and not (report.foreign or report.shut_out) else FAILED
 
 
-def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, as_json: bool) -> int:
+def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, wide: bool, as_json: bool) -> int:
     """Print reports and errors until Ctrl-C."""
     try:
         if as_json:
@@ -100,7 +105,7 @@ def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, as_json: 
         else:
             from gimmal.cli.admin.table import follow  # noqa: PLC0415
 
-            follow(_reports(seeds, timeout, interval))
+            follow(_reports(seeds, timeout, interval), wide=wide)
     except KeyboardInterrupt:
         pass
     return DONE

@@ -9,17 +9,17 @@ from typing import Final
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
-from rich.table import Table
 from rich.text import Text
 
 from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import ClusterReport, NodeReport
-from gimmal.cli.app import shown_bytes
+from gimmal.cli.app import counted, shown_bytes
 from gimmal.errors import GimmalError
 from gimmal.security.escaping import escaped
 
 _PIPE_WIDTH: Final = 200
-_LEFT_ALIGNED: Final = ("node", "client address", "state", "role")
+_LEFT_ALIGNED: Final = ("node", "client address", "state", "meta group")
+_DISK_FREE: Final = "disk free"
 _COLUMNS_MIN: Final = 3
 _COLUMN_GAP: Final = 2
 
@@ -31,44 +31,58 @@ def console() -> Console:
     return found if found.is_terminal else make(width=_PIPE_WIDTH)
 
 
-def follow(reports: Iterable[ClusterReport | GimmalError]) -> None:
+def follow(reports: Iterable[ClusterReport | GimmalError], *, wide: bool) -> None:
     """Print each report. On a terminal, it replaces the previous one."""
     output = console()
     if not output.is_terminal:
         for report in reports:
-            output.print(_report_or_error(report, output.width))
+            output.print(_report_or_error(report, output.width, wide=wide))
         return
     with Live(console=output, auto_refresh=False) as live:
         for report in reports:
-            live.update(_report_or_error(report, output.width), refresh=True)
+            live.update(_report_or_error(report, output.width, wide=wide), refresh=True)
 
 
-def _report_or_error(report: ClusterReport | GimmalError, width: int) -> RenderableType:
+def _report_or_error(report: ClusterReport | GimmalError, width: int, *, wide: bool) -> RenderableType:
     if isinstance(report, GimmalError):
         return Text(escaped(f"{type(report).__name__}: {report}"))
-    return rendered(report, width)
+    return rendered(report, width, wide=wide)
 
 
-def rendered(report: ClusterReport, width: int) -> RenderableType:
+def rendered(report: ClusterReport, width: int, *, wide: bool) -> RenderableType:
     """Return a report as text: an outage, a line for each node, what they wait for, the cluster, and what it lacks.
 
-    The last columns are left out if the table is wider than `width` characters.
+    With `wide`, it has all details. Without, the last columns are left out if the table is wider than `width`.
     """
-    rows = [{heading: escaped(cell) for heading, cell in _row(node).items()} for node in report.nodes]
-    columns = [(heading, [row[heading] for row in rows]) for heading in rows[0]]
+    rows = [_essentials(node) | (_details(node) if wide else {}) for node in report.nodes]
+    columns = [(heading, [escaped(row[heading]) for row in rows]) for heading in rows[0]]
+    if all(node.status.get("disk_bytes") is None for node in report.nodes):
+        columns = [(heading, cells) for heading, cells in columns if heading != _DISK_FREE]
     widths = [max(map(len, [heading, *cells])) + _COLUMN_GAP for heading, cells in columns]
-    while len(columns) > _COLUMNS_MIN and sum(widths[: len(columns)]) - _COLUMN_GAP > width:
+    while not wide and len(columns) > _COLUMNS_MIN and sum(widths[: len(columns)]) - _COLUMN_GAP > width:
         del columns[-1]
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for heading, _ in columns:
-        table.add_column(heading, justify="left" if heading in _LEFT_ALIGNED else "right", no_wrap=True)
-    for cells in zip(*(cells for _, cells in columns), strict=True):
-        table.add_row(*cells)
+    heading, *lines = _aligned(columns)
     reasons = [f"{node.name}: {node.reason}" for node in report.nodes if node.reason and node.state != "serving"]
-    disks = [text for node in report.nodes for text in _disk(node)]
-    below = [*reasons, *report.clock_faults, *disks, *_transactions(report), _summary(report), *notes(report)]
+    disks = [text for node in report.nodes for text in _disk(node, wide=wide)]
+    below = [
+        *reasons,
+        *report.clock_faults,
+        *disks,
+        *_transactions(report),
+        _summary(report, wide=wide),
+        *notes(report),
+    ]
     above = [Text(report.outage)] if report.outage else []
-    return Group(*above, table, *(Text(escaped(text)) for text in below))
+    return Group(*above, Text(heading, style="bold"), *map(Text, lines), *(Text(escaped(text)) for text in below))
+
+
+def _aligned(columns: list[tuple[str, list[str]]]) -> list[str]:
+    """Return the lines of a table. A table of rich would cut the cells of `--wide` to fit the terminal."""
+    padded = []
+    for heading, cells in columns:
+        width, pad = max(map(len, [heading, *cells])), str.ljust if heading in _LEFT_ALIGNED else str.rjust
+        padded.append([pad(cell, width) for cell in (heading, *cells)])
+    return [(" " * _COLUMN_GAP).join(cells).rstrip() for cells in zip(*padded, strict=True)]
 
 
 def _transactions(report: ClusterReport) -> list[str]:
@@ -78,7 +92,7 @@ def _transactions(report: ClusterReport) -> list[str]:
     return [f"prepared transactions: {count:,}, the oldest for {oldest_s} s"] if count else []
 
 
-def _disk(node: NodeReport) -> list[str]:
+def _disk(node: NodeReport, *, wide: bool) -> list[str]:
     """Return the lines about the disk of a node that stores its data."""
     fields = node.as_fields()
     if fields["disk_bytes"] is None:
@@ -88,38 +102,46 @@ def _disk(node: NodeReport) -> list[str]:
         f"{node.name}: {shown_bytes(fields['disk_bytes'])} on disk, {shown_bytes(fields['disk_free_bytes'])} free, "
         f"fsync {fields['fsync']}, writes take {typical_ms:.1f} ms, at most {max_ms:.1f} ms"
     )
-    return [text, *([f"{node.name}: {node.disk_refusal}"] if node.disk_refusal else [])]
+    return ([text] if wide else []) + ([f"{node.name}: {node.disk_refusal}"] if node.disk_refusal else [])
 
 
-def _row(node: NodeReport) -> dict[str, str]:
-    """Return the cells of a node by the headings of their columns."""
+def _essentials(node: NodeReport) -> dict[str, str]:
+    """Return the cells that tell whether a node works and has room, by the headings of their columns."""
     fields = node.as_fields()
-    memory = fields["memory_bytes"]
     addresses = [network.client for network in node.row.addresses.values()] if node.row else []
     return {
         "node": node.name,
         "client address": ", ".join(dict.fromkeys(addresses)) if node.address in addresses else node.address,
         "state": node.state,
-        "incarnation": _shown(fields["incarnation"]),
-        "role": node.role,
-        "table": _shown(fields["table_version"]),
-        "led": _shown(fields["partitions_led"]),
-        "held": _shown(fields["partitions_held"]),
-        "entries": _shown(fields["entries"]),
-        "memory": _shown(memory) if memory is None else shown_bytes(memory),
+        "leads": _shown(fields["partitions_led"]),
+        "in sync": f"{fields['partitions_in_sync']}/{fields['partitions_held']}",
+        "keys": _shown(fields["entries"]),
+        "memory": _shown_size(fields["memory_bytes"]),
+        _DISK_FREE: _shown_size(fields["disk_free_bytes"]),
+    }
+
+
+def _details(node: NodeReport) -> dict[str, str]:
+    """Return the further cells of `--wide`."""
+    fields = node.as_fields()
+    return {
         "operations": _shown(fields["operations"]),
         "connections": _shown(fields["connections"]),
+        "meta group": node.role,
+        "incarnation": _shown(fields["incarnation"]),
+        "table": _shown(fields["table_version"]),
         "version": str(fields["version"] or "-"),
         "protocol": str(fields["protocol"] or "-"),
     }
 
 
-def _summary(report: ClusterReport) -> str:
+def _summary(report: ClusterReport, *, wide: bool) -> str:
     cluster = report.cluster
     if cluster is None:
         return "no cluster table" if report.outage else "no cluster yet"
     partitions = cluster.partitions
-    text = f"cluster {cluster.id}, table version {cluster.table_version}, {len(partitions)} partitions"
+    text = f"cluster {cluster.id}" + (f", table version {cluster.table_version}" if wide else "")
+    text += f", {counted(len(report.nodes), 'node')}, {counted(len(partitions), 'partition')}"
     leaderless = sum(partition.leader is None for partition in partitions)
     lost = sum(partition.is_lost for partition in partitions)
     text += f", {leaderless} without a leader" if leaderless else ""
@@ -130,3 +152,7 @@ def _summary(report: ClusterReport) -> str:
 
 def _shown(number: int | None) -> str:
     return "-" if number is None else f"{number:,}"
+
+
+def _shown_size(size_bytes: int | None) -> str:
+    return "-" if size_bytes is None else shown_bytes(size_bytes)

@@ -102,7 +102,7 @@ class PlacementPlanner:
             return
         if self._steps is None:
             if self.absent:
-                self.waits_for = f"{self.absent[0]} is fenced, and may return"
+                self.waits_for = f"{self.absent[0]} is down, and may return"
                 return
             if now < self._due_at:
                 self.waits_for = "more nodes may join"

@@ -103,9 +103,9 @@ function healthOf({ name, why, outage, nodes, partitions }) {
   if (why) return ["bad", `Not serving: ${why}`];
   const problems = nodes.filter((node) => node.state !== "serving").map((node) => `${node.name} is ${node.state}`);
   const tests = {
-    "lost": (one) => one.is_lost,
-    "without a leader": (one) => !one.leader && !one.is_lost,
-    "under-replicated": (one) => one.leader && one.in_sync.length < one.replicas.length,
+    "are lost": (one) => one.is_lost,
+    "have no leader": (one) => !one.leader && !one.is_lost,
+    "are missing a replica": (one) => one.leader && one.in_sync.length < one.replicas.length,
   };
   for (const [text, test] of Object.entries(tests)) {
     const count = partitions.filter(test).length;
@@ -124,15 +124,16 @@ function nodeRow(node, previous) {
   const held = cluster.partitions.filter((one) => roleIn(one, node.name) !== "absent");
   const state = element("span", { class: `badge ${node.state === "serving" ? "good" : "bad"}` }, node.state);
   return row(
-    [node.name, state, node.zone ? `${node.address} (${node.zone})` : node.address, node.meta_role || MISSING],
+    [node.name, state, node.zone ? `${node.address} (${node.zone})` : node.address],
     [
       number(held.filter((one) => one.leader === node.name).length),
       `${held.filter((one) => one.in_sync.includes(node.name)).length} / ${held.length}`,
       number(node.entries),
       size(node.memory_bytes) + (node.max_memory_bytes ? ` / ${size(node.max_memory_bytes)}` : ""),
-      number(node.connections),
       rate >= 0 ? number(rate) : MISSING,
+      number(node.connections),
       duration(node.uptime_s),
+      node.meta_role || MISSING,
     ],
   );
 }

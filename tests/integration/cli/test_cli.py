@@ -260,15 +260,15 @@ def test_wrong_arguments_are_one_line_and_status_2(gimmal: Shell, words: list[st
 
 
 def test_status_shows_every_node(gimmal: Shell, gimmal_cluster: LocalCluster) -> None:
-    status, output, _ = gimmal("status")
+    status, output, _ = gimmal("status", "--wide")
     assert status == 0
     heading, *rows, last = output.splitlines()
     assert heading.split()[:4] == ["node", "client", "address", "state"]
-    assert [row.split()[:4] for row in rows] == [
-        [name, address, "serving", "1"] for name, address in gimmal_cluster.addresses.items()
+    assert [row.split()[:3] + row.split()[4:5] for row in rows] == [
+        [name, address, "serving", "256/256"] for name, address in gimmal_cluster.addresses.items()
     ]
-    assert sorted(row.split()[4] for row in rows) == ["leader", "voter", "voter"]
-    assert re.fullmatch(r"cluster [0-9a-f]{32}, table version \d+, 256 partitions", last)
+    assert sorted(row.split()[-5] for row in rows) == ["leader", "voter", "voter"]
+    assert re.fullmatch(r"cluster [0-9a-f]{32}, table version \d+, 3 nodes, 256 partitions", last)
 
 
 def test_status_as_json_agrees_with_the_nodes(gimmal: Shell, gimmal_cluster: LocalCluster, key: str) -> None:
@@ -294,7 +294,7 @@ def test_a_node_that_does_not_answer_is_unreachable(capsys: pytest.CaptureFixtur
         status, shown = gimmal.json("status", "--seeds", cluster.addresses["n1"], *node)
         states = {row["name"]: (row["state"], row["entries"]) for row in shown["nodes"]}
         assert (status, states) == (1, {"n1": ("serving", 0), "n2": ("unreachable", None)})
-        cluster.resume("n2")  # after 2 s without heartbeats, its state is "failed"
+        cluster.resume("n2")  # after 2 s without heartbeats, its state is "down"
         cluster.wait_healthy()
         cluster.pause("n2")
         output = gimmal("status", "--seeds", cluster.addresses["n1"], *node)[1]

@@ -81,7 +81,7 @@ def test_the_page_follows_a_killed_node_and_a_filling_queue(browser: Chrome) -> 
 
         cluster.kill("n3")
         fill(browser, thumbnails, 300, 650, 900, 1_200, 1_600)
-        wait_for_text(browser, "#health", "Degraded: n3 is fenced, 64 of 64 partitions under-replicated")
+        wait_for_text(browser, "#health", "Degraded: n3 is down, 64 of 64 partitions are missing a replica")
         wait_until(lambda: len(browser.find_elements(CSS, "#partitions .behind")) == 64, "n3 is out of sync")
         screenshot(browser, "body", "page-node-killed")
 

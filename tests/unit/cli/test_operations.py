@@ -192,10 +192,10 @@ def test_a_drain_says_what_it_waits_for(
     meta: Meta, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failed = replace(DRAINING, nodes=(replace(DRAINING.nodes[0], state="fenced"), *DRAINING.nodes[1:]))
-    facts: dict[str, int | str] = {"meta_role": "leader", "moves_wait_for": "n1 is fenced"}
+    facts: dict[str, int | str] = {"meta_role": "leader", "moves_wait_for": "n1 is down"}
     monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(failed, **facts))
     meta.clusters = [failed, failed, DRAINED]
-    reason = "waiting: n1 is fenced; if it will not return, run gimmal forget n1"
+    reason = "waiting: n1 is down; if it will not return, run gimmal forget n1"
     _, lines, errors = run(capsys, "drain", "n4")
     assert (lines, errors.splitlines()[1:]) == (["n4 is drained: stop it"], [f"n4: {reason}"])
 
@@ -384,7 +384,7 @@ def test_a_node_with_the_last_replicas_must_not_be_stopped(
     assert lines[2:] == [
         "1 partition has 1 of 3 replicas in sync",
         "1 partition has 2 of 3 replicas in sync",
-        "n3 has failed: start it again, or add a node",
+        "n3 is down: start it again, or add a node",
         "partition 1 cannot be written: too few replicas are in sync",
         "n1 must not be stopped: the meta group would have no majority",
         "n2 must not be stopped: the meta group would have no majority",
@@ -423,9 +423,9 @@ def test_nodes_that_do_not_reply_count_as_lost(
 
 
 def test_moves_that_have_not_begun_are_shown_with_their_reason() -> None:
-    facts: dict[str, int | str] = {"meta_role": "leader", "moves_wait_for": "n3 is fenced, and may return"}
+    facts: dict[str, int | str] = {"meta_role": "leader", "moves_wait_for": "n3 is down, and may return"}
     failed = cluster_of(node("n1"), node("n2"), node("n3", state="fenced"), partitions=[partition("n1", "n2")])
-    text = "no replica moves yet: n3 is fenced, and may return; if it will not return, run gimmal forget n3"
+    text = "no replica moves yet: n3 is down, and may return; if it will not return, run gimmal forget n3"
     assert text in notes(reported(failed, **facts))
 
 
@@ -446,7 +446,7 @@ def test_moves_are_shown_with_the_reason_of_a_delay() -> None:
 def test_a_failed_node_is_shown_with_the_next_step(names: str, next_step: str) -> None:
     rows = [node(name, state="fenced" if name == "n3" else "alive") for name in names.split()]
     lacking = cluster_of(*rows, partitions=[partition("n1", "n2", "n3", in_sync=("n1", "n2"))])
-    assert notes(reported(lacking)) == ["1 partition has 2 of 3 replicas in sync", f"n3 has failed: {next_step}"]
+    assert notes(reported(lacking)) == ["1 partition has 2 of 3 replicas in sync", f"n3 is down: {next_step}"]
 
 
 def test_too_few_nodes_and_a_pause_are_shown() -> None:

@@ -108,17 +108,24 @@ def test_each_node_is_a_line_with_its_state_and_role(nodes: Nodes, capsys: pytes
     nodes.statuses["n2:1"] = status_of("n2", state="joining", why="n2 is not registered", table_version=6)
     assert main(["status"]) == 0
     heading, *rows, why, last = capsys.readouterr().out.splitlines()
-    assert heading.split() == [
-        *("node", "client", "address", "state", "incarnation", "role", "table"),
-        *("led", "held", "entries", "memory", "operations", "connections", "version", "protocol"),
-    ]
-    assert [row.split() for row in rows] == [
-        ["n1", "n1:1", "serving", "1", "leader", "7", "2", "4", "1,234", "2.0", "KiB", "5", "12", "0.1.0", "3"],
-        ["n2", "n2:1", "joining", "2", "voter", "6", "2", "4", "1,234", "2.0", "KiB", "5", "12", "0.1.0", "3"],
-        ["n3", "n3:1", "unreachable", "3", "none", "-", "2", "4", "-", "-", "-", "-", "-", "-"],
+    assert [heading, *rows] == [
+        "node  client address  state        leads  in sync   keys   memory",
+        "n1    n1:1            serving          2      4/4  1,234  2.0 KiB",
+        "n2    n2:1            joining          2      4/4  1,234  2.0 KiB",
+        "n3    n3:1            unreachable      2      4/4      -        -",
     ]
     assert why == "n2: n2 is not registered"
-    assert last == f"cluster {CLUSTER.id}, table version 7, 4 partitions"
+    assert last == f"cluster {CLUSTER.id}, 3 nodes, 4 partitions"
+
+    assert main(["status", "--wide"]) == 0
+    wide_heading, *wide_rows, _, last = capsys.readouterr().out.splitlines()
+    assert [wide.removeprefix(row) for wide, row in zip([wide_heading, *wide_rows], [heading, *rows], strict=True)] == [
+        "  operations  connections  meta group  incarnation  table  version  protocol",
+        "           5           12  leader                1      7    0.1.0         3",
+        "           5           12  voter                 2      6    0.1.0         3",
+        "           -            -  none                  3      -        -         -",
+    ]
+    assert last == f"cluster {CLUSTER.id}, table version 7, 3 nodes, 4 partitions"
 
 
 def test_partitions_without_leader_and_lost_partitions_are_counted(
@@ -185,6 +192,9 @@ def test_the_disk_of_a_node_that_stores_its_data_is_shown(nodes: Nodes, capsys: 
     nodes.statuses["n3:1"] = status_of("n3", storage="disk", **DISK)
     assert shown(capsys)["nodes"][2].items() >= DISK.items()
     main(["status"])
+    heading, first, _, third, _ = capsys.readouterr().out.splitlines()
+    assert (heading[-9:], first[-9:], third[-9:]) == ("disk free", "        -", "  5.0 GiB")
+    main(["status", "--wide"])
     text = "n3: 3.0 MiB on disk, 5.0 GiB free, fsync always, writes take 0.4 ms, at most 12.0 ms"
     assert text in capsys.readouterr().out.splitlines()
     nodes.statuses["n3:1"]["disk_refusal"] = "the disk is full"
@@ -220,7 +230,7 @@ def test_a_fenced_node_without_a_reply_has_failed(nodes: Nodes, capsys: pytest.C
     nodes.statuses["n3:1"] = status_of("n3", state="loading")
     assert [row["state"] for row in shown(capsys)["nodes"]] == ["serving", "serving", "loading"]
     del nodes.statuses["n3:1"]
-    assert [row["state"] for row in shown(capsys)["nodes"]] == ["serving", "serving", "failed"]
+    assert [row["state"] for row in shown(capsys)["nodes"]] == ["serving", "serving", "down"]
 
 
 @pytest.mark.parametrize(
@@ -261,8 +271,8 @@ def test_without_a_cluster_each_node_shows_its_reason_for_waiting(
     nodes.statuses = {"n1:1": waiting | {"incarnation": 0}}
     assert main(["status", "--seeds", "n1:1,n2:1"]) == 1
     _, first, second, why, last = capsys.readouterr().out.splitlines()
-    assert first.split()[:5] == ["n1", "n1:1", "founding", "0", "none"]
-    assert second.split()[:5] == ["n2:1", "n2:1", "unreachable", "-", "none"]
+    assert first.split()[:3] == ["n1", "n1:1", "founding"]
+    assert second.split()[:3] == ["n2:1", "n2:1", "unreachable"]
     assert (why, last) == ("n1: n1 waits for 2 more nodes", "no cluster yet")
     report = shown(capsys)
     assert (report["cluster"], report["table_version"]) == (None, 0)
@@ -321,7 +331,7 @@ def test_watch_on_a_terminal_updates_one_table(
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("COLUMNS", "160")
-    assert main(["status", "--watch"]) == 0
+    assert main(["status", "--watch", "--wide"]) == 0
     output = capsys.readouterr().out
     assert "\x1b[?25l" in output  # the cursor is hidden meanwhile
     assert output.rstrip().endswith("\x1b[?25h")
@@ -333,13 +343,13 @@ def test_a_narrow_terminal_shows_fewer_columns_instead_of_truncated_ones(
 ) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setenv("COLUMNS", "63")
+    monkeypatch.setenv("COLUMNS", "50")
     assert main(["status"]) == 0
     heading, *rows = capsys.readouterr().out.splitlines()[:4]
     assert re.sub(r"\x1b\[\d*m", "", heading).split() == [
-        *("node", "client", "address", "state", "incarnation", "role", "table", "led")
+        *("node", "client", "address", "state", "leads", "in", "sync")
     ]
-    assert rows[0].split() == ["n1", "n1:1", "serving", "1", "leader", "7", "2"]
+    assert rows[0].split() == ["n1", "n1:1", "serving", "2", "4/4"]
 
 
 @pytest.mark.parametrize("interval", ["0", "-1", "nan", "inf", "soon"])

@@ -109,7 +109,7 @@ def test_the_table_of_a_status_is_escaped() -> None:
     status: NodeStatus = {"name": HOSTILE, "state": "joining\x1b", "why": HOSTILE, "meta_role": "[bold]\r"}
     report = ClusterReport(None, (NodeReport("127.0.0.1:1", None, status),))
     output = io.StringIO()
-    Console(file=output, width=500, markup=False).print(rendered(report, 500))
+    Console(file=output, width=500, markup=False).print(rendered(report, 500, wide=True))
     lines = output.getvalue().splitlines()
     assert len(lines) == 4
     assert all(map(is_printable, lines))

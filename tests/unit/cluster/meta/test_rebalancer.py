@@ -117,7 +117,7 @@ def test_a_drain_that_needs_a_lost_node_names_it_until_an_operator_gives_it_up()
     cluster.do(commands.SET_WEIGHT, "c", 0, True)
     cluster.wait(10)
     assert cluster.moving() == 16, "one replica is no majority of two"
-    assert cluster.rebalancer.status()["moves_wait_for"] == "b is fenced"
+    assert cluster.rebalancer.status()["moves_wait_for"] == "b is down"
     cluster.do(commands.SET_WEIGHT, "b", 0, True)
     cluster.wait(10)
     assert (cluster.held(), cluster.moving()) == ({"a": 16}, 0)
@@ -130,7 +130,7 @@ def test_no_plan_begins_while_a_node_may_return() -> None:
     cluster.fence("b")
     cluster.join("d")
     assert cluster.wait(LOST - 1) == 0
-    assert cluster.rebalancer.status()["moves_wait_for"] == "b is fenced, and may return"
+    assert cluster.rebalancer.status()["moves_wait_for"] == "b is down, and may return"
     cluster.wait(10)
     assert cluster.held() == {"a": 16, "c": 16, "d": 16}
     assert cluster.moved == 16
