@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from random import Random
 from typing import Any
 
+from gimmal.store import positions
 from gimmal.store.collection import pack_score
 from gimmal.store.lists import DIGEST, digest_of_items
 from gimmal.store.queues.commands import CLIENT_BYTES, GROUP, ShardKey
@@ -25,6 +26,7 @@ CLIENT = bytes(range(CLIENT_BYTES))
 
 _NUMBERS = (0, 0, 0, 1, 1, 2, 3, 5, 8, 1_000, 60_000)
 _PARTITIONS = 4  # the fewest that a test has
+(_POSITION,) = positions.beyond(None, 1, is_right=True)
 _RULE_ATTEMPTS = 10_000
 
 
@@ -76,7 +78,7 @@ def _byte_strings(shape: Bytes) -> tuple[bytes, ...]:
     if shape is DIGEST:
         return (digest_of_items([CLIENT]),)
     known = b"", CLIENT, pack_integer(7), b"\xa4text", (1).to_bytes(8, "big") + pack_integer(7)
-    return tuple(filter(shape.accepts, (*known, pack_score(1.5)))) or (bytes(shape.low),)
+    return tuple(filter(shape.accepts, (*known, pack_score(1.5), _POSITION))) or (bytes(shape.low),)
 
 
 def command_of(spec: Spec, rng: Random | None = None, known: Sequence[Any] = ()) -> Command:

@@ -25,7 +25,7 @@ from gimmal.replication.replica import Replica
 from gimmal.security.access import Access
 from gimmal.store import keys as kv
 from gimmal.store import lists, members, snapshot
-from gimmal.store.collection import HASH, LIST, SORTED_SET, Collection, kind_in, pack_score
+from gimmal.store.collection import HASH, SORTED_SET, kind_in, pack_score
 from gimmal.store.engine import READ_STATE, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
@@ -245,14 +245,9 @@ def usage_of(engine: Engine) -> Footprint:
     return replace(engine.keys.footprint)
 
 
-def members_of(found: Collection) -> list[Any]:
-    """Return what clients can see of a collection. The positions in a list are hidden from them."""
-    return [value if found.kind == LIST else (member, value) for member, value in found.members.items()]
-
-
 def contents_of(engine: Engine, now_ms: int) -> tuple[Any, ...]:
     """Return what a backup has to keep. Messages in flight are ready again, so it has no states of deliveries."""
-    members_by_key = {key: members_of(found) for key, found in engine.keys.collections.items()}
+    members_by_key = {key: list(found.members.items()) for key, found in engine.keys.collections.items()}
     keys = {
         key: (record, engine.keys.expires_at_ms.get(key), members_by_key.get(key))
         for key, record in engine.keys.records.items()
@@ -496,7 +491,6 @@ def test_a_client_needs_a_permission_for_all_that_it_changes(spec: Spec) -> None
 # removes an expired key before the handler meets it.
 
 _SEQ, _NOW_MS = 100, 1_000
-_LOADS = kv.LOAD, members.LOAD_COLLECTION, lists.LOAD_LIST
 
 
 def with_keys() -> Engine:
@@ -558,7 +552,7 @@ def test_a_changed_value_gets_the_version_of_its_entry(spec: Spec) -> None:
         before = values_of(engine)
         apply_to(engine, command)
         for key, value in values_of(engine).items():
-            is_restored = key not in before and spec.code in _LOADS  # with its version
+            is_restored = key not in before and spec.code in (kv.LOAD, members.LOAD_COLLECTION)  # with its version
             if value != before.get(key) and not is_restored:
                 assert kv.version_of(engine.keys.records[key]) == _SEQ, f"the record of {key!r} must start with `seq`"
 

@@ -397,11 +397,10 @@ def collection_commands(frozen: Frozen, key: bytes) -> Iterator[Command]:
     pairs = portions(found.members.items(), _COMMAND_BYTES)
     version = kv.version_of(frozen.records[key])
     at_ms = frozen.expires_at_ms.get(key, 0)
+    yield members.LOAD_COLLECTION, key, found.kind, next(pairs), at_ms, version
     if found.kind == LIST:
-        yield lists.LOAD_LIST, key, next(pairs)[1::2], at_ms, version
         yield from ((lists.PUSH, key, more[1::2], 0, True, bool(at_ms)) for more in pairs)
     else:
-        yield members.LOAD_COLLECTION, key, found.kind, next(pairs), at_ms, version
         yield from ((members.PUT_MEMBERS, key, found.kind, more, 0, kv.NX | members.KEY_EXISTS, None) for more in pairs)
 
 

@@ -10,7 +10,6 @@ from typing import Any, Final, TypeVar
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow, intercepted
 from gimmal.store.keys import LOAD
-from gimmal.store.lists import LOAD_LIST
 from gimmal.store.members import LOAD_COLLECTION
 from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_RETAINED
 from gimmal.store.queues.schedules import LOAD_SCHEDULE
@@ -50,7 +49,7 @@ def moved(command: Command, ahead_ms: int) -> Command:
     return command
 
 
-_TIME_PLACES: Final = {LOAD_COLLECTION: 4, LOAD_LIST: 3, LOAD_SCHEDULE: 5}
+_TIME_PLACES: Final = {LOAD_COLLECTION: 4, LOAD_SCHEDULE: 5}
 """Where these commands have their only time. The other numbers of a schedule are dates."""
 
 

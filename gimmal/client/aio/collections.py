@@ -614,7 +614,7 @@ class AsyncCollections(AsyncKeys):
         Return the new length of the list, -1 if `pivot` is not in it, or 0 if there is no such key.
 
         Raises:
-            TooLarge: there is no position left at this place. This takes about 4,000 insertions in a row, each between
+            TooLarge: there is no position left at this place. This takes millions of insertions in a row, each between
                 the two previous ones.
         """
         return await self._write_members(lists.linsert(self._values, key, where, pivot, item), timeout)

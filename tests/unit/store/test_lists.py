@@ -13,6 +13,8 @@ from gimmal.store import keys as kv
 from gimmal.store import lists, positions, snapshot, sorted_map
 from gimmal.store.collection import LIST
 from gimmal.store.footprint import Footprint
+from gimmal.store.members import LOAD_COLLECTION
+from gimmal.store.memory import growth
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.commands import COMMIT, ID_BYTES
 from gimmal.wire import limits
@@ -87,13 +89,44 @@ def test_a_series_of_insertions_keeps_short_positions(db: Direct, pattern: str) 
     assert max(len(position) for position, _ in db.engine.keys.collections[b"k"].members.items()) <= 24
 
 
-def test_insertions_that_zigzag_are_refused_in_the_end(db: Direct, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "MEMBER_BYTES_MAX", 32)
+def zigzag(db: Direct, number: int) -> int:
+    """Insert a number between the two before it."""
+    return db.linsert("k", "BEFORE" if number % 2 else "AFTER", number - 1, number)
+
+
+def after_zigzag(last: int) -> list[int]:
+    return [*range(1, last + 1, 2), *range(0, last + 1, 2)[::-1]]
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 0), (1, 600), (600, 0), (600, 600)])
+def test_insertions_that_zigzag_keep_short_positions(db: Direct, before: int, after: int) -> None:
+    db.rpush("k", *["before"] * before)
+    db.rpush("k", 0, *["after"] * after)
+    for number in range(1, 1_501):
+        size_bytes = db.engine.keys.footprint.size_bytes
+        _, most = growth(db.engine.keys, db.engine.queues, (lists.INSERT, b"k", b"", b"123", True))
+        zigzag(db, number)
+        assert db.engine.keys.footprint.size_bytes - size_bytes <= most
+    assert db.lrange("k", 0, -1) == [*["before"] * before, *after_zigzag(1_500), *["after"] * after]
+    assert db.lpos("k", 1_499) == before + 749
+    assert max(len(position) for position, _ in db.engine.keys.collections[b"k"].members.items()) <= 64
+
+
+def test_two_neighbours_that_converge_for_ever_leave_room(db: Direct, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only two positions are long, so renumbering many items would save nothing."""
+    monkeypatch.setattr(limits, "MEMBER_BYTES_MAX", 512)
+    db.rpush("k", *["before"] * 300, -1, 0, *["after"] * 300)
+    for number in range(1, 4_200):
+        assert zigzag(db, number) == 603
+        db.lrem("k", 1, number - 2)
+
+
+def test_an_insertion_without_any_position_is_refused(db: Direct, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MEMBER_BYTES_MAX", 16)
+    monkeypatch.setattr(positions, "spread", lambda *_: [])
     db.rpush("k", "first", 0)
-    outcomes = [outcome_of(db.linsert, "k", "BEFORE" if one % 2 else "AFTER", one - 1, one) for one in range(1, 200)]
-    last = outcomes.index(TooLarge)
-    assert last >= 3 * 32
-    assert db.lrange("k", 1, -1) == [*range(1, last + 1, 2), *range(0, last + 1, 2)[::-1]]
+    last = [outcome_of(zigzag, db, number) for number in range(1, 100)].index(TooLarge)
+    assert db.lrange("k", 1, -1) == after_zigzag(last)
 
 
 def test_positions_stay_short_in_a_list_whose_items_are_replaced_at_random() -> None:
@@ -150,6 +183,12 @@ def test_a_snapshot_with_an_impossible_position_is_refused(db: Direct) -> None:
     db.engine.keys.change_members(b"k", LIST, {b"\xff" * 8: b"\x01"})  # a push behind it would overflow
     with pytest.raises(ValueError, match="malformed member"):
         assembled(snapshot.chunks(db.engine.freeze(), 200))
+
+
+def test_a_backup_with_a_position_at_the_end_of_the_range_is_refused(db: Direct) -> None:
+    last = b"\xbf" + b"\xff" * 7  # after a push behind it, no snapshot would load
+    with pytest.raises(InvalidArgument, match="the backup is damaged"):
+        db._run(db._commands.one((LOAD_COLLECTION, b"k", LIST, (last, b"\x01"), 0, 0)), None)
 
 
 def test_only_a_change_gives_a_new_version(db: Direct) -> None:
