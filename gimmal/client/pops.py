@@ -1,22 +1,24 @@
 """Takes items from the ends of lists: pops, moves, and the wait for an item. Decision 0042 has the reasons.
 
 Each item goes to one caller, also if a write is sent again. Small items take one write. Large ones are read first, and
-then removed unless another caller was faster.
+then removed unless another caller was faster. Items that a caller does not get are put back: after an error or an
+interrupt by the pop itself, and after a timeout by its sequel (`gimmal.client.core.sequels`).
 """
 
 import logging
 import math
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from gimmal.client.collections.lists import first_items, is_right
 from gimmal.client.collections.reads import item_value
 from gimmal.client.collections.writes import item_portions
 from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import BackgroundStep, Flow
 from gimmal.client.keys.watch import KEYS_MAX, KeyWatch, wait_for_records
 from gimmal.client.numbers import integer, seconds
@@ -24,11 +26,11 @@ from gimmal.client.transactions.commit import commit
 from gimmal.client.values import Values
 from gimmal.errors import Conflict, GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import lists
-from gimmal.store.transactions.commands import ID_BYTES
+from gimmal.store.transactions.commands import ACK_MARK, ID_BYTES
+from gimmal.timing.backoff import backoff_s
+from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.codec import unpack_tree
-
-T = TypeVar("T")
 
 Decode: TypeAlias = Callable[[Key, bytes], Any]
 """Returns the value of a stored item of a key."""
@@ -37,6 +39,16 @@ Attempt: TypeAlias = Callable[[Key], Flow[list[Any]]]
 """Takes items from a list, and returns them; none if it is empty."""
 
 logger = logging.getLogger("gimmal.client")
+
+_PAUSE_FACTOR: Final = 4
+_PAUSE_MAX_S: Final = 0.25
+"""The first pause after a conflict as a multiple of the time that the lost attempt took, and the longest one."""
+
+_CLOSE_POLLS_EVERY_S: Final = 0.005
+
+
+class PopTimeout(OperationTimeout):
+    """A pop has no reply yet. The client still waits for it, and then puts the items back."""
 
 
 def decoder(values: Values) -> Decode:
@@ -58,6 +70,23 @@ def _was_not_applied(error: GimmalError) -> bool:
     return not error.maybe_applied if isinstance(error, OperationTimeout) else isinstance(error, Unavailable)
 
 
+def _pause(commands: Commands, key: bytes, conflicts: int, tried_at: float) -> Flow[None]:
+    """Wait after another caller was faster, or until the list is empty. Else all would meet again at the next item."""
+    pause_s = backoff_s(conflicts, _PAUSE_FACTOR * (time.monotonic() - tried_at), _PAUSE_MAX_S)
+    yield from wait_for_records(commands, {key: None}, pause_s)
+
+
+def ending_pops(commands: Commands, core: ClientCore, until: float) -> Iterator[float]:
+    """Begin no more pops, and yield pauses in seconds until the others have ended. The last is 0 if some remain."""
+    commands.open_pops.is_closing = True
+    while count := len(commands.open_pops.running) + len(core.sequels.calls):
+        if time.monotonic() >= until:
+            logger.warning("the client closes during pops of lists, whose items may be lost: %d", count)
+            yield 0.0
+            return
+        yield _CLOSE_POLLS_EVERY_S
+
+
 # -- pops ---------------------------------------------------------------------------------------------------------
 
 
@@ -74,22 +103,25 @@ class _Pop:
         self._key = key
         self._is_right = is_right
         self._items: list[bytes] = []
+        self._read: Sequence[bytes] = ()  # the items that the latest TAKE names
         self._ttl_ms = 0
+        self._conflicts = 0
         self._interrupt: BaseException | None = None
 
     def run(self, count: int, decode: Callable[[bytes], Any]) -> Flow[list[Any]]:
-        try:
-            has_more = True
-            while has_more and len(self._items) < count:
-                has_more = yield from self._remove(min(count - len(self._items), limits.MEMBERS_MAX))
+        with self._commands.open_pops.one():
+            try:
+                has_more = True
+                while has_more and len(self._items) < count:
+                    has_more = yield from self._remove(min(count - len(self._items), limits.MEMBERS_MAX))
+                    self._raise_interrupt()
+                return list(map(decode, self._items))
+            except GeneratorExit:
+                raise
+            except BaseException:
+                yield from self._put_back()
                 self._raise_interrupt()
-            return list(map(decode, self._items))
-        except GeneratorExit:
-            raise
-        except BaseException:
-            yield from self._push_back()
-            self._raise_interrupt()
-            raise
+                raise
 
     def _raise_interrupt(self) -> None:
         if self._interrupt is not None:
@@ -97,49 +129,83 @@ class _Pop:
 
     def _remove(self, count: int) -> Flow[bool]:
         """Try to remove items. Return whether the list has more."""
-        commands, key = self._commands, self._key
-        reply = yield from self._write(commands.one((lists.POP, key, count, self._is_right)))
-        if reply is not None:
-            packed, left, self._ttl_ms = reply
-            items = unpack_tree(packed)
-        else:
+        command: Command = lists.POP, self._key, count, self._is_right
+        if (reply := (yield from self._write(command))) is None:
             self._raise_interrupt()
-            if not (items := (yield first_items(commands, key, count, is_right=self._is_right))):
+            self._read = yield first_items(self._commands, self._key, count, is_right=self._is_right)
+            if not self._read:
                 return False
-            take = lists.TAKE, key, len(items), self._is_right, lists.digest_of_items(items)
+            command = lists.TAKE, self._key, len(self._read), self._is_right, lists.digest_of_items(self._read)
+            tried_at = time.monotonic()
             try:
-                _, left, self._ttl_ms = yield from self._write(commands.one(take))
+                reply = yield from self._write(command)
             except Conflict:
+                self._raise_interrupt()
+                yield from _pause(self._commands, self._key, self._conflicts, tried_at)
+                self._conflicts += 1
                 return True
+        items, left, self._ttl_ms = self._removed(command, reply)
         self._items += items
         return bool(left)
 
-    def _write(self, call: Call[T]) -> Flow[T]:
+    def _removed(self, command: Command, reply: Any) -> tuple[Sequence[bytes], int, int]:
+        """Return the items that a POP or TAKE has removed, the number of those left, and the TTL of the list."""
+        first, left, ttl_ms = reply
+        return unpack_tree(first) if command[0] == lists.POP else self._read, left, ttl_ms
+
+    def _write(self, command: Command) -> Flow[Any]:
         """Return the result of a write, also after an interrupt: only the reply shows which items it has removed."""
-        call.outlasts_interrupts = True
+        call = self._commands.one(command)
+        call.outlasts_interrupts, call.follow_up = True, self._follow_up
         started_at = time.monotonic()
         while True:
             try:
-                result: T = yield call
-            except (GeneratorExit, GimmalError):
+                return (yield call)
+            except GeneratorExit:
                 raise
+            except GimmalError as error:
+                if call.sequel is None:
+                    raise
+                yield BackgroundStep(call.sequel)
+                text = f"{error}. If a reply still arrives, this client puts the items back"
+                raise PopTimeout(text, maybe_applied=True) from None
             except BaseException as interrupt:
                 self._interrupt = self._interrupt or interrupt
                 if not call.first or time.monotonic() > started_at + call.timeout:
                     raise
-            else:
-                return result
 
-    def _push_back(self) -> Flow[None]:
-        """Restore the end of the list, and its time to live if the pop has deleted the key."""
+    def _undoing(self, items: Sequence[bytes], ttl_ms: int) -> Command:
+        """Return the write that restores the end of the list, and its time to live if a pop has deleted the key."""
+        return lists.PUT_BACK, self._key, tuple(items), ttl_ms, self._is_right
+
+    def _put_back(self) -> Flow[None]:
         for items in item_portions(reversed(self._items), limits.PAGE_BYTES_MAX):
-            push = lists.PUSH, self._key, items, self._ttl_ms, self._is_right, False
+            command = self._undoing(items, self._ttl_ms)
             try:
-                yield from self._write(self._commands.one(push))
+                yield from self._write(command)
+            except PopTimeout:
+                continue  # its sequel reports a failure
             except GimmalError as error:
-                logger.warning("items of a failed pop may be lost: %d of key %r: %s", len(items), self._key, error)
+                self._warn(error)
                 if _was_not_applied(error):
-                    yield BackgroundStep(self._commands.one(push))
+                    yield BackgroundStep(self._commands.one(command))
+
+    def _follow_up(self, sequel: Call[Any]) -> Command | None:
+        """Return the write that undoes one that has ended after its timeout, or None if there is nothing to undo."""
+        ((_, command),) = sequel.parts
+        try:
+            reply = sequel.outcome()
+        except GimmalError as error:
+            if command[0] == lists.PUT_BACK or (isinstance(error, OperationTimeout) and error.maybe_applied):
+                self._warn(error)
+            return None
+        if command[0] == lists.PUT_BACK or reply is None:
+            return None
+        items, _, ttl_ms = self._removed(command, reply)
+        return self._undoing(items[::-1], ttl_ms) if items else None
+
+    def _warn(self, error: GimmalError) -> None:
+        logger.warning("items of a failed pop may be lost: key %r: %s", self._key, error)
 
 
 # -- moves --------------------------------------------------------------------------------------------------------
@@ -154,21 +220,30 @@ def mover(commands: Commands, decode: Decode, destination: Key, src: object, des
 def _move(
     commands: Commands, decode: Decode, source: Key, *, to_key: bytes, from_right: bool, to_right: bool
 ) -> Flow[list[Any]]:
-    from_key = encode_key(source)
+    from_key, conflicts = encode_key(source), 0
     single = commands.one((lists.MOVE, from_key, to_key, from_right, to_right))
-    if single.parts[0][0] == commands.part((lists.MOVE, to_key))[0] and (moved := (yield single)) is not None:
-        return [decode(source, item) for item in moved]
-    while items := (yield first_items(commands, from_key, 1, is_right=from_right)):
-        take = commands.part((lists.TAKE, from_key, 1, from_right, lists.digest_of_items(items)))
-        push = commands.part((lists.PUSH, to_key, items, 0, to_right, False))
-        # A list that is rotated must not become empty, or it would lose its time to live.
-        steps = [take, push] if from_key != to_key else [push, take] if from_right != to_right else []
-        try:
-            yield from commit(steps, partial(os.urandom, ID_BYTES))
-        except Conflict:
-            continue  # another caller has taken the item
-        return [decode(source, items[0])]
-    return []
+    with commands.open_pops.one():
+        if single.parts[0][0] == commands.part((lists.MOVE, to_key))[0] and (moved := (yield single)) is not None:
+            return [decode(source, item) for item in moved]
+        while items := (yield first_items(commands, from_key, 1, is_right=from_right)):
+            take = commands.part((lists.TAKE, from_key, 1, from_right, lists.digest_of_items(items)))
+            push = commands.part((lists.PUSH, to_key, items, 0, to_right, False))
+            # A list that is rotated must not become empty, or it would lose its time to live.
+            steps = [take, push] if from_key != to_key else [push, take] if from_right != to_right else []
+            tried_at = time.monotonic()
+            try:
+                yield from commit(steps, _id_of_a_move)
+            except Conflict:
+                yield from _pause(commands, from_key, conflicts, tried_at)
+                conflicts += 1
+            else:
+                return [decode(source, items[0])]
+        return []
+
+
+def _id_of_a_move() -> bytes:
+    """Return a transaction id with the mark that lets a full node accept the transactions of workers."""
+    return ACK_MARK + os.urandom(ID_BYTES - len(ACK_MARK))
 
 
 # -- several lists, and waiting -----------------------------------------------------------------------------------
@@ -216,8 +291,10 @@ def when_ready(
             if (found := (yield from from_first(commands, keys, attempt))) is not None:
                 return found
         except GimmalError as error:
-            if not _was_not_applied(error) or time.monotonic() >= until:
+            if not (_was_not_applied(error) or isinstance(error, PopTimeout)) or time.monotonic() >= until:
                 raise
         left_s = until - time.monotonic()
-        if left_s <= 0 or not (yield from KeyWatch(commands, dict.fromkeys(keys, 0), left_s).next_changes()):
+        if left_s <= 0:
+            return None
+        if not (yield from KeyWatch(commands, dict.fromkeys(keys, 0), left_s, in_line=True).next_changes()):
             return None

@@ -30,6 +30,7 @@ from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
 from gimmal.client.options import KeySource, options_of, url_of
 from gimmal.client.per_process import PerProcess
+from gimmal.client.pops import ending_pops
 from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.pubsub.receiver import Receiver
 from gimmal.client.queues.shards import QueueCache
@@ -165,16 +166,24 @@ class AsyncClient(AsyncOperations, ProcessBound):
         Without a `timeout`, an outage does not block this call for ever: as soon as one submitted message has timed
         out, the unsent messages of its queue fail with `ClientClosed`.
 
+        It also waits for the pops of lists that are under way, so that their items reach the callers or return to the
+        list. That wait is no longer than the client's own timeout.
+
         The last client of a local store also waits for the store's node to exit, again for at most `timeout` seconds.
 
         Returns:
-            True if all handlers have finished. False if not, or if a submitted message has no reply, or has failed with
-                an error that no `flush` has raised.
+            True if all handlers have finished. False if not, if a pop has not ended, or if a submitted message has no
+                reply or has failed with an error that no `flush` has raised.
         """
         limit_s = math.inf if timeout is None else wait_seconds(timeout)
         give_up_at = time.monotonic() + limit_s
         have_ended = await stop_all(list(self._consumers), limit_s)
         have_ended &= await self._producer.get().close(max(0.0, give_up_at - time.monotonic()))
+        if self._network_client is not None:
+            ends_at = min(give_up_at, time.monotonic() + self._timeout)
+            for pause_s in ending_pops(self._commands, self._network_client.core, ends_at):
+                have_ended &= bool(pause_s)
+                await asyncio.sleep(pause_s)
         self._is_closed = True
         self._why_closed = "this client was closed: connect a new one"
         if self._connecting is not None and not self._connecting.done():

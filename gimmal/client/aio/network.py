@@ -145,7 +145,8 @@ class AsyncNetworkClient:
         if self._why_closed is None:
             if step.ended is not None:
                 self.core.forget(step.ended)
-            self.core.start(step.call, BACKGROUND_TIMEOUT_S, time.monotonic())
+            if not step.call.first:
+                self.core.start(step.call, BACKGROUND_TIMEOUT_S, time.monotonic())
             self._send()
 
     def _start_unsent(self, call: Call[Any], deadline: Deadline) -> None:

@@ -21,6 +21,7 @@ from gimmal.client.core.permits import Permits
 from gimmal.client.core.recent_reads import RecentReads
 from gimmal.client.core.retry import ErrorBuilder
 from gimmal.client.core.routing import Link, Routes
+from gimmal.client.core.sequels import Sequels
 from gimmal.client.core.table_refresh import RefreshWaiters, TableRefresh
 from gimmal.cluster.table import NodeRow, Table
 from gimmal.compilation import mypyc_attr
@@ -52,6 +53,7 @@ class ClientCore:
         self.on_new_cluster: Callable[[], None] = lambda: None  # called before calls continue in another cluster
         self.problem_by_address: dict[str, str] = {}  # why nodes do not serve this client, the latest last
         self.counters: Counter[str] = Counter()
+        self.sequels = Sequels()
         self._routes = Routes(seeds, network, now)
         self._rng = rng
         self._now = now
@@ -73,7 +75,9 @@ class ClientCore:
         """Create the state that depends on the cluster, but the table and the routes."""
         self.cluster_check = ClusterCheck(self._seeds)
         self._table_refresh = TableRefresh(self._rng, self._now)
-        self._pending_operations = PendingOperations(self._routes, self._table_refresh, self.counters, self._rng)
+        self._pending_operations = PendingOperations(
+            self._routes, self._table_refresh, self.sequels, self.counters, self._rng
+        )
         self._call_by_number = self._pending_operations.call_by_number
         self._write_sessions = self._pending_operations.write_sessions
         self.recent_reads = RecentReads(self._call_by_number, self._write_sessions)
@@ -382,7 +386,13 @@ class ClientCore:
             and address in self._routes.links
         ):
             self._table_refresh.on_newer_version(address, message.table_version, now)
+        if self.sequels.calls:
+            self._follow_up()
         return finished
+
+    def _follow_up(self) -> None:
+        for sequel in self.sequels.follow_up():
+            self.start(sequel, limits.TIMEOUT_MAX_S, self._now)
 
     def _on_reply(self, address: str, reply: Reply) -> list[Call[Any]]:
         link = self._routes.links.get(address)
@@ -536,6 +546,8 @@ class ClientCore:
             self._ask_for_cluster(self.cluster_check.to_ask(self._connected(), now))
         if self._write_sessions.held:
             self._pending_operations.release_held()
+        if self.sequels.calls:
+            self._follow_up()
         return finished
 
     def _check_deadlines(self, now: float) -> list[Call[Any]]:

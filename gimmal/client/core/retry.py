@@ -101,6 +101,11 @@ class Attempts:
         self.is_uncertain = self.attempts - is_waiting - self._refused > 1
         self._refused += is_attempt_over
 
+    def renew(self) -> None:
+        """Allow as many further attempts as a new operation has. Earlier ones may still be applied."""
+        self._refused -= self.attempts - 1
+        self.attempts = 1
+
 
 class Retries:
     """The attempts of all operations of one client, by number."""

@@ -41,7 +41,9 @@ class Change(NamedTuple, Generic[Value_co]):
 class KeyWatch:
     """The checked arguments of one `watch` or `watch_any`, and the versions that its caller has seen."""
 
-    def __init__(self, commands: Commands, after: Mapping[Any, int | None], timeout: Duration | None) -> None:
+    def __init__(
+        self, commands: Commands, after: Mapping[Any, int | None], timeout: Duration | None, *, in_line: bool = False
+    ) -> None:
         if not isinstance(after, Mapping):
             raise TypeError(f"expected a mapping of keys to versions, not {type(after).__name__}")
         if not 0 < len(after) <= KEYS_MAX:
@@ -54,6 +56,7 @@ class KeyWatch:
         }
         wait_s = math.inf if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
         self._until = time.monotonic() + wait_s
+        self._in_line = in_line
         self._has_asked = False
 
     @property
@@ -66,7 +69,9 @@ class KeyWatch:
         while self.left_s or not self._has_asked:
             self._has_asked = True
             try:
-                records = yield from wait_for_records(self._commands, self._versions, self.left_s)
+                records = yield from wait_for_records(
+                    self._commands, self._versions, self.left_s, in_line=self._in_line
+                )
             except (Unavailable, OperationTimeout):
                 if not self.left_s:
                     raise
@@ -84,17 +89,19 @@ class KeyWatch:
 
 
 def wait_for_records(
-    commands: Commands, versions: Mapping[Any, int | None], wait_s: float
+    commands: Commands, versions: Mapping[Any, int | None], wait_s: float, *, in_line: bool = False
 ) -> Flow[dict[Any, bytes | None]]:
     """Send one request for each key; return the records of the first that have changed, or none after the wait.
 
     With the version None, a request waits until its key does not exist. The wait is at most 60 s.
+    `in_line` is for absent lists, whose items each wake only one request.
     """
     wait_ms = math.ceil(min(wait_s, _WAIT_S) * 1000)
-    parts = [
-        commands.part((kv.WATCH, encode_key(key), version, next(_watchers), wait_ms))
+    fronts = [
+        (kv.WATCH_LIST, encode_key(key)) if in_line else (kv.WATCH, encode_key(key), version)
         for key, version in versions.items()
     ]
+    parts = [commands.part((*front, next(_watchers), wait_ms)) for front in fronts]
     call = GatherCall(parts, wait_ms / 1000, is_race=wait_ms > 0)
     try:
         yield call

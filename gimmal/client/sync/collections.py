@@ -415,8 +415,9 @@ class Collections(Keys):
         and pushes the items back. Other clients may have popped later items in the meantime.
 
         Raises:
-            OperationTimeout: with `maybe_applied`, the items may have been removed, and are then lost. If you cannot
-                afford that, use `lmove` or a queue.
+            OperationTimeout: with `maybe_applied`, the items may have been removed. The client keeps asking for the
+                reply for a minute, and then pushes them back. They are lost if that fails or the process exits. If you
+                cannot afford that, use `lmove` or a queue.
         """
         return self._pop(key, count, type, timeout, is_right=False)
 
@@ -442,8 +443,8 @@ class Collections(Keys):
     ) -> tuple[Any, Value] | None:
         """Wait until one of the lists has an item, pop its first item as `lpop` does, and return (key, item).
 
-        You can pass up to 1,000 keys, and earlier keys are tried first. If several callers are waiting, they are served
-        in no particular order.
+        You can pass up to 1,000 keys, and earlier keys are tried first. If several callers are waiting, a new item
+        wakes the one that has waited longest, but a caller that has only just arrived can be faster.
 
         The result is None after `timeout` seconds. To wait for ever, pass None: unlike in Redis, 0 is refused. The
         client keeps retrying while the cluster is unavailable. A pop that has begun when the time is up is still

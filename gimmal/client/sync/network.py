@@ -281,7 +281,8 @@ class NetworkClient:
                 return
             if step.ended is not None:
                 self.core.forget(step.ended)
-            self.core.start(step.call, BACKGROUND_TIMEOUT_S, time.monotonic())
+            if not step.call.first:
+                self.core.start(step.call, BACKGROUND_TIMEOUT_S, time.monotonic())
             self._send_without_reading()
         self._background.add(step.call)
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
-from gimmal.store.lists import COSTLY, PUSH, costly_work
+from gimmal.store.lists import COSTLY, PUSH, PUT_BACK, costly_work
 from gimmal.store.members import PUT_MEMBERS, REMOVE_MEMBERS, change_work, trial_work
 from gimmal.store.queues.commands import PRODUCE
 from gimmal.store.transactions.commands import COMMIT, PREPARE
@@ -21,7 +21,7 @@ from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, keys_of
 
-PORTIONED: Final = frozenset([PRODUCE, PUT_MEMBERS, REMOVE_MEMBERS, PUSH, *COSTLY, PREPARE, COMMIT])
+PORTIONED: Final = frozenset([PRODUCE, PUT_MEMBERS, REMOVE_MEMBERS, PUSH, PUT_BACK, *COSTLY, PREPARE, COMMIT])
 """The commands for `GroupWork.portion_of`."""
 
 
@@ -49,7 +49,7 @@ class GroupWork:
 
         Of a PRODUCE, that is as many of its first messages as fit into one turn. The client sends the others again.
         """
-        if command[0] in (PUT_MEMBERS, REMOVE_MEMBERS, PUSH):
+        if command[0] in (PUT_MEMBERS, REMOVE_MEMBERS, PUSH, PUT_BACK):
             return command, change_work(COMMANDS[command[0]].step_count(command))
         if command[0] in COSTLY:
             return command, costly_work(replica.engine.keys, command)

@@ -5,6 +5,7 @@ A transaction first needs memory, and frees some only when it has committed, oft
 - Steps that add nothing are accepted like a delete. Their PREPARE and their decision are only *bookkeeping*, which
   ends with the transaction.
 - A transaction with an ACK may use the reserve, a tenth of each limit. All such transactions share it.
+- So may the workers on lists: a move often creates its destination, and a pop may have to put its items back.
 """
 
 from typing import Final
@@ -14,6 +15,7 @@ from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
+from gimmal.store.lists import MOVE, PUT_BACK
 from gimmal.store.memory import adds_nothing, growth, growth_of_steps
 from gimmal.store.queues.commands import DECLARE_FOR_ACK
 from gimmal.store.transactions.commands import ACK_MARK, COMMIT
@@ -30,7 +32,7 @@ _NO_RESERVE: Final = Footprint()
 
 
 class Reserve:
-    """Decides whether a write fits into the memory. Only for transactions does it differ from `MemoryLimiter`."""
+    """Decides whether a write fits into the memory. Only for workers does it differ from `MemoryLimiter`."""
 
     def __init__(self, leadership: Leadership, memory: MemoryLimiter) -> None:
         self._leadership: Final = leadership
@@ -78,12 +80,12 @@ class Reserve:
 
 
 def may_use_reserve(command: Command) -> bool:
-    """Return whether a write belongs to a transaction with an ACK. A client that lies gains only the reserve."""
+    """Return whether a write is that of a worker, such as a step with an ACK. A liar gains only the reserve."""
     if COMMANDS[command[0]].has_steps:
         transaction: bytes = command[1]
         return transaction.startswith(ACK_MARK)
     code: int = command[0]
-    return code == DECLARE_FOR_ACK
+    return code in (DECLARE_FOR_ACK, MOVE, PUT_BACK)
 
 
 def _bookkeeping_of(engine: Engine) -> int:

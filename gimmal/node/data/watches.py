@@ -9,6 +9,9 @@ turn, when no command is applied halfway.
 
 A watch is identified by its connection and a number that the client chooses. A request with the same number replaces
 it: that is a retry, or with a wait of 0 a cancellation.
+
+A WATCH_LIST stands in a line, and each new item of its list wakes only the first request there. Otherwise all idle
+workers would log a pop for each item. A woken client may never pop, so all others follow if the list stays for a while.
 """
 
 import math
@@ -21,7 +24,8 @@ from gimmal.node.leader.component import Component, Runs
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.timers import Timers
 from gimmal.replication.replica import Replica
-from gimmal.store.keys import UNCHANGED, WATCH, version_of
+from gimmal.store.collection import LIST
+from gimmal.store.keys import UNCHANGED, WATCH, WATCH_LIST, Keys, version_of
 from gimmal.types import Operation
 from gimmal.wire.messages import Refusal
 
@@ -30,11 +34,14 @@ _K = TypeVar("_K")
 WATCHES_PER_TURN: Final = 2_000
 _REPLY_BYTES_PER_TURN: Final = 4 * 1024 * 1024
 
+WAKES_ALL_AFTER_S: Final = 0.1
+"""How long a list may have items while requests wait in its line."""
+
 
 class Watch:
     """One request. It waits while the key has `version`; with None, while the key exists."""
 
-    __slots__ = ("caller", "is_waiting", "key", "number", "partition", "peer", "version", "watcher")
+    __slots__ = ("caller", "is_in_line", "is_waiting", "key", "number", "partition", "peer", "version", "watcher")
 
     def __init__(self, caller: Caller, operation: Operation) -> None:
         number, partition, _, _, _, command = operation
@@ -43,8 +50,9 @@ class Watch:
         self.number: int = number
         self.partition: int = partition
         self.key: bytes = command[1]
-        self.version: int | None = command[2]
-        self.watcher: int = command[3]
+        self.is_in_line: bool = command[0] == WATCH_LIST
+        self.version: int | None = 0 if self.is_in_line else command[2]
+        self.watcher: int = command[-2]
         self.is_waiting = False  # whether the indexes of `Watches` have it
 
     def is_answered_by(self, record: bytes | None) -> bool:
@@ -54,21 +62,52 @@ class Watch:
         return self.version != (0 if record is None else version_of(record))
 
 
+class _Line:
+    """The requests that wait for the items of one list, the oldest first. It begins while the key is absent."""
+
+    def __init__(self, key: bytes, keys: Keys) -> None:
+        self.watches: dict[Watch, None] = {}
+        self._key = key
+        self._keys = keys
+        self._length = 0
+        self._added = 0
+
+    @property
+    def has_key(self) -> bool:
+        """Whether the key exists."""
+        return self._key in self._keys.records
+
+    def count_items(self) -> None:
+        """Count the items that were added since the last call. Call it between any two writes to the key."""
+        found = self._keys.collections.get(self._key)
+        length = found.members.length if found is not None and found.kind == LIST else 0
+        self._added = min(length, self._added + max(0, length - self._length))
+        self._length = length
+
+    def take_turns(self) -> list[Watch]:
+        """Return one request for each new item; all if the key is no list, because their pops will fail."""
+        self.count_items()
+        count, self._added = self._added, 0
+        return list(islice(self.watches, None if self.has_key and not self._length else count))
+
+
 class Watches(Component):
     """The watches of one incarnation."""
 
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
-        self.executes = {WATCH: Runs.AS_READ}
+        self.executes = {WATCH: Runs.AS_READ, WATCH_LIST: Runs.AS_READ}
         self._led = leadership.keys
         self._replies = leadership.replies
         self._memory = leadership.replies.memory.watches
         self._count = 0
-        # Each waiting watch is in all four, and no inner dict is empty.
+        # Each waiting watch is in one of the first two, and in the next three. No inner dict is empty.
         self._by_key: dict[bytes, dict[Watch, None]] = {}
+        self._lines: dict[bytes, _Line] = {}
         self._by_partition: dict[int, dict[Watch, None]] = {}
         self._by_peer: dict[bytes, dict[int, Watch]] = {}
         self._ends: Timers[Watch] = Timers()  # when the wait ends
+        self._wakes_all: Timers[bytes] = Timers()  # of the lines whose lists have items
         self._changed: dict[bytes, None] = {}
         self._woken: deque[Watch] = deque()  # their keys have changed; they may have ended since
 
@@ -77,7 +116,7 @@ class Watches(Component):
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Answer a WATCH, or keep it."""
-        watch, wait_ms = Watch(caller, operation), operation[-1][4]
+        watch, wait_ms = Watch(caller, operation), operation[-1][-1]
         earlier = self._by_peer.get(watch.peer, {}).get(watch.watcher)
         if earlier is not None:
             if earlier.number > watch.number:
@@ -107,7 +146,10 @@ class Watches(Component):
     # -- changes ----------------------------------------------------------------------------------------------------
 
     def _on_change(self, key: bytes) -> None:
-        if key in self._by_key:
+        if key in self._lines:
+            self._lines[key].count_items()  # a write reports its change before it changes the members
+            self._changed[key] = None
+        elif key in self._by_key:
             self._changed[key] = None
 
     def end_turn(self) -> None:
@@ -120,6 +162,8 @@ class Watches(Component):
         if not woken:  # else a key that changes in each turn would add its watches faster than they leave
             for key in self._changed:
                 woken.extend(self._by_key.get(key, ()))
+                if key in self._lines:
+                    self._wake_line(key)
             self._changed.clear()
         while woken and count < WATCHES_PER_TURN and size_bytes < _REPLY_BYTES_PER_TURN:
             watch = woken.popleft()
@@ -129,6 +173,14 @@ class Watches(Component):
                 if watch.is_answered_by(record):
                     self._answer(watch, record)
                     size_bytes += len(record or b"")
+
+    def _wake_line(self, key: bytes) -> None:
+        line = self._lines[key]
+        self._woken.extend(line.take_turns())
+        if line.has_key:
+            self._wakes_all.set_by(key, self.leadership.now.seconds + WAKES_ALL_AFTER_S)
+        else:
+            self._wakes_all.cancel(key)
 
     def _answer(self, watch: Watch, record: bytes | None) -> None:
         self._remove(watch)
@@ -141,11 +193,14 @@ class Watches(Component):
     # -- time -------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
-        return -math.inf if self._changed or self._woken else self._ends.next_at
+        return -math.inf if self._changed or self._woken else min(self._ends.next_at, self._wakes_all.next_at)
 
     def tick(self) -> None:
         """Answer the watches whose wait has ended. A change that is not sent yet is found by the next request."""
         now_s = self.leadership.now.seconds
+        if self._wakes_all.next_at <= now_s:
+            for key, _ in self._wakes_all.take_due(now_s):
+                self._woken.extend(self._lines[key].watches)
         if self._ends.next_at <= now_s:
             for watch, _ in islice(self._ends.take_due(now_s), WATCHES_PER_TURN):
                 self._remove(watch)
@@ -157,7 +212,12 @@ class Watches(Component):
         watch.is_waiting = True
         self._count += 1
         self._memory.add(watch.peer, CONSUME_BYTES + len(watch.key))
-        self._by_key.setdefault(watch.key, {})[watch] = None
+        if not watch.is_in_line:
+            self._by_key.setdefault(watch.key, {})[watch] = None
+        else:
+            if watch.key not in self._lines:
+                self._lines[watch.key] = _Line(watch.key, self._led[watch.partition])
+            self._lines[watch.key].watches[watch] = None
         self._by_partition.setdefault(watch.partition, {})[watch] = None
         self._by_peer.setdefault(watch.peer, {})[watch.watcher] = watch
         self._led[watch.partition].on_change = self._on_change
@@ -167,7 +227,13 @@ class Watches(Component):
         watch.is_waiting = False
         self._count -= 1
         self._memory.subtract(watch.peer, CONSUME_BYTES + len(watch.key))
-        _discard(self._by_key, watch.key, watch)
+        if not watch.is_in_line:
+            _discard(self._by_key, watch.key, watch)
+        else:
+            del self._lines[watch.key].watches[watch]
+            if not self._lines[watch.key].watches:
+                del self._lines[watch.key]
+                self._wakes_all.cancel(watch.key)
         _discard(self._by_partition, watch.partition, watch)
         if watch.partition not in self._by_partition:
             self._led[watch.partition].on_change = None

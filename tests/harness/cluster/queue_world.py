@@ -80,7 +80,8 @@ class RunningFlow:
             while isinstance(found, BackgroundStep | StartStep):
                 if isinstance(found, BackgroundStep) and found.ended is not None:
                     self.client.core.forget(found.ended)
-                self.client.core.start(found.call, 30.0 + found.call.waits_s, self.client.world.now)
+                if not found.call.first:
+                    self.client.core.start(found.call, 30.0 + found.call.waits_s, self.client.world.now)
                 found = self._flow.send(None)
         except StopIteration as stop:
             self._result, self.ended_at = stop.value, self.client.world.now

@@ -1,5 +1,6 @@
-"""Pops and moves of lists on simulated nodes: with lost messages, interrupts, and waits."""
+"""Pops and moves of lists on simulated nodes: lost messages, timeouts, interrupts, full nodes, and many workers."""
 
+import math
 import time
 from asyncio import CancelledError
 from functools import partial
@@ -9,22 +10,28 @@ from typing import Any
 import pytest
 
 from gimmal.client import pops
-from gimmal.errors import TypeMismatch, WrongType
+from gimmal.errors import ClientClosed, OperationTimeout, OutOfMemory, TypeMismatch, WrongType
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.watches import WAKES_ALL_AFTER_S
 from gimmal.store import lists
+from gimmal.store.keys import WATCH_LIST
+from gimmal.store.memory import frees_or_keeps
+from gimmal.store.transactions.commands import COMMIT
 from gimmal.wire import limits
 from gimmal.wire.messages import Message, Reply
 from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
 from tests.harness.cluster.fake_network import DROP
 from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
 from tests.harness.cluster.replicated_network import three_replicas
-from tests.harness.cluster.transactions import delaying, keys_in
+from tests.harness.cluster.transactions import delaying, engines, has, keys_in
 
 LARGE = "x" * limits.POPPED_BYTES_MAX
+ROOMY = MemoryLimits(max_memory_bytes=10**9)
 
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> QueueWorld:
-    found = QueueWorld(table=three_replicas(4))
+    found = QueueWorld(table=three_replicas(4), memory=dict.fromkeys(("n1", "n2", "n3"), ROOMY))
     monkeypatch.setattr(time, "monotonic", lambda: found.now)
     return found
 
@@ -128,3 +135,166 @@ def test_a_rotated_list_keeps_its_time_to_live(world: QueueWorld, db: SimulatedC
     run(world, db.rpush("k", item, ttl=600))
     assert run(world, db.lmove("k", "k", "LEFT", dest)) == item
     assert (run(world, db.lrange("k", 0, -1)), run(world, db.ttl("k")) > 0) == ([item], True)
+
+
+# -- timeouts
+
+
+def start_pop(db: SimulatedClient, count: int = 1, *, is_right: bool = False, wait_s: float = 0.0) -> RunningFlow:
+    """Start a pop of "k", each of whose calls has a timeout of 1 s."""
+    attempt = partial(pops.pop, db._commands, pops.decoder(db._values), count=count, is_right=is_right)
+    flow = pops.when_ready(db._commands, ["k"], attempt, wait_s) if wait_s else attempt("k")
+    return RunningFlow(db.client, flow, 1.0, math.inf)
+
+
+def lose_replies(world: QueueWorld, code: int, seconds: float) -> None:
+    """Drop all replies for some time, from the first request with a command on."""
+    until: list[float] = []
+
+    def fate(address: str, message: Message) -> float | None:
+        if not until and has(code)(message):
+            until.append(world.now + seconds)
+        return DROP if isinstance(message, Reply) and until and world.now < until[0] else 0.001
+
+    world.fate = fate
+
+
+@pytest.mark.parametrize("is_right", [False, True])
+@pytest.mark.parametrize(("item", "code"), [("small", lists.POP), (LARGE, lists.TAKE)], ids=["small", "large"])
+def test_a_pop_that_has_timed_out_puts_its_items_back_when_the_reply_arrives(
+    world: QueueWorld, db: SimulatedClient, item: str, code: int, is_right: bool
+) -> None:
+    run(world, db.rpush("k", 1, item, 3, ttl=600))
+    lose_replies(world, code, 4.0)
+    running, other = start_pop(db, 3, is_right=is_right), SimulatedClient(world.client())
+    world.run(1.0)
+    assert isinstance(error := running.error(), OperationTimeout)
+    assert error.maybe_applied
+    assert not any(b"k" in engine.keys.records for engine in engines(world))
+    world.run(12.0)
+    assert (run(world, other.lrange("k", 0, -1)), run(world, other.ttl("k")) > 500) == ([1, item, 3], True)
+    assert not db.client.core.sequels.calls
+
+
+def test_a_blocking_pop_outlasts_an_outage_that_begins_during_its_write(world: QueueWorld, db: SimulatedClient) -> None:
+    run(world, db.rpush("k", 1))
+    lose_replies(world, lists.POP, 4.0)
+    running = start_pop(db, wait_s=60.0)
+    world.run(15.0)
+    assert (running.result(), run(world, db.llen("k"))) == (("k", [1]), 0)
+
+
+def test_a_pop_whose_reply_never_arrives_is_logged(
+    world: QueueWorld, db: SimulatedClient, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "TIMEOUT_MAX_S", 3.0)
+    run(world, db.rpush("k", 1))
+    lose_replies(world, lists.POP, math.inf)
+    start_pop(db)
+    world.run(5.0)
+    assert "items of a failed pop may be lost: key b'k'" in caplog.text
+    assert not db.client.core.sequels.calls
+
+
+def test_a_client_that_closes_completes_its_pops_and_begins_no_other(world: QueueWorld, db: SimulatedClient) -> None:
+    run(world, db.rpush("k", 1, 2))
+    running = start_pop(db)
+    for pause_s in pops.ending_pops(db._commands, db.client.core, world.now + 1.0):
+        world.run(pause_s)
+    assert running.result() == [1]
+    assert isinstance(start_pop(db).error(), ClientClosed)
+
+
+# -- full nodes
+
+
+def fill_nodes(world: QueueWorld, db: SimulatedClient) -> None:
+    """Give each node a limit that its data exceeds a little."""
+    run(world, db.set("ballast", bytes(100_000)))
+    world.run(0.2)
+    for core in world.cores.values():
+        used_bytes = core.serving.replica_manager.footprint.size_bytes
+        core.serving.components.memory._limits = MemoryLimits(max_memory_bytes=used_bytes - 2_000)
+    with pytest.raises(OutOfMemory):
+        run(world, db.rpush("other", 1))
+
+
+def test_a_full_node_takes_back_the_items_of_a_pop(world: QueueWorld, db: SimulatedClient) -> None:
+    run(world, db.rpush("k", "text"))
+    fill_nodes(world, db)
+    with pytest.raises(TypeMismatch):
+        run(world, db.lpop("k", type=int))
+    assert run(world, db.lrange("k", 0, -1)) == ["text"]
+    engine, (_, operation) = engines(world)[0], db.client.sent_operations(lists.PUT_BACK)[0]
+    assert frees_or_keeps(engine.keys, engine.queues, operation[-1]), "a full disk accepts it too"
+
+
+@pytest.mark.parametrize("is_beside", [True, False])
+def test_workers_that_move_items_can_empty_a_full_node(world: QueueWorld, db: SimulatedClient, is_beside: bool) -> None:
+    waiting, started = keys_in(world, 0, 3)
+    started = f"{{{waiting}}}:started" if is_beside else started
+    run(world, db.rpush(waiting, 1, 2))
+    fill_nodes(world, db)
+    for item in (1, 2):
+        assert (run(world, db.lmove(waiting, started)), run(world, db.lrem(started, 1, item))) == (item, 1)
+
+
+# -- many workers
+
+
+def waiting_workers(world: QueueWorld, count: int) -> list[tuple[SimulatedClient, RunningFlow]]:
+    workers, started = [SimulatedClient(world.client()) for _ in range(count)], []
+    for worker in workers:
+        started.append((worker, start_pop(worker, wait_s=60.0)))
+        world.run(0.05)
+        worker.client.requests.clear()
+    return started
+
+
+def test_each_item_wakes_only_the_worker_that_has_waited_longest(world: QueueWorld, db: SimulatedClient) -> None:
+    workers = waiting_workers(world, 8)
+    for items in ([0], [1, 2, 3], [4]):
+        run(world, db.rpush("k", *items))
+        world.run(2 * WAKES_ALL_AFTER_S)
+    assert sorted(running.result()[1][0] for _, running in workers[:5]) == [0, 1, 2, 3, 4]
+    assert [len(worker.client.sent_operations(lists.POP, WATCH_LIST)) for worker, _ in workers] == [1] * 5 + [0] * 3
+
+
+def test_an_item_wakes_a_worker_also_if_a_pop_follows_in_the_same_turn(world: QueueWorld, db: SimulatedClient) -> None:
+    (first, _), (_, second) = waiting_workers(world, 2)
+    first.client.running_flows.clear()  # it is woken, and `db` pops in its place
+    run(world, db.rpush("k", 1))
+    finish(world, Task(world, db.rpush("k", 2)), Task(world, db.lpop("k")))
+    world.run(WAKES_ALL_AFTER_S / 4)
+    assert second.result() == ("k", [2])
+
+
+def test_a_worker_that_is_woken_and_never_pops_holds_up_no_other(world: QueueWorld, db: SimulatedClient) -> None:
+    *stalled, (_, last) = waiting_workers(world, 4)
+    for worker, _ in stalled:
+        worker.client.running_flows.clear()
+    run(world, db.rpush("k", 1))
+    world.run(1.5 * WAKES_ALL_AFTER_S)
+    assert last.result() == ("k", [1])
+
+
+def test_a_key_of_another_kind_wakes_all_workers(world: QueueWorld, db: SimulatedClient) -> None:
+    workers = waiting_workers(world, 3)
+    run(world, db.sadd("k", "member"))
+    world.run(WAKES_ALL_AFTER_S / 2)
+    assert [type(running.error()) for _, running in workers] == [WrongType] * 3
+
+
+@pytest.mark.parametrize("code", [COMMIT, lists.TAKE], ids=["moves to another partition", "pops of large items"])
+def test_workers_that_read_before_they_take_seldom_meet(world: QueueWorld, db: SimulatedClient, code: int) -> None:
+    source, destination = keys_in(world, 3, 0)
+    workers = [SimulatedClient(world.client()) for _ in range(8)]
+
+    async def work(worker: SimulatedClient) -> None:
+        while await (worker.lmove(source, destination) if code == COMMIT else worker.lpop(source)):
+            pass
+
+    run(world, db.rpush(source, *[f"{number}{'' if code == COMMIT else LARGE}" for number in range(60)]))
+    finish(world, *(Task(world, work(worker)) for worker in workers))
+    assert run(world, db.llen(source)) == 0
+    assert sum(len(worker.client.sent_operations(code)) for worker in workers) < 3 * 60

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from gimmal.client import pops
 from gimmal.client.admin.restore import _load_collections
 from gimmal.client.core.calls import Call
 from gimmal.errors import InvalidArgument, TooLarge
@@ -66,7 +67,10 @@ def test_a_push_and_a_pop_are_one_command_each(db: Direct) -> None:
     assert db.command_count == 4
 
 
-def test_a_large_item_goes_to_one_of_two_callers_while_a_third_pushes(db: Direct) -> None:
+def test_a_large_item_goes_to_one_of_two_callers_while_a_third_pushes(
+    db: Direct, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pops, "_pause", lambda *_: iter(()))  # it waits at a leader, which an engine alone lacks
     first, second = b"a" * limits.POPPED_BYTES_MAX, b"b" * limits.POPPED_BYTES_MAX
     db.rpush("k", first, second)
     taken, commands = list[bytes](), count(1)

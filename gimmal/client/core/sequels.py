@@ -1,0 +1,71 @@
+"""What keeps a client from losing the items of a pop whose caller can no longer get them.
+
+Only the reply to a pop shows which items it has removed. So a pop that times out with an unknown outcome is not given
+up. A *sequel* takes over its operation: a call without a caller, which is retried for another `TIMEOUT_MAX_S`. Each
+time the sequel is done, the `follow_up` of the pop may return a further command for it, which puts the items back.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from gimmal.client.core.calls import UNANSWERED, Call
+from gimmal.errors import ClientClosed
+from gimmal.wire import limits
+
+
+class Sequels:
+    """The sequels of one client. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self.calls: dict[Call[Any], None] = {}
+
+    def take_over(self, call: Call[Any], now: float) -> Call[Any]:
+        """Return the sequel of a call with one write, whose operation keeps its number."""
+        sequel: Call[Any] = Call(call.parts, call.decode)
+        sequel.first, sequel.follow_up, sequel.outlasts_interrupts = call.first, call.follow_up, True
+        sequel.timeout, sequel.deadline = limits.TIMEOUT_MAX_S, now + limits.TIMEOUT_MAX_S
+        sequel.resend_at, sequel.late_count = now, 1
+        call.sequel = sequel
+        self.calls[sequel] = None
+        return sequel
+
+    def follow_up(self) -> list[Call[Any]]:
+        """Return the sequels that are done and now have a further command. The caller starts them.
+
+        They remain the same objects, so that a thread that waits for one also waits for its further command.
+        """
+        again: list[Call[Any]] = []
+        for sequel in [one for one in self.calls if one.is_done]:
+            del self.calls[sequel]  # first: after an interrupt, no items are put back twice
+            command = sequel.follow_up(sequel) if sequel.follow_up is not None else None
+            if command is not None:
+                sequel.parts = ((sequel.parts[0][0], command),)
+                sequel.results, sequel.errors, sequel.late_count, sequel.open_count = [UNANSWERED], None, 0, 1
+                self.calls[sequel] = None
+                again.append(sequel)
+        return again
+
+
+class OpenPops:
+    """The pops and moves of one client that may have removed items, and have not ended. `close` waits for them."""
+
+    def __init__(self) -> None:
+        self.running: set[object] = set()
+        self.is_closing = False
+
+    @contextmanager
+    def one(self) -> Iterator[None]:
+        """Count a pop within the block.
+
+        Raises:
+            ClientClosed: The client begins no more pops.
+        """
+        token = object()
+        try:
+            self.running.add(token)  # first: a thread that closes the client sets the flag, and then looks here
+            if self.is_closing:
+                raise ClientClosed("this client was closed: connect a new one")
+            yield
+        finally:
+            self.running.discard(token)
