@@ -34,6 +34,10 @@ ATTEMPTS_MAX: Final = 5
 """How often a command is sent to a queue that is declared each time and does not exist afterwards."""
 
 _FRESH_S: Final = 60.0
+_UNUSED_FOR_S: Final = 600.0
+_SWEEP_FROM: Final = 256
+"""A client that knows so many queues forgets those that it has not used for `_UNUSED_FOR_S`."""
+
 _REFRESH_TIMEOUT_S: Final = 0.5
 _STRAYS_TIMEOUT_S: Final = 2.0
 _DEFAULT_GROUP: Final = DEFAULT_GROUP.encode()
@@ -100,6 +104,7 @@ class QueueCache:
         self.lost_shards: dict[bytes, int] = {}
         self._rng = rng
         self._client = b""
+        self._sweep_at = _SWEEP_FROM
 
     def attach(self, deliveries: Deliveries) -> None:
         """Use the deliveries of a new connection: the first one, or that of a child process after a fork."""
@@ -114,9 +119,19 @@ class QueueCache:
 
     def add(self, name: bytes, settings: Settings) -> QueueInfo:
         """Add a queue with the settings that shard 0 has replied to its declaration."""
+        if len(self.info_by_name) >= self._sweep_at:
+            self._forget_unused()
         info = self.info_by_name[name] = QueueInfo(settings, self._rng.randrange(settings.shards))
         info.shards.add(0)
         return info
+
+    def _forget_unused(self) -> None:
+        """Keep the cache from growing in an application that uses each name once, for example for replies."""
+        unused_s = self.deliveries.clock() - _UNUSED_FOR_S
+        for name, info in list(self.info_by_name.items()):
+            if info.fresh_until < unused_s:
+                del self.info_by_name[name]
+        self._sweep_at = max(_SWEEP_FROM, 2 * len(self.info_by_name))
 
 
 class QueueShards:

@@ -7,6 +7,7 @@ while the other two are stopped or killed in turn. The load is paced, and leaves
 """
 
 import contextlib
+import gc
 import itertools
 import logging
 import os
@@ -113,6 +114,7 @@ class Soak:
             except (Unavailable, OperationTimeout, Conflict, StaleLease, QueueNotFound) as error:
                 self.failures[type(error).__name__] += 1  # a failover or a stall outlasted a timeout or a lease
             curve.samples.append(1_000 * (time.monotonic() - started_s))
+        gc.collect()  # closed clients have reference cycles, and `tests/conftest.py` makes collections rare
         for curve, measure in self._resources:
             curve.samples.append(measure())
 

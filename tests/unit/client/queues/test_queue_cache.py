@@ -5,6 +5,7 @@ import pytest
 from gimmal.client.queues import admin, replay
 from gimmal.client.queues.consumer_core import ConsumerOptions, create_group
 from gimmal.errors import QueueNotFound
+from gimmal.wire.queue_settings import Settings
 from tests.harness.cluster.queue_world import QueueClient, QueueWorld
 
 
@@ -51,3 +52,18 @@ def test_a_client_with_another_id_has_an_empty_cache(client: QueueClient) -> Non
     client.requests.clear()
     queue.now(queue.produce("b"))
     assert client.names() == ["declare shard", "produce"]
+
+
+def test_a_client_that_uses_ever_new_queues_forgets_the_unused_ones(world: QueueWorld, client: QueueClient) -> None:
+    unused, used = client.queue("unused"), client.queue("used")
+    unused.now(unused.produce("a"))
+    for minute in range(60):
+        world.now += 60
+        used.now(used.produce("a"))
+        for number in range(20):
+            client.book.add(f"reply {minute} {number}".encode(), Settings()).fresh_until = world.now
+        assert b"used" in client.book.info_by_name
+    assert len(client.book.info_by_name) < 500
+    assert b"unused" not in client.book.info_by_name
+    unused.now(unused.produce("b"))
+    assert unused.counts()[0] == 2
