@@ -26,7 +26,7 @@ from gimmal.store.engine import Digest, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
-from gimmal.store.snapshot import Assembly, chunks
+from gimmal.store.snapshot import SnapshotReader, chunks
 from gimmal.types import Incarnation, Instant
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.commands import keys_of
@@ -64,13 +64,13 @@ class Partition:
             pairs = tuple(item for one in numbers for item in (b"%d" % one, pack_score(one * 7_919 % 100_003)))
             self.apply(members.PUT_MEMBERS, b"board", SORTED_SET, pairs, 0, 0, None)
 
-    def messages(self, *, terms: tuple[int, int, int] = (0, 0, 0), per_key: int = 0, has_ids: bool = False) -> None:
+    def messages(self, *, options: tuple[int, int, int] = (0, 0, 0), per_key: int = 0, has_ids: bool = False) -> None:
         for numbers in self._batches():
             rows = tuple(
                 (bytes(100), b"%d" % (one // per_key) if per_key else b"", b"%d" % one if has_ids else b"")
                 for one in numbers
             )
-            self.apply(commands.PRODUCE, QUEUE, terms, rows)
+            self.apply(commands.PRODUCE, QUEUE, options, rows)
 
     def deliveries(self, *, requeues: bool | None = None) -> None:
         """Deliver all messages. They stay in flight, wait for a retry, or become dead letters."""
@@ -100,9 +100,9 @@ KINDS: dict[str, Callable[[Partition], None]] = {
     "keys": Partition.keys,
     "sorted-set": Partition.sorted_set,
     "ready": Partition.messages,
-    "delayed": partial(Partition.messages, terms=(60_000, 0, 0)),
-    "expiring": partial(Partition.messages, terms=(0, 60_000, 0)),
-    "priority": partial(Partition.messages, terms=(0, 0, 1)),
+    "delayed": partial(Partition.messages, options=(60_000, 0, 0)),
+    "expiring": partial(Partition.messages, options=(0, 60_000, 0)),
+    "priority": partial(Partition.messages, options=(0, 0, 1)),
     "own-key": partial(Partition.messages, per_key=1),
     "key-pairs": partial(Partition.messages, per_key=2),
     "one-key": partial(Partition.messages, per_key=sys.maxsize),
@@ -136,10 +136,10 @@ def copy_state(kind: str, count: int, step: Steps) -> None:
     KINDS[kind](partition)
     engine = partition.engine
     gc.collect(0)
-    assembly, pieces = Assembly(), map(pack_tree, chunks(step("freeze", engine.freeze), CHUNK_BYTES, CHUNK_ITEMS))
+    reader, pieces = SnapshotReader(), map(pack_tree, chunks(step("freeze", engine.freeze), CHUNK_BYTES, CHUNK_ITEMS))
     while packed := step("send", partial(next, pieces, b"")):
-        step("receive", lambda: assembly.take(unpack_tree(packed)))
-    copy = step("receive", partial(Engine.assembled, Footprint(), assembly))
+        step("receive", lambda: reader.take(unpack_tree(packed)))
+    copy = step("receive", partial(Engine.from_reader, Footprint(), reader))
     step("free", copy.discard)
     while copy.deleted.parts:
         step("free", copy.deleted.free)
@@ -212,10 +212,10 @@ class Leader:
             names = [b"{%d}%d" % (start, number) for number in range(start, min(start + batch, end))]
             self.call(kv.SET_MANY, tuple(item for name in names for item in (name, bytes(100))), _LIFE_MS)
 
-    def produce(self, count: int, batch: int, terms: tuple[int, int, int]) -> None:
+    def produce(self, count: int, batch: int, options: tuple[int, int, int]) -> None:
         """Add messages to the queue."""
         for start in range(0, count, batch):
-            self.call(commands.PRODUCE, QUEUE, terms, ((bytes(100), b"", b""),) * min(batch, count - start))
+            self.call(commands.PRODUCE, QUEUE, options, ((bytes(100), b"", b""),) * min(batch, count - start))
 
 
 def refresh_keys(count: int, step: Steps, *, partitions: int, evicts: bool = False, batch: int = BATCH) -> None:
@@ -258,7 +258,7 @@ def hold_messages(count: int, step: Steps, *, batch: int = BATCH) -> None:
     for request in range(1, count // batch + 1):
         leader.call(commands.CONSUME, QUEUE, GROUP, (CLIENT, b"worker"), request, (batch, 0, 0, 0))
     leader.lead_again()
-    assert len(leader.plane.serving.leadership.queues[0].shards[QUEUE].groups[GROUP].held) == count
+    assert len(leader.plane.serving.leadership.queues[0].shards[QUEUE].groups[GROUP].in_flight) == count
 
 
 OF_LEADERS: dict[str, Callable[..., None]] = {

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.client.collections.lists import first_items, is_right
 from gimmal.client.collections.reads import item_value
-from gimmal.client.collections.writes import item_portions
+from gimmal.client.collections.writes import item_batches
 from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
@@ -179,7 +179,7 @@ class _Pop:
         return lists.PUT_BACK, self._key, tuple(items), ttl_ms, self._is_right
 
     def _put_back(self) -> Flow[None]:
-        for items in item_portions(reversed(self._items), limits.PAGE_BYTES_MAX):
+        for items in item_batches(reversed(self._items), limits.PAGE_BYTES_MAX):
             command = self._undoing(items, self._ttl_ms)
             try:
                 yield from self._write(command)

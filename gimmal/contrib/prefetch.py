@@ -8,7 +8,7 @@ from gimmal import Message, Queue
 from gimmal.client.arguments import DEFAULT_GROUP, reason_bytes
 from gimmal.client.queues.consumer_core import ConsumerOptions
 from gimmal.client.queues.feed import ACK, RELEASE
-from gimmal.client.queues.settle import Verdict
+from gimmal.client.queues.settle import Settlement
 from gimmal.client.sync.feed import LAST_FLUSH_S, ThreadFeed
 from gimmal.errors import ClientClosed, OperationTimeout, Unavailable
 from gimmal.store.queues.commands import NACK
@@ -41,13 +41,13 @@ class Delivery:
         """Requeue the message."""
         self._settle(RELEASE)
 
-    def _settle(self, verdict: Verdict) -> None:
+    def _settle(self, settlement: Settlement) -> None:
         try:
             feed = self._feeds.pop()
         except IndexError:
             return
-        feed.end(self.message, verdict)
-        if verdict is not ACK or feed.core.feed.is_stopped:
+        feed.end(self.message, settlement)
+        if settlement is not ACK or feed.core.feed.is_stopped:
             feed.flush(_FLUSH_S)
 
 

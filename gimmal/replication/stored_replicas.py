@@ -16,7 +16,7 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.replication.log import Log, LogMemory, Section, epoch_of
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.snapshot import Assembly
+from gimmal.store.snapshot import SnapshotReader
 from gimmal.types import Entry
 from gimmal.wire import limits
 from gimmal.wire.checks import are_numbers, are_sections
@@ -109,7 +109,7 @@ class StoredReplicas:
     def __init__(self) -> None:
         self.lacks_messages = False
         self.replicas: Final[dict[int, StoredReplica]] = {}
-        self._incoming: dict[int, tuple[Assembly, StoredReplica]] = {}  # without its state, which is not complete
+        self._incoming: dict[int, tuple[SnapshotReader, StoredReplica]] = {}  # without its state, which is not complete
 
     def receive(self, frame: bytes) -> None:
         """Apply the next message."""
@@ -144,13 +144,13 @@ class StoredReplicas:
             return
         if message.index == 0:  # an earlier snapshot may be incomplete
             replica = StoredReplica(Engine(Footprint()), message.base, message.base_epoch, message.now_ms)
-            self._incoming[partition] = Assembly(), replica
+            self._incoming[partition] = SnapshotReader(), replica
         try:
-            assembly, replica = self._incoming[partition]
-            assembly.take(message.chunk)
+            reader, replica = self._incoming[partition]
+            reader.take(message.chunk)
             if message.is_last:
                 del self._incoming[partition]
-                replica.engine = Engine.assembled(Footprint(), assembly)
+                replica.engine = Engine.from_reader(Footprint(), reader)
                 self.replicas[partition] = replica
         except (LookupError, ValueError, TypeError):  # an earlier chunk is missing, or this one is malformed
             self._incoming.pop(partition, None)

@@ -67,7 +67,14 @@ class Settings(NamedTuple):
     """The settings of a queue, which each of its shards stores."""
 
     max_retries: Annotated[
-        int, Setting("max_retries", Unit.NUMBER, 0, limits.RETRIES_MAX, "Failures until a message is a dead letter.")
+        int,
+        Setting(
+            "max_retries",
+            Unit.NUMBER,
+            0,
+            limits.RETRIES_MAX,
+            "Number of failed attempts, including the first, after which a message becomes a dead letter.",
+        ),
     ] = 3
     lease_ms: Annotated[
         int,

@@ -19,7 +19,7 @@ from gimmal.client.flows import Flow
 from gimmal.store.engine import Engine, backup_chunks
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
-from gimmal.store.snapshot import Assembly
+from gimmal.store.snapshot import SnapshotReader
 from gimmal.wire import commands
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.segments import encode_frame, frames_behind
@@ -82,10 +82,10 @@ class _Cluster:
     def copy_states(self) -> None:
         """Send each state as a snapshot: a restart and a new replica must be able to read it."""
         for engine in self._engines:
-            assembly = Assembly()
+            reader = SnapshotReader()
             for chunk in backup_chunks(engine, 1_000, _ITEMS_MAX):
-                assembly.take(unpack_tree(pack_tree(chunk)))
-            assembly.finish(Footprint())
+                reader.take(unpack_tree(pack_tree(chunk)))
+            reader.finish(Footprint())
 
 
 @cache

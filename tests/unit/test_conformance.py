@@ -222,16 +222,16 @@ class Replicated(Target):
 # -- states
 
 
-def assembly_of(chunks: Iterator[Any]) -> snapshot.Assembly:
-    assembly = snapshot.Assembly()
+def reader_of(chunks: Iterator[Any]) -> snapshot.SnapshotReader:
+    reader = snapshot.SnapshotReader()
     for chunk in chunks:
-        assembly.take(unpack_tree(pack_tree(chunk)))
-    return assembly
+        reader.take(unpack_tree(pack_tree(chunk)))
+    return reader
 
 
 def reloaded(engine: Engine) -> Engine:
     """Return the state after a snapshot in several chunks."""
-    return Engine.assembled(Footprint(), assembly_of(snapshot.chunks(engine.freeze(), 256)))
+    return Engine.from_reader(Footprint(), reader_of(snapshot.chunks(engine.freeze(), 256)))
 
 
 def data_of(engine: Engine) -> list[Any]:
@@ -338,13 +338,13 @@ def test_snapshot_backup_and_restarts_keep_the_state(spec: Spec, way: str) -> No
 
 def check_backup(target: Target) -> None:
     """Read the state as `gimmal backup` does, and load it as `gimmal restore` does."""
-    assembly, now_ms = snapshot.Assembly(), target.replica.log.now_ms
+    reader, now_ms = snapshot.SnapshotReader(), target.replica.log.now_ms
     for index in count():
         highest, is_last, chunk = target.send((READ_STATE, 7, index))
-        assembly.take(unpack_tree(chunk))
+        reader.take(unpack_tree(chunk))
         if is_last:
             break
-    restored = restored_from(*assembly.finish(Footprint()), highest, now_ms)
+    restored = restored_from(*reader.finish(Footprint()), highest, now_ms)
     assert contents_of(restored, now_ms) == contents_of(target.engine, now_ms)
 
 
@@ -432,9 +432,9 @@ def test_a_write_that_meets_the_largest_values_leaves_a_state_that_loads(spec: S
         assert len(pack_tree(result)) <= SESSION_REPLY_BYTES_MAX, (
             "a session keeps the reply, and is one item of a chunk"
         )
-        assembly = snapshot.Assembly()
+        reader = snapshot.SnapshotReader()
         for chunk in snapshot.chunks(engine.freeze(), 256):
-            assembly.take(chunk)
+            reader.take(chunk)
 
     largest = bytes(VALUE_BYTES_MAX)
     for_each_example(spec, check)

@@ -44,7 +44,7 @@ async def export_keys(prefix: str | bytes, seeds: str, timeout: float, progress:
     async with connect_async(seeds, timeout=timeout) as client:
         progress.begin("export", "key")
         total = await client.count(prefix) if progress.is_shown else 0
-        async for keys in _portions(client.scan(prefix)):
+        async for keys in _batches(client.scan(prefix)):
             for line in await asyncio.gather(*[_line_of(client, key) for key in keys]):
                 if isinstance(line, str):
                     print_text(line)
@@ -77,14 +77,14 @@ async def _line_of(client: AsyncClient, key: str | bytes) -> str | GimmalError |
         return InvalidArgument(f"the value of key {key!r} has no JSON form: {reason}")
 
 
-async def _portions(keys: AsyncIterable[str | bytes]) -> AsyncIterator[list[str | bytes]]:
-    portion: list[str | bytes] = []
+async def _batches(keys: AsyncIterable[str | bytes]) -> AsyncIterator[list[str | bytes]]:
+    batch: list[str | bytes] = []
     async for key in keys:
-        portion.append(key)
-        if len(portion) == _KEYS_AT_ONCE:
-            yield portion
-            portion = []
-    yield portion
+        batch.append(key)
+        if len(batch) == _KEYS_AT_ONCE:
+            yield batch
+            batch = []
+    yield batch
 
 
 async def import_keys(lines: BinaryIO, seeds: str, timeout: float, progress: Progress) -> int:
@@ -94,10 +94,10 @@ async def import_keys(lines: BinaryIO, seeds: str, timeout: float, progress: Pro
     async with connect_async(seeds, timeout=timeout) as client:
         progress.begin("import", "key")
         size_bytes = os.fstat(lines.fileno()).st_size if progress.is_shown and lines.seekable() else 0
-        while portion := list(islice(found, _KEYS_AT_ONCE)):
-            last_by_key = {commands[0][1]: commands for commands in portion}
+        while batch := list(islice(found, _KEYS_AT_ONCE)):
+            last_by_key = {commands[0][1]: commands for commands in batch}
             await asyncio.gather(*[_write(client, commands) for commands in last_by_key.values()])
-            count += len(portion)
+            count += len(batch)
             progress.update(count, lines.tell() / size_bytes if size_bytes else None)
     return count
 
@@ -141,7 +141,7 @@ def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any) -
     else:
         pairs = [(member, pack_score(score("a score", number))) for member, number in items]
     data = encode_key(key)
-    first, *others = writes.portions([(writes.encode_member(one), value) for one, value in pairs], _COMMAND_BYTES)
+    first, *others = writes.batches([(writes.encode_member(one), value) for one, value in pairs], _COMMAND_BYTES)
     return [
         (kv.DELETE, data, None),
         (PUT_MEMBERS, data, kind, first, new_ttl_to_ms(ttl), 0, None),
@@ -151,6 +151,6 @@ def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any) -
 
 def _list_writes(key: bytes, items: list[Any], ttl_ms: int) -> list[Command]:
     """A list without a time to live is created again: workers may empty it in between."""
-    first, *others = writes.item_portions(map(_VALUES.encode, items), _COMMAND_BYTES)
+    first, *others = writes.item_batches(map(_VALUES.encode, items), _COMMAND_BYTES)
     pushes = [(PUSH, key, more, 0, True, bool(ttl_ms)) for more in others]
     return [(kv.DELETE, key, None), (PUSH, key, first, ttl_ms, True, False), *pushes]

@@ -41,7 +41,7 @@ from gimmal.store.queues import Queues
 from gimmal.store.queues.commands import queue_of
 from gimmal.store.queues.message import Message
 from gimmal.store.queues.snapshot import MESSAGE, SHARD
-from gimmal.store.snapshot import RECORD, Assembly, Frozen
+from gimmal.store.snapshot import RECORD, Frozen, SnapshotReader
 from gimmal.timing.calendar import OFFSET_MS
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
@@ -247,7 +247,7 @@ class Backup:
                 size_bytes = sum(sizes[offset] for offset in state.offsets)
                 share = size_bytes / total_bytes
                 yield PartitionState(
-                    partition, state.number, share, *self._assembled(partition, is_whole=with_payloads)
+                    partition, state.number, share, *self._read_snapshot(partition, is_whole=with_payloads)
                 )
                 done_bytes += size_bytes
                 progress.update(done_bytes, done_bytes / total_bytes)
@@ -272,19 +272,19 @@ class Backup:
             raise ValueError(f"no frame at byte {offset:,}")
         return unpack_tree(frame.payload)
 
-    def _assembled(self, partition: int, *, is_whole: bool) -> tuple[Frozen, Queues]:
-        assembly = Assembly()
+    def _read_snapshot(self, partition: int, *, is_whole: bool) -> tuple[Frozen, Queues]:
+        reader = SnapshotReader()
         try:
             for offset in self._states[partition].offsets:
                 chunk = self._chunk_at(offset)
-                assembly.take(chunk if is_whole else _with_references(chunk, offset))
-            return assembly.finish(Footprint())
+                reader.take(chunk if is_whole else _with_references(chunk, offset))
+            return reader.finish(Footprint())
         except (RemoteProtocolError, ValueError, TypeError, LookupError) as reason:
             raise BackupError(f"the state of partition {partition} is malformed: {reason}") from reason
 
 
 def _with_references(chunk: Wire, offset: int) -> Wire:
-    """Return a chunk with references in place of its payloads. What is malformed stays, for `Assembly` to refuse."""
+    """Return a chunk with references in place of its payloads. Malformed items stay, for the reader to refuse."""
     first, items = chunk
     if type(items) is not tuple:
         return chunk

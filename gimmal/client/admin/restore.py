@@ -25,7 +25,7 @@ from gimmal.client.admin.progress import BYTES, SILENT, Progress
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.admin.restored_times import with_moved_times
 from gimmal.client.arguments import name_text
-from gimmal.client.collections.writes import portions
+from gimmal.client.collections.writes import batches
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.deliveries import Deliveries
@@ -277,7 +277,7 @@ def _statuses(client: Client, names: Container[str], timeout: float) -> Statuses
 
 
 def _wait_until_freed(client: Client, needs: Mapping[str, Footprint], timeout: float) -> None:
-    """Wait until the backup fits beside deleted queues. Nodes free them in portions, and count them until then."""
+    """Wait until the backup fits beside deleted queues. Nodes free them in batches, and count them until then."""
     give_up_at = time.monotonic() + timeout
     while time.monotonic() < give_up_at and any(
         0 < status["max_memory_bytes"] < status["memory_bytes"] + needs[name].size_bytes
@@ -394,7 +394,7 @@ def collection_commands(frozen: Frozen, key: bytes) -> Iterator[Command]:
     list without an expiry time is created again: workers may have emptied it. Its commands have to be applied in order.
     """
     found = frozen.collections[key]
-    pairs = portions(found.members.items(), _COMMAND_BYTES)
+    pairs = batches(found.members.items(), _COMMAND_BYTES)
     version = kv.version_of(frozen.records[key])
     at_ms = frozen.expires_at_ms.get(key, 0)
     yield members.LOAD_COLLECTION, key, found.kind, next(pairs), at_ms, version

@@ -79,6 +79,9 @@ class AsyncOperations(AsyncCollections):
         `max_lost_consumers=10`, and no limits. For an existing queue you can omit the settings. If you give one that
         differs from the stored one, calls raise `QueueSettingsMismatch`. Use `Queue.update` to change it.
 
+        `max_retries=3` means three attempts in all, after which a message becomes a dead letter. This is one fewer than
+        in Celery, which does not count the first attempt.
+
         Pass a `type`, such as a dataclass, to produce and consume objects of that type. This needs `gimmal[pydantic]`.
         The cluster stores plain values and does not know the type, so a payload that does not fit is noticed when it is
         consumed, and becomes a dead letter.

@@ -11,7 +11,7 @@ from gimmal.client.flows import AsyncFlowRunner
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
 from gimmal.client.queues.outbox import CLOSED, Outbox, Submitted
-from gimmal.client.queues.produce import EncodedMessage, Terms
+from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed, OperationTimeout
 
@@ -29,7 +29,12 @@ class AsyncProducer:
         self._is_closed = False
 
     async def submit(
-        self, run: AsyncFlowRunner, shards: QueueShards, terms: Terms, message: EncodedMessage, timeout: Duration | None
+        self,
+        run: AsyncFlowRunner,
+        shards: QueueShards,
+        options: DeliveryOptions,
+        message: EncodedMessage,
+        timeout: Duration | None,
     ) -> Future[str]:
         """Add a message to the outbox of its queue, as soon as that has room."""
         timeout_s = self._timeout_s if timeout is None else check_timeout(timeout)
@@ -41,7 +46,7 @@ class AsyncProducer:
             raise ClientClosed(CLOSED)
         outbox = self._outbox_by_queue.get(name) or self._outbox_by_queue.setdefault(name, Outbox(shards.name))
         future: Future[str] = loop.create_future()
-        outbox.add(Submitted(shards, terms, message, future))
+        outbox.add(Submitted(shards, options, message, future))
         if name not in self._task_by_queue:
             self._task_by_queue[name] = loop.create_task(self._send(run, name, outbox))
             self._task_by_queue[name].add_done_callback(partial(self._on_ended, name, outbox))

@@ -143,8 +143,8 @@ def stored_values(commands: Commands, key: object, kind: int, names: Iterable[ob
     """Return the stored values of members; None for a missing one."""
     data, wanted = encode_key(key), tuple(map(encode_member, names))
     found: list[bytes | None] = []
-    while portion := wanted[len(found) : len(found) + limits.MEMBERS_MAX]:
-        found += yield commands.one((members.GET_MEMBERS, data, kind, portion))
+    while batch := wanted[len(found) : len(found) + limits.MEMBERS_MAX]:
+        found += yield commands.one((members.GET_MEMBERS, data, kind, batch))
     return found
 
 

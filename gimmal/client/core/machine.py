@@ -300,8 +300,8 @@ class ClientCore:
         milliseconds_left = max(0, int((deadline - self._now) * 1000))
         cluster, source, destination, version = self._header(link)
         for start in range(0, len(operations), limits.OPERATIONS_MAX):
-            portion = tuple(operations[start : start + limits.OPERATIONS_MAX])
-            request = Request(cluster, source, destination, version, link.receipt, milliseconds_left, portion)
+            batch = tuple(operations[start : start + limits.OPERATIONS_MAX])
+            request = Request(cluster, source, destination, version, link.receipt, milliseconds_left, batch)
             outbox.append((link.address, request))
 
     def _header(self, link: Link) -> tuple[bytes, int, int, int]:

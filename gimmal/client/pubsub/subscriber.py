@@ -4,7 +4,7 @@ Inputs are the cluster table, messages and the time; outputs are `SocketAction`s
 leaders of all its partitions have replied: from then on it misses no message without a `Gap`. An unconfirmed
 subscription asks again, with a new token. A node that is silent for 5 s gets a new connection.
 
-A `Feed` checks the messages of one topic. Protocol: `docs/explanation/channels.md`.
+A `SequenceCheck` checks the messages of one topic. Protocol: `docs/explanation/channels.md`.
 """
 
 import math
@@ -14,7 +14,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from gimmal.client.arguments import name_text
-from gimmal.client.pubsub.feed import Feed, MessageSink
+from gimmal.client.pubsub.sequence_check import MessageSink, SequenceCheck
 from gimmal.cluster.table import ALIVE, Table
 from gimmal.errors import GimmalError, NoRoute, Overloaded, PermissionDenied
 from gimmal.hashing import SLOTS, key_slot
@@ -87,10 +87,10 @@ class Subscriber:
         self._network = network
         self._rng = rng
         self._now = now
-        self._feeds: dict[bytes, Feed] = {}  # by topic
+        self._checks: dict[bytes, SequenceCheck] = {}  # by topic
         self._subscription_by_token: dict[bytes, SubscriptionState] = {}  # by token
         self._unconfirmed: dict[SubscriptionState, None] = {}
-        self._waiting: dict[Feed, float] = {}  # since when each waits for messages of a previous leader
+        self._waiting: dict[SequenceCheck, float] = {}  # since when each waits for messages of a previous leader
         self._leaving: dict[bytes, float] = {}  # since when a topic has had addresses of removed replicas
         self._addresses: dict[bytes, tuple[str, ...]] = {}  # by topic
         self._nodes: dict[int | None, tuple[str, ...]] = {}  # by partition (None: all nodes), filled on demand
@@ -109,34 +109,34 @@ class Subscriber:
         partition = self._partition_of(topic)
         partitions = set(range(len(self.table.partitions))) if partition is None else {partition}
         subscription = SubscriptionState(topic, inbox, partitions)
-        feed = self._feeds.get(topic)
-        if feed is None:
-            feed = self._feeds[topic] = Feed()
+        check = self._checks.get(topic)
+        if check is None:
+            check = self._checks[topic] = SequenceCheck()
             self._subscribe(topic, self._nodes_for(topic))
-        feed.inboxes[inbox] = None
+        check.inboxes[inbox] = None
         self._unconfirmed[subscription] = None
         self._request_confirmation(subscription)
         return subscription
 
     def end(self, subscription: SubscriptionState) -> None:
         """End a subscription."""
-        feed = self._feeds.get(subscription.topic)
-        if feed is None or subscription.inbox not in feed.inboxes:
+        check = self._checks.get(subscription.topic)
+        if check is None or subscription.inbox not in check.inboxes:
             return
         addresses = self._addresses[subscription.topic]
         self._unconfirmed.pop(subscription, None)
         self._forget_token(subscription)
-        del feed.inboxes[subscription.inbox]
-        if not feed.inboxes:
-            del self._feeds[subscription.topic], self._addresses[subscription.topic]
+        del check.inboxes[subscription.inbox]
+        if not check.inboxes:
+            del self._checks[subscription.topic], self._addresses[subscription.topic]
             self._leaving.pop(subscription.topic, None)
-            self._waiting.pop(feed, None)
+            self._waiting.pop(check, None)
             self._add_actions(Action.UNSUBSCRIBE, addresses, subscription.topic)
             self._release_nodes(addresses)
 
     def inboxes(self) -> list[MessageSink]:
         """Return the inboxes of all subscriptions."""
-        return [inbox for feed in self._feeds.values() for inbox in feed.inboxes]
+        return [inbox for check in self._checks.values() for inbox in check.inboxes]
 
     def _request_confirmation(self, subscription: SubscriptionState) -> None:
         """Ask the leaders for a confirmation, under a new token."""
@@ -164,12 +164,12 @@ class Subscriber:
         is_new_cluster = table.cluster != self.table.cluster
         if is_new_cluster:
             self._newest_version, self._is_cluster_replaced = table.version, False
-            for feed in self._feeds.values():
-                feed.on_new_cluster()
+            for check in self._checks.values():
+                check.on_new_cluster()
         self.table = table
         self._nodes = {}
         wanted = {}
-        for topic in self._feeds:
+        for topic in self._checks:
             nodes = wanted[topic] = self._nodes_for(topic)
             removed = [address for address in self._addresses[topic] if address not in nodes]
             if removed and not is_new_cluster:
@@ -243,7 +243,7 @@ class Subscriber:
             if not self._uses[address]:
                 del self._uses[address], self._links[address]
                 self._add_actions(Action.DISCONNECT, (address,))
-        if not self._feeds:
+        if not self._checks:
             self._check_at = math.inf
 
     def _add_actions(self, action: Action, addresses: Iterable[str], topic: bytes = b"") -> None:
@@ -265,9 +265,9 @@ class Subscriber:
             self._newest_version = message.table_version
         if type(message) is Publication:
             if topic[:1] != topics.RECEIVER:
-                feed = self._feeds.get(topic)
-                if feed is not None:
-                    self._pass(feed, address, message)
+                check = self._checks.get(topic)
+                if check is not None:
+                    self._pass(check, address, message)
                 return None
             return self._on_confirmation(address, topic, message)
         subscription = self._subscription_by_token.get(topics.token_of(topic))
@@ -292,18 +292,18 @@ class Subscriber:
             subscription.error = NoRoute(f"subscribe {name!r}: {reason}")
         return subscriptions
 
-    def _pass(self, feed: Feed, address: str, publication: Publication) -> None:
-        feed.receive(address, publication)
-        if feed.is_waiting:
-            self._waiting.setdefault(feed, self._now)
+    def _pass(self, check: SequenceCheck, address: str, publication: Publication) -> None:
+        check.receive(address, publication)
+        if check.is_waiting:
+            self._waiting.setdefault(check, self._now)
         elif self._waiting:
-            self._waiting.pop(feed, None)
+            self._waiting.pop(check, None)
 
     def _on_confirmation(self, address: str, topic: bytes, publication: Publication) -> SubscriptionState | None:
         subscription = self._subscription_by_token.get(topics.token_of(topic))
         if subscription is None:
             return None
-        self._pass(self._feeds[subscription.topic], address, publication)
+        self._pass(self._checks[subscription.topic], address, publication)
         if subscription.is_confirmed:
             return None  # a repeated confirmation, after a reconnect
         subscription.unconfirmed.difference_update(partition for partition, _, _, _ in publication.groups)
@@ -329,10 +329,10 @@ class Subscriber:
         if hung_s < 0:
             return
         self._links = {address: min(now, heard_at + hung_s) for address, heard_at in self._links.items()}
-        self._waiting = {feed: min(now, since + hung_s) for feed, since in self._waiting.items()}
-        for feed in [feed for feed, since in self._waiting.items() if since + LATE_S <= now]:
-            del self._waiting[feed]
-            feed.stop_waiting()
+        self._waiting = {check: min(now, since + hung_s) for check, since in self._waiting.items()}
+        for check in [check for check, since in self._waiting.items() if since + LATE_S <= now]:
+            del self._waiting[check]
+            check.stop_waiting()
         left = [topic for topic, since in self._leaving.items() if since + LATE_S <= now]
         for topic in left:
             del self._leaving[topic]
@@ -369,7 +369,7 @@ class Subscriber:
         client's network.
         """
         is_old = self._newest_version > self.table.version or self._is_cluster_replaced
-        return is_old or (bool(self._feeds) and not self._links)
+        return is_old or (bool(self._checks) and not self._links)
 
     def take_actions(self) -> list[SocketAction]:
         """Return the actions on sockets since the last call, in their order."""

@@ -7,10 +7,10 @@ A consumer has one consume request and one batch of settlements under way at a t
 next batch. A request asks for the free slots plus a *credit*: the messages that the handlers will start within
 `AHEAD_S`, at their measured rate. So fast handlers share each round of replication, and slow ones get no credit.
 
-A *suspect* is a message that has lost so many consumers that it may end this process too; the leader marks it. While
-the feed holds one, it holds no message without a slot. It starts one only when all earlier settlements are answered. So
-only the messages in other slots can be lost with it. Why: `docs/explanation/decisions/`, 0025. Times are monotonic
-seconds.
+A *poison message* is a message that has lost so many consumers that it may end this process too; the leader marks it.
+While the feed holds one, it holds no message without a slot. It starts one only when all earlier settlements are
+answered. So only the messages in other slots can be lost with it. Why: `docs/explanation/decisions/`, 0025. Times are
+monotonic seconds.
 """
 
 import math
@@ -18,19 +18,19 @@ from collections import deque
 from typing import Final, NamedTuple
 
 from gimmal.client.deliveries import Message, Receipt
-from gimmal.client.queues.settle import Settlements, Verdict
+from gimmal.client.queues.settle import Settlement, Settlements
 from gimmal.store.queues import commands as wire
 
 PREFETCH: Final = 256
 """The default limit of the credit. A larger one gains little, and a crash repeats more messages."""
 AHEAD_S: Final = 0.02
 HOLD_S: Final = 0.05
-SUSPECT_HOLD_S: Final = 1.0
-"""How long a suspect may wait for earlier settlements. After a longer pause, another consumer may have it."""
+POISON_HOLD_S: Final = 1.0
+"""How long a poison message may wait for earlier settlements. After a longer pause, another consumer may have it."""
 
-ACK: Final[Verdict] = (wire.ACK,)
-RELEASE: Final[Verdict] = (wire.RELEASE,)
-UNSTARTED: Final[Verdict] = (wire.RELEASE_UNSTARTED,)
+ACK: Final[Settlement] = (wire.ACK,)
+RELEASE: Final[Settlement] = (wire.RELEASE,)
+UNSTARTED: Final[Settlement] = (wire.RELEASE_UNSTARTED,)
 
 _READY_MAX: Final = 100  # a framework may have slots without a limit
 _SAMPLES: Final = 16
@@ -64,7 +64,7 @@ class Feed:
         self._failed: Settlements = {}  # they wait for their retry, and do not delay the others
         self._unanswered = 0  # the messages in `_ended`, `sending` and `_failed`
         self._retry_at = math.inf
-        self._suspects: dict[Receipt, float] = {}  # those that are ready or running, with their latest start
+        self._poison: dict[Receipt, float] = {}  # those that are ready or running, with their latest start
         self._interval_s = 0.0  # the average time between the ends of two handlers, while there are messages
         self._earned = 0  # handlers that have ended since messages were returned; it limits the credit
 
@@ -129,13 +129,13 @@ class Feed:
         assert self._request is not None, "a request is under way"
         self._has_backlog, self._request = len(messages) == sum(self._request), None
         self._ahead += [(message, now + HOLD_S) for message in messages]
-        self._suspects.update({receipt_in(one): now + SUSPECT_HOLD_S for one in messages if one._is_suspect})
+        self._poison.update({receipt_in(one): now + POISON_HOLD_S for one in messages if one._is_poison})
         self._fill_slots(now)
-        if self._suspects or self.is_stopped:
+        if self._poison or self.is_stopped:
             self._return_ahead()
 
     def _credit(self) -> int:
-        if self._suspects:
+        if self._poison:
             return 0
         most = min(self._prefetch, self._earned)
         return most if most * self._interval_s <= AHEAD_S else int(AHEAD_S / self._interval_s)
@@ -146,7 +146,7 @@ class Feed:
     def ready_count(self) -> int:
         """The number of messages that have a slot; 0 while the first of them cannot be taken."""
         ready = self._ready
-        return 0 if not ready or (self._unanswered and ready[0]._is_suspect) else len(ready)
+        return 0 if not ready or (self._unanswered and ready[0]._is_poison) else len(ready)
 
     def take(self, now: float) -> Message | None:
         """Return the next message that has a slot. Call `end` afterwards."""
@@ -162,14 +162,14 @@ class Feed:
         """Add a message that was consumed elsewhere, as if it was taken."""
         self._running[receipt_in(message)] = now
 
-    def end(self, message: Message, verdict: Verdict, now: float) -> None:
+    def end(self, message: Message, settlement: Settlement, now: float) -> None:
         """Free the slot of a message that was taken, and settle it with the next batch."""
         receipt, running = receipt_in(message), self._running
         side_by_side = len(running)
         interval_s = (now - running.pop(receipt)) / side_by_side
         self._earned += 1
         self._interval_s += (interval_s - self._interval_s) / min(self._earned, _SAMPLES)
-        self._add_ended(receipt, verdict)
+        self._add_ended(receipt, settlement)
         self._fill_slots(now)
 
     def _free_slots(self) -> int:
@@ -189,10 +189,10 @@ class Feed:
             self._add_ended(receipt_in(self._ahead.popleft()[0]), UNSTARTED)
             self._earned = 0
 
-    def _add_ended(self, receipt: Receipt, verdict: Verdict) -> None:
-        if self._suspects:
-            self._suspects.pop(receipt, None)
-        self._ended.setdefault(verdict, []).append(receipt)
+    def _add_ended(self, receipt: Receipt, settlement: Settlement) -> None:
+        if self._poison:
+            self._poison.pop(receipt, None)
+        self._ended.setdefault(settlement, []).append(receipt)
         self._unanswered += 1
 
     # -- settlements ------------------------------------------------------------------------------------------
@@ -206,7 +206,7 @@ class Feed:
     def start_settling(self, now: float, *, only_acks: bool = False) -> Settlements:
         """Return the batch to send now. Unless it is empty, call `end_settling` afterwards.
 
-        With `only_acks`, it is empty if there are other verdicts, or failures. Only an ack can be sent twice.
+        With `only_acks`, it is empty if there are other settlements, or failures. Only an ack can be sent twice.
         """
         if now < self.next_deadline():
             return {}
@@ -222,7 +222,7 @@ class Feed:
 
     def end_settling(self, again: Settlements, retry_at: float, now: float) -> None:
         """End the batch. The part `again` has failed, and is sent again at `retry_at`."""
-        if self._suspects and any(self._suspects.get(receipt_in(one), math.inf) <= now for one in self._ready):
+        if self._poison and any(self._poison.get(receipt_in(one), math.inf) <= now for one in self._ready):
             while self._ready:  # the others have waited behind it
                 self._add_ended(receipt_in(self._ready.popleft()), UNSTARTED)
         self._unanswered -= sum(map(len, self.sending.values())) - sum(map(len, again.values()))
@@ -233,8 +233,8 @@ class Feed:
 
 
 def _merge(target: Settlements, source: Settlements) -> None:
-    for verdict, receipts in source.items():
-        target.setdefault(verdict, []).extend(receipts)
+    for settlement, receipts in source.items():
+        target.setdefault(settlement, []).extend(receipts)
 
 
 def receipt_in(message: Message) -> Receipt:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from gimmal.client.flows import Flow
-from gimmal.client.queues.produce import EncodedMessage, Terms, produce_many
+from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, produce_many
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed, GimmalError, OperationTimeout, Overloaded, Unavailable
 from gimmal.wire import limits
@@ -28,7 +28,7 @@ class Submitted(NamedTuple, Generic[F]):
     """A message, the handle that it was submitted to, and the future of its id."""
 
     shards: QueueShards
-    terms: Terms
+    options: DeliveryOptions
     message: EncodedMessage
     future: F
 
@@ -70,18 +70,18 @@ class Outbox(Generic[F]):
     # -- batches ----------------------------------------------------------------------------------------------
 
     def start_batch(self) -> Flow[list[str]]:
-        """Return the flow that produces the next messages: those with the same terms and settings as the first."""
+        """Return the flow that produces the next messages: those with the same options and settings as the first."""
         unsent = self._unsent
         if self._outage is not None:
             self._batch += unsent
             unsent.clear()
             return _not_sent(self._outage)
-        shards, terms, _, _ = unsent[0]
+        shards, options, _, _ = unsent[0]
         while unsent and len(self._batch) < limits.PRODUCE_MAX:
-            if unsent[0].terms != terms or unsent[0].shards.given != shards.given:
+            if unsent[0].options != options or unsent[0].shards.given != shards.given:
                 break
             self._batch.append(unsent.popleft())
-        return produce_many(shards, terms, [submitted.message for submitted in self._batch], fills_up=True)
+        return produce_many(shards, options, [submitted.message for submitted in self._batch], fills_up=True)
 
     def results(self, outcome: list[str] | Exception) -> Iterator[tuple[F, str | Exception]]:
         """Yield each future of the batch with its id or its error, for the outcome of its flow."""

@@ -11,7 +11,7 @@ from gimmal.client.arguments import name_bytes, name_text
 from gimmal.client.commands import Key
 from gimmal.client.flows import Flow
 from gimmal.client.numbers import Duration, seconds
-from gimmal.client.queues.produce import EncodedMessage, Terms
+from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueShards
 from gimmal.errors import GimmalError, InvalidArgument, QueueNotFound, TooLarge
 from gimmal.store.queues.schedules import LIST_SCHEDULES, SCHEDULE, UNSCHEDULE
@@ -43,9 +43,9 @@ def _text_bytes(what: str, text: object) -> bytes:
     return name_bytes(what, text, max_bytes=limits.SCHEDULE_RULE_BYTES_MAX)
 
 
-def definition_of(name: Key, recurrence: Recurrence, terms: Terms, message: EncodedMessage) -> Command:
+def definition_of(name: Key, recurrence: Recurrence, options: DeliveryOptions, message: EncodedMessage) -> Command:
     """Return the SCHEDULE command, without the key of its shard."""
-    (_, expires_ms, priority), (payload, group_key, _) = terms, message
+    (_, expires_ms, priority), (payload, group_key, _) = options, message
     if len(payload) > limits.SCHEDULE_PAYLOAD_BYTES_MAX:
         raise TooLarge(
             f"headers and payload of a schedule take {len(payload)} bytes; "

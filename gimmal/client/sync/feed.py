@@ -17,7 +17,7 @@ from gimmal.client.net.keepalive import call_at_exit
 from gimmal.client.per_process import PerProcess
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
 from gimmal.client.queues.feed import receipt_in
-from gimmal.client.queues.settle import Verdict
+from gimmal.client.queues.settle import Settlement
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed, GimmalError
 
@@ -88,10 +88,10 @@ class ThreadFeed:
             self._feed.adopt(message, time.monotonic())
             self.core.renewals.begin([receipt_in(message)], time.monotonic())
 
-    def end(self, message: Message, verdict: Verdict) -> None:
+    def end(self, message: Message, settlement: Settlement) -> None:
         """Settle a message that was taken, in the background."""
         with self._lock:
-            self._feed.end(message, verdict, time.monotonic())
+            self._feed.end(message, settlement, time.monotonic())
             self._wake()
 
     def set_slots(self, slots: int) -> None:

@@ -13,7 +13,7 @@ from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
 from gimmal.client.per_process import PerProcess
 from gimmal.client.queues.outbox import CLOSED, Outbox, Submitted
-from gimmal.client.queues.produce import EncodedMessage, Terms
+from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed
 
@@ -33,7 +33,12 @@ class Producer:
         self._is_closed = False
 
     def submit(
-        self, run: FlowRunner, shards: QueueShards, terms: Terms, message: EncodedMessage, timeout: Duration | None
+        self,
+        run: FlowRunner,
+        shards: QueueShards,
+        options: DeliveryOptions,
+        message: EncodedMessage,
+        timeout: Duration | None,
     ) -> Future[str]:
         """Add a message to the outbox of its queue, as soon as that has room."""
         timeout_s = self._timeout_s if timeout is None else check_timeout(timeout)
@@ -50,7 +55,7 @@ class Producer:
                 self._start_thread(run, shards, outbox)
             if not outbox.open_count:
                 self._has_messages.notify_all()
-            outbox.add(Submitted(shards, terms, message, future))
+            outbox.add(Submitted(shards, options, message, future))
         return future
 
     def flush(self, shards: QueueShards, timeout: Duration | None) -> None:

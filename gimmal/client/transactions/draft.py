@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Receipt
 from gimmal.client.flows import Flow
-from gimmal.client.queues.produce import EncodedMessage, Terms, shard_of
+from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_of
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
 from gimmal.client.transactions.commit import PlacedStep, check_size, commit, not_applied
 from gimmal.errors import (
@@ -33,7 +33,7 @@ class _Message(NamedTuple):
     """A message to produce. Its shard is known only when its queue is declared."""
 
     shards: QueueShards
-    terms: Terms
+    options: DeliveryOptions
     message: EncodedMessage
 
 
@@ -72,10 +72,10 @@ class Draft:
         self._reserve(step[1])
         self._writes.append(step)
 
-    def produce(self, shards: QueueShards, terms: Terms, message: EncodedMessage) -> None:
+    def produce(self, shards: QueueShards, options: DeliveryOptions, message: EncodedMessage) -> None:
         """Add a message for a queue."""
-        self._reserve((PRODUCE, b"", terms, (message,)))
-        self._messages.append(_Message(shards, terms, message))
+        self._reserve((PRODUCE, b"", options, (message,)))
+        self._messages.append(_Message(shards, options, message))
 
     def ack(self, shards: QueueShards, receipt: Receipt) -> None:
         """Add the acknowledgement of a delivery."""
@@ -139,11 +139,11 @@ class Draft:
         """Return the PRODUCE steps. Messages that may go to any shard share one, so that few partitions take part."""
         shard_by_keys: dict[tuple[bytes, ...], int] = {}
         steps: list[PlacedStep] = []
-        for shards, terms, message in self._messages:
+        for shards, options, message in self._messages:
             keys = shards.queue_name.name, *message[1:]
             if keys not in shard_by_keys:
                 shard_by_keys[keys] = shard_of(infos[shards], message)
-            steps.append(shards.part(shard_by_keys[keys], (PRODUCE, terms, (message,))))
+            steps.append(shards.part(shard_by_keys[keys], (PRODUCE, options, (message,))))
         return steps
 
 

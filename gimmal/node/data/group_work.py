@@ -21,8 +21,8 @@ from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, keys_of
 
-PORTIONED: Final = frozenset([PRODUCE, PUT_MEMBERS, REMOVE_MEMBERS, PUSH, PUT_BACK, *COSTLY, PREPARE, COMMIT])
-"""The commands for `GroupWork.portion_of`."""
+BATCHED: Final = frozenset([PRODUCE, PUT_MEMBERS, REMOVE_MEMBERS, PUSH, PUT_BACK, *COSTLY, PREPARE, COMMIT])
+"""The commands for `GroupWork.batch_of`."""
 
 
 class GroupWork:
@@ -44,8 +44,8 @@ class GroupWork:
         creating = self._creating.get((replica, key)) if self._creating else None
         return count if creating is None else max(count, len(creating[1]))
 
-    def portion_of(self, replica: Replica, command: Command) -> tuple[Command, int]:
-        """Return what is proposed of a `PORTIONED` command, and its work; 0 if that is little.
+    def batch_of(self, replica: Replica, command: Command) -> tuple[Command, int]:
+        """Return what is proposed of a `BATCHED` command, and its work; 0 if that is little.
 
         Of a PRODUCE, that is as many of its first messages as fit into one turn. The client sends the others again.
         """
@@ -54,19 +54,17 @@ class GroupWork:
         if command[0] in COSTLY:
             return command, costly_work(replica.engine.keys, command)
         if command[0] != PRODUCE:
-            works = [
-                self.portion_of(replica, step)[1] for step in command[-1] if step[0] == PRODUCE or step[0] in COSTLY
-            ]
+            works = [self.batch_of(replica, step)[1] for step in command[-1] if step[0] == PRODUCE or step[0] in COSTLY]
             works.append(change_work(sum([COMMANDS[step[0]].step_count(step) for step in command[-1]])))
             if replica.engine.keys.collections:
                 works.append(trial_work(replica.engine.keys, keys_of(command)))
             return command, sum(works)
-        code, key, terms, messages = command
+        code, key, options, messages = command
         group_count = self.group_count(replica, key)
         if group_count == 1:
             return command, 0
         messages = messages[: limits.GROUP_WORK_MAX // group_count]
-        return (code, key, terms, messages), len(messages) * group_count
+        return (code, key, options, messages), len(messages) * group_count
 
     def add_creation(self, replica: Replica, command: Command) -> None:
         """Count the CREATE_GROUP that is proposed to a replica next: its group receives all later messages."""

@@ -4,7 +4,7 @@
                                                                   └── the consume has ended ──> CANCEL_GRANT
 
 A GRANT does not wait for the commit of the PRODUCE or ACK that makes its messages ready: one Append carries both.
-`Suspects` replaces it by GRANT_TOGETHER while messages of lost consumers need not be alone.
+`PoisonMessages` replaces it by GRANT_TOGETHER while messages of lost consumers need not be alone.
 
 It also reacts to time: consume requests time out, message leases expire (LEASE_EXPIRED), delayed messages become due,
 and consumers are lost (CONSUMER_LOST).
@@ -20,7 +20,7 @@ from gimmal.node.leader.leadership import Leadership, Ticket, WriteTicket
 from gimmal.node.leader.timers import Timers
 from gimmal.node.queues.dates import date_of
 from gimmal.node.queues.liveness import ConsumerLiveness
-from gimmal.node.queues.suspects import Suspects
+from gimmal.node.queues.poison import PoisonMessages
 from gimmal.node.queues.timers import IdleQueues, MessageLeases
 from gimmal.node.queues.wait_queue import GroupRef, WaitingRequest, WaitQueue
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
@@ -71,7 +71,7 @@ class QueueDispatcher(Component):
         self._waiting = WaitQueue(leadership.replies.memory.consumes)
         self._leases = MessageLeases(led)
         self._consumer_liveness = ConsumerLiveness(led)
-        self._suspects = Suspects(led)
+        self._poison = PoisonMessages(led)
         self._idle_queues = IdleQueues(led, self._waiting.is_shard_waited_for)
         # When delayed messages are due, and messages expire, in Unix ms. A group can have several of these times.
         self._due: Timers[tuple[int, GroupRef]] = Timers()
@@ -108,7 +108,7 @@ class QueueDispatcher(Component):
                 has_ended=closed_store.has_ended,
                 has_closed=closed_store.has_closed,
             )
-            self._suspects.on_led(partition)
+            self._poison.on_led(partition)
             self._idle_queues.on_led(partition, self.leadership.now, was_closed=was_closed)
             for key, shard in self._led[partition].shards.items():
                 self._watch_expiry(partition, key, shard)
@@ -134,7 +134,7 @@ class QueueDispatcher(Component):
             self._consumer_liveness.on_last_seen(message.partition, message.epoch, message.silences, self._now_s)
 
     def on_not_led(self, partition: int) -> None:
-        self._suspects.on_not_led(partition)
+        self._poison.on_not_led(partition)
         self._just_opened.discard(partition)
         for request in self._waiting.all_in(partition):
             self._waiting.remove(request)
@@ -280,7 +280,7 @@ class QueueDispatcher(Component):
             self._waiting.reserve(waiter, -(-left // requests))
             count = waiter.share if requests > 1 else waiter.max_messages
             consumer, maxima = (waiter.client, waiter.consumer), (count, waiter.lease_ms)
-            code = self._suspects.grant_code(group_ref)
+            code = self._poison.grant_code(group_ref)
             grant = code, group_ref.shard, group_ref.group, consumer, waiter.request_number, maxima
             self.leadership.propose(group_ref.partition, grant, _GrantTicket(self, waiter))
 
@@ -362,7 +362,7 @@ class QueueDispatcher(Component):
             return  # its ticket continues, in `on_granted`
         if code in queue_commands.DELETING:
             self._refuse_deleted(partition, command[1])
-            self._suspects.on_deleted(partition, command[1])
+            self._poison.on_deleted(partition, command[1])
         if shard is None or isinstance(result, Refused):
             return
         if code == queue_commands.EXTEND:
@@ -431,7 +431,7 @@ class QueueDispatcher(Component):
         else:
             self._waiting.requeue(waiter)
             self._waiting.watch(waiter)
-        if self._has_expired(group):  # a GRANT drops a portion of them; the next ones follow in the next turn
+        if self._has_expired(group):  # a GRANT drops a batch of them; the next ones follow in the next turn
             self._schedule_check(self._now_ms, group_ref)
             return
         self._propose_grants(group_ref, group, may_write=self.leadership.is_writable(group_ref.partition))
@@ -456,8 +456,8 @@ class QueueDispatcher(Component):
         """Reply to a consume request with its messages."""
         rows = []
         for message_number in numbers:
-            message, delivery = shard.messages[message_number], group.held[message_number]
-            lost = delivery.lost if delivery.lost and shard.is_suspect(delivery.lost) else 0
+            message, delivery = shard.messages[message_number], group.in_flight[message_number]
+            lost = delivery.lost if delivery.lost and shard.is_poison(delivery.lost) else 0
             counts = delivery.token, delivery.attempts, delivery.retries, lost
             rows.append((message_number, *counts, date_of(message, self.leadership.calendar), message.payload))
         self._replies.add(peer, number, tuple(rows))
@@ -469,7 +469,7 @@ class QueueDispatcher(Component):
         at_s = min(self._retry_stalled_at_s, self.leadership.deadline_at(self._due.next_at))
         at_s = min(at_s, self._waiting.next_deadline())
         at_s = min(at_s, self._leases.next_deadline())
-        at_s = min(at_s, self._suspects.next_deadline())
+        at_s = min(at_s, self._poison.next_deadline())
         at_s = min(at_s, self._consumer_liveness.next_deadline())
         return min(at_s, self._idle_queues.next_deadline())
 
@@ -486,7 +486,7 @@ class QueueDispatcher(Component):
         return partition in self._just_opened or self.leadership.is_writable(partition)
 
     def _run_timers(self) -> None:
-        self._suspects.tick()
+        self._poison.tick()
         for waiter in self._waiting.take_ended(self._now_s):
             self._replies.add(waiter.caller.peer, waiter.operation_number, ())
             found = self._find(waiter.group_ref)
@@ -526,7 +526,7 @@ class QueueDispatcher(Component):
             for partition, shard in places:
                 if self._may_log_timer(partition):
                     if is_counted:
-                        self._suspects.on_losing(partition, shard, client)
+                        self._poison.on_losing(partition, shard, client)
                     self.leadership.propose(partition, (queue_commands.CONSUMER_LOST, shard, client, is_counted))
                 else:
                     again_at_s = self._now_s + _RETRY_AFTER_S

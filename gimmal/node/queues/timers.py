@@ -59,7 +59,7 @@ class MessageLeases:
         shard, group = found
         alike: dict[tuple[int, int], list[int]] = {}
         for number in numbers:
-            delivery = group.held.get(number)
+            delivery = group.in_flight.get(number)
             if delivery is not None:
                 length_ms = delivery.lease_ms or shard.settings.lease_ms
                 alike.setdefault((delivery.lease, length_ms), []).append(number)
@@ -74,7 +74,7 @@ class MessageLeases:
         self._terms[partition] = self._terms.get(partition, 0) + 1
         for key, shard in self._led[partition].shards.items():
             for name, group in shard.groups.items():
-                if group.held:
+                if group.in_flight:
                     self._work.add(self._restart(GroupRef(partition, key, name), self._terms[partition], seq, now_s))
 
     def _restart(self, group_ref: GroupRef, term: int, seq: int, now_s: float) -> Iterator[None]:
@@ -82,15 +82,17 @@ class MessageLeases:
         if found is None:
             return
         _, group = found
-        numbers = list(group.held)
+        numbers = list(group.in_flight)
         for first in range(0, len(numbers), limits.DELIVERIES_MAX):
             if term != self._terms[group_ref.partition]:
                 return
-            portion = numbers[first : first + limits.DELIVERIES_MAX]
+            batch = numbers[first : first + limits.DELIVERIES_MAX]
             # Later leases have their timers, which this one must not bring forward.
-            inherited = [number for number in portion if number in group.held and group.held[number].lease <= seq]
+            inherited = [
+                number for number in batch if number in group.in_flight and group.in_flight[number].lease <= seq
+            ]
             self.start(group_ref, inherited, now_s)
-            for _ in portion:
+            for _ in batch:
                 yield
 
     def next_deadline(self) -> float:
@@ -110,8 +112,8 @@ class MessageLeases:
                 break
         for group_ref, deliveries in ended.items():
             for first in range(0, len(deliveries), limits.DELIVERIES_MAX):
-                portion = tuple(deliveries[first : first + limits.DELIVERIES_MAX])
-                yield group_ref.partition, (queue_commands.LEASE_EXPIRED, group_ref.shard, group_ref.group, portion)
+                batch = tuple(deliveries[first : first + limits.DELIVERIES_MAX])
+                yield group_ref.partition, (queue_commands.LEASE_EXPIRED, group_ref.shard, group_ref.group, batch)
 
     def postpone(self, command: Command, partition: int, until_s: float) -> None:
         """Propose LEASE_EXPIRED again at `until_s`: the partition takes no writes now."""
@@ -120,21 +122,21 @@ class MessageLeases:
             self._push(until_s, GroupRef(partition, shard, group), lease, (number,))
 
     def _is_needed(self, leases: _Leases) -> bool:
-        held = self._held_for(leases)
-        return any(number in held and held[number].lease == leases.lease for number in leases.numbers)
+        in_flight = self._in_flight_for(leases)
+        return any(number in in_flight and in_flight[number].lease == leases.lease for number in leases.numbers)
 
     def _running(self, leases: _Leases) -> list[int]:
         """Return the messages whose present lease a timer belongs to."""
-        held = self._held_for(leases)
-        return [number for number in leases.numbers if number in held and held[number].lease == leases.lease]
+        in_flight = self._in_flight_for(leases)
+        return [number for number in leases.numbers if number in in_flight and in_flight[number].lease == leases.lease]
 
-    def _held_for(self, leases: _Leases) -> Mapping[int, Delivery]:
+    def _in_flight_for(self, leases: _Leases) -> Mapping[int, Delivery]:
         """Return the messages in flight in the group of a timer; none if the timer is of an earlier term."""
         found = self._find(leases.group_ref)
         if found is None or leases.term != self._terms.get(leases.group_ref.partition, 0):
             return {}
         _, group = found
-        return group.held
+        return group.in_flight
 
     def _push(self, at_s: float, group_ref: GroupRef, lease: int, numbers: tuple[int, ...]) -> None:
         self._ends.set_by(_Leases(group_ref, self._terms.get(group_ref.partition, 0), lease, numbers), at_s)
@@ -220,7 +222,7 @@ class IdleQueues:
         self._checks.set_by((partition, key), min(use.ends_at_s, mark_at_s))
 
     def _is_in_use(self, partition: int, key: bytes, shard: Shard) -> bool:
-        has_deliveries = any(group.held for group in shard.groups.values())
+        has_deliveries = any(group.in_flight for group in shard.groups.values())
         return has_deliveries or bool(shard.schedules) or self._is_waited_for(partition, key)
 
     def next_deadline(self) -> float:

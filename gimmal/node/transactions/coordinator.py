@@ -194,8 +194,8 @@ class Coordinator:
         messages: list[tuple[Incarnation, PeerMessage]] = []
         for leader, commands in by_leader.items():
             for start in range(0, len(commands), limits.TRANSACTION_COMMANDS_MAX):
-                portion = tuple(commands[start : start + limits.TRANSACTION_COMMANDS_MAX])
-                messages.append((leader, TransactionCommands(*BLANK, portion)))
+                batch = tuple(commands[start : start + limits.TRANSACTION_COMMANDS_MAX])
+                messages.append((leader, TransactionCommands(*BLANK, batch)))
         return messages
 
     # -- time -----------------------------------------------------------------------------------------------------

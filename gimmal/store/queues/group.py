@@ -6,9 +6,9 @@
       │                │  └─ failed ──> delayed ── due ──> ready
       └─── released ───┘
 
-GRANT delivers messages with a higher priority first, then the oldest. Messages with the same group key form a *lane*:
-the next one becomes ready or delayed when the one before is settled. An ACK after the lease has expired counts until
-the next GRANT. Waiting messages can be cancelled. They are dropped when their expiry time has passed.
+GRANT delivers messages with a higher priority first, then the oldest. Messages with the same group key form a *message
+group*: the next one becomes ready or delayed when the one before is settled. An ACK after the lease has expired counts
+until the next GRANT. Waiting messages can be cancelled. They are dropped when their expiry time has passed.
 
 A message that has lost a consumer may have ended that process. A GRANT delivers it alone, so that no other message
 loses its consumers with it and becomes a dead letter too. GRANT_TOGETHER does not.
@@ -53,8 +53,8 @@ class Group:
     - `delayed`: a GRANT makes messages ready that are due by the timestamp of its entry, at most as many as it
       requests: its duration does not depend on the number of due messages.
     - `expiring`: the waiting messages with an expiry time. `expired` counts those that were dropped.
-    - `deliveries`: by number, messages that were delivered and are not settled. `held`: those in flight, in the order
-      of their GRANTs. `by_client`: their numbers by client and consume.
+    - `deliveries`: by number, messages that were delivered and are not settled. `in_flight`: those in flight, in the
+      order of their GRANTs. `by_client`: their numbers by client and consume.
     - `is_claimed`: whether a client has created the group or consumed from it. Else it exists because its queue does.
     - `cursor`: while the group replays retained messages, the lowest number that it may still take; else 0. A group
       with a cursor receives no new messages, and has none with this number or a higher one.
@@ -75,7 +75,7 @@ class Group:
         "expired",
         "expiring",
         "finished",
-        "held",
+        "in_flight",
         "is_claimed",
         "message_groups",
         "paced_us",
@@ -91,7 +91,7 @@ class Group:
         self.delayed = self.expiring = _NO_TIMES
         self.message_groups = MessageGroups()
         self.deliveries: dict[int, Delivery] = {}
-        self.held: dict[int, Delivery] = {}
+        self.in_flight: dict[int, Delivery] = {}
         self.by_client: dict[bytes, dict[int, list[int]]] = {}
         self.dead: dict[int, Delivery] = {}
         self.finished: OrderedDict[int, int] = _NONE_FINISHED
@@ -104,8 +104,8 @@ class Group:
 
     @property
     def unsettled_count(self) -> int:
-        """The number of messages that are ready, delayed, in a lane or in flight."""
-        return len(self.ready) + len(self.delayed) + self.message_groups.waiting + len(self.held)
+        """The number of messages that are ready, delayed, in a message group or in flight."""
+        return len(self.ready) + len(self.delayed) + self.message_groups.waiting + len(self.in_flight)
 
     def totals(self) -> tuple[int, ...]:
         """Return the numbers that outlive the messages of the group, with the shape `TOTALS`."""
@@ -127,14 +127,14 @@ class Group:
         """Return the number of messages in each state, and the age of the oldest pending one in milliseconds.
 
         The states are pending, in flight, completed, dead letter, delayed, redelivered and expired. Pending messages
-        are ready, due, or behind another one in a lane.
+        are ready, due, or behind another one in a message group.
         """
         due = self.due_count(now_ms)
         oldest = self.ready.oldest(), self.message_groups.oldest_waiting(), self.delayed.oldest_due(now_ms)
         heads = [number for number in oldest if number]
         return (
             len(self.ready) + due + self.message_groups.waiting,
-            len(self.held),
+            len(self.in_flight),
             self.completed,
             len(self.dead),
             len(self.delayed) - due,
@@ -146,7 +146,7 @@ class Group:
     # -- waiting messages -----------------------------------------------------------------------------------------
 
     def add(self, messages: Sequence[Message]) -> None:
-        """Add new messages of one PRODUCE, which have the same terms. Their numbers are higher than all before."""
+        """Add new messages of one PRODUCE, which share delivery options. Their numbers are higher than all before."""
         if messages and messages[0].expires_ms:
             for message in messages:
                 self.expire_at(message.number, message.expires_ms)
@@ -198,7 +198,7 @@ class Group:
     def withdraw(self, message: Message, now_ms: int) -> bool:
         """Remove a message that waits. Return False if it is in flight or settled, which changes nothing."""
         number, key = message.number, message.group_key
-        if number in self.held:
+        if number in self.in_flight:
             return False
         if key and self.message_groups.waits(key, number):
             self.message_groups.remove(key, number)
@@ -221,7 +221,7 @@ class Group:
         return numbers
 
     def _advance(self, message: Message, now_ms: int) -> None:
-        """Remove the first message of a lane, and make the next one ready or delayed."""
+        """Remove the first message of a message group, and make the next one ready or delayed."""
         number = self.message_groups.remove(message.group_key, message.number)
         if number:
             after = self._messages[number]
@@ -239,7 +239,7 @@ class Group:
         before = self.got(client, request)
         if before:
             return tuple(before)
-        messages, deliveries, held = self._messages, self.deliveries, self.held
+        messages, deliveries, in_flight = self._messages, self.deliveries, self.in_flight
         for number in self.delayed.take(now_ms, max_count) if self.delayed else ():
             self.ready.add(number, messages[number].priority)
         numbers = self._take_ready(max_count, isolates=isolates)
@@ -253,9 +253,9 @@ class Group:
             delivery.grants += 1
             delivery.attempts += 1
             delivery.token = delivery.lease = token
-            delivery.is_held, delivery.lease_ms = True, lease_ms
+            delivery.is_in_flight, delivery.lease_ms = True, lease_ms
             delivery.client, delivery.consumer, delivery.request = client, consumer, request
-            held[number] = delivery
+            in_flight[number] = delivery
         if numbers:
             self.by_client.setdefault(client, {})[request] = numbers.copy()
         return tuple(numbers)
@@ -293,7 +293,7 @@ class Group:
         if delivery.token != token or delivery.client != client:
             return False, False
         self.completed += 1
-        if delivery.is_held:
+        if delivery.is_in_flight:
             self._end(number, delivery)
             self._settle(number, delivery, now_ms)
         else:
@@ -319,7 +319,7 @@ class Group:
 
     def release(self, number: int, due_ms: int = 0) -> None:
         """Make a message in flight ready from `due_ms` on (0: now). This is no failure, but counts as an attempt."""
-        self._end(number, self.held[number])
+        self._end(number, self.in_flight[number])
         self._requeue(number, due_ms)
 
     def cancel_grant(self, number: int) -> None:
@@ -336,12 +336,12 @@ class Group:
 
     def _writable(self, number: int) -> Delivery:
         """Return the delivery of a message in flight, as a copy that no snapshot has."""
-        delivery = self.deliveries[number] = self.held[number] = self.held[number].copy()
+        delivery = self.deliveries[number] = self.in_flight[number] = self.in_flight[number].copy()
         return delivery
 
     def _end(self, number: int, delivery: Delivery) -> None:
-        delivery.is_held = False
-        del self.held[number]
+        delivery.is_in_flight = False
+        del self.in_flight[number]
         requests = self.by_client[delivery.client]
         numbers = requests[delivery.request]
         numbers.remove(number)
@@ -378,10 +378,10 @@ class Group:
 
     def holds(self, number: int, token: int, client: bytes) -> bool:
         """Return whether the client's delivery with this token is in flight."""
-        delivery = self.held.get(number)
+        delivery = self.in_flight.get(number)
         return delivery is not None and delivery.token == token and delivery.client == client
 
-    def held_by(self, client: bytes, max_count: int) -> list[int]:
+    def in_flight_to(self, client: bytes, max_count: int) -> list[int]:
         """Return the numbers of at most `max_count` messages that a client has in flight."""
         return list(islice(chain.from_iterable(self.by_client.get(client, {}).values()), max_count))
 
@@ -427,14 +427,14 @@ class Group:
         yield from self.delayed.times
         for _, numbers in self.message_groups.items():
             yield from numbers
-        yield from self.held
+        yield from self.in_flight
         yield from self.dead
 
     def shrink(self) -> None:
         """Free the memory of empty containers: the shard has no messages left."""
         self.ready, self.message_groups = ReadyMessages(), MessageGroups()
         self.delayed = self.expiring = _NO_TIMES
-        for container in (self.deliveries, self.held, self.by_client, self.dead):
+        for container in (self.deliveries, self.in_flight, self.by_client, self.dead):
             container.clear()
 
     # -- deletion -------------------------------------------------------------------------------------------------
@@ -442,11 +442,11 @@ class Group:
     def split_off_waiting(self) -> "Group":
         """Return a group with the messages in flight and the dead letters. This one keeps the others, to be deleted."""
         kept = Group(self._messages, is_claimed=self.is_claimed)
-        kept.held, self.held = self.held, kept.held
+        kept.in_flight, self.in_flight = self.in_flight, kept.in_flight
         kept.by_client, self.by_client = self.by_client, kept.by_client
         kept.dead, self.dead = self.dead, kept.dead
-        kept.deliveries = kept.held.copy()
-        for number in kept.held:
+        kept.deliveries = kept.in_flight.copy()
+        for number in kept.in_flight:
             if key := self._messages[number].group_key:
                 kept.message_groups.add(key, number)
         kept.finished = self.finished
@@ -461,7 +461,7 @@ class Group:
         yield from self.message_groups.free()
         for _ in self.expiring.free():
             yield 0
-        for messages in (self.held, self.dead):
+        for messages in (self.in_flight, self.dead):
             while messages:
                 yield messages.popitem()[0]
         while self.deliveries:

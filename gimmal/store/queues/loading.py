@@ -22,7 +22,7 @@ from typing import Any, Final, TypeAlias
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import CONSUMER, GROUP, MESSAGE_BYTES, PART, PRIORITY, REASON, SHARD
 from gimmal.store.queues.group import TOTALS, Group
-from gimmal.store.queues.message import CAUSES, Delivery, Failure, Message, Terms
+from gimmal.store.queues.message import CAUSES, Delivery, DeliveryOptions, Failure, Message
 from gimmal.store.queues.schedules import LOAD_SCHEDULE
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Shard, dedup_bytes, message_bytes
 from gimmal.types import Command
@@ -72,21 +72,23 @@ def content_commands(key: bytes, shard: Shard, payload_of: PayloadOf = _OWN_PAYL
         yield from _message_commands(key, shard, numbers, needed, payload_of, is_retained=is_retained)
     dedup = [(dedup_id, number, until_ms) for dedup_id, (number, until_ms) in shard.dedup.items()]
     for start in range(0, len(dedup), limits.LOAD_MAX):
-        portion = dedup[start : start + limits.LOAD_MAX]
-        yield LOAD_DEDUP_IDS, key, tuple(item for row in portion for item in row)
+        batch = dedup[start : start + limits.LOAD_MAX]
+        yield LOAD_DEDUP_IDS, key, tuple(item for row in batch for item in row)
     for name, schedule in shard.schedules.items():  # last, because they fire at once
         rule, template, _, last_ms, next_ms, fired = schedule
         yield LOAD_SCHEDULE, key, name, rule, template, last_ms, next_ms, fired
 
 
 def _in_loading_order(shard: Shard) -> list[int]:
-    """Return the numbers of all messages in ascending order, except in lanes that a redrive has left in another one.
+    """Return the numbers of all messages in ascending order, except in message groups that a redrive has reordered.
 
-    The first messages of those lanes come first, so that they are the first ones again.
+    The first messages of those message groups come first, so that they are the first ones again.
     """
-    lanes = [lane for group in shard.groups.values() for lane in group.message_groups.items()]
-    reordered = {key for key, numbers in lanes if min(numbers) < numbers[0]}
-    behind = {number for key, numbers in lanes if key in reordered for number in numbers[1:]}
+    message_groups = [
+        message_group for group in shard.groups.values() for message_group in group.message_groups.items()
+    ]
+    reordered = {key for key, numbers in message_groups if min(numbers) < numbers[0]}
+    behind = {number for key, numbers in message_groups if key in reordered for number in numbers[1:]}
     return sorted(shard.messages, key=lambda number: (number in behind, number))
 
 
@@ -117,8 +119,8 @@ def _message_commands(
         if rows and (is_full or size_bytes + row_bytes > _COMMAND_BYTES):
             yield code, key, names, tuple(rows)
             rows, size_bytes, items = [], 0, 0
-        terms = message.due_ms, message.expires_ms, message.priority
-        rows.append((number, payload, message.group_key, message.created_ms, terms, places))
+        options = message.due_ms, message.expires_ms, message.priority
+        rows.append((number, payload, message.group_key, message.created_ms, options, places))
         size_bytes += row_bytes
         items += row_items
     if rows:
@@ -233,7 +235,7 @@ def _load_messages(queues: Queues, seq: int, now_ms: int, command: Command) -> i
     retained = shard.retained if code == LOAD_RETAINED else None
     groups = [shard.groups.get(name) for name in names]
     loaded = 0
-    for number, payload, group_key, created_ms, terms, places in rows:
+    for number, payload, group_key, created_ms, options, places in rows:
         found = [
             (group, place)
             for place in places
@@ -242,7 +244,7 @@ def _load_messages(queues: Queues, seq: int, now_ms: int, command: Command) -> i
         needed_by = len(found) + (retained is not None)
         if not needed_by or number in shard.messages or not shard.base < number <= shard.last:
             continue
-        message = Message(number, payload, group_key, b"", created_ms, Terms(*terms))
+        message = Message(number, payload, group_key, b"", created_ms, DeliveryOptions(*options))
         message.needed_by = needed_by
         shard.keep([message])
         if retained is not None:

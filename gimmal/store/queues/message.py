@@ -12,7 +12,7 @@ CAUSES: Final = (NACKED, REJECTED, LEASE_EXPIRED, CONSUMER_LOST)
 """Why a delivery failed: nacked, nacked without requeue, lease expired, or consumer lost."""
 
 
-class Terms(NamedTuple):
+class DeliveryOptions(NamedTuple):
     """When and in which order a message is delivered. Times are Unix milliseconds; 0: no delay, no expiry.
 
     A message with a higher `priority` is delivered first.
@@ -24,7 +24,7 @@ class Terms(NamedTuple):
 
 
 class Message:
-    """One message of a shard, with its `Terms`. Times are Unix milliseconds.
+    """One message of a shard, with its `DeliveryOptions`. Times are Unix milliseconds.
 
     `needed_by` counts the consumer groups in which the message is not settled, or is a dead letter. Retention counts
     as one more. The shard drops the message when it is 0. It may count deleted groups until their memory is free.
@@ -46,14 +46,14 @@ class Message:
     )
 
     def __init__(
-        self, number: int, payload: bytes, group_key: bytes, dedup_id: bytes, created_ms: int, terms: Terms
+        self, number: int, payload: bytes, group_key: bytes, dedup_id: bytes, created_ms: int, options: DeliveryOptions
     ) -> None:
         self.number = number
         self.payload = payload
         self.group_key = group_key
         self.dedup_id = dedup_id
         self.created_ms = created_ms
-        self.due_ms, self.expires_ms, self.priority = terms
+        self.due_ms, self.expires_ms, self.priority = options
         self.needed_by = 0
         self.scheduled_ms = 0
 
@@ -89,7 +89,8 @@ class Failure(NamedTuple):
 class Delivery:
     """The deliveries of one message in one group, after the first GRANT.
 
-    - `is_held`: the message is in flight. `is_redriven`: it was a dead letter before, and does not expire any more.
+    - `is_in_flight`: the message is in flight. `is_redriven`: it was a dead letter before, and does not expire any
+      more.
     - `client`, `consumer`, `request`: the consume that received the message last.
     - `token`: sequence number of the GRANT. A consumer settles the delivery by it.
     - `lease`: sequence number of the entry that started the lease: the GRANT or the last EXTEND.
@@ -97,7 +98,8 @@ class Delivery:
     - `grants`: number of GRANTs. `attempts`: the same without those that no handler has seen.
     - `retries`: number of failures, without those in which the consumer was lost. `lost`: number of these.
 
-    Snapshots share the deliveries of a group. So a change goes to a `copy`, except one of `is_held`, which they ignore.
+    Snapshots share the deliveries of a group. So a change goes to a `copy`, except one of `is_in_flight`, which they
+    ignore.
     """
 
     __slots__ = (
@@ -106,7 +108,7 @@ class Delivery:
         "consumer",
         "failures",
         "grants",
-        "is_held",
+        "is_in_flight",
         "is_redriven",
         "lease",
         "lease_ms",
@@ -127,7 +129,7 @@ class Delivery:
         self.request = 0
         self.lease = 0
         self.lease_ms = 0
-        self.is_held = False
+        self.is_in_flight = False
         self.is_redriven = False
         self.failures: tuple[Failure, ...] = ()
 
@@ -137,7 +139,7 @@ class Delivery:
         other.grants, other.attempts, other.retries, other.lost = self.grants, self.attempts, self.retries, self.lost
         other.token, other.lease, other.lease_ms = self.token, self.lease, self.lease_ms
         other.client, other.consumer, other.request = self.client, self.consumer, self.request
-        other.is_held, other.is_redriven, other.failures = self.is_held, self.is_redriven, self.failures
+        other.is_in_flight, other.is_redriven, other.failures = self.is_in_flight, self.is_redriven, self.failures
         return other
 
     def failed(self, failure: Failure) -> None:

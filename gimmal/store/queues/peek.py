@@ -21,7 +21,7 @@ IN_FLIGHT: Final = 2
 
 
 def _pending(shard: Shard, group: Group, now_ms: int, max_count: int) -> list[int]:
-    """Return the messages that can be delivered, then those behind another one in a lane, then those to replay."""
+    """Return the messages that can be delivered, then those that wait in a message group, then those to replay."""
     messages = shard.messages
     numbers = [*islice(group.ready.in_order(), max_count), *group.delayed.due(now_ms, max_count)]
     numbers.sort(key=lambda number: (-messages[number].priority, number))
@@ -36,14 +36,14 @@ def _numbers(shard: Shard, group: Group, state: int, now_ms: int, max_count: int
         return _pending(shard, group, now_ms, max_count)
     if state == DELAYED:
         return group.delayed.not_due(now_ms, max_count)
-    return list(islice(group.held, max_count))
+    return list(islice(group.in_flight, max_count))
 
 
 def _row(shard: Shard, group: Group, state: int, number: int) -> tuple[Any, ...]:
     message, delivery = shard.messages[number], group.deliveries.get(number)
     attempts, retries = (0, 0) if delivery is None else (delivery.attempts, delivery.retries)
     due_ms = group.delayed.times[number] if state == DELAYED else 0
-    consumer = group.held[number].consumer if state == IN_FLIGHT else b""
+    consumer = group.in_flight[number].consumer if state == IN_FLIGHT else b""
     return number, message.payload, message.created_ms, due_ms, state, message.priority, attempts, retries, consumer
 
 

@@ -1,7 +1,7 @@
 """The commands for retained messages: a group that begins in the past, a read without a group, and the timer.
 
 Retention holds a message as one more consumer group does (`Shard.trim`). A group with a cursor takes its messages from
-the retained ones, a portion in each GRANT that lacks messages (`Shard.replay`). Why: decision 0031.
+the retained ones, a batch in each GRANT that lacks messages (`Shard.replay`). Why: decision 0031.
 """
 
 from typing import Any, Final

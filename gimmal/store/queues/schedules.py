@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import NO_QUEUE, PART, PRIORITY, QUEUE_USER, SHARD, shard_number
-from gimmal.store.queues.message import Schedule, Terms
+from gimmal.store.queues.message import DeliveryOptions, Schedule
 from gimmal.store.queues.shard import Queues, Shard, message_bytes, schedule_bytes
 from gimmal.types import Command
 from gimmal.wire import limits, permissions
@@ -188,7 +188,7 @@ def _produce(shard: Shard, schedule: Schedule, now_ms: int, due_ms: int, date_ms
     messages = ((payload, group_key, b""),)
     if shard.is_full_for(messages, now_ms):
         return int(Fired.QUEUE_FULL)
-    (number,) = shard.produce(messages, Terms(0, now_ms + expires_ms if expires_ms else 0, priority), due_ms)
+    (number,) = shard.produce(messages, DeliveryOptions(0, now_ms + expires_ms if expires_ms else 0, priority), due_ms)
     if number in shard.messages:  # else no group receives it
         shard.messages[number].scheduled_ms = date_ms
     return int(Fired.PRODUCED)

@@ -7,7 +7,7 @@ from typing import Final
 from gimmal.store.footprint import Deleted, Footprint
 from gimmal.store.queues.dedup import DedupIds
 from gimmal.store.queues.group import Group, backoff_ms
-from gimmal.store.queues.message import CONSUMER_LOST, REJECTED, Failure, Message, Schedule, Terms
+from gimmal.store.queues.message import CONSUMER_LOST, REJECTED, DeliveryOptions, Failure, Message, Schedule
 from gimmal.store.queues.retained import RetainedMessages
 from gimmal.wire import limits
 from gimmal.wire.queue_settings import RATE_PERIOD_S, Settings
@@ -99,7 +99,7 @@ class Shard:
         settings = self.settings
         return not (settings.rate or settings.max_in_flight) and settings.max_lost_consumers > 1
 
-    def is_suspect(self, lost: int) -> bool:
+    def is_poison(self, lost: int) -> bool:
         """Return whether a message that has lost so many consumers, at least one, may be what ends their processes.
 
         It is from half of the limit on. So the loss that makes a dead letter is not shared with prefetched messages.
@@ -153,7 +153,9 @@ class Shard:
         count = sum(not dedup_id for _, _, dedup_id in messages) + len(new_ids)
         return count > 0 and unsettled + count > max_count
 
-    def produce(self, messages: Iterable[tuple[bytes, bytes, bytes]], terms: Terms, now_ms: int) -> tuple[int, ...]:
+    def produce(
+        self, messages: Iterable[tuple[bytes, bytes, bytes]], options: DeliveryOptions, now_ms: int
+    ) -> tuple[int, ...]:
         """Add messages, given as (payload, group key, dedup id), and return their numbers.
 
         A duplicate is not added; its number is that of the original.
@@ -172,7 +174,7 @@ class Shard:
                 self.remember(dedup_id, last + 1, now_ms + limits.DEDUP_MS)
             last += 1
             numbers.append(last)
-            new.append(Message(last, payload, group_key, dedup_id, now_ms, terms))
+            new.append(Message(last, payload, group_key, dedup_id, now_ms, options))
         self.last = last
         self._add(new, now_ms)
         return tuple(numbers)
@@ -246,7 +248,7 @@ class Shard:
         Its dedup id can be used again.
         """
         message = self.messages.get(number)
-        if message is None or any(number in group.held for group in self.groups.values()):
+        if message is None or any(number in group.in_flight for group in self.groups.values()):
             return False
         groups = [group for group in self.groups.values() if group.withdraw(message, now_ms)]
         self.settled([number] * len(groups))
@@ -289,7 +291,7 @@ class Shard:
         if settings.paused:
             return 0
         if settings.max_in_flight:
-            count = min(count, max(0, settings.max_in_flight - len(group.held)))
+            count = min(count, max(0, settings.max_in_flight - len(group.in_flight)))
         if settings.rate:
             late_us = now_ms * 1000 - self._next_slot_us(group, now_ms)
             count = min(count, late_us * settings.rate // _RATE_PERIOD_US + 1) if late_us >= 0 else 0
@@ -404,7 +406,7 @@ class Shard:
         Lost consumers and other failures have a limit each. Otherwise the message is redelivered after `delay_ms`, or
         after the queue's backoff (None).
         """
-        settings, delivery = self.settings, group.held[number]
+        settings, delivery = self.settings, group.in_flight[number]
         if failure.cause == CONSUMER_LOST:
             is_last = delivery.lost + 1 >= settings.max_lost_consumers
         else:

@@ -11,12 +11,12 @@ GROUP     name, is_claimed, `Group.totals`                         followed by t
 CURSOR    `Group.cursor`, if it is not 0
 READY, FINISHED    (number, ...) ascending;  (number, token, number, token, ...)
 DELAYED   (due_ms, number, due_ms, number, ...), ascending
-LANE      group key, numbers of its messages in order; repeated for more than 512
+MESSAGE_GROUP      group key, numbers of its messages in order; repeated for more than 512
 DELIVERY  number, place, counts (`_COUNTS`), (client, consumer, request), failures
 END       number of items of the shard, including SHARD and END
 
 A node serves between two chunks, so no step may take long. `freeze` only copies containers, and creates no object for a
-message. `items` sorts as it goes, and `Assembly` checks each item when it arrives.
+message. `items` sorts as it goes, and `SnapshotReader` checks each item when it arrives.
 """
 
 from collections import OrderedDict, defaultdict, deque
@@ -31,8 +31,8 @@ from gimmal.store.queues import schedules
 from gimmal.store.queues.commands import SHARD as SHARD_KEY
 from gimmal.store.queues.dedup import Original
 from gimmal.store.queues.group import FINISHED_MAX, TOTALS, Group
-from gimmal.store.queues.message import CAUSES, Delivery, Failure, Message, Schedule, Terms
-from gimmal.store.queues.ordering import FrozenLanes, FrozenReady, ascending, ready_numbers
+from gimmal.store.queues.message import CAUSES, Delivery, DeliveryOptions, Failure, Message, Schedule
+from gimmal.store.queues.ordering import FrozenMessageGroups, FrozenReady, ascending, ready_numbers
 from gimmal.store.queues.shard import PER_GROUP_BYTES, Queues, Shard, schedule_bytes
 from gimmal.store.queues.time_index import times_and_numbers
 from gimmal.wire import limits
@@ -46,7 +46,7 @@ MESSAGE: Final = 18
 GROUP: Final = 19
 READY: Final = 20
 DELAYED: Final = 21
-LANE: Final = 22
+MESSAGE_GROUP: Final = 22
 DELIVERY: Final = 23
 FINISHED: Final = 24
 END: Final = 25
@@ -61,7 +61,7 @@ _counts: Final = attrgetter(*_COUNTS)
 _SCHEDULE_FIELDS: Final = Extended(
     schedules.NAME, schedules.RULE, schedules.TEMPLATE, POSITIVE, NATURAL, NATURAL, schedules.FIRED, required=6
 )
-_WAITS, _IS_HELD, _IS_DEAD = 0, 1, 2
+_WAITS, _IS_IN_FLIGHT, _IS_DEAD = 0, 1, 2
 _NUMBERS_PER_ITEM: Final = 512
 _NUMBERS_PER_TABLE: Final = 65_536
 _ITEM_BYTES: Final = 64
@@ -75,8 +75,8 @@ PAUSE: Final = (None, 0)
 class FrozenGroup(NamedTuple):
     """A copy of a group, which later entries do not change. It shares the deliveries.
 
-    `size` counts unsettled messages and dead letters. `deliveries` has at least those of waiting messages. `held` and
-    `dead` are numbers, and their deliveries.
+    `size` counts unsettled messages and dead letters. `deliveries` has at least those of waiting messages. `in_flight`
+    and `dead` are numbers, and their deliveries.
     """
 
     name: bytes
@@ -86,9 +86,9 @@ class FrozenGroup(NamedTuple):
     size: int
     ready: FrozenReady
     delayed: list[list[int]]
-    message_groups: FrozenLanes
+    message_groups: FrozenMessageGroups
     deliveries: dict[int, Delivery]
-    held: tuple[list[int], list[Delivery]]
+    in_flight: tuple[list[int], list[Delivery]]
     dead: tuple[list[int], list[Delivery]]
     finished: tuple[list[int], list[int]]
 
@@ -150,8 +150,8 @@ def _freeze_group(name: bytes, group: Group) -> FrozenGroup:
         group.ready.freeze(),
         group.delayed.freeze(),
         group.message_groups.freeze(),
-        group.deliveries.copy() if len(group.deliveries) > len(group.held) else {},
-        _columns(group.held),
+        group.deliveries.copy() if len(group.deliveries) > len(group.in_flight) else {},
+        _columns(group.in_flight),
         _columns(group.dead),
         _columns(group.finished),
     )
@@ -203,13 +203,13 @@ def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
     needed.update(numbers)
     is_needed = map(needed.__contains__, map(attrgetter("number"), shard.messages))
     for message in compress(shard.messages, is_needed) if shard.has_unfreed else shard.messages:
-        terms = message.due_ms, message.expires_ms, message.priority
-        tree: Wire = MESSAGE, message.number, message.payload, message.group_key, message.created_ms, terms
+        options = message.due_ms, message.expires_ms, message.priority
+        tree: Wire = MESSAGE, message.number, message.payload, message.group_key, message.created_ms, options
         if message.scheduled_ms:
             tree = *tree, message.scheduled_ms
         yield tree, _ITEM_BYTES + len(message.payload) + len(message.group_key)
-    for portion in chain.from_iterable(map(_portions, retained)):
-        yield (RETAINED, portion[0], len(portion)), _ITEM_BYTES + _NUMBER_BYTES * len(portion)  # as long to take
+    for batch in chain.from_iterable(map(_batches, retained)):
+        yield (RETAINED, batch[0], len(batch)), _ITEM_BYTES + _NUMBER_BYTES * len(batch)  # as long to take
     for group in shard.groups:
         yield from _group_items(group)
 
@@ -217,17 +217,17 @@ def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
 def _numbers(group: FrozenGroup) -> Iterator[int]:
     """Return the numbers of all messages that a group needs, each at most twice."""
     delayed = islice(times_and_numbers(group.delayed), 1, None, 2)
-    in_lanes = chain.from_iterable(numbers for _, numbers in group.message_groups.items())
-    return chain(ready_numbers(group.ready), delayed, in_lanes, group.held[0], group.dead[0])
+    in_message_groups = chain.from_iterable(numbers for _, numbers in group.message_groups.items())
+    return chain(ready_numbers(group.ready), delayed, in_message_groups, group.in_flight[0], group.dead[0])
 
 
 def _deliveries(group: FrozenGroup) -> Iterator[tuple[Any, ...]]:
     """Yield the deliveries of waiting messages in ascending order, then those in flight, then the dead letters."""
     waiting = group.deliveries
-    deque(map(waiting.pop, group.held[0] if waiting else (), repeat(None)), 0)
+    deque(map(waiting.pop, group.in_flight[0] if waiting else (), repeat(None)), 0)
     for number in ascending(list(waiting)):
         yield _delivery_tree(number, _WAITS, waiting[number])
-    for place, columns in ((_IS_HELD, group.held), (_IS_DEAD, group.dead)):
+    for place, columns in ((_IS_IN_FLIGHT, group.in_flight), (_IS_DEAD, group.dead)):
         for number, delivery in zip(*columns, strict=True):
             yield _delivery_tree(number, place, delivery)
 
@@ -236,31 +236,31 @@ def _group_items(group: FrozenGroup) -> Iterator[tuple[Wire, int]]:
     yield (GROUP, group.name, group.is_claimed, group.totals), _ITEM_BYTES + len(group.name)
     if group.cursor:
         yield (CURSOR, group.cursor), _ITEM_BYTES
-    for numbers in _portions(ready_numbers(group.ready)):
+    for numbers in _batches(ready_numbers(group.ready)):
         yield (READY, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
-    for numbers in _portions(times_and_numbers(group.delayed)):
+    for numbers in _batches(times_and_numbers(group.delayed)):
         yield (DELAYED, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
-    for key, lane in group.message_groups.items():
-        for numbers in _portions(lane):
-            yield (LANE, key, numbers), _ITEM_BYTES + len(key) + _NUMBER_BYTES * len(numbers)
+    for key, message_group in group.message_groups.items():
+        for numbers in _batches(message_group):
+            yield (MESSAGE_GROUP, key, numbers), _ITEM_BYTES + len(key) + _NUMBER_BYTES * len(numbers)
     for number, place, counts, identity, failures in _deliveries(group):
         size_bytes = 2 * _ITEM_BYTES + len(identity[1]) + sum(_ITEM_BYTES + len(text) for _, _, text, _ in failures)
         yield (DELIVERY, number, place, counts, identity, failures), size_bytes
-    for numbers in _portions(chain.from_iterable(zip(*group.finished, strict=True))):
+    for numbers in _batches(chain.from_iterable(zip(*group.finished, strict=True))):
         yield (FINISHED, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
 
 
-def _portions(numbers: Iterable[int]) -> Iterator[tuple[int, ...]]:
+def _batches(numbers: Iterable[int]) -> Iterator[tuple[int, ...]]:
     """Yield the numbers in tuples of at most 512, an even count, so that pairs stay together."""
     left = iter(numbers)
-    while portion := tuple(islice(left, _NUMBERS_PER_ITEM)):
-        yield portion
+    while batch := tuple(islice(left, _NUMBERS_PER_ITEM)):
+        yield batch
 
 
 # -- receiving ----------------------------------------------------------------------------------------------------
 
 
-class Assembly:
+class SnapshotReader:
     """Restores queue shards from the items of one snapshot. Raises ValueError or TypeError for malformed items."""
 
     def __init__(self) -> None:
@@ -270,8 +270,8 @@ class Assembly:
         self._group: Group | None = None
         self._open: set[int] = set()  # numbers that are ready, delayed, in flight or behind another in the group
         self._last_ready = 0
-        # Each message with a group key that is ready, delayed or in flight is the first of its lane. These are the
-        # numbers for which only one of the two is known so far.
+        # Each message with a group key that is ready, delayed or in flight is the first of its message group. These are
+        # the numbers for which only one of the two is known so far.
         self._unmatched: set[int] = set()
         self._needed_count = 0  # messages of the shard that a group needs, or that are retained
         # By the number of a message that may follow. One large table would grow in the same step as that of the shard.
@@ -344,7 +344,9 @@ class Assembly:
         _check(all(map(_is_natural, (created_ms, due_ms, expires_ms, scheduled_ms))), "malformed message")
         _check(type(priority) is int and 0 <= priority <= limits.PRIORITY_MAX, "malformed message")
         dedup_id = self._dedup_ids[number // _NUMBERS_PER_TABLE].pop(number, b"")
-        message = Message(number, payload, group_key, dedup_id, created_ms, Terms(due_ms, expires_ms, priority))
+        message = Message(
+            number, payload, group_key, dedup_id, created_ms, DeliveryOptions(due_ms, expires_ms, priority)
+        )
         message.scheduled_ms = scheduled_ms
         shard.keep([message])
 
@@ -425,7 +427,7 @@ class Assembly:
         return message
 
     def _match(self, message: Message) -> None:
-        """Record that a message is the first of its lane, or that it is ready, delayed or in flight."""
+        """Record that a message is the first of its message group, or that it is ready, delayed or in flight."""
         if message.number in self._unmatched:
             self._unmatched.remove(message.number)
         elif message.group_key:
@@ -458,12 +460,12 @@ class Assembly:
             _check((last_ms, last) < (due_ms, number), "not in order")
             group.delay(number, due_ms)
 
-    def _take_lane(self, item: Wire) -> None:
+    def _take_message_group(self, item: Wire) -> None:
         _, key, numbers = item
         group = self._in_group()
         _check(type(key) is bytes and 0 < len(key) <= limits.KEY_BYTES_MAX, "malformed group key")
         for number in numbers:
-            _check(self._message(number).group_key == key, "a message in the lane of another group key")
+            _check(self._message(number).group_key == key, "a message in the message group of another group key")
             if group.message_groups.add(key, number):
                 self._match(self._message(number))
             else:
@@ -474,22 +476,22 @@ class Assembly:
         group = self._in_group()
         message = self._message(number)
         is_first = number not in group.deliveries and number not in group.dead
-        _check(is_first and place in (_WAITS, _IS_HELD, _IS_DEAD), "malformed delivery")
+        _check(is_first and place in (_WAITS, _IS_IN_FLIGHT, _IS_DEAD), "malformed delivery")
         delivery = _read_delivery(counts, identity, failures)
         if place == _WAITS:
             _check(number in self._open, "a delivery of a settled message")
             is_behind = group.message_groups.waits(message.group_key, number)
-            _check(not (is_behind and delivery.token), "a delivered message behind another one in its lane")
+            _check(not (is_behind and delivery.token), "a delivered message behind another one in its message group")
             if delivery.is_redriven:
                 group.expiring.remove(number)
             group.deliveries[number] = delivery
-        elif place == _IS_HELD:
+        elif place == _IS_IN_FLIGHT:
             numbers = delivery.token, delivery.attempts, delivery.lease, delivery.request
-            is_held = min(numbers) > 0 and len(delivery.client) > 0
-            _check(is_held, "a message in flight without a client")
+            is_in_flight = min(numbers) > 0 and len(delivery.client) > 0
+            _check(is_in_flight, "a message in flight without a client")
             self._match(self._place(number))
-            delivery.is_held = True
-            group.deliveries[number] = group.held[number] = delivery
+            delivery.is_in_flight = True
+            group.deliveries[number] = group.in_flight[number] = delivery
             group.by_client.setdefault(delivery.client, {}).setdefault(delivery.request, []).append(number)
         else:
             _check(number not in self._open, "a dead letter that is also unsettled")
@@ -506,11 +508,12 @@ class Assembly:
         _check(len(finished) <= FINISHED_MAX, "too many tokens")
 
     def _end_group(self) -> None:
-        _check(not self._unmatched, "a lane without exactly one first message")
+        _check(not self._unmatched, "a message group without exactly one first message")
         self._group, self._open, self._unmatched, self._last_ready = None, set(), set(), 0
 
-    # Functions, not bound methods: a reference cycle would keep the assembly alive until the next garbage collection.
-    _TAKE: Final[dict[int, Callable[["Assembly", Wire], None]]] = {
+    # Functions, not bound methods: a reference cycle would keep the snapshot reader alive until the next garbage
+    # collection.
+    _TAKE: Final[dict[int, Callable[["SnapshotReader", Wire], None]]] = {
         SHARD: _take_shard,
         USED: _take_used,
         WORKERS: _take_workers,
@@ -522,7 +525,7 @@ class Assembly:
         CURSOR: _take_cursor,
         READY: _take_ready,
         DELAYED: _take_delayed,
-        LANE: _take_lane,
+        MESSAGE_GROUP: _take_message_group,
         DELIVERY: _take_delivery,
         FINISHED: _take_finished,
         END: _take_end,

@@ -111,12 +111,18 @@ class Handle:
     def produce(
         self, payload: Any, delay: float = 0.0, group_key: Any = None, dedup_id: Any = None, timeout: float = 5.0
     ) -> RunningFlow:
-        terms, message = produce.terms_of(delay, None, 0), produce.encode_message(VALUES, payload, group_key, dedup_id)
-        return self.begin(produce.produce(self.shards, terms, message), timeout)
+        options, message = (
+            produce.delivery_options_of(delay, None, 0),
+            produce.encode_message(VALUES, payload, group_key, dedup_id),
+        )
+        return self.begin(produce.produce(self.shards, options, message), timeout)
 
     def produce_many(self, payloads: Any, delay: float = 0.0, group_key: Any = None) -> RunningFlow:
-        terms, messages = produce.terms_of(delay, None, 0), produce.encode_messages(VALUES, payloads, group_key)
-        return self.begin(produce.produce_many(self.shards, terms, messages))
+        options, messages = (
+            produce.delivery_options_of(delay, None, 0),
+            produce.encode_messages(VALUES, payloads, group_key),
+        )
+        return self.begin(produce.produce_many(self.shards, options, messages))
 
     def cancel(self, message: Any) -> RunningFlow:
         return self.begin(produce.cancel(self.shards, message))

@@ -232,7 +232,7 @@ def test_a_flood_of_subscriptions_ends_with_who_made_it(cluster: LocalCluster, a
             assert sizes[-1] - sizes[-3] < 8 * MB, "it does not add up"
 
 
-def test_a_flood_of_patterns_is_taken_in_small_portions() -> None:
+def test_a_flood_of_patterns_is_taken_in_small_batches() -> None:
     """Each may take a node some milliseconds, and others wait for the end of the turn."""
     tangled = topics.topic_of(topics.PATTERN, b"*a" * (limits.CHANNEL_BYTES_MAX // 2))
     flood = [topics.receiver_of(number.to_bytes(topics.TOKEN_BYTES, "big"), tangled) for number in range(20)]
@@ -243,10 +243,10 @@ def test_a_flood_of_patterns_is_taken_in_small_portions() -> None:
             with enemy(place.pubsub, zmq.SUB) as raw:
                 for topic in flood:
                     raw.subscribe(topic)
-                portions: list[int] = []
-                while sum(portions) < len(flood):
+                batches: list[int] = []
+                while sum(batches) < len(flood):
                     events, _ = listening.receive()
-                    portions.append(len(events))
-                assert max(portions) <= 2
+                    batches.append(len(events))
+                assert max(batches) <= 2
         finally:
             listening.close()

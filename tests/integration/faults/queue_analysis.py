@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from gimmal.testing import QueueLedger
+from tests.integration.faults.delivery_options import DeliveryOptionsCheck
 from tests.integration.faults.gaps import Gaps
 from tests.integration.faults.plan import Kind
 from tests.integration.faults.queue_journal import (
@@ -21,7 +22,6 @@ from tests.integration.faults.queue_journal import (
     parse_pair,
     read_journal,
 )
-from tests.integration.faults.queue_terms import DeliveryTerms
 from tests.integration.faults.queue_worker import FEED, SETTINGS, WITH_HANDLERS
 from tests.integration.faults.stalls import FaultInterval
 from tests.integration.faults.worker_processes import WorkerProcess
@@ -76,7 +76,7 @@ class QueueAnalysis:
         self.gaps = Gaps("a delivery of a shard", NODE_KINDS)
         self.recreated: Counter[str] = Counter()
         self.cancels: Counter[Event] = Counter()
-        self.terms = DeliveryTerms()
+        self.options = DeliveryOptionsCheck()
         self.acked = 0
         self.stale = 0
         self.acked_by_feeds = 0
@@ -102,7 +102,7 @@ class QueueAnalysis:
         self._measure_gaps()
         for element, deliveries in self._redelivered.items():
             self._find_reasons(element, deliveries)
-        self.violations += self.terms.violations
+        self.violations += self.options.violations
 
     # -- reading --------------------------------------------------------------------------------------------
 
@@ -118,7 +118,7 @@ class QueueAnalysis:
                         if event is Event.OPEN:
                             self._open.add(element)
                 case Event.EXPIRES:
-                    self.terms.expires_at[int(items[1])] = float(items[0])
+                    self.options.expires_at[int(items[1])] = float(items[0])
                     self.ledger.expires(int(items[1]))
                 case Event.CANCELLED | Event.CANCEL_OPEN | Event.NOT_CANCELLED:
                     self._on_cancelled(event, float(items[0]), int(items[1]))
@@ -172,7 +172,7 @@ class QueueAnalysis:
                 pending_acks |= dict.fromkeys(map(parse_pair, items))
             elif event is Event.DELIVERED:
                 messages = [parse_delivery(item) for item in items[2:]]
-                self.terms.check(worker, float(items[0]), messages)
+                self.options.check(worker, float(items[0]), messages)
                 for message in messages:
                     if message.element in self._redelivered:
                         delivery = Delivery(message, float(items[0]), float(items[1]), worker)
@@ -274,7 +274,7 @@ class QueueAnalysis:
         expired can count, although no consumer has received them.
         """
         most = len(self.elements) - self.cancels[Event.CANCELLED]
-        unseen = sum(1 for element in self._open if element in self.terms.expires_at and element not in self.elements)
+        unseen = sum(1 for element in self._open if element in self.options.expires_at and element not in self.elements)
         return most - self.cancels[Event.CANCEL_OPEN], most + unseen
 
     def longest_redelivery(self, what: str, *, is_alone: bool) -> Redelivery | None:

@@ -241,7 +241,7 @@ def check_data(
     report(
         f"cancelled {cancels[Event.CANCELLED]:,}, not {cancels[Event.NOT_CANCELLED]:,}, unknown "
         f"{cancels[Event.CANCEL_OPEN]:,}; expired {stats['expired']:,}; grants with several priorities "
-        f"{analysis.terms.mixed:,}"
+        f"{analysis.options.mixed:,}"
     )
     ends = ", ".join(f"{end} {number}" for end, number in analysis.recreated.most_common()) or "none"
     report(f"queues deleted {analysis.recreated.total()} times while a consume waited, which ended with: {ends}")

@@ -30,7 +30,7 @@ def name(gimmal_prefix: str) -> str:
     return f"{gimmal_prefix}tasks"
 
 
-def test_messages_keep_their_order_across_handles_and_terms(db: gimmal.Client, name: str) -> None:
+def test_messages_keep_their_order_across_handles_and_delivery_options(db: gimmal.Client, name: str) -> None:
     futures = [db.queue(name).submit(number, expires=600 + number // 300) for number in range(900)]
     db.queue(name).flush()
     messages = db.queue(name).consume_many(900)

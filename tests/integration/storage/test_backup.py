@@ -15,7 +15,7 @@ from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.admin.restore import check_backup, restore_backup
 from gimmal.client.sync.client import Client
 from gimmal.errors import OutOfMemory
-from gimmal.store.snapshot import HEAD, RECORD, Assembly
+from gimmal.store.snapshot import HEAD, RECORD, SnapshotReader
 from gimmal.testing import LocalCluster
 from gimmal.wire.codec import pack_tree
 from tests.integration.shell import Shell
@@ -123,7 +123,7 @@ def test_a_malformed_state_is_found_before_anything_is_deleted(tmp_path: Path, m
     with LocalCluster(1, partitions=4) as cluster, cluster.connect() as db:
         db.set("key", 1)
         back_up(db, tmp_path / "backup", 30.0)
-        monkeypatch.setattr(Assembly, "finish", lambda *_: int("malformed"))
+        monkeypatch.setattr(SnapshotReader, "finish", lambda *_: int("malformed"))
         with pytest.raises(BackupError, match="malformed"):
             restore_backup(db, tmp_path / "backup", 30.0, replace=True)
         assert db.get("key") == 1

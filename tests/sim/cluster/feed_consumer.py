@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.queues.feed import ACK, HOLD_S, Feed, Wanted
-from gimmal.client.queues.settle import Settlements, Verdict
+from gimmal.client.queues.settle import Settlement, Settlements
 from gimmal.store.queues import commands as q
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
     from tests.sim.cluster.world import World
 
-_NACK: Final[Verdict] = (q.NACK, (True, None), b"test error")
+_NACK: Final[Settlement] = (q.NACK, (True, None), b"test error")
 _HANDLER_S: Final = (0.0005, 0.0005, 0.0005, 0.0005, 0.005, 4 * HOLD_S)
 _RETRY_AFTER_S: Final = 0.3
 _NACK_RATE: Final = 0.1
@@ -30,7 +30,7 @@ class Client(Protocol):
     def consume(self, wanted: Wanted, then: Callable[[list[Message]], None]) -> None:
         """Request messages; after an error there are none."""
 
-    def settle(self, verdict: Verdict, receipts: list[Receipt], then: Callable[[bool], None]) -> None:
+    def settle(self, settlement: Settlement, receipts: list[Receipt], then: Callable[[bool], None]) -> None:
         """Settle messages; `then` learns whether the leader has answered."""
 
 
@@ -63,15 +63,15 @@ class FeedConsumer:
             return
         feed, world = self._feed, self._world
         while (message := feed.take(world.now)) is not None:
-            if message._is_suspect and self._held_count > self._slots:
-                raise Violation("a suspect starts without prefetched messages", f"{self._held_count} are held")
+            if message._is_poison and self._held_count > self._slots:
+                raise Violation("a poison message starts without prefetched messages", f"{self._held_count} are held")
             world.plan_in(self._rng.choice(_HANDLER_S), partial(self._on_handled, message))
         if (wanted := feed.start_request()) is not None:
             self._client.consume(wanted, partial(self._on_consumed, wanted))
         batch = feed.start_settling(world.now)
         self._unanswered += len(batch)
-        for verdict, receipts in list(batch.items()):
-            self._client.settle(verdict, receipts, partial(self._on_settled, verdict, receipts))
+        for settlement, receipts in list(batch.items()):
+            self._client.settle(settlement, receipts, partial(self._on_settled, settlement, receipts))
         if feed.next_deadline() < self._timer_at:
             self._timer_at = feed.next_deadline()
             world.plan_in(max(0.0, self._timer_at - world.now) + 1e-6, self._on_timer)
@@ -92,11 +92,11 @@ class FeedConsumer:
         self._feed.end(message, _NACK if self._rng.random() < _NACK_RATE else ACK, self._world.now)
         self._advance()
 
-    def _on_settled(self, verdict: Verdict, receipts: list[Receipt], is_answered: bool) -> None:
+    def _on_settled(self, settlement: Settlement, receipts: list[Receipt], is_answered: bool) -> None:
         if is_answered or self._feed.is_stopped:
             self._held_count -= len(receipts)
         else:
-            self._again[verdict] = receipts
+            self._again[settlement] = receipts
         self._unanswered -= 1
         if not self._unanswered:
             again, self._again = self._again, {}

@@ -1,10 +1,10 @@
 """Queue operations of clients while faults occur, checked by a ledger.
 
-There are two queues of one shard each: `jobs`, with dead letters that are redriven, and `lanes`, with ordered group
-keys. Clients produce, consume and settle messages in all ways, some after the lease has expired. Sometimes a client is
-lost with all messages it holds. After healing, all messages are consumed and acknowledged: each message that was
-produced must have been acknowledged once or be a dead letter. Half of the queues have a retention.
-For a while, a client may consume through a feed.
+There are two queues of one shard each: `jobs`, with dead letters that are redriven, and `lanes`, with message
+groups. Clients produce, consume and settle messages in all ways, some after the lease has expired. Sometimes a
+client is lost with all messages it holds. After healing, all messages are consumed and acknowledged: each message that
+was produced must have been acknowledged once or be a dead letter. Half of the queues have a retention. For a while, a
+client may consume through a feed.
 
 In some schedules `jobs` has a limit, and the cluster fires messages into a third queue, `ticks`: each time once.
 """
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.queues.feed import Wanted
-from gimmal.client.queues.settle import Verdict
+from gimmal.client.queues.settle import Settlement
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.store.queues import commands as q
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 GROUP: Final = b"default"
 JOBS: Final = b"{jobs/0}"
-LANES: Final = b"{lanes/0}"
+ORDERED: Final = b"{lanes/0}"
 TICKS: Final = b"{ticks/0}"
 _LEASE_S: Final = 6.0  # longer than the keepalive timeout, so that some clients are lost before their leases expire
 _SETTINGS: Final = {"lease": int(_LEASE_S * 1000), "backoff": 100, "backoff_max": 1_000}
@@ -58,7 +58,7 @@ _LIMITS: Final[tuple[dict[str, int], ...]] = ({}, {}, {"rate": 10 * RATE_PERIOD_
 _TICK_MS: Final = 1_300
 _EXTENDED_MS: Final = 9_000
 _EXTENDED_ACK_S: Final = 7.5
-_LANES: Final = (b"red", b"blue")
+_GROUP_KEYS: Final = (b"red", b"blue")
 _STEP_S: Final = 0.35
 _DRAINING_STEP_S: Final = 0.05
 _KEEPALIVE_S: Final = 1.0
@@ -82,16 +82,16 @@ class QueueWorkload:
         self._counts = world.counts
         self._rng = Random(f"queues {plan.seed}")
         options = Random(f"queue options {plan.seed}")
-        self._settings = {JOBS: _SETTINGS | options.choice(_LIMITS), LANES: _SETTINGS}
+        self._settings = {JOBS: _SETTINGS | options.choice(_LIMITS), ORDERED: _SETTINGS}
         self._has_ticks = options.random() < 0.5
         self._is_ticking = False
-        self._ledgers = {JOBS: QueueLedger(), LANES: QueueLedger()}
+        self._ledgers = {JOBS: QueueLedger(), ORDERED: QueueLedger()}
         self._retention_ms = {shard: Random(f"{shard!r} {plan.seed}").choice(_RETENTIONS_MS) for shard in self._ledgers}
         self._deliveries = {shard: DeliveryChecks(min(_LEASE_S, CLIENT_SILENCE_S)) for shard in self._ledgers}
         self._may_lose: dict[bytes, None] = {}
         self._ids: dict[str, bytes] = {}
         self._declared: dict[tuple[str, bytes], None] = {}
-        self._busy_lanes: dict[bytes, None] = {}
+        self._busy_message_groups: dict[bytes, None] = {}
         self._pending = 0
         self._producing = 0
         self._consuming: dict[str, int] = {}
@@ -111,7 +111,7 @@ class QueueWorkload:
 
     def allow_loss(self, partition: int) -> None:
         """Allow the loss of the queues of a partition."""
-        for shard in (JOBS, LANES, TICKS):
+        for shard in (JOBS, ORDERED, TICKS):
             if _partition_of(shard) == partition:
                 self._may_lose[shard] = None
 
@@ -125,7 +125,7 @@ class QueueWorkload:
             table = machine.core.table
             if table is None:
                 continue
-            leaders = {table.partitions[_partition_of(shard)].leader: None for shard in (JOBS, LANES)}
+            leaders = {table.partitions[_partition_of(shard)].leader: None for shard in (JOBS, ORDERED)}
             for row in map(table.node, filter(None, leaders)):
                 address = row.networks[0][1].client if row is not None else ""
                 if machine.connections.get(address) is not None:
@@ -145,7 +145,7 @@ class QueueWorkload:
         rng = self._rng
         machine = rng.choice(self._clients.machines)
         if machine.core.table is not None:
-            shard = rng.choice((JOBS, JOBS, LANES))
+            shard = rng.choice((JOBS, JOBS, ORDERED))
             if (machine.name, shard) not in self._declared:
                 self._declare(machine, shard)
             elif self._is_draining:
@@ -203,30 +203,30 @@ class QueueWorkload:
 
     def _produce(self, machine: "ClientMachine", shard: bytes) -> None:
         rng = self._rng
-        lane = b""
-        if shard == LANES:
-            free = [lane for lane in _LANES if lane not in self._busy_lanes]
+        message_group = b""
+        if shard == ORDERED:
+            free = [message_group for message_group in _GROUP_KEYS if message_group not in self._busy_message_groups]
             if not free:
                 return
-            lane = rng.choice(free)
-            self._busy_lanes[lane] = None
+            message_group = rng.choice(free)
+            self._busy_message_groups[message_group] = None
         elements = []
         for _ in range(rng.randint(1, 3)):
             self._numbers += 1
             elements.append(b"%s-%d" % (machine.name.encode(), self._numbers))
-        delay_ms = rng.choice((0, 0, 0, 300)) if not lane else 0
-        messages = tuple((element, lane, element if rng.random() < 0.3 else b"") for element in elements)
+        delay_ms = rng.choice((0, 0, 0, 300)) if not message_group else 0
+        messages = tuple((element, message_group, element if rng.random() < 0.3 else b"") for element in elements)
         ledger = self._ledgers[shard]
 
         self._producing += 1
 
         def on_produced(numbers: Any, error: GimmalError | None) -> None:
             self._producing -= 1
-            self._busy_lanes.pop(lane, None)
+            self._busy_message_groups.pop(message_group, None)
             for index, element in enumerate(elements):
                 if error is None:
                     self._counts["queue_produced"] += 1
-                    ledger.produced(element, str(numbers[index]), lane or None)
+                    ledger.produced(element, str(numbers[index]), message_group or None)
                 elif isinstance(error, OperationTimeout) and error.maybe_applied:
                     ledger.leave_open(element)
                 else:
@@ -425,7 +425,7 @@ class _FeedClient:
                 self._elements[number] = element
                 receipt = Receipt(self._shard, GROUP, 0, number, token, self._id)
                 messages.append(
-                    Message(str(number), element, 0.0, attempts, retries, _receipt=receipt, _is_suspect=lost > 0)
+                    Message(str(number), element, 0.0, attempts, retries, _receipt=receipt, _is_poison=lost > 0)
                 )
             # An error may come at once, and the next request would follow in the same instant.
             self._workload._world.plan_in(0.0 if rows else _STEP_S / 10, partial(then, messages))
@@ -433,8 +433,8 @@ class _FeedClient:
         wait_ms = _WAITS_MS[-1] if wanted.slots else 0
         self._workload._request(self._machine, self._shard, (wanted.slots, wait_ms, 0, wanted.credit), on_rows)
 
-    def settle(self, verdict: Verdict, receipts: list[Receipt], then: Callable[[bool], None]) -> None:
-        workload, (code, *details) = self._workload, verdict
+    def settle(self, settlement: Settlement, receipts: list[Receipt], then: Callable[[bool], None]) -> None:
+        workload, (code, *details) = self._workload, settlement
         ledger, deliveries = workload._ledgers[self._shard], tuple(receipt[3:5] for receipt in receipts)
 
         def on_settled(outcomes: Any, error: GimmalError | None) -> None:

@@ -15,7 +15,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from gimmal.client.core.calls import Call
-from gimmal.client.pubsub.feed import MessageSink
+from gimmal.client.pubsub.sequence_check import MessageSink
 from gimmal.client.pubsub.subscriber import Action, Subscriber, SubscriptionState
 from gimmal.wire import topics
 from gimmal.wire.codec import decode, encode

@@ -4,7 +4,7 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.client.pubsub.feed import Feed
+from gimmal.client.pubsub.sequence_check import SequenceCheck
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.plan import Plan
@@ -33,10 +33,10 @@ def _without_repetition(original: Any) -> Any:
 def _without_gap(original: Any) -> Any:
     """Let a subscriber continue with a new leader as if it had received all messages of the previous one."""
 
-    def receive(feed: Feed, address: str, publication: "Publication") -> None:
+    def receive(check: SequenceCheck, address: str, publication: "Publication") -> None:
         for partition, epoch, _, _ in publication.groups:
-            feed._epochs[partition] = max(epoch, feed._epochs.get(partition, 0))
-        original(feed, address, publication)
+            check._epochs[partition] = max(epoch, check._epochs.get(partition, 0))
+        original(check, address, publication)
 
     return receive
 
@@ -94,7 +94,7 @@ CHANNELS: Final = (
     ),
     Mutant(
         "leader change not reported as a gap",
-        ((Feed, "receive", _without_gap),),
+        ((SequenceCheck, "receive", _without_gap),),
         detected_by=(*_UNREPORTED_LOSS, "gaps are exact"),
         workload=_subscriber_faults,
         has_recovery=False,

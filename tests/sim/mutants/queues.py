@@ -48,7 +48,7 @@ def _without_memory(original: Any) -> Any:
         if entry[5][0] == NOOP:
             for shard in engine.queues.shards.values():
                 for group in shard.groups.values():
-                    for number in list(group.held):
+                    for number in list(group.in_flight):
                         group.release(number)
         return original(engine, seq, entry)
 

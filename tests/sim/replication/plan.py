@@ -48,7 +48,7 @@ class Plan:
     turn_after: float
     log_bytes: int
     chunk_bytes: int
-    portion_bytes: int
+    batch_bytes: int
     credit_bytes: int
     replicas: tuple[int, ...] = (3,)
     delete_after_s: float = 2.0
@@ -105,7 +105,7 @@ def _draw_replication(seed: int) -> Plan:
         turn_after=pick((0.3, 0.8, 1.0)),
         log_bytes=pick((400, 1_500, 5_000, 1 << 20)),
         chunk_bytes=pick((60, 150, 128 * 1024)),
-        portion_bytes=pick((200, 800, 128 * 1024)),
+        batch_bytes=pick((200, 800, 128 * 1024)),
         credit_bytes=pick((1_000, 4 * 1024 * 1024)),
     )
     if rng.random() < 0.25:

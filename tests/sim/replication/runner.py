@@ -21,7 +21,7 @@ def _sizes(plan: Plan) -> tuple[Change, ...]:
     """Return changes that set the message sizes of a plan."""
     sizes = (
         (snapshot_transfer, "CHUNK_BYTES", plan.chunk_bytes),
-        (append_pipeline, "BATCH_BYTES", plan.portion_bytes),
+        (append_pipeline, "BATCH_BYTES", plan.batch_bytes),
         (append_pipeline, "CREDIT_BYTES", plan.credit_bytes),
         (disk_stream, "_CHUNK_BYTES", plan.chunk_bytes),
         (disk_stream, "REWRITE_BYTES", plan.rewrite_bytes),

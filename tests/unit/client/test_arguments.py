@@ -211,15 +211,15 @@ def test_messages_are_checked_before_a_request_is_sent() -> None:
 
 
 def test_a_message_that_would_never_be_delivered_is_refused() -> None:
-    assert produce.terms_of(0, None, 0) == (0, 0, 0)
-    assert produce.terms_of(0.5, 1.5, 9) == (500, 1_500, 9)
+    assert produce.delivery_options_of(0, None, 0) == (0, 0, 0)
+    assert produce.delivery_options_of(0.5, 1.5, 9) == (500, 1_500, 9)
     wrong: Any
     for wrong in ((-1, None, 0), (0, 0, 0), (0, -1, 0), (0, None, -1), (0, None, 10), (2, 2, 0), (3, 2, 0)):
         with pytest.raises(InvalidArgument, match=r"delay|expires|priority"):
-            produce.terms_of(*wrong)
+            produce.delivery_options_of(*wrong)
     for wrong in ((0, "1", 0), (0, True, 0), (0, None, 1.5), (0, None, True)):
         with pytest.raises(TypeError):
-            produce.terms_of(*wrong)
+            produce.delivery_options_of(*wrong)
 
 
 def test_message_ids_are_checked_before_a_request_is_sent() -> None:

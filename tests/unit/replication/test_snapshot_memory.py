@@ -61,7 +61,7 @@ def test_an_older_replica_that_may_be_needed_stays(group: ReplicaGroup, reason: 
     assert fewest_keys(group, 1) == KEYS
 
 
-def test_an_abandoned_snapshot_is_freed_in_portions(group: ReplicaGroup) -> None:
+def test_an_abandoned_snapshot_is_freed_in_batches(group: ReplicaGroup) -> None:
     while not any(isinstance(message, SnapshotChunk) for message in group.deliver()):
         group.now += 0.1
         group["n1"].tick(group.instant())

@@ -81,11 +81,11 @@ class Direct(Collections):
             self.zadd(key, {f"m{n}": n for n in range(first, min(count, first + limits.MEMBERS_MAX))})
 
 
-def assembled(chunks: Any) -> Engine:
-    assembly = snapshot.Assembly()
+def from_reader(chunks: Any) -> Engine:
+    reader = snapshot.SnapshotReader()
     for chunk in chunks:
-        assembly.take(unpack_tree(pack_tree(chunk)))
-    return Engine.assembled(Footprint(), assembly)
+        reader.take(unpack_tree(pack_tree(chunk)))
+    return Engine.from_reader(Footprint(), reader)
 
 
 @pytest.fixture
@@ -246,7 +246,7 @@ def test_random_calls_give_the_results_of_a_model(db: Direct, seed: int) -> None
             expected = outcome_of(model.call, name, key, *arguments, **options)
             assert outcome_of(getattr(db, name), key, *arguments, **options) == expected, (name, arguments, options)
             engine.deleted.free(1)
-        loaded = assembled(snapshot.chunks(frozen, 200))
+        loaded = from_reader(snapshot.chunks(frozen, 200))
         assert (loaded.digest(), loaded.keys.footprint.size_bytes) == (digest, size_bytes)
     engine.discard()
     engine.deleted.free(10**6)
@@ -288,10 +288,10 @@ def test_the_calls_on_keys_meet_a_collection(db: Direct) -> None:
 def test_a_value_that_looks_like_a_marker_is_a_value(db: Direct) -> None:
     db.execute((kv.SET, b"k", collection.marker(collection.HASH), 0, 0, None))
     assert outcome_of(db.hset, "k", "a", 1) is WrongType
-    assert assembled(snapshot.chunks(db.engine.freeze(), 200)).digest() == db.engine.digest()
+    assert from_reader(snapshot.chunks(db.engine.freeze(), 200)).digest() == db.engine.digest()
 
 
-def test_a_deleted_collection_stops_counting_at_once_and_is_freed_in_portions(db: Direct) -> None:
+def test_a_deleted_collection_stops_counting_at_once_and_is_freed_in_batches(db: Direct) -> None:
     db.fill("k", 3_000)
     db.delete("k")
     assert db.engine.keys.footprint == Footprint()
@@ -348,7 +348,7 @@ def test_a_snapshot_with_a_damaged_collection_is_refused(db: Direct, damage: Cal
     db.fill("k", 2)
     ((_, items),) = snapshot.chunks(db.engine.freeze(), 10_000)
     with pytest.raises(ValueError, match="invalid snapshot"):
-        assembled([(0, tuple(damage(list(items))))])
+        from_reader([(0, tuple(damage(list(items))))])
 
 
 @pytest.mark.parametrize(

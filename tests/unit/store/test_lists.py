@@ -23,7 +23,7 @@ from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Refusal
 from tests.slow import slow_after
 from tests.unit.store.list_model import ListModel, list_calls
-from tests.unit.store.test_collections import Direct, assembled, outcome_of
+from tests.unit.store.test_collections import Direct, from_reader, outcome_of
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def test_random_calls_give_the_results_of_a_model(db: Direct, seed: int) -> None
             assert db.exists("k") == bool(items)
         assert db.lrange("k", 0, -1) == items
         assert db.lpos("k", 1, count=0) == model.lpos(items, 1, count=0)
-        loaded = assembled(snapshot.chunks(frozen, 200))
+        loaded = from_reader(snapshot.chunks(frozen, 200))
         assert (loaded.digest(), loaded.keys.footprint.size_bytes) == (digest, size_bytes)
     engine.discard()
     engine.deleted.free(10**6)
@@ -186,7 +186,7 @@ def test_a_snapshot_with_an_impossible_position_is_refused(db: Direct) -> None:
     db.rpush("k", 1)
     db.engine.keys.change_members(b"k", LIST, {b"\xff" * 8: b"\x01"})  # a push behind it would overflow
     with pytest.raises(ValueError, match="malformed member"):
-        assembled(snapshot.chunks(db.engine.freeze(), 200))
+        from_reader(snapshot.chunks(db.engine.freeze(), 200))
 
 
 def test_a_backup_with_a_position_at_the_end_of_the_range_is_refused(db: Direct) -> None:

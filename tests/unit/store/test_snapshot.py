@@ -76,14 +76,14 @@ def test_the_snapshot_of_an_empty_partition_has_one_chunk() -> None:
     assert engine_of(Footprint(), [tree]).digest() == Engine(Footprint()).digest()
 
 
-@pytest.mark.parametrize("make", [snapshot.Assembly, queue_snapshot.Assembly])
+@pytest.mark.parametrize("make", [snapshot.SnapshotReader, queue_snapshot.SnapshotReader])
 def test_an_abandoned_snapshot_is_freed_at_once(make: Callable[[], object]) -> None:
     """A node seldom runs the garbage collector."""
     gc.disable()
     try:
-        assembly = make()
-        find = weakref.ref(assembly)
-        del assembly
+        reader = make()
+        find = weakref.ref(reader)
+        del reader
         assert find() is None
     finally:
         gc.enable()

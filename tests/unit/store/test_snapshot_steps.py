@@ -13,7 +13,7 @@ from gimmal.store.engine import Digest, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands
 from gimmal.store.queues import snapshot as queue_snapshot
-from gimmal.store.snapshot import Assembly, chunks
+from gimmal.store.snapshot import SnapshotReader, chunks
 
 COUNT = 1_000
 
@@ -44,10 +44,10 @@ def test_each_step_runs_fewer_lines_than_there_are_messages(kind: str, monkeypat
         finally:
             sys.settrace(earlier)
 
-    assembly, pieces = Assembly(), chunks(step(engine.freeze), 10**6, 1)
+    reader, pieces = SnapshotReader(), chunks(step(engine.freeze), 10**6, 1)
     while chunk := step(partial(next, pieces, None)):
-        step(partial(assembly.take, chunk))
-    copy = step(partial(Engine.assembled, Footprint(), assembly))
+        step(partial(reader.take, chunk))
+    copy = step(partial(Engine.from_reader, Footprint(), reader))
     assert max(lines) < COUNT
     engine.deleted.free(10**6)
     assert (copy.digest(), copy.keys.footprint) == (engine.digest(), engine.keys.footprint)
@@ -62,11 +62,11 @@ def test_later_entries_do_not_change_a_digest_that_has_begun(kind: str) -> None:
     for number in group.delayed.take(10**6, 1) if group.delayed else ():
         group.ready.add(number, 0)
     partition.apply(commands.GRANT, QUEUE, GROUP, (CLIENT, b"other"), 99, (3, 0))
-    held = [(number, delivery.token) for number, delivery in group.held.items()]
+    held = [(number, delivery.token) for number, delivery in group.in_flight.items()]
     partition.apply(commands.EXTEND, QUEUE, GROUP, CLIENT, tuple(held[:1]), 5_000)
     partition.apply(commands.NACK, QUEUE, GROUP, CLIENT, tuple(held[1:2]), (True, 0), b"no")
     partition.apply(commands.ACK, QUEUE, GROUP, CLIENT, tuple(held[:1]))
-    for number in list(group.held):
+    for number in list(group.in_flight):
         group.cancel_grant(number)
     partition.engine.discard()
     partition.engine.deleted.free(10**6)

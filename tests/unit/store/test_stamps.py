@@ -146,4 +146,4 @@ def test_a_snapshot_has_the_changes_and_a_backup_does_not() -> None:
 @pytest.mark.parametrize("fields", [(1, b"", 1), (0, b"", 1, b""), (1, b"", 1, bytes(CHECKSUMS_BYTES_MAX + 1))])
 def test_malformed_changes_in_a_snapshot_are_refused(fields: tuple[object, ...]) -> None:
     with pytest.raises(ValueError, match="malformed changes"):
-        snapshot.Assembly().take((0, ((snapshot.HEAD, 0, 0, 0, 0, 0), (snapshot.CHANGES, *fields))))
+        snapshot.SnapshotReader().take((0, ((snapshot.HEAD, 0, 0, 0, 0, 0), (snapshot.CHANGES, *fields))))

@@ -52,10 +52,10 @@ class Partition:
         return integer_of(record[kv.VERSION_BYTES :]) if record else None
 
     def reload(self, chunks: Any) -> None:
-        assembly = snapshot.Assembly()
+        reader = snapshot.SnapshotReader()
         for chunk in chunks:
-            assembly.take(chunk)
-        self.engine = Engine.assembled(Footprint(), assembly)
+            reader.take(chunk)
+        self.engine = Engine.from_reader(Footprint(), reader)
 
 
 @pytest.fixture

@@ -129,7 +129,7 @@ def test_a_message_with_two_ids_was_produced_twice() -> None:
 
 
 def test_a_repeated_reply_with_one_id_is_correct() -> None:
-    ledger = ledger_of("a", "a", group_key="lane")
+    ledger = ledger_of("a", "a", group_key="message group")
     settle(ledger, "a", 3)
     assert faults_of(ledger.check()) == {}
 
@@ -248,7 +248,7 @@ def test_a_message_with_an_expiry_time_is_settled_or_expired() -> None:
 
 
 def test_messages_of_a_group_key_are_delivered_one_after_the_other() -> None:
-    ledger = ledger_of("a", "b", "c", group_key="lane")
+    ledger = ledger_of("a", "b", "c", group_key="message group")
     deliver(ledger, "a", 3)
     for token, element in enumerate("abc", 5):
         settle(ledger, element, token)
@@ -256,7 +256,7 @@ def test_messages_of_a_group_key_are_delivered_one_after_the_other() -> None:
 
 
 def test_a_message_that_overtakes_another_one_of_its_group_key_is_detected() -> None:
-    ledger = ledger_of("a", "b", group_key="lane")
+    ledger = ledger_of("a", "b", group_key="message group")
     deliver(ledger, "a", 3)
     settle(ledger, "b", 4)
     settle(ledger, "a", 5)
@@ -264,15 +264,15 @@ def test_a_message_that_overtakes_another_one_of_its_group_key_is_detected() -> 
 
 
 def test_two_messages_of_a_group_key_in_one_delivery_are_detected() -> None:
-    ledger = ledger_of("a", "b", group_key="lane")
+    ledger = ledger_of("a", "b", group_key="message group")
     settle(ledger, "a", 3)
     settle(ledger, "b", 3)
     assert faults_of(ledger.check()) == {"out_of_order": (("a", "b"),)}
 
 
 def test_messages_without_a_common_group_key_may_overtake_each_other() -> None:
-    ledger = ledger_of("a", group_key="lane")
-    ledger.produced("b", "0-b", "other lane")
+    ledger = ledger_of("a", group_key="message group")
+    ledger.produced("b", "0-b", "other message group")
     ledger.produced("c", "0-c")
     for token, element in enumerate("cba", 3):
         settle(ledger, element, token)
@@ -280,7 +280,7 @@ def test_messages_without_a_common_group_key_may_overtake_each_other() -> None:
 
 
 def test_a_redriven_dead_letter_has_no_order() -> None:
-    ledger = ledger_of("a", "b", group_key="lane")
+    ledger = ledger_of("a", "b", group_key="message group")
     deliver(ledger, "a", 3)
     settle(ledger, "b", 4)
     ledger.redriven("a")
@@ -289,7 +289,7 @@ def test_a_redriven_dead_letter_has_no_order() -> None:
 
 
 def test_a_dead_letter_does_not_block_the_next_message_of_its_group_key() -> None:
-    ledger = ledger_of("a", "b", group_key="lane")
+    ledger = ledger_of("a", "b", group_key="message group")
     deliver(ledger, "a", 3)
     settle(ledger, "b", 4)
     assert faults_of(ledger.check(dead=["a"])) == {}

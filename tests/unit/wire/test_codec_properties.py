@@ -89,14 +89,12 @@ SHAPES: dict[int, SearchStrategy[Command]] = {
 }
 
 POSITIVE = st.integers(1, limits.INTEGER_MAX)
-PORTIONS = st.integers(1, limits.DELIVERIES_MAX)
+BATCHES = st.integers(1, limits.DELIVERIES_MAX)
 DELIVERIES = st.lists(st.tuples(POSITIVE, POSITIVE), min_size=1, max_size=4).map(tuple)
 CLIENTS = st.binary(min_size=16, max_size=16)
 SHAPES |= {
     queue.QUEUE_STATS: st.tuples(st.just(queue.QUEUE_STATS), KEYS, KEYS),
-    queue.DEAD_LETTERS: st.tuples(
-        st.just(queue.DEAD_LETTERS), KEYS, KEYS, st.integers(0, limits.INTEGER_MAX), PORTIONS
-    ),
+    queue.DEAD_LETTERS: st.tuples(st.just(queue.DEAD_LETTERS), KEYS, KEYS, st.integers(0, limits.INTEGER_MAX), BATCHES),
     queue.DESCRIBE: st.tuples(st.just(queue.DESCRIBE), KEYS),
     queue.CONSUME: st.tuples(
         st.just(queue.CONSUME),
@@ -159,7 +157,7 @@ SHAPES |= {
     queue.EXTEND: st.tuples(
         st.just(queue.EXTEND), KEYS, KEYS, CLIENTS, DELIVERIES, st.integers(1, limits.LEASE_MS_MAX)
     ),
-    **{code: st.tuples(st.just(code), KEYS, KEYS, PORTIONS) for code in (queue.REDRIVE, queue.PURGE_DEAD_LETTERS)},
+    **{code: st.tuples(st.just(code), KEYS, KEYS, BATCHES) for code in (queue.REDRIVE, queue.PURGE_DEAD_LETTERS)},
     **{code: st.tuples(st.just(code), KEYS, KEYS) for code in (queue.CREATE_GROUP, queue.DELETE_GROUP)},
 }
 

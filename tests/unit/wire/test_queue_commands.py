@@ -111,8 +111,8 @@ def test_produced_messages_are_limited() -> None:
     longest = b"k" * limits.KEY_BYTES_MAX
     longest_ms = limits.TTL_MS_MAX
     assert is_well_formed(with_changed(codes.PRODUCE, 2, (longest_ms, longest_ms, limits.PRIORITY_MAX)))
-    for terms in ((longest_ms + 1, 0, 0), (0, longest_ms + 1, 0), (0, 0, 10), (0, 0), [0, 0, 0], 0):
-        assert not is_well_formed(with_changed(codes.PRODUCE, 2, terms)), terms
+    for options in ((longest_ms + 1, 0, 0), (0, longest_ms + 1, 0), (0, 0, 10), (0, 0), [0, 0, 0], 0):
+        assert not is_well_formed(with_changed(codes.PRODUCE, 2, options)), options
     assert is_well_formed(with_changed(codes.PRODUCE, 3, ((b"p", longest, longest),) * limits.PRODUCE_MAX))
     for messages in (
         ((b"p", b"", b""),) * (limits.PRODUCE_MAX + 1),
@@ -148,7 +148,7 @@ def test_loaded_messages_are_limited() -> None:
         *((1, payload) for payload in (b"", bytes(limits.VALUE_BYTES_MAX + 1), "p")),
         *((2, key) for key in (bytes(limits.KEY_BYTES_MAX + 1), None)),
         *((3, created_ms) for created_ms in (-1, MAX + 1, None)),
-        *((4, terms) for terms in ((-1, 0, 0), (0, MAX + 1, 0), (0, 0, 10), (0, 0), None)),
+        *((4, options) for options in ((-1, 0, 0), (0, MAX + 1, 0), (0, 0, 10), (0, 0), None)),
     )
     for place, value in fields:
         assert not is_well_formed(changed_message(place, value)), (place, value)

@@ -10,7 +10,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Queues
 from gimmal.store.queues.loading import content_commands, queue_command
-from gimmal.store.snapshot import Assembly, Frozen
+from gimmal.store.snapshot import Frozen, SnapshotReader
 from gimmal.types import Command, Entry
 from gimmal.wire import commands
 from gimmal.wire.codec import pack_tree, unpack_tree
@@ -19,12 +19,12 @@ from tests.unit.store.test_snapshot_properties import LOGS, QUEUE_LOGS, WHO, sta
 
 
 def read_back(engine: Engine, bytes_max: int) -> tuple[Frozen, Queues]:
-    assembly = Assembly()
+    reader = SnapshotReader()
     for chunk in backup_chunks(engine, bytes_max, 5):
         packed = pack_tree(chunk)
         assert WHO[0] not in packed, "a backup has no ids of clients"
-        assembly.take(unpack_tree(packed))
-    return assembly.finish(Footprint())
+        reader.take(unpack_tree(packed))
+    return reader.finish(Footprint())
 
 
 def contents(queues: Queues) -> list[Command]:

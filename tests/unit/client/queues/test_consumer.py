@@ -281,16 +281,16 @@ def test_an_error_without_a_text_or_traceback_does_not_stop_a_consumer(run: Any,
 
 def test_a_handler_that_returns_acks_and_one_that_raises_nacks() -> None:
     core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
-    assert core.verdict_for(message(1), None) == (wire.ACK,)
-    assert core.verdict_for(message(1), ValueError("no user")) == (wire.NACK, (True, None), b"ValueError: no user")
-    assert core.verdict_for(message(1), SystemExit(3))[2] == b"SystemExit: 3"
+    assert core.settlement_for(message(1), None) == (wire.ACK,)
+    assert core.settlement_for(message(1), ValueError("no user")) == (wire.NACK, (True, None), b"ValueError: no user")
+    assert core.settlement_for(message(1), SystemExit(3))[2] == b"SystemExit: 3"
 
 
 def test_a_conflict_is_no_failure_of_the_message() -> None:
     core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
-    assert core.verdict_for(message(1), Conflict("the key has changed")) == (wire.RELEASE_LATER, 2)
+    assert core.settlement_for(message(1), Conflict("the key has changed")) == (wire.RELEASE_LATER, 2)
     often = replace(message(1), attempts=5_000)
-    assert core.verdict_for(often, Conflict("the key has changed")) == (wire.RELEASE_LATER, 1_000)
+    assert core.settlement_for(often, Conflict("the key has changed")) == (wire.RELEASE_LATER, 1_000)
 
 
 def test_the_traceback_of_a_handler_is_logged(run: Any, caplog: pytest.LogCaptureFixture) -> None:

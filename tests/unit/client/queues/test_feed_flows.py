@@ -7,7 +7,7 @@ import pytest
 from gimmal.client.deliveries import Message
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
 from gimmal.client.queues.feed import ACK, receipt_in
-from gimmal.client.queues.settle import Verdict, settle_one
+from gimmal.client.queues.settle import Settlement, settle_one
 from gimmal.store.queues import commands as wire
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld, RunningFlow, cut_off
 from tests.harness.cluster.transactions import Steps
@@ -23,7 +23,7 @@ class Driver:
         self.core = ConsumerCore(
             queue.shards, VALUES, ConsumerOptions("me", "default", 1, None, pass_message=True, prefetch=prefetch)
         )
-        self.handler: Callable[[Message], Verdict] = lambda _: ACK
+        self.handler: Callable[[Message], Settlement] = lambda _: ACK
         self.seen: list[int] = []
         self._request: RunningFlow | None = None
         self._batch: RunningFlow | None = None
@@ -97,7 +97,7 @@ def test_shards_that_reply_together_fill_no_credit_that_they_withhold() -> None:
         driver.step()
     queue.now(queue.produce_many(range(12)))
 
-    def handle(_: Message) -> Verdict:
+    def handle(_: Message) -> Settlement:
         assert not driver.core.feed._ahead, "a crash would make dead letters of these"
         return ACK
 
@@ -105,11 +105,11 @@ def test_shards_that_reply_together_fill_no_credit_that_they_withhold() -> None:
     driver.handle(42)
 
 
-def test_each_verdict_is_sent_and_none_for_a_message_that_its_handler_has_settled() -> None:
+def test_each_settlement_is_sent_and_none_for_a_message_that_its_handler_has_settled() -> None:
     queue = queue_with(300)
     driver = Driver(queue)
 
-    def handle(message: Message) -> Verdict:
+    def handle(message: Message) -> Settlement:
         if message.payload == 200:
             queue.shards.deliveries.remove([receipt_in(message)])
         return ACK if message.payload % 2 else (wire.NACK, (False, None), b"error %d" % message.payload)
@@ -126,7 +126,7 @@ def test_a_shard_that_stays_unreachable_holds_up_the_other_shards_only_once() ->
     world, others = client.world, list[int]()
     assert isinstance(world, QueueWorld)
 
-    def handle(message: Message) -> Verdict:
+    def handle(message: Message) -> Settlement:
         if not others:
             others.extend(cut_off(world, client, receipt_in(message).shard)[1])
         return ACK

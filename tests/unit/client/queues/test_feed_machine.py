@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.client.deliveries import Message, Receipt
-from gimmal.client.queues.feed import ACK, HOLD_S, PREFETCH, RELEASE, SUSPECT_HOLD_S, UNSTARTED, Feed, Wanted
-from gimmal.client.queues.settle import Verdict
+from gimmal.client.queues.feed import ACK, HOLD_S, POISON_HOLD_S, PREFETCH, RELEASE, UNSTARTED, Feed, Wanted
+from gimmal.client.queues.settle import Settlement
 
 
 class Stage:
@@ -21,10 +21,10 @@ class Stage:
         self._numbers = count(1)
 
     def messages(self, kinds: str) -> list[Message]:
-        """Return a message for each letter; "s" is a suspect."""
+        """Return a message for each letter; "s" is a poison message."""
         receipts = [Receipt(b"q", b"g", 0, next(self._numbers), 7, bytes(16)) for _ in kinds]
         return [
-            Message(receipt.message_id, kind, 0.0, 1, 0, _receipt=receipt, _is_suspect=kind == "s")
+            Message(receipt.message_id, kind, 0.0, 1, 0, _receipt=receipt, _is_poison=kind == "s")
             for receipt, kind in zip(receipts, kinds, strict=True)
         ]
 
@@ -47,15 +47,15 @@ class Stage:
             self.feed.end(message, ACK, self.now)
             most -= 1
 
-    def settle(self) -> dict[Verdict, int]:
-        """Answer a batch, after an empty reply to the request that goes first. Return its size by verdict."""
+    def settle(self) -> dict[Settlement, int]:
+        """Answer a batch, after an empty reply to the request that goes first. Return its size by settlement."""
         wanted = self.feed.start_request()
         batch = self.feed.start_settling(self.now)
         if batch:
             self.feed.end_settling({}, 0.0, self.now)
         if wanted is not None:
             self.feed.end_request([], self.now)
-        return {verdict: len(receipts) for verdict, receipts in batch.items()}
+        return {settlement: len(receipts) for settlement, receipts in batch.items()}
 
     def warm_up(self, seconds: float = 1e-5) -> list[int]:
         credits_asked = []
@@ -121,14 +121,14 @@ def test_an_ack_is_due_at_once_and_later_ones_leave_together() -> None:
     assert len(feed.start_settling(stage.now)[ACK]) == 2
 
 
-@pytest.mark.parametrize("verdict", [ACK, RELEASE])
-def test_a_request_goes_first_and_takes_only_acks_along(verdict: Verdict) -> None:
+@pytest.mark.parametrize("settlement", [ACK, RELEASE])
+def test_a_request_goes_first_and_takes_only_acks_along(settlement: Settlement) -> None:
     stage = Stage()
     stage.request()
-    stage.feed.end(stage.take(), verdict, 0.0)
+    stage.feed.end(stage.take(), settlement, 0.0)
     assert stage.feed.start_settling(0.0) == {}
     stage.feed.start_request()
-    assert bool(stage.feed.start_settling(0.0, only_acks=True)) is (verdict is ACK)
+    assert bool(stage.feed.start_settling(0.0, only_acks=True)) is (settlement is ACK)
 
 
 def test_a_failed_batch_waits_for_its_retry_and_limits_the_requests() -> None:
@@ -159,7 +159,7 @@ def test_a_failed_settlement_does_not_delay_later_ones() -> None:
     assert (feed.start_settling(5.0), feed.is_retrying) == (failed, True)
 
 
-def test_a_suspect_starts_when_nothing_else_can_be_lost_with_it() -> None:
+def test_a_poison_message_starts_when_nothing_else_can_be_lost_with_it() -> None:
     stage = Stage()
     feed = stage.feed
     stage.warm_up()
@@ -169,11 +169,11 @@ def test_a_suspect_starts_when_nothing_else_can_be_lost_with_it() -> None:
     assert stage.take().payload == "s"
 
 
-def test_a_suspect_that_has_waited_too_long_for_a_settlement_is_returned() -> None:
+def test_a_poison_message_that_has_waited_too_long_for_a_settlement_is_returned() -> None:
     stage = Stage()
     stage.warm_up()
     stage.request("smm")
-    stage.now += SUSPECT_HOLD_S
+    stage.now += POISON_HOLD_S
     stage.feed.start_settling(stage.now)
     stage.feed.end_settling({}, 0.0, stage.now)
     assert stage.feed.take(stage.now) is None
@@ -181,7 +181,7 @@ def test_a_suspect_that_has_waited_too_long_for_a_settlement_is_returned() -> No
     assert stage.settle() == {UNSTARTED: 1}
 
 
-def test_no_credit_is_requested_beside_a_suspect() -> None:
+def test_no_credit_is_requested_beside_a_poison_message() -> None:
     stage = Stage(2)
     stage.warm_up()
     stage.request("s")
@@ -208,7 +208,8 @@ def test_a_stopped_feed_returns_what_was_not_taken_and_ends_with_its_last_settle
     st.integers(1, 3),
     st.integers(0, 4),
     st.lists(
-        st.sampled_from(["request", "reply", "suspect", "take", "end", "send", "answer", "fail", "wait"]), max_size=120
+        st.sampled_from(["request", "reply", "poison message", "take", "end", "send", "answer", "fail", "wait"]),
+        max_size=120,
     ),
 )
 def test_each_message_is_settled_once_and_few_are_held(slots: int, prefetch: int, steps: list[str]) -> None:
@@ -217,8 +218,8 @@ def test_each_message_is_settled_once_and_few_are_held(slots: int, prefetch: int
     for step in [*steps, "stop", "reply", *["end"] * slots, *["answer", "wait", "send"] * 2]:
         if step == "request":
             wanted = feed.start_request() or wanted
-        elif step in ("reply", "suspect") and wanted is not None:
-            messages, wanted = stage.messages("m" * (sum(wanted) - 1) + "ms"[step == "suspect"]), None
+        elif step in ("reply", "poison message") and wanted is not None:
+            messages, wanted = stage.messages("m" * (sum(wanted) - 1) + "ms"[step == "poison message"]), None
             held.update(message.id for message in messages)
             feed.end_request(messages, stage.now)
         elif step == "take" and (message := feed.take(stage.now)) is not None:

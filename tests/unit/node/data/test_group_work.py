@@ -17,7 +17,7 @@ from tests.harness.cluster.queue_world import QueueWorld, payloads
 
 SHARD = b"{tasks/0}"
 GROUPS = 80
-PORTION = limits.GROUP_WORK_MAX // GROUPS
+BATCH = limits.GROUP_WORK_MAX // GROUPS
 
 
 def with_groups(planes: DataPlanes) -> DataPlanes:
@@ -72,7 +72,7 @@ def test_a_turn_adds_a_limited_number_of_entries_and_messages_keep_their_order(n
     numbers += planes.send("n1", produce(1))
     assert max(changes(planes, 8)) <= 2 * limits.GROUP_WORK_MAX
     results = [planes.replies[number] for number in numbers]
-    assert list(map(len, results)) == [PORTION] * 4 + [1]
+    assert list(map(len, results)) == [BATCH] * 4 + [1]
     assert results == sorted(results)
 
 
@@ -82,14 +82,14 @@ def test_groups_count_before_their_creation_has_committed() -> None:
     creations = [(q.CREATE_GROUP, SHARD, b"%d" % number) for number in range(GROUPS)]
     *_, number = planes.send("n1", *creations, produce(1_000))
     planes.run(0.05)
-    assert len(planes.replies[number]) == PORTION
+    assert len(planes.replies[number]) == BATCH
 
 
 @pytest.mark.parametrize("names", [("n1",), ("n1", "n2", "n3")])
 def test_a_turn_drops_a_limited_number_of_expired_entries(names: tuple[str, ...]) -> None:
     planes = with_groups(DataPlanes(*names))
     for _ in range(3):
-        planes.call("n1", produce(PORTION, expires_ms=1_000))
+        planes.call("n1", produce(BATCH, expires_ms=1_000))
         planes.run(0.05)
     planes.now += 1.0
     assert max(changes(planes, 14)) <= 2 * limits.GROUP_WORK_MAX

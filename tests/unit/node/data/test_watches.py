@@ -127,7 +127,7 @@ def test_the_next_leader_has_the_change() -> None:
     assert planes.call("n2", watch(0))[0].endswith(ONE)
 
 
-def test_idle_watches_log_nothing_and_are_answered_in_portions() -> None:
+def test_idle_watches_log_nothing_and_are_answered_in_batches() -> None:
     planes = ready()
     last = planes.replica("n1", KEY).log.last
     numbers = planes.send("n1", *(watch(0) for _ in range(WATCHES_PER_TURN + 1)))

@@ -91,10 +91,10 @@ def test_a_snapshot_has_the_dates_of_a_schedule_and_of_its_messages() -> None:
     queue, start_ms = ticking()
     step(queue, HOUR_MS)
     queue.wait(1)
-    assembly = snapshot.Assembly()
+    reader = snapshot.SnapshotReader()
     for chunk in snapshot.chunks(queue.planes.replica("n1", SHARD).engine.freeze(), 1_000):
-        assembly.take(chunk)
-    shard = Engine.assembled(Footprint(), assembly).queues.shards[SHARD]
+        reader.take(chunk)
+    shard = Engine.from_reader(Footprint(), reader).queues.shards[SHARD]
     dates_ms = [message.scheduled_ms for message in shard.messages.values()]
     assert dates_ms == [start_ms + 1_000, start_ms + HOUR_MS + 1_000]
     assert shard.schedules[b"s"].fired[::2] == tuple(dates_ms)

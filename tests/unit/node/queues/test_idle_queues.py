@@ -8,7 +8,7 @@ from gimmal.store import footprint
 from gimmal.store.engine import Engine
 from gimmal.store.queues import Settings, loading
 from gimmal.store.queues import commands as q
-from gimmal.store.snapshot import Assembly, chunks
+from gimmal.store.snapshot import SnapshotReader, chunks
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.replicated_queue import ANNA, NOTHING, SHARD, ReplicatedQueue
 
@@ -122,10 +122,10 @@ def test_a_restore_has_an_hour_to_fill_a_queue(queue: ReplicatedQueue, fails_ove
 
 def test_a_snapshot_has_the_last_use_and_a_digest_does_not(queue: ReplicatedQueue) -> None:
     engine = queue.planes.replica("n1", SHARD).engine
-    assembly = Assembly()
+    reader = SnapshotReader()
     for chunk in chunks(engine.freeze(), 1_000):
-        assembly.take(chunk)
-    copy = Engine.assembled(footprint.Footprint(), assembly)
+        reader.take(chunk)
+    copy = Engine.from_reader(footprint.Footprint(), reader)
     assert copy.queues.shards[SHARD].used_until_ms == engine.queues.shards[SHARD].used_until_ms > 0
     copy.queues.shards[SHARD].used_until_ms = 0
     assert copy.digest() == engine.digest()

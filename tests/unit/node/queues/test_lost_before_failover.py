@@ -37,7 +37,7 @@ def losses(queue: ReplicatedQueue) -> int | None:
     """Return how many consumers the message has lost; None while it is in flight."""
     group = queue.planes.replica(queue.leader, SHARD).engine.queues.shards[SHARD].groups[b"default"]
     (delivery,) = group.deliveries.values()
-    return None if group.held else delivery.lost
+    return None if group.in_flight else delivery.lost
 
 
 @pytest.mark.parametrize("leads_after_s", [0.25, 1.25, 3.0, 8.0])

@@ -23,7 +23,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
-from gimmal.store.snapshot import Assembly
+from gimmal.store.snapshot import SnapshotReader
 from gimmal.types import Incarnation
 from gimmal.wire import segments as log_writer
 from gimmal.wire.codec import encode, pack_integer
@@ -566,7 +566,7 @@ def test_a_log_with_a_snapshot_that_this_version_refuses_is_kept(monkeypatch: py
     node.start()
     node.kill()
     written = {first: node.segments.read(first) for first in node.segments.segments()}
-    monkeypatch.setattr(Assembly, "take", refuse)
+    monkeypatch.setattr(SnapshotReader, "take", refuse)
     with pytest.raises(AssertionError, match="n1 does not serve"):
         node.start()
     assert node.segments.unreadable == written

@@ -31,7 +31,7 @@ class Sent:
 
 @dataclass
 class Place:
-    """What became of a message in one group. `due_ms` 0: as soon as it is first in its lane."""
+    """What became of a message in one group. `due_ms` 0: as soon as it is first in its message group."""
 
     due_ms: int
     state: str = WAITING
@@ -52,10 +52,10 @@ class Place:
 
 @dataclass
 class Group:
-    """The places of one group; `lanes` has the unsettled messages of each group key, in order."""
+    """The places of one group; `message_groups` has the unsettled messages of each group key, in order."""
 
     places: dict[int, Place] = field(default_factory=dict)
-    lanes: dict[bytes, list[int]] = field(default_factory=dict)
+    message_groups: dict[bytes, list[int]] = field(default_factory=dict)
     dead: list[int] = field(default_factory=list)
     redelivered: int = 0
     expired: int = 0
@@ -86,7 +86,7 @@ class Shard:
         return groups if len(groups) == 1 else [group for group in groups if group.is_claimed]
 
     def is_first(self, group: Group, number: int) -> bool:
-        return group.lanes.get(self.sent[number].key, [number])[0] == number
+        return group.message_groups.get(self.sent[number].key, [number])[0] == number
 
     def footprint(self) -> int:
         needed = [
@@ -126,7 +126,7 @@ class Shard:
     # what comes in, and is given away
 
     def produce(
-        self, messages: list[tuple[bytes, bytes, bytes]], terms: tuple[int, int, int], now_ms: int
+        self, messages: list[tuple[bytes, bytes, bytes]], options: tuple[int, int, int], now_ms: int
     ) -> list[int] | None:
         self.dedup = {dedup_id: known for dedup_id, known in self.dedup.items() if known[1] > now_ms}
         known = {dedup_id: number for dedup_id, (number, _) in self.dedup.items()}
@@ -142,12 +142,12 @@ class Shard:
         if self.most and new and longest + len(new) > self.most:
             return None
         for number, (payload, key, dedup_id) in new.items():
-            due_ms, expires_ms = (now_ms + ms if ms else 0 for ms in terms[:2])
-            self.sent[number] = Sent(payload, key, now_ms, due_ms, expires_ms, terms[2])
+            due_ms, expires_ms = (now_ms + ms if ms else 0 for ms in options[:2])
+            self.sent[number] = Sent(payload, key, now_ms, due_ms, expires_ms, options[2])
             for group in self.receivers():
                 group.places[number] = Place(self.sent[number].due_ms)
                 if key:
-                    group.lanes.setdefault(key, []).append(number)
+                    group.message_groups.setdefault(key, []).append(number)
             if dedup_id:
                 self.dedup[dedup_id] = number, now_ms + limits.DEDUP_MS
         self.last += len(new)
@@ -208,14 +208,14 @@ class Shard:
 
     def settle(self, group: Group, number: int, state: str, now_ms: int) -> None:
         group.places[number].state = state
-        lane = group.lanes.get(self.sent[number].key)
-        if lane:
-            was_first = lane[0] == number
-            lane.remove(number)
-            if not lane:
-                del group.lanes[self.sent[number].key]
-            elif was_first and group.places[lane[0]].due_ms <= now_ms:
-                group.places[lane[0]].due_ms = 0
+        message_group = group.message_groups.get(self.sent[number].key)
+        if message_group:
+            was_first = message_group[0] == number
+            message_group.remove(number)
+            if not message_group:
+                del group.message_groups[self.sent[number].key]
+            elif was_first and group.places[message_group[0]].due_ms <= now_ms:
+                group.places[message_group[0]].due_ms = 0
 
     def cancel(self, number: int, now_ms: int) -> bool:
         """Cancel a message in all groups, unless a consumer has it."""
@@ -290,7 +290,7 @@ class Shard:
             old = group.places[number]
             group.places[number] = Place(0, attempts=old.attempts, is_redriven=True)
             if self.sent[number].key:
-                group.lanes.setdefault(self.sent[number].key, []).append(number)
+                group.message_groups.setdefault(self.sent[number].key, []).append(number)
         return len(numbers)
 
     def purge(self, name: bytes) -> int:
@@ -299,8 +299,11 @@ class Shard:
         numbers = group.having(WAITING)
         for number in numbers:
             group.places[number].state = DROPPED
-        lanes = {key: [number for number in lane if number not in numbers] for key, lane in group.lanes.items()}
-        group.lanes = {key: lane for key, lane in lanes.items() if lane}
+        message_groups = {
+            key: [number for number in message_group if number not in numbers]
+            for key, message_group in group.message_groups.items()
+        }
+        group.message_groups = {key: message_group for key, message_group in message_groups.items() if message_group}
         return len(numbers)
 
     def purge_dead_letters(self, name: bytes, limit: int) -> int:

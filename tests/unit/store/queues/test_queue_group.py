@@ -1,4 +1,4 @@
-"""One consumer group by example: order, failures, expired leases, lanes and late acknowledgements."""
+"""One consumer group by example: order, failures, expired leases, message groups and late acknowledgements."""
 
 import pytest
 
@@ -189,7 +189,7 @@ def test_a_lost_client_affects_only_its_own_deliveries(queue: QueuePartition) ->
     queue.grant(1, BOB)
     assert queue.vanish(BOB, is_counted=True) == 1
     assert queue.vanish(BOB, is_counted=True) == 0
-    assert list(queue.group.held) == [2]
+    assert list(queue.group.in_flight) == [2]
 
 
 def test_a_cancelled_consume_requeues_its_messages(queue: QueuePartition) -> None:
@@ -302,7 +302,7 @@ def test_an_extended_lease_is_part_of_the_state(queue: QueuePartition) -> None:
     queue.grant()
     before = queue.engine.digest()
     assert queue.apply(codes.EXTEND, QUEUE, DEFAULT, ADA[0], ((2, queue.seq),), 9_000) == (DONE,)
-    assert queue.group.held[2].lease_ms == 9_000
+    assert queue.group.in_flight[2].lease_ms == 9_000
     assert queue.engine.digest() != before
 
 
@@ -311,7 +311,7 @@ def test_tokens_only_increase(queue: QueuePartition) -> None:
     tokens = []
     for _ in range(3):
         queue.grant()
-        tokens.append(queue.group.held[2].token)
+        tokens.append(queue.group.in_flight[2].token)
         queue.release(1)
     assert tokens == sorted(set(tokens))
 
@@ -362,7 +362,7 @@ def test_the_oldest_age_counts_waiting_messages_only(queue: QueuePartition) -> N
     queue.produce(b"c", delay=500)
     assert queue.stats()["oldest_age"] == 20
     queue.grant()
-    assert queue.stats()["oldest_age"] == 10, "in its lane"
+    assert queue.stats()["oldest_age"] == 10, "in its message group"
     queue.ack(1)
     queue.grant()
     assert queue.stats()["oldest_age"] == 0, "a delayed message does not count"
@@ -370,7 +370,7 @@ def test_the_oldest_age_counts_waiting_messages_only(queue: QueuePartition) -> N
     assert queue.stats()["oldest_age"] == 500
 
 
-# -- lanes ---------------------------------------------------------
+# -- message groups ---------------------------------------------------------
 
 
 def test_messages_with_a_group_key_are_delivered_one_at_a_time(queue: QueuePartition) -> None:
@@ -383,7 +383,7 @@ def test_messages_with_a_group_key_are_delivered_one_at_a_time(queue: QueueParti
     assert queue.grant(9) == [2]
 
 
-def test_a_lane_waits_while_its_first_message_is_retried(queue: QueuePartition) -> None:
+def test_a_message_group_waits_while_its_first_message_is_retried(queue: QueuePartition) -> None:
     queue.produce(b"a", b"b", key=b"k")
     queue.grant()
     queue.nack(1)
@@ -394,14 +394,14 @@ def test_a_lane_waits_while_its_first_message_is_retried(queue: QueuePartition) 
     assert queue.grant(9) == [1]
 
 
-def test_a_lane_continues_when_its_first_message_becomes_a_dead_letter(queue: QueuePartition) -> None:
+def test_a_message_group_continues_when_its_first_message_becomes_a_dead_letter(queue: QueuePartition) -> None:
     queue.produce(b"a", b"b", key=b"k")
     queue.grant()
     queue.nack(1, requeue=False)
     assert queue.grant(9) == [2]
 
 
-def test_a_lane_continues_after_a_late_ack(queue: QueuePartition) -> None:
+def test_a_message_group_continues_after_a_late_ack(queue: QueuePartition) -> None:
     queue.produce(b"a", b"b", key=b"k")
     queue.grant()
     token = queue.seq
@@ -410,7 +410,7 @@ def test_a_lane_continues_after_a_late_ack(queue: QueuePartition) -> None:
     assert queue.grant(9) == [2]
 
 
-def test_a_lane_waits_for_a_delayed_first_message(queue: QueuePartition) -> None:
+def test_a_message_group_waits_for_a_delayed_first_message(queue: QueuePartition) -> None:
     queue.produce(b"a", key=b"k", delay=50)
     queue.produce(b"b", key=b"k")
     queue.produce(b"c", key=b"k", delay=500)
@@ -425,7 +425,7 @@ def test_a_lane_waits_for_a_delayed_first_message(queue: QueuePartition) -> None
     assert queue.grant(9) == [3]
 
 
-def test_an_empty_lane_is_deleted(queue: QueuePartition) -> None:
+def test_an_empty_message_group_is_deleted(queue: QueuePartition) -> None:
     queue.produce(b"a", b"b", key=b"k")
     for number in (1, 2):
         queue.grant()
@@ -434,7 +434,7 @@ def test_an_empty_lane_is_deleted(queue: QueuePartition) -> None:
     assert queue.group.message_groups.waiting == 0
 
 
-def test_a_redriven_message_goes_to_the_end_of_its_lane(queue: QueuePartition) -> None:
+def test_a_redriven_message_goes_to_the_end_of_its_message_group(queue: QueuePartition) -> None:
     queue.produce(b"a", b"b", b"c", key=b"k")
     queue.grant()
     queue.nack(1, requeue=False)

@@ -14,7 +14,7 @@ from gimmal.store.queues import commands as codes
 from gimmal.store.queues import loading
 from gimmal.store.queues.loading import LOAD_MESSAGES, LOAD_QUEUE
 from gimmal.store.sessions import OPEN_SESSION
-from gimmal.store.snapshot import Assembly
+from gimmal.store.snapshot import SnapshotReader
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
@@ -77,10 +77,10 @@ def test_a_backup_has_no_secrets_and_the_highest_number() -> None:
     assert b"Ada" in packed
     assert ADA[0] not in packed
     assert BOB[0] not in packed
-    assembly = Assembly()
+    reader = SnapshotReader()
     for chunk in backup_chunks(queue.engine, 1_000, 5):
-        assembly.take(chunk)
-    assert assembly.finish(Footprint())[0].write_sessions == {}
+        reader.take(chunk)
+    assert reader.finish(Footprint())[0].write_sessions == {}
     queue.produce(*[b"many"] * 100)
     assert highest_number(queue.engine, queue.seq) == queue.shard.last > queue.seq
 

@@ -63,7 +63,7 @@ def test_a_group_has_the_retained_messages_that_it_has_yet_to_replay() -> None:
 
 
 def lines_run_by_peeks(count: int) -> int:
-    """Return the work of a peek at each state. Many lanes precede the only one with a message behind another."""
+    """Return the work of a peek at each state. Many message groups precede the only one with several messages."""
     queue, lines, tracer = QueuePartition(), 0, sys.gettrace()
     for first in range(0, count, 500):
         messages = tuple((b"x", b"%d" % key, b"") for key in range(first, first + 500))

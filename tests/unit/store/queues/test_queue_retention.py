@@ -30,9 +30,9 @@ def retaining(retention: int = HOUR_MS, log_only: int = 1, **settings: int) -> Q
     return queue
 
 
-def fill(queue: QueuePartition, count: int, **terms: Any) -> None:
+def fill(queue: QueuePartition, count: int, **options: Any) -> None:
     for first in range(0, count, 1_000):
-        queue.produce(*[b"m"] * min(1_000, count - first), **terms)
+        queue.produce(*[b"m"] * min(1_000, count - first), **options)
 
 
 def read(queue: QueuePartition, after: int = 0, limit: int = 1_000) -> list[int]:
@@ -185,14 +185,14 @@ def test_a_group_whose_backlog_was_dropped_has_caught_up() -> None:
     assert queue.used_bytes == 2 * (MESSAGE_OVERHEAD_BYTES + 1), "the unused default group keeps nothing"
 
 
-def test_one_command_drops_a_portion() -> None:
+def test_one_command_drops_a_batch() -> None:
     queue = retaining()
     fill(queue, 4_500)
     queue.apply(codes.UPDATE, QUEUE, given_of(retention_length=1))
     assert [queue.apply(TRIM, QUEUE) for _ in range(3)] == [2_000, 499, 0]
 
 
-def test_a_group_replays_in_portions_and_continues_with_new_messages() -> None:
+def test_a_group_replays_in_batches_and_continues_with_new_messages() -> None:
     queue = retaining()
     fill(queue, 2_500)
     queue.now_ms += 70
@@ -223,7 +223,7 @@ def test_a_group_begins_with_the_first_message_of_its_time_also_if_times_do_not_
     assert drain(queue, AUDIT) == []
 
 
-def test_replayed_messages_keep_their_terms() -> None:
+def test_replayed_messages_keep_their_delivery_options() -> None:
     queue = retaining()
     queue.produce(b"expired", expires=10)
     queue.produce(b"due", delay=10)

@@ -20,7 +20,7 @@ WHO = (*ADA, 1)
 
 
 def lived_in() -> QueuePartition:
-    """Return a queue with messages in all states: ready, requeued, delayed, in lanes, in flight, dead, settled late."""
+    """Return a queue with messages: ready, requeued, delayed, in message groups, in flight, dead, settled late."""
     queue = QueuePartition()
     queue.apply(codes.CREATE_GROUP, QUEUE, b"audit")
     queue.base = 1
@@ -142,13 +142,13 @@ MESSAGES = tuple(
 GROUP = (queue_snapshot.GROUP, DEFAULT, True, (4, 2, 0, 0))
 READY = (queue_snapshot.READY, (1, 2, 7))
 DELAYED = (queue_snapshot.DELAYED, (1_500, 3, 1_500, 4))
-LANE = (queue_snapshot.LANE, b"k", (7, 8, 9))
+MESSAGE_GROUP = (queue_snapshot.MESSAGE_GROUP, b"k", (7, 8, 9))
 FAILURE = (b"Ada", 0, b"no", 1_000)
 WAITS = (queue_snapshot.DELIVERY, 2, 0, (3, 1, 1, 1, 0, 3, 0, False), WHO, (FAILURE,))
 HELD = (queue_snapshot.DELIVERY, 5, 1, (4, 1, 1, 0, 0, 4, 0, False), WHO, ())
 DEAD = (queue_snapshot.DELIVERY, 6, 2, (5, 3, 3, 3, 0, 5, 0, False), WHO, (FAILURE,))
 FINISHED = (queue_snapshot.FINISHED, (11, 6, 12, 0))
-ITEMS = (SHARD, DEDUP, *MESSAGES, GROUP, READY, DELAYED, LANE, WAITS, HELD, DEAD, FINISHED)
+ITEMS = (SHARD, DEDUP, *MESSAGES, GROUP, READY, DELAYED, MESSAGE_GROUP, WAITS, HELD, DEAD, FINISHED)
 
 
 def build(items: Any, footprint: Footprint, shards: int = 1) -> Engine:
@@ -220,8 +220,8 @@ MALFORMED: list[Any] = [
     *[with_changed(MESSAGES[0], 2, payload) for payload in (b"", "p", None, 5)],
     *[with_changed(MESSAGES[0], 3, key) for key in ("k", None, KEY_TOO_LONG, b"k", b"other")],
     *[with_changed(MESSAGES[0], 4, at_ms) for at_ms in BAD_NUMBERS],
-    *[with_changed(MESSAGES[0], 5, terms) for at_ms in BAD_NUMBERS for terms in ((at_ms, 0, 0), (0, at_ms, 0))],
-    *[with_changed(MESSAGES[0], 5, terms) for terms in (None, 0, (0, 0), (0, 0, -1), (0, 0, 10), (0, 0, True))],
+    *[with_changed(MESSAGES[0], 5, options) for at_ms in BAD_NUMBERS for options in ((at_ms, 0, 0), (0, at_ms, 0))],
+    *[with_changed(MESSAGES[0], 5, options) for options in (None, 0, (0, 0), (0, 0, -1), (0, 0, 10), (0, 0, True))],
     *[with_changed(GROUP, 1, name) for name in (b"", "g", None, NAME_TOO_LONG)],
     *[with_changed(GROUP, 3, (4, count, 0)) for count in BAD_NUMBERS],
     *[with_changed(GROUP, 3, counts) for counts in (None, (), (4, 2), (4, 2, 0, -1), (4, 2, 0, 0, 0))],
@@ -234,10 +234,10 @@ MALFORMED: list[Any] = [
     with_more(DELAYED, READY),
     *[with_changed(DELAYED, 1, numbers) for numbers in (None, (1,), (1, 3), (2, 3, 1, 4), (1, 4, 1, 3))],
     *[with_changed(DELAYED, 1, (1_500, 3, due_ms, 4)) for due_ms in (*BAD_NUMBERS, 0)],
-    *[with_changed(LANE, 1, key) for key in (b"", "k", None, b"other", KEY_TOO_LONG)],
-    *[with_changed(LANE, 2, numbers) for numbers in (None, (7, 8), (7, 8, 9, 9), (7, 8, 9, 1), (8, 7, 9))],
-    *[with_changed(LANE, 2, numbers) for numbers in ((7, 7, 8, 9), (7, 99), ())],
-    ended(*(each for each in ITEMS if each is not LANE)),
+    *[with_changed(MESSAGE_GROUP, 1, key) for key in (b"", "k", None, b"other", KEY_TOO_LONG)],
+    *[with_changed(MESSAGE_GROUP, 2, numbers) for numbers in (None, (7, 8), (7, 8, 9, 9), (7, 8, 9, 1), (8, 7, 9))],
+    *[with_changed(MESSAGE_GROUP, 2, numbers) for numbers in ((7, 7, 8, 9), (7, 99), ())],
+    ended(*(each for each in ITEMS if each is not MESSAGE_GROUP)),
     *[with_changed(item, 1, number) for item in (WAITS, HELD, DEAD) for number in (None, 0, 99, "1")],
     *[with_changed(item, 2, place) for item in (WAITS, HELD, DEAD) for place in (None, 3, -1, "0")],
     with_changed(WAITS, 2, 1),

@@ -42,7 +42,7 @@ MESSAGES = st.lists(
     max_size=4,
 )
 SPANS_MS = st.sampled_from([1, 2, 5, 10, 40])
-TERMS = st.tuples(
+DELIVERY_OPTIONS = st.tuples(
     st.sampled_from([0, 0, 0, 1, 5, 20]),  # delay
     st.sampled_from([0, 0, 0, 3, 10, 30]),  # expiry
     st.sampled_from([0, 0, 0, 2, 9]),  # priority
@@ -226,13 +226,13 @@ class QueuesAgainstModel(RuleBasedStateMachine):
         if shard is not None:
             assert result == shard.expire(group, self.now_ms)
 
-    @rule(name=SHARDS, messages=MESSAGES, terms=TERMS)
-    def produce(self, name: bytes, messages: list[tuple[bytes, bytes, bytes]], terms: tuple[int, int, int]) -> None:
-        result = self.apply(codes.PRODUCE, name, terms, tuple(messages))
+    @rule(name=SHARDS, messages=MESSAGES, options=DELIVERY_OPTIONS)
+    def produce(self, name: bytes, messages: list[tuple[bytes, bytes, bytes]], options: tuple[int, int, int]) -> None:
+        result = self.apply(codes.PRODUCE, name, options, tuple(messages))
         if name not in self.model:
             assert result.refusal is Refusal.NO_QUEUE
             return
-        numbers = self.model[name].produce(messages, terms, self.now_ms)
+        numbers = self.model[name].produce(messages, options, self.now_ms)
         if numbers is None:
             assert result.refusal is Refusal.QUEUE_FULL
         else:

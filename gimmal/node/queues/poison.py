@@ -2,7 +2,7 @@
 
 Most consumers are lost for other reasons than a message, and may hold hundreds. GRANT_TOGETHER redelivers them in a few
 requests. A GRANT delivers each of them alone. That takes one request for each, so a leader proposes it for them only
-while their group has a suspect (`Shard.is_suspect`).
+while their group has a poison message (`Shard.is_poison`).
 
 The decision is in the log, so nothing here is replicated.
 """
@@ -18,7 +18,7 @@ from gimmal.store.queues.message import Delivery
 from gimmal.wire import limits
 
 
-class Suspects:
+class PoisonMessages:
     """The messages that have lost a consumer. `led` maps each partition that this node leads to its queues."""
 
     def __init__(self, led: Mapping[int, Queues]) -> None:
@@ -77,8 +77,8 @@ class Suspects:
         """Count the loss of a client before CONSUMER_LOST is proposed: grants may follow it before it commits."""
         shard = self._led[partition].shards.get(key)
         for name, group in shard.groups.items() if shard is not None else ():
-            for number in group.held_by(client, limits.DELIVERIES_MAX):
-                self._add(GroupRef(partition, key, name), number, group.held[number].lost + 1)
+            for number in group.in_flight_to(client, limits.DELIVERIES_MAX):
+                self._add(GroupRef(partition, key, name), number, group.in_flight[number].lost + 1)
 
     def _add(self, group_ref: GroupRef, number: int, lost: int) -> None:
         heapq.heappush(self._heaps.setdefault(group_ref, []), (-lost, number))
@@ -86,7 +86,7 @@ class Suspects:
     def grant_code(self, group_ref: GroupRef) -> int:
         """Return the command for the next grant of a group. Without messages of lost consumers, both do the same."""
         heap = self._heaps.get(group_ref)
-        if heap is None or group_ref in self._searches:  # the rest of the search may find a suspect
+        if heap is None or group_ref in self._searches:  # the rest of the search may find a poison message
             return GRANT
         shard = self._led[group_ref.partition].shards[group_ref.shard]
         unsettled = shard.groups[group_ref.group].deliveries
@@ -95,4 +95,4 @@ class Suspects:
         if not heap:
             del self._heaps[group_ref]
             return GRANT
-        return GRANT if shard.is_suspect(-heap[0][0]) else GRANT_TOGETHER
+        return GRANT if shard.is_poison(-heap[0][0]) else GRANT_TOGETHER

@@ -20,7 +20,7 @@ _PARTS_MAX: Final = limits.VALUE_BYTES_MAX // limits.PUBLICATION_BYTES_MAX + 1
 
 
 class MessageSink(Protocol):
-    """Receives the messages and gaps of a feed: an `Inbox`."""
+    """Receives the messages and gaps of a sequence check: an `Inbox`."""
 
     def begin(self) -> None:
         """Drop all messages so far: the subscription begins now."""
@@ -46,7 +46,7 @@ class SequenceTracker:
         self.parts: list[bytes] = []
 
 
-class Feed:
+class SequenceCheck:
     """One topic, and the `inboxes` of its subscriptions."""
 
     def __init__(self) -> None:

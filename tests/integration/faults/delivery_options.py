@@ -11,7 +11,7 @@ LATE_S: Final = 3.0
 """A leader that was paused may execute a consume with the time before its pause, until it is fenced."""
 
 
-class DeliveryTerms:
+class DeliveryOptionsCheck:
     """Violations found by `check`. `expires_at` has the latest time at which each message expires.
 
     `mixed` counts grants with several priorities.

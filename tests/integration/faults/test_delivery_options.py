@@ -112,7 +112,7 @@ def test_a_grant_in_another_order_than_that_of_priorities_is_detected(story: Sto
     assert (priority_of(PLAIN), priority_of(URGENT)) == (0, 2)
     story.consume(100.0, message(URGENT, 2), message(PLAIN, 1))
     analysis = story.analysis()
-    assert (analysis.violations, analysis.terms.mixed) == ([], 1)
+    assert (analysis.violations, analysis.options.mixed) == ([], 1)
     story.consume(100.0, message(PLAIN, 1), message(URGENT, 2))
     (violation,) = story.analysis().violations
     assert "higher rank" in violation
@@ -121,7 +121,7 @@ def test_a_grant_in_another_order_than_that_of_priorities_is_detected(story: Sto
 def test_two_grants_may_be_in_any_order(story: Story) -> None:
     story.consume(100.0, message(PLAIN, 1, token=5), message(URGENT, 2, token=6))
     analysis = story.analysis()
-    assert (analysis.violations, analysis.terms.mixed) == ([], 0)
+    assert (analysis.violations, analysis.options.mixed) == ([], 0)
 
 
 def test_a_grant_in_another_order_than_that_of_producing_is_detected(story: Story) -> None:

@@ -153,6 +153,6 @@ def test_the_messages_of_a_client_are_found_without_iterating_over_those_of_othe
     queue = QueuePartition()
     queue.produce(b"a", b"b", b"c")
     queue.grant(1, ADA), queue.grant(1, BOB), queue.grant(1, ADA)
-    queue.group.held = Unwalkable(queue.group.held)
+    queue.group.in_flight = Unwalkable(queue.group.in_flight)
     assert queue.vanish(ADA, is_counted=False) == 2
     assert queue.grant(9, BOB) == [1, 3]

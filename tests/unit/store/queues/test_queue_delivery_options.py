@@ -38,7 +38,7 @@ def test_a_waiting_message_can_be_cancelled_in_every_state(queue: QueuePartition
     assert queue.used_bytes == 0
 
 
-def test_a_lane_continues_when_its_first_message_is_cancelled(queue: QueuePartition) -> None:
+def test_a_message_group_continues_when_its_first_message_is_cancelled(queue: QueuePartition) -> None:
     queue.produce(b"a", b"b", key=b"k")
     assert queue.cancel(1)
     assert queue.grant(9) == [2]

@@ -1,7 +1,7 @@
 """How a client uses the sequence numbers and epochs of one topic."""
 
-from gimmal.client.pubsub.feed import Feed
 from gimmal.client.pubsub.inbox import Gap, Inbox
+from gimmal.client.pubsub.sequence_check import SequenceCheck
 from gimmal.wire import topics
 from gimmal.wire.messages import Group, Publication
 from tests.harness.cluster.channel_wire import Wire, partition_of, table_of
@@ -13,27 +13,27 @@ def publication(first: int, *groups: Group, source: int = 1) -> Publication:
 
 def test_a_gap_of_a_pattern_is_reported_even_if_a_replaced_leader_sends_next() -> None:
     """The old leader of one partition may still lead the other, which may have sent the lost message."""
-    feed, inbox = Feed(), Inbox("*", 10, "drop_oldest")
-    feed.inboxes[inbox] = None
-    feed.receive("a:3", publication(1, (0, 1, b"", ()), (1, 1, b"", ())))
-    feed.receive("b:3", publication(1, (0, 2, b"", ()), source=2))  # it leads partition 0 now
+    check, inbox = SequenceCheck(), Inbox("*", 10, "drop_oldest")
+    check.inboxes[inbox] = None
+    check.receive("a:3", publication(1, (0, 1, b"", ()), (1, 1, b"", ())))
+    check.receive("b:3", publication(1, (0, 2, b"", ()), source=2))  # it leads partition 0 now
     assert inbox.take() == Gap("*", None)
-    feed.receive("a:3", publication(1, (0, 1, b"x", (b"late",))))
+    check.receive("a:3", publication(1, (0, 1, b"x", (b"late",))))
     assert inbox.take() is None
-    feed.receive("a:3", publication(3, (0, 1, b"x", (b"late",))))
+    check.receive("a:3", publication(3, (0, 1, b"x", (b"late",))))
     assert inbox.take() == Gap("*", 1)
 
 
 def test_a_node_that_returns_causes_no_gap_if_it_had_transferred_its_leaderships() -> None:
-    feed, inbox = Feed(), Inbox("*", 10, "drop_oldest")
-    feed.inboxes[inbox] = None
-    feed.receive("a:3", publication(1, (0, 1, b"", ())))
+    check, inbox = SequenceCheck(), Inbox("*", 10, "drop_oldest")
+    check.inboxes[inbox] = None
+    check.receive("a:3", publication(1, (0, 1, b"", ())))
     transferred = publication(1, (0, 2, b"", ()), source=2)
     transferred.last_sent = ((0, 1, 1, 0),)
-    feed.receive("b:3", transferred)
-    feed.receive("a:3", publication(1, source=3))  # it was restarted
+    check.receive("b:3", transferred)
+    check.receive("a:3", publication(1, source=3))  # it was restarted
     assert inbox.take() is None
-    feed.receive("b:3", publication(1, (0, 2, b"", ()), source=4))  # the leader has lost its state
+    check.receive("b:3", publication(1, (0, 2, b"", ()), source=4))  # the leader has lost its state
     assert inbox.take() == Gap("*", None)
 
 

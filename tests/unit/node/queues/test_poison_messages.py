@@ -47,21 +47,21 @@ def test_a_waiting_request_gets_them_as_soon_as_the_consumer_is_lost() -> None:
 
 
 @pytest.mark.parametrize(("limit", "together"), [(2, 1), (3, 2), (4, 2), (10, 5)])
-def test_a_message_is_a_suspect_from_half_of_the_limit_on(limit: int, together: int) -> None:
+def test_a_message_is_a_poison_message_from_half_of_the_limit_on(limit: int, together: int) -> None:
     queue = queue_with(3, max_lost_consumers=limit)
     got = [take_and_vanish(queue) for _ in range(limit)]
     assert got == [[0, 0, 0]] * together + [[lost] for lost in range(together, limit)]
     assert (queue.stats()["dead_letter"], drain(queue)) == (1, [1, 1])
 
 
-def test_messages_are_together_again_when_the_suspect_is_settled() -> None:
+def test_messages_are_together_again_when_the_poison_message_is_settled() -> None:
     queue = queue_with(4, max_lost_consumers=4)
     take_and_vanish(queue, 1)
     take_and_vanish(queue)
     assert drain(queue) == [1, 3]
 
 
-def test_a_lower_limit_makes_suspects_at_once() -> None:
+def test_a_lower_limit_makes_poison_messages_at_once() -> None:
     queue = queue_with(3)
     take_and_vanish(queue)
     queue.call(q.UPDATE, given_of(max_lost_consumers=2))
@@ -69,7 +69,7 @@ def test_a_lower_limit_makes_suspects_at_once() -> None:
 
 
 @pytest.mark.parametrize(("losses", "counts"), [(1, [3]), (2, [1, 1, 1])])
-def test_a_new_leader_knows_the_suspects(losses: int, counts: list[int]) -> None:
+def test_a_new_leader_knows_the_poison_messages(losses: int, counts: list[int]) -> None:
     queue = queue_with(3, max_lost_consumers=4)
     for _ in range(losses):
         take_and_vanish(queue)
@@ -81,4 +81,4 @@ def test_the_messages_of_a_deleted_queue_are_forgotten() -> None:
     queue = queue_with(3)
     take_and_vanish(queue)
     queue.call(q.DELETE_QUEUE)
-    assert not queue.planes[queue.leader].serving.components.queue_dispatcher._suspects._heaps
+    assert not queue.planes[queue.leader].serving.components.queue_dispatcher._poison._heaps
