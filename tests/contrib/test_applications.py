@@ -36,7 +36,7 @@ def install(directory: Path, requirements: list[str]) -> Path:
     uv, environment = directory / "uv/bin/uv", directory / "venv"  # pip would take minutes
     subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "--target", directory / "uv", "uv"], check=True)
     subprocess.run([uv, "venv", "--quiet", "--python", sys.executable, environment], check=True)
-    local = [each.replace("gimmal", str(ROOT), 1) for each in requirements]
+    local = [f"{ROOT}{each[1:]}" if each.startswith(".[") else each for each in requirements]
     options = "--quiet", "--python", environment, "--refresh-package", "gimmal"
     subprocess.run([uv, "pip", "install", *options, *local], check=True)
     return environment / "bin"
