@@ -9,7 +9,7 @@ from gimmal.wire.schema import Many
 PART: Final = Part("channels")
 
 _CHANNEL: Final = Key(1, limits.CHANNEL_BYTES_MAX)
-_MESSAGES: Final = Many(VALUE, high=limits.PUBLISH_MAX)
+_MESSAGES: Final = Many(VALUE, low=0, high=limits.PUBLISH_MAX)
 
 PUBLISH: Final = PART.on_leader(11, "publish", _CHANNEL, _MESSAGES, permission=permissions.PUBLISH)
-"""The result is the number of receivers."""
+"""The result is the number of receivers. Without messages, the command only counts them."""

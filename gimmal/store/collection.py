@@ -1,9 +1,10 @@
-"""A hash, set, sorted set or list: members with values, in order.
+"""A hash, set, sorted set, stream or list: members with values, in order.
 
     kind          value of a member                sort key
     hash          the stored value of the field    the member
     set           empty                            the member
     sorted set    the score, in 8 bytes            the score and the member
+    stream        the stored entry                 the member, which is an id (`gimmal.gateway.handlers.streams`)
     list          the stored item                  the member, which is a position (`gimmal.store.positions`)
 
 The key of a collection has a record like any other, whose value is a `marker`. So it has a version and an expiry time,
@@ -26,8 +27,9 @@ from gimmal.wire import limits
 HASH: Final = 1
 SET: Final = 2
 SORTED_SET: Final = 3
-LIST: Final = 4
-KIND_NAMES: Final = {0: "value", HASH: "hash", SET: "set", SORTED_SET: "sorted set", LIST: "list"}
+STREAM: Final = 4
+LIST: Final = 5
+KIND_NAMES: Final = {0: "value", HASH: "hash", SET: "set", SORTED_SET: "sorted set", STREAM: "stream", LIST: "list"}
 """The kinds of keys. 0 is the kind of a key that is no collection."""
 
 SCORE_BYTES: Final = 8
@@ -92,7 +94,7 @@ def is_member(kind: int, member: bytes) -> bool:
 
 def has_values(kind: int) -> bool:
     """Return whether the members of a kind have values that their sort keys do not show."""
-    return kind in (HASH, LIST)
+    return kind in (HASH, STREAM, LIST)
 
 
 def digest_of(item: bytes) -> bytes:

@@ -25,14 +25,14 @@ from gimmal.client.numbers import score
 from gimmal.client.values import Values
 from gimmal.errors import CommandError, GimmalError, InvalidArgument, RemoteProtocolError, TooLarge, WrongType
 from gimmal.store import keys as kv
-from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, pack_score
+from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, STREAM, pack_score
 from gimmal.store.lists import PUSH
 from gimmal.store.members import KEY_EXISTS, PUT_MEMBERS
 from gimmal.types import Command
 
 _KEYS_AT_ONCE: Final = 200
 _COMMAND_BYTES: Final = 1024 * 1024
-_KINDS: Final[dict[str, int]] = {reads.TYPES[kind]: kind for kind in (HASH, SET, SORTED_SET, LIST)}
+_KINDS: Final[dict[str, int]] = {reads.TYPES[kind]: kind for kind in (HASH, SET, SORTED_SET, STREAM, LIST)}
 _FIELDS: Final = frozenset(["key", "value"])
 _VALUES: Final = Values()
 _COMMANDS: Final = Commands(1, _VALUES)  # only for its commands, not for their partitions
@@ -136,7 +136,7 @@ def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any) -
         return _list_writes(encode_key(key), items, new_ttl_to_ms(ttl))
     if kind == SET:
         pairs = [(member, b"") for member in items]
-    elif kind == HASH:
+    elif kind in (HASH, STREAM):
         pairs = [(field, _VALUES.encode(value)) for field, value in items]
     else:
         pairs = [(member, pack_score(score("a score", number))) for member, number in items]

@@ -17,18 +17,19 @@ from gimmal.client.values import Values, unreadable
 from gimmal.errors import Conflict, GimmalError, InvalidArgument
 from gimmal.store import keys as kv
 from gimmal.store import members
-from gimmal.store.collection import HASH, LIST, SCORE_BYTES, SET, SORTED_SET, kind_in, pack_score, score_of
+from gimmal.store.collection import HASH, LIST, SCORE_BYTES, SET, SORTED_SET, STREAM, kind_in, pack_score, score_of
 from gimmal.wire import limits
 
 T = TypeVar("T")
 
-KeyType: TypeAlias = Literal["none", "string", "hash", "set", "zset", "list"]
+KeyType: TypeAlias = Literal["none", "string", "hash", "set", "zset", "stream", "list"]
 TYPES: Final[dict[int | None, KeyType]] = {
     None: "none",
     0: "string",
     HASH: "hash",
     SET: "set",
     SORTED_SET: "zset",
+    STREAM: "stream",
     LIST: "list",
 }
 """The name that Redis has for each kind of key."""
@@ -176,9 +177,9 @@ def hmget(commands: Commands, values: Values, key: object, fields: Any, more: tu
     return [field_value(values, key, name, None, data) for name, data in zip(names, found, strict=True)]
 
 
-def hgetall(commands: Commands, values: Values, key: object) -> Flow[dict[Any, Any]]:
-    """Return the fields of a hash with their values."""
-    fields, stored = yield from stored_items(commands, key, HASH, ALL)
+def hgetall(commands: Commands, values: Values, key: object, kind: int = HASH) -> Flow[dict[Any, Any]]:
+    """Return the fields of a hash with their values, or the ids of a stream with their entries."""
+    fields, stored = yield from stored_items(commands, key, kind, ALL)
     pairs = zip(map(_text, fields), stored, strict=True)
     return {field: field_value(values, key, field, None, data) for field, data in pairs}
 
@@ -213,8 +214,8 @@ def contents(commands: Commands, values: Values, key: object) -> Flow[Contents |
     if found is None or not found.kind:
         return found
     value: object
-    if found.kind == HASH:
-        value = yield from hgetall(commands, values, key)
+    if found.kind in (HASH, STREAM):
+        value = yield from hgetall(commands, values, key, found.kind)
     elif found.kind == SET:
         value = yield from smembers(commands, key)
     elif found.kind == LIST:
@@ -239,11 +240,11 @@ def scanned_contents(commands: Commands, values: Values, key: object) -> Flow[Co
     return found._replace(value=value) if items else None
 
 
-def remove_range(commands: Commands, key: object, window: Window) -> Flow[int]:
-    """Remove the members in an ascending window of a sorted set, and return their number."""
+def remove_range(commands: Commands, key: object, window: Window, kind: int = SORTED_SET) -> Flow[int]:
+    """Remove the members in an ascending window, and return their number."""
     data, total = encode_key(key), 0
     while True:
-        removed: int = yield commands.one((members.REMOVE_RANGE, data, SORTED_SET, tuple(window)))
+        removed: int = yield commands.one((members.REMOVE_RANGE, data, kind, tuple(window)))
         total += removed
         start, stop = window.start, window.stop
         if removed < limits.MEMBERS_MAX or -removed <= start < 0:
@@ -278,6 +279,6 @@ class Scan:
         if self._kind == LIST:
             return [item_value(self._values, self._key, data) for data in stored]
         pairs = zip(map(_text, names), stored, strict=True)
-        if self._kind == HASH:
+        if self._kind in (HASH, STREAM):
             return [(field, field_value(self._values, self._key, field, None, data)) for field, data in pairs]
         return [(member, score_of(data)) for member, data in pairs]

@@ -8,7 +8,7 @@ from gimmal.client.deliveries import Receipt
 from gimmal.client.flows import Flow
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_of
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
-from gimmal.client.transactions.commit import PlacedStep, check_size, commit, not_applied
+from gimmal.client.transactions.commit import PlacedStep, TooManySteps, check_size, commit, not_applied
 from gimmal.errors import (
     ClientClosed,
     Conflict,
@@ -47,6 +47,11 @@ class Draft:
         self._acks: dict[Receipt, QueueShards] = {}
         self._count = 0
         self._size_bytes = 0
+
+    @property
+    def key_steps(self) -> list[PlacedStep]:
+        """The checks, and then the writes to keys."""
+        return [*self._checks.values(), *self._writes]
 
     def check(self, call: Call[Any]) -> None:
         """Add the CHECK of a call."""
@@ -89,6 +94,10 @@ class Draft:
             self._reserve((ACK, b"", *_ack_arguments(receipt)))
             self._acks[receipt] = shards
 
+    def leave_room(self, step: Command) -> None:
+        """Count a step that the commit will add."""
+        self._reserve(step)
+
     def _reserve(self, step: Command) -> None:
         count, size_bytes = self._count + COMMANDS[step[0]].step_count(step), self._size_bytes + size_of(step)
         check_step_count(count)
@@ -98,11 +107,10 @@ class Draft:
     def commit(self, new_id: Callable[[], bytes]) -> Flow[None]:
         """Apply all steps or none. Queues are declared first, and again if one was deleted."""
         acks = [shards.part(one.shard, (ACK, *_ack_arguments(one))) for one, shards in self._acks.items()]
-        checks = list(self._checks.values())
         for attempts_left in reversed(range(ATTEMPTS_MAX)):
             infos = yield from self._declare()
             try:
-                yield from commit([*checks, *self._writes, *self._placed_messages(infos), *acks], new_id)
+                yield from commit([*self.key_steps, *self._placed_messages(infos), *acks], new_id)
                 break
             except QueueNotFound:
                 if not attempts_left:
@@ -150,7 +158,7 @@ class Draft:
 def check_step_count(count: int) -> None:
     """Raise InvalidArgument if a transaction cannot have so many steps."""
     if count > limits.TRANSACTION_STEPS_MAX:
-        raise InvalidArgument(f"a transaction has at most {limits.TRANSACTION_STEPS_MAX:,} steps: use several")
+        raise TooManySteps(f"a transaction has at most {limits.TRANSACTION_STEPS_MAX:,} steps: use several")
 
 
 def _ack_arguments(receipt: Receipt) -> tuple[object, ...]:

@@ -2,10 +2,9 @@
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from gimmal.store import lists
-from gimmal.store.keys import Refused
 from gimmal.types import Command
 
 Run: TypeAlias = range | tuple[bytes, ...]
@@ -51,29 +50,33 @@ class ListView:
             first += len(run)
         return found
 
-    def apply(self, command: Command) -> Refused | None:
-        """Apply one of `WRITES`, as its handler in `gimmal.store.lists` does."""
+    def apply(self, command: Command) -> Any:
+        """Apply one of `WRITES`, as its handler in `gimmal.store.lists` does. A result has 0 in place of its work."""
         code, _, *arguments = command
         length = self.length
         if code == lists.PUSH:
             items, _, is_right, _ = arguments
             self._runs = [*self._runs, items] if is_right else [items[::-1], *self._runs]
-        elif code == lists.TRIM:
-            self._runs = self.between(*lists.kept_by_trim(length, *arguments))
-        elif code == lists.REPLACE:
+            return self.length
+        if code == lists.TRIM:
+            first, stop = lists.kept_by_trim(length, *arguments)
+            self._runs = self.between(first, stop)
+            return (0, first, length - stop) if first < stop else (0, length, 0)
+        if code == lists.REPLACE:
             index, item = arguments
             if not -length <= index < length:
                 return lists.no_such_index(index, length)
             self._replace(index % length, index % length + 1, item)
-        elif code == lists.INSERT:
+            return None
+        if code == lists.INSERT:
             pivot, item, is_after = arguments
             for index in self.indexes_of(pivot)[:1]:
                 self._replace(index + is_after, index + is_after, item)
-        else:
-            item, count = arguments
-            indexes = self.indexes_of(item)
-            self._remove(indexes[count:] if count < 0 else indexes[: count or None])
-        return None
+            return self.length if self.length > length else -1
+        item, count = arguments
+        indexes = self.indexes_of(item)
+        self._remove(indexes[count:] if count < 0 else indexes[: count or None])
+        return 0, length - self.length
 
     def _replace(self, start: int, stop: int, item: bytes) -> None:
         self._runs = [*self.between(0, start), (item,), *self.between(stop, self.length)]

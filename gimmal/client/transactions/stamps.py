@@ -5,12 +5,13 @@ draft.depend_on(found.checks)
 seconds = found.result()
 """
 
+from collections.abc import Iterable
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from gimmal.client.arguments import name_text
 from gimmal.client.core.calls import Call
 from gimmal.client.core.retry import ACTION_BY_REFUSAL, UNKNOWN_REFUSAL
-from gimmal.store.transactions.stamps import EXACT_CHECK, STAMPED, StampedResult
+from gimmal.store.transactions.stamps import EXACT_CHECK, STAMPED, VALIDATE, StampedResult
 from gimmal.types import Command
 from gimmal.wire.commands import keys_of, name_of
 
@@ -46,3 +47,14 @@ def stamped(read: Call[T]) -> Call[Stamped[T]]:
     """Return the call to send in place of a read. Each partition takes its result and its stamps from one state."""
     parts = [(partition, (STAMPED[command[0]], *command[1:])) for partition, command in read.parts]
     return Call(parts, lambda replies: Stamped(read, replies))
+
+
+def validation(checks: Iterable[tuple[int, Command]]) -> Call[bool]:
+    """Return the call for whether `Stamped.checks` still hold. It locks nothing, and takes no entry of a log.
+
+    If they do, each key was unchanged from its read until this call. So all reads were right when the call began.
+    """
+    rows_by_partition: dict[int, list[Any]] = {}
+    for partition, (_, *row) in checks:
+        rows_by_partition.setdefault(partition, []).extend(row)
+    return Call([(partition, (VALIDATE, tuple(rows))) for partition, rows in rows_by_partition.items()], all)

@@ -337,6 +337,9 @@ class Broadcaster:
         streams = self._streams_by_channel.get(channel)
         if streams is None:
             streams = self._look_up(channel)
+        if not payloads:
+            self._turn_cost += len(streams)
+            return sum([len(stream.receivers) for stream in streams])
         if len(streams) > _FEW_STREAMS:
             streams = self._limit_fan_out(streams, payloads)
         receivers = 0

@@ -127,7 +127,7 @@ class Coordinator:
         """Return whether the reply to an executed COMMIT is sent later, when all partitions have finished."""
         _, transaction, deadline_ms, participants, _ = commit
         # The result need not be a vote: if the client has used the number before, it is that of the other command.
-        if not participants or result != (0, deadline_ms, b""):
+        if not participants or type(result) is not tuple or result[:2] != (0, deadline_ms):
             return False
         if partition not in self._served:
             self._leave_to_next_leader(partition, ticket)

@@ -4,17 +4,20 @@ from collections.abc import Callable
 from typing import Any
 
 from gimmal.hashing import SLOTS
-from gimmal.node.leader.component import Component, Write, codes_of
+from gimmal.node.clients import Caller
+from gimmal.node.leader.component import Component, Runs, Write, codes_of
 from gimmal.node.leader.leadership import Leadership, WriteTicket
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.node.transactions.lock_waits import LockWaits
+from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import ACK, Outcome
 from gimmal.store.transactions.commands import ABORT, COMMIT, PART, PREPARE, named_partitions, vote_against
+from gimmal.store.transactions.reservations import RESERVE, TOKEN_BYTES
 from gimmal.store.transactions.state import locks_of
-from gimmal.store.transactions.steps import ORDER, Steps, outdated_check
-from gimmal.types import Command
+from gimmal.store.transactions.steps import ORDER, REPORT, Steps, outdated_check
+from gimmal.types import Command, Operation
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import TransactionCommands
@@ -38,6 +41,7 @@ class TransactionLeader(Component):
 
     def __init__(self, leadership: Leadership, watch_expiry: Callable[[int, Command], None]) -> None:
         super().__init__(leadership)
+        self.executes = {RESERVE: Runs.AT_ONCE}
         self.prepares = [PREPARE, COMMIT]
         self.follows = codes_of(PART)
         self.receives = [TransactionCommands]
@@ -54,6 +58,9 @@ class TransactionLeader(Component):
 
     def receive(self, message: Any) -> None:
         self._coordinator.receive(message)
+
+    def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        self.lock_waits.reserve(replica, caller, operation)
 
     def prepare(self, write: Write) -> bool:
         """Return whether a PREPARE or COMMIT may be proposed. If not, it was answered.
@@ -84,13 +91,16 @@ class TransactionLeader(Component):
         """
         if type(result) is Refused:
             return
+        if command[0] in (PREPARE, COMMIT) and self.lock_waits.reservations.tokens:
+            self.lock_waits.end_reservation(partition, command[1][:TOKEN_BYTES])
         steps = self._coordinator.on_committed(partition, command, result, self.leadership.now.seconds)
         if command[0] != COMMIT:
             self.lock_waits.on_released(partition, locks_of(steps))
             self.restart_expiry(partition, steps)
         if command[0] == ABORT:
             steps = tuple([step for step in steps if COMMANDS[step[0]].part is kv.PART])
-        self.leadership.report_steps(partition, [(step, _result_of(step)) for step in steps if step[0] != ORDER])
+        applied = [(step, _result_of(step)) for step in steps if step[0] not in (ORDER, REPORT)]
+        self.leadership.report_steps(partition, applied)
 
     def after_commits(self) -> None:
         self.lock_waits.after_commits()
@@ -101,13 +111,15 @@ class TransactionLeader(Component):
             self._watch_expiry(partition, step)
 
     def next_deadline(self) -> float:
-        return min(self._coordinator.check_at_s, self.lock_waits.check_at_s)
+        return min(self._coordinator.check_at_s, self.lock_waits.check_at_s, self.lock_waits.reservations.check_at_s)
 
     def tick(self) -> None:
         if self._coordinator.check_at_s <= self.leadership.now.seconds:
             self._coordinator.tick(self.leadership.now)
         if self.lock_waits.check_at_s <= self.leadership.now.seconds:
             self.lock_waits.tick()
+        if self.lock_waits.reservations.check_at_s <= self.leadership.now.seconds:
+            self.lock_waits.expire_reservations()
 
     def end_turn(self) -> None:
         table = self.leadership.table

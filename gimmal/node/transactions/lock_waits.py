@@ -6,6 +6,8 @@ waits for *claims*, the locks of PREPAREs that are only proposed. It would follo
 PREPAREs have a second queue for each lock. All other operations go first, because they do not take the lock. So a read,
 or a COMMIT that holds locks elsewhere, waits for one transaction and not for all. The deadline of a PREPARE is the time
 after which its transaction could not finish. It gets a vote against it then, and takes no lock.
+
+A write also waits for the `Reservations` of others. A RESERVE waits as a PREPARE does, and in the same queue.
 """
 
 import math
@@ -16,8 +18,10 @@ from typing import Final, NamedTuple
 from gimmal.node.clients import Caller
 from gimmal.node.leader.leadership import Leadership, Resumed
 from gimmal.node.leader.purgatory import TO_TAKE, Condition, is_to_take
+from gimmal.node.transactions.reservations import Reservations
 from gimmal.replication.replica import Replica
 from gimmal.store.transactions.commands import PREPARE, vote_against
+from gimmal.store.transactions.reservations import RESERVE
 from gimmal.store.transactions.state import LOCKED, Lock, first_locked, locks_of
 from gimmal.types import Command, Operation
 from gimmal.wire.messages import Refusal
@@ -37,6 +41,7 @@ class LockWaits:
 
     def __init__(self, leadership: Leadership) -> None:
         self.claims: Final[dict[int, Claims]] = {}  # by partition; each is served, and has entries
+        self.reservations: Final = Reservations(leadership)
         self.check_at_s = math.inf  # when to call `tick`
         self._leadership = leadership
         self._served = leadership.served
@@ -54,10 +59,8 @@ class LockWaits:
 
     def delays_write(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
         """Return whether a write is proposed later, or was refused."""
-        number, partition, _, session, _, command = operation
-        lock = first_locked(replica.engine.locks, command)
-        if lock is None and partition in self.claims:
-            lock = first_locked(self.claims[partition].locks, command)
+        number, _, _, session, _, command = operation
+        lock = self._first_taken(replica, command)
         if lock is None or replica.engine.sessions.is_over(session, number):  # a retry needs only its reply
             return False
         if may_wait(command):
@@ -65,6 +68,39 @@ class LockWaits:
         else:
             self._vote_locked(lock, caller, operation)
         return True
+
+    def _first_taken(self, replica: Replica, command: Command) -> Lock | None:
+        """Return the first lock of a command that another transaction holds, claims or has reserved."""
+        partition = replica.partition
+        lock = first_locked(replica.engine.locks, command)
+        if lock is None and partition in self.claims:
+            lock = first_locked(self.claims[partition].locks, command)
+        if lock is None and self.reservations.tokens:
+            lock = self.reservations.first_reserved(partition, command)
+        return lock
+
+    def reserve(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        """Execute a RESERVE, now or when its keys are free."""
+        number, partition, _, _, _, command = operation
+        _, token, _, hold_ms = command
+        if not hold_ms:
+            self.end_reservation(partition, token)
+            self._replies.add(caller.peer, number, False)
+            self.resume_released()
+        elif (lock := self._first_taken(replica, command)) is not None:
+            self._delay(lock, caller, operation)
+        else:
+            self.reservations.add(replica, caller, operation)
+
+    def end_reservation(self, partition: int, token: bytes) -> None:
+        """End a reservation, if there is one. `resume_released` continues the operations that wait for its keys."""
+        self.on_released(partition, self.reservations.end(partition, token))
+
+    def expire_reservations(self) -> None:
+        """End the reservations whose time is over."""
+        for partition, token in self.reservations.take_expired():
+            self.end_reservation(partition, token)
+        self.resume_released()
 
     def count(self, replica: Replica) -> int:
         """Return the number of locks and claims in the partition of a replica."""
@@ -74,7 +110,7 @@ class LockWaits:
     def _delay(self, lock: Lock, caller: Caller, operation: Operation) -> None:
         number, partition, _, _, _, command = operation
         now_s = self._leadership.now.seconds
-        if command[0] == PREPARE:  # a second copy could take the lock after the first has got its vote
+        if command[0] in (PREPARE, RESERVE):  # a second copy could take the lock after the first has got its vote
             is_delayed = self._purgatory.add_once((partition, lock, TO_TAKE), caller, operation, now_s)
             self.check_at_s = min(self.check_at_s, now_s + _CHECK_EVERY_S)
         else:
@@ -84,8 +120,11 @@ class LockWaits:
             self._replies.refuse(caller.peer, number, Refusal.OVERLOADED, text)
 
     def _vote_locked(self, lock: object, caller: Caller, operation: Operation) -> None:
-        """Answer a PREPARE with the step that needs a lock."""
+        """Answer a PREPARE with the step that needs a lock, or a RESERVE with False."""
         number, _, _, _, _, prepare = operation
+        if prepare[0] == RESERVE:
+            self._replies.add(caller.peer, number, False)
+            return
         index = next(at for at, step in enumerate(prepare[-1]) if lock in locks_of((step,)))
         self._replies.add(caller.peer, number, vote_against(index, LOCKED))
 
@@ -111,6 +150,12 @@ class LockWaits:
         if self.claims:
             for partition, claims in list(self.claims.items()):
                 self._end_claims(self._served[partition], claims)
+        if self.reservations.tokens:
+            self.reservations.answer_ready()
+        self.resume_released()
+
+    def resume_released(self) -> None:
+        """Continue the operations that wait for the locks of `on_released`."""
         if self._released:
             self._leadership.resume(self._ready())
 
@@ -150,12 +195,15 @@ class LockWaits:
                 self._vote_locked(lock, delayed.caller, delayed.operation)
 
     def _is_taken(self, partition: int, lock: Lock) -> bool:
+        if (partition, lock) in self.reservations.tokens:
+            return True
         claims = self.claims.get(partition)
         return lock in self._served[partition].engine.locks or (claims is not None and lock in claims.locks)
 
     def on_not_led(self, partition: int) -> None:
         """Refuse the operations that wait in a partition that is not served any more."""
         self.claims.pop(partition, None)
+        self.reservations.on_not_led(partition)
         conditions = [one for one in self._purgatory.waiting if isinstance(one, tuple) and one[0] == partition]
         for condition in conditions:
             self._leadership.refuse.all_moved(self._purgatory.take(condition))

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import ACK
 from gimmal.store.transactions.state import DECISION_BYTES, PAUSED, Prepared, Transactions, prepared_bytes
-from gimmal.store.transactions.steps import apply_steps, first_failure
+from gimmal.store.transactions.steps import apply_steps, try_steps
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import STEPS, Name, Part
@@ -25,7 +25,7 @@ from gimmal.wire.permissions import ANY_WRITE
 from gimmal.wire.schema import BOOL, NATURAL, Bytes, Int, Many
 
 Vote: TypeAlias = tuple[int, int, bytes]
-"""The result of PREPARE and COMMIT: (0, deadline in Unix ms, b""), or (refusal, index of the step, reason)."""
+"""The result of PREPARE and COMMIT: (0, deadline in Unix ms, `Trial.results`), or (refusal, step, reason)."""
 
 PART: Final = Part("transactions")
 
@@ -58,11 +58,11 @@ def _prepare(state: Transactions, seq: int, now_ms: int, command: Command) -> Vo
     _, transaction, home, hold_ms, _may_wait, steps = command
     if transaction in state.prepared:
         return vote_against(0, _ID_IN_USE)
-    failure = first_failure(state.keys, state.queues, now_ms, steps)
+    failure, results = try_steps(state.keys, state.queues, now_ms, steps)
     if failure is not None:
         return vote_against(*failure)
     state.hold(transaction, Prepared(home, now_ms, now_ms + hold_ms, steps))
-    return 0, now_ms + hold_ms, b""
+    return 0, now_ms + hold_ms, results
 
 
 def _prepare_growth(state: Any, command: Command) -> tuple[int, int]:
@@ -94,14 +94,14 @@ def _commit(state: Transactions, seq: int, now_ms: int, command: Command) -> Vot
         return vote_against(0, _TOO_LATE)
     if participants and state.is_paused(now_ms):
         return vote_against(0, PAUSED)
-    failure = first_failure(state.keys, state.queues, now_ms, steps)
+    failure, results = try_steps(state.keys, state.queues, now_ms, steps)
     if failure is not None:
         return vote_against(*failure)
     apply_steps(state.keys, state.queues, seq, steps, tried_ms=now_ms, now_ms=now_ms)
     if participants:
         state.set_decision(transaction, participants)
         state.decided_last = seq
-    return 0, deadline_ms, b""
+    return 0, deadline_ms, results
 
 
 def _commit_growth(state: Any, command: Command) -> tuple[int, int]:

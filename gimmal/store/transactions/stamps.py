@@ -14,9 +14,10 @@ from gimmal.store import lists, members
 from gimmal.store.changes import Changes, RecentKeys
 from gimmal.store.keys import PART, Keys, Refused
 from gimmal.types import Command
+from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, KEY, as_step
-from gimmal.wire.permissions import WRITE
-from gimmal.wire.schema import NATURAL
+from gimmal.wire.permissions import READ, WRITE
+from gimmal.wire.schema import NATURAL, Many
 
 Stamp: TypeAlias = tuple[int, int]
 
@@ -66,6 +67,17 @@ EXACT_CHECK: Final = PART.read(
 )  # it locks its key
 
 as_step(EXACT_CHECK)
+
+
+def _validate(keys: Keys, now_ms: int, command: Command) -> bool:
+    """Return whether all stamps are still valid. This ends a transaction without writes, which needs no locks."""
+    _, rows = command
+    checks = [(EXACT_CHECK, *rows[index : index + 3]) for index in range(0, len(rows), 3)]
+    return all(is_unchanged(keys, now_ms, check) for check in checks)
+
+
+_STAMPS: Final = Many(KEY, NATURAL, NATURAL, high=limits.TRANSACTION_STEPS_MAX)
+VALIDATE: Final = PART.read(193, "validate stamps", _validate, _STAMPS, permission=READ)
 
 
 def _add_stamped(code: int, plain_code: int) -> int:

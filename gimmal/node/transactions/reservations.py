@@ -1,0 +1,104 @@
+"""The keys that a leader has reserved for transactions (`gimmal.store.transactions.reservations`).
+
+`LockWaits` delays the writes of others while a key is reserved, as it does for a lock. Reads do not wait.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from gimmal.node.clients import Caller
+from gimmal.node.leader.leadership import Leadership
+from gimmal.replication.replica import Replica
+from gimmal.store.transactions.reservations import RESERVE, TOKEN_BYTES
+from gimmal.store.transactions.state import Lock, locks_of
+from gimmal.types import Command, Operation
+from gimmal.wire import limits
+from gimmal.wire.commands import COMMANDS
+
+_Place = tuple[int, bytes]
+"""A partition and a token."""
+
+
+@dataclass
+class _Reservation:
+    """`after_seq` was the last entry of the log when it began. `waiting` is its RESERVE, until that has committed."""
+
+    keys: list[Lock]
+    until_s: float
+    after_seq: int
+    waiting: tuple[Caller, int] | None
+
+
+class Reservations:
+    """The reservations in the served partitions."""
+
+    def __init__(self, leadership: Leadership) -> None:
+        self.tokens: Final[dict[tuple[int, Lock], bytes]] = {}  # by partition and key; exactly those of `_held`
+        self.check_at_s = math.inf  # no reservation expires earlier
+        self._held: Final[dict[_Place, _Reservation]] = {}
+        self._unanswered: Final[dict[_Place, _Reservation]] = {}  # those of `_held` that have `waiting`
+        self._leadership: Final = leadership
+
+    def first_reserved(self, partition: int, command: Command) -> Lock | None:
+        """Return the first key of a command that is reserved for another transaction, or None."""
+        has_steps = COMMANDS[command[0]].has_steps
+        own = command[1][:TOKEN_BYTES] if has_steps or command[0] == RESERVE else None
+        for lock in locks_of(command[-1] if has_steps else (command,)):
+            if self.tokens.get((partition, lock), own) != own:
+                return lock
+        return None
+
+    def add(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        """Reserve keys that are neither locked nor reserved for others.
+
+        The reply waits for the writes that are in the log already. Otherwise they would overtake the reads that follow.
+        """
+        number, partition, _, _, _, (_, token, keys, hold_ms) = operation
+        place = partition, token
+        if place in self._unanswered:  # a resend, perhaps on another connection
+            self._unanswered[place].waiting = caller, number
+        elif place in self._held or len(self.tokens) + len(keys) > limits.RESERVED_KEYS_MAX:
+            self._leadership.reply(caller, number, place in self._held)
+        else:
+            until_s = self._leadership.now.seconds + hold_ms / 1000
+            reservation = _Reservation(list(dict.fromkeys(keys)), until_s, replica.log.last, (caller, number))
+            self._held[place] = self._unanswered[place] = reservation
+            self.tokens.update([((partition, key), token) for key in reservation.keys])
+            self.check_at_s = min(self.check_at_s, until_s)
+            self.answer_ready()
+
+    def answer_ready(self) -> None:
+        """Confirm the reservations whose earlier writes have committed."""
+        for place, reservation in list(self._unanswered.items()):
+            if self._leadership.served[place[0]].commit >= reservation.after_seq:
+                self._answer(place, is_reserved=True)
+
+    def _answer(self, place: _Place, *, is_reserved: bool) -> None:
+        reservation = self._unanswered.pop(place, None)
+        if reservation is not None and reservation.waiting is not None:
+            caller, number = reservation.waiting
+            reservation.waiting = None
+            self._leadership.reply(caller, number, is_reserved)
+
+    def end(self, partition: int, token: bytes) -> list[Lock]:
+        """End a reservation, if there is one. Return its keys."""
+        reservation = self._held.pop((partition, token), None)
+        if reservation is None:
+            return []
+        self._answer((partition, token), is_reserved=False)
+        for key in reservation.keys:
+            del self.tokens[partition, key]
+        return reservation.keys
+
+    def take_expired(self) -> list[_Place]:
+        """Return the reservations whose time is over. The caller ends them."""
+        now_s = self._leadership.now.seconds
+        self.check_at_s = min([one.until_s for one in self._held.values() if one.until_s > now_s], default=math.inf)
+        return [place for place, one in self._held.items() if one.until_s <= now_s]
+
+    def on_not_led(self, partition: int) -> None:
+        """End the reservations of a partition."""
+        for its_partition, token in list(self._held):
+            if its_partition == partition:
+                self.end(partition, token)
