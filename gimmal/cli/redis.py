@@ -27,6 +27,13 @@ def redis(
         list[str] | None,
         typer.Option(metavar="NODE=HOST:PORT", help="The gateway beside a node, for CLUSTER SLOTS. Repeat for each."),
     ] = None,
+    one_partition: Annotated[
+        list[int] | None,
+        typer.Option(
+            metavar="DATABASE",
+            help="Keep this database in one partition, for fast and large transactions. Repeat for each.",
+        ),
+    ] = None,
     max_clients: Annotated[int, typer.Option(min=1, metavar="NUMBER", help="Limit of open connections.")] = 1_000,
     commands: Annotated[bool, typer.Option("--commands", help="List the supported commands and exit.")] = False,
     seeds: Seeds = DEFAULT_SEEDS,
@@ -38,7 +45,7 @@ def redis(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Serve Redis clients: strings, counters, expiry, SCAN, channels and known scripts.
+    """Serve Redis clients: keys, collections, streams, channels, transactions and Lua scripts.
 
     Clients get the permissions of the gateway's key (GIMMAL_KEY_FILE). With a key, or on an address other than
     loopback, it needs a password. Connections of Redis clients are not encrypted.
@@ -72,15 +79,16 @@ def redis(
         is_insecure=insecure,
         clients_max=max_clients,
         gateway_by_node=dict(map(_node_and_address, gateway or [])),
+        in_one_partition=one_partition or (),
     )
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     asyncio.run(run_gateway(gimmal.connect_async(seeds, timeout=timeout, key=key or NO_KEY), settings, print_address))
 
 
 def _print_commands(*, as_json: bool) -> None:
-    from gimmal.gateway.scope import BATCH_COMMANDS, COMMANDS  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.gateway.scope import BLOCK_COMMANDS, COMMANDS  # noqa: PLC0415 - see gimmal.cli
 
-    names = sorted(name.decode() for name in (*COMMANDS, *BATCH_COMMANDS))
+    names = sorted(name.decode() for name in (*COMMANDS, *BLOCK_COMMANDS))
     if as_json:
         print_json({"commands": names})
     else:

@@ -1,7 +1,10 @@
 """The numbered databases of Redis, and scans of their keys.
 
-A database from 1 on is a prefix of keys. It has no braces, so hash tags keep their meaning. Database 0 has all other
-keys of the cluster under their own names, and shares them with Python clients. No key is in two databases.
+Database 0 has the keys of the cluster under their own names, and shares them with Python clients. A database from 1 on
+is a prefix of keys, which depends on its layout (`gimmal.gateway.layouts`). No key is in two databases.
+
+    spread           redis-db:1:NAME                 it has no braces, so hash tags keep their meaning
+    one partition    redis-db:1:{redis-db:1}NAME     the first hash tag of a key decides its partition
 
 A scan has a position in each partition, which does not fit into a cursor of 64 bits. So the gateway keeps it, for all
 connections: a client with a pool continues on any of them. Cursors are random, so that other gateways refuse them.
@@ -10,8 +13,9 @@ connections: a client with a pool continues on any of them. Cursors are random, 
 import asyncio
 import re
 import secrets
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from gimmal.client.aio.client import AsyncClient
 from gimmal.gateway.resp import ReplyError, shown
@@ -23,6 +27,7 @@ SCANS_MAX: Final = 128
 PAGE_KEYS_MAX: Final = 1_000
 _CURSOR_MAX: Final = 2**53 - 1  # exact in JavaScript
 _RESERVED: Final = b"redis-db:"
+_LAYOUT_KEY: Final = re.compile(rb"redis-db:\d+:")
 
 
 @dataclass(frozen=True)
@@ -31,25 +36,34 @@ class Database:
 
     db: AsyncClient
     number: int = 0
+    is_in_one_partition: bool = False
+
+    @property
+    def layout_key(self) -> bytes:
+        """The key with the layout. Each key of the database starts with it, so one permission covers them all."""
+        return b"%b%d:" % (_RESERVED, self.number) if self.number else b""
 
     @property
     def prefix(self) -> bytes:
         """What the cluster has before the name of each key."""
-        return b"%b%d:" % (_RESERVED, self.number) if self.number else b""
+        return self.layout_key + (b"{%b%d}" % (_RESERVED, self.number) if self.is_in_one_partition else b"")
 
     def key_of(self, name: bytes) -> bytes:
         """Return the key in the cluster for a name that a client sends. Raises ReplyError."""
-        key = self.prefix + name
-        if self.name_of(key) is None:
+        if not name:
+            raise ReplyError("ERR cannot use a key with an empty name")
+        if self.name_of(key := self.prefix + name) is None:
             raise ReplyError(
-                f"ERR cannot use the key '{shown(name)}' in database 0: the prefix '{_RESERVED.decode()}' is for the "
-                "other databases; use SELECT, or another name"
+                f"ERR cannot use the key '{shown(name)}' in database {self.number}: its start is reserved for other "
+                "databases; use SELECT, or another name"
             )
         return key
 
     def name_of(self, key: bytes) -> bytes | None:
-        """Return the name for a key of the cluster that has `prefix`; None if it is in another database."""
-        return None if not self.number and key.startswith(_RESERVED) else key.removeprefix(self.prefix)
+        """Return the name for a key of the cluster; None if it is not in this database."""
+        name = key.removeprefix(self.prefix)
+        reserved = b"{%b" % _RESERVED if self.number else _RESERVED
+        return name if name and key.startswith(self.prefix) and not name.startswith(reserved) else None
 
     async def count(self) -> int:
         """Return the number of keys."""
@@ -57,30 +71,63 @@ class Database:
             return await self.db.count(self.prefix)
         return max(0, await self.db.count() - await self.db.count(_RESERVED))  # keys can be added between the two
 
+    async def is_empty(self) -> bool:
+        """Return whether it has no key. Unlike `count`, this is also right while its layout changes."""
+        async for key in self.db.scan(self.prefix):
+            if self.name_of(key) is not None:
+                return False
+        return True
+
     async def clear(self) -> None:
         """Delete all keys."""
         if self.number:
             await self.db.delete_prefix(self.prefix)
-            return
-        scan = Scan(self, b"*")  # no prefix has only the keys of database 0
-        while not scan.is_finished:
-            await self.db.delete_many(await scan.next_page(PAGE_KEYS_MAX))
+        else:  # no prefix has only the keys of database 0
+            await _delete_where(self.db, lambda key: not key.startswith(_RESERVED))
+
+
+async def clear_all(db: AsyncClient) -> None:
+    """Delete the keys of all databases, and keep their layouts."""
+    await _delete_where(db, lambda key: not _LAYOUT_KEY.fullmatch(key))
+
+
+async def _delete_where(db: AsyncClient, is_deleted: Callable[[bytes], bool]) -> None:
+    page: list[bytes] = []
+    async for key in db.scan(b""):
+        if is_deleted(key):
+            page.append(key)
+        if len(page) == PAGE_KEYS_MAX:
+            await db.delete_many(page)
+            page = []
+    await db.delete_many(page)
+
+
+class Pattern:
+    """A pattern of KEYS or MATCH. All names that match begin with `start`."""
+
+    def __init__(self, text: bytes) -> None:
+        if len(text) > limits.CHANNEL_BYTES_MAX:
+            raise ReplyError(f"ERR cannot use the pattern: it exceeds {limits.CHANNEL_BYTES_MAX} bytes")
+        self.start = re.split(rb"[*?\[\\]", text)[0]
+        self._patterns = Patterns[bytes]()
+        self._patterns.add(text, text)
+
+    def matches(self, name: bytes) -> bool:
+        """Return whether a name matches."""
+        return bool(self._patterns.matching(name))
 
 
 class Scan:
     """The names in a database that match a pattern. The nodes compare its literal start, and the gateway the rest."""
 
-    def __init__(self, database: Database, pattern: bytes) -> None:
-        if len(pattern) > limits.CHANNEL_BYTES_MAX:
-            raise ReplyError(f"ERR cannot use the pattern: it exceeds {limits.CHANNEL_BYTES_MAX} bytes")
-        self.database = database
+    def __init__(self, database: Database, pattern: Pattern) -> None:
         self.is_finished = False
-        self._keys = database.db.scan(database.prefix + re.split(rb"[*?\[\\]", pattern)[0])
-        self._patterns = Patterns[bytes]()
-        self._patterns.add(pattern, pattern)
+        self._database = database
+        self._pattern = pattern
+        self._keys = database.db.scan(database.prefix + pattern.start)
 
     async def next_page(self, count: int) -> list[bytes]:
-        """Examine up to `count` more keys, and return those that match."""
+        """Examine up to `count` more keys, and return the names of those that match."""
         await asyncio.sleep(0)  # other connections run between pages, also if the keys have arrived
         page = []
         for _ in range(min(count, PAGE_KEYS_MAX)):
@@ -88,32 +135,33 @@ class Scan:
             if key is None:
                 self.is_finished = True
                 break
-            name = self.database.name_of(key)
-            if name is not None and self._patterns.matching(name):
+            name = self._database.name_of(key)
+            if name is not None and self._pattern.matches(name):
                 page.append(name)
         return page
 
 
-class Scans:
-    """Up to `SCANS_MAX` unfinished scans; then the longest idle one is dropped."""
+class Cursors:
+    """The positions of up to `SCANS_MAX` unfinished scans; then the longest idle one is dropped.
+
+    The `subject` of a scan is its database, or the key of its collection.
+    """
 
     def __init__(self) -> None:
-        self._scan_by_cursor: dict[int, Scan] = {}
+        self._scan_by_cursor: dict[int, tuple[Database | bytes, Any]] = {}
 
-    def keep(self, scan: Scan) -> int:
-        """Return a cursor that continues a scan once; 0 if it is finished."""
-        if scan.is_finished:
-            return 0
+    def keep(self, subject: Database | bytes, position: object) -> int:
+        """Return a cursor that continues a scan once."""
         if len(self._scan_by_cursor) == SCANS_MAX:
             del self._scan_by_cursor[next(iter(self._scan_by_cursor))]
         cursor = 1 + secrets.randbelow(_CURSOR_MAX)
-        self._scan_by_cursor[cursor] = scan
+        self._scan_by_cursor[cursor] = subject, position
         return cursor
 
-    def take(self, cursor: int, database: Database) -> Scan:
-        """Remove and return the scan of a cursor."""
+    def take(self, cursor: int, subject: Database | bytes) -> Any:
+        """Remove and return the position of a cursor."""
         if cursor not in self._scan_by_cursor:
             raise ReplyError("ERR invalid cursor: it was used, has expired or is from another gateway; restart at 0")
-        if self._scan_by_cursor[cursor].database != database:
-            raise ReplyError("ERR invalid cursor: it is from another database; restart at 0")
-        return self._scan_by_cursor.pop(cursor)
+        if self._scan_by_cursor[cursor][0] != subject:
+            raise ReplyError("ERR invalid cursor: it is from another database or key; restart at 0")
+        return self._scan_by_cursor.pop(cursor)[1]

@@ -3,12 +3,30 @@
 import inspect
 import sys
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from gimmal.gateway.connection import Connection
-from gimmal.gateway.handlers import channels, collections, handshake, keys, lists, scripts, strings, topology
-from gimmal.gateway.resp import Reply, ReplyError, shown
+from gimmal.gateway.handlers import (
+    channels,
+    handshake,
+    hashes,
+    keys,
+    lists,
+    members,
+    scans,
+    scripts,
+    sets,
+    sorted_sets,
+    streams,
+    strings,
+    topology,
+)
+from gimmal.gateway.outcomes import Outcome, Request
+from gimmal.gateway.resp import Reply, ReplyError, Unsupported, shown
+from gimmal.gateway.work import Work
+from gimmal.store.collection import HASH, LIST, SET, SORTED_SET
 
 # Positions of the keys in a request: first, last, step.
 _NONE: Final = 0, 0, 0
@@ -19,29 +37,85 @@ _ALL: Final = 1, -1, 1
 _PAIRS: Final = 1, -1, 2
 
 
-class Command:
-    """A handler, which receives the connection and the arguments. Its signature defines their number."""
+class Use(Enum):
+    """Where a command may be used."""
 
-    def __init__(self, handler: Callable[..., Awaitable[Reply]], key_positions: tuple[int, int, int] = _NONE) -> None:
+    ANYWHERE = auto()
+    NOT_IN_SCRIPTS = auto()
+    PLAIN = auto()  # neither in MULTI nor in a script, because no transaction can hold its effect
+    SCRIPT = auto()  # it runs a script, so it is a transaction also outside MULTI
+
+
+class Command:
+    """A handler, which receives the `Work` and the arguments. Its signature defines their number."""
+
+    def __init__(
+        self,
+        handler: Callable[..., Awaitable[Outcome]],
+        key_positions: tuple[int, int, int] = _NONE,
+        use: Use = Use.ANYWHERE,
+    ) -> None:
         self._handler = handler
         self.key_positions = key_positions
+        self.use = use
         _, *parameters = inspect.signature(handler).parameters.values()
         parameters = [parameter for parameter in parameters if parameter.kind is not parameter.KEYWORD_ONLY]
         named = [parameter for parameter in parameters if parameter.kind is not parameter.VAR_POSITIONAL]
         required = sum(parameter.default is parameter.empty for parameter in named)
         self.argument_counts = range(required, len(named) + 1 if named == parameters else sys.maxsize)
 
-    async def run(self, connection: Connection, arguments: list[bytes]) -> Reply:
+    async def run(self, work: Work, arguments: list[bytes]) -> Outcome:
         """Call the handler. It receives keys as the cluster has them, with the prefix of the database."""
         first, last, step = self.key_positions
         if first:
             positions = slice(first - 1, (last + 1 or None) if last < 0 else last, step)
             arguments = arguments.copy()
-            arguments[positions] = map(connection.database.key_of, arguments[positions])
-        return await self._handler(connection, *arguments)
+            arguments[positions] = map((await work.database()).key_of, arguments[positions])
+        return await self._handler(work, *arguments)
 
 
-async def _describe(connection: Connection) -> Reply:
+@dataclass(frozen=True)
+class Parsed:
+    """A `Request` with the name of a command, and a number of arguments that fits it."""
+
+    name: bytes
+    arguments: list[bytes]
+
+    @property
+    def use(self) -> Use:
+        """Where the command may be used."""
+        return COMMANDS[self.name].use if self.name in COMMANDS else Use.PLAIN
+
+    async def __call__(self, work: Work) -> Outcome:
+        """Run the handler."""
+        try:
+            return await COMMANDS[self.name].run(work, self.arguments)
+        except Unsupported as error:
+            work.connection.log_refusal(self.name, error)
+            raise
+
+
+def _of_script(words: list[bytes]) -> Request:
+    """Return the request for a command that a script sends."""
+
+    async def run(work: Work) -> Outcome:
+        try:
+            request = parse(words)
+        except Unsupported as error:
+            work.connection.log_refusal(words[0], error)
+            raise ReplyError(
+                f"ERR Unknown Redis command called from script: {str(error).removeprefix('ERR ')}"
+            ) from None
+        except ReplyError:
+            raise ReplyError("ERR Wrong number of args calling Redis command from script") from None
+        if request.use is not Use.ANYWHERE:
+            raise ReplyError("ERR This Redis command is not allowed from script")
+        return await request(work)
+
+    return run
+
+
+async def _describe(work: Work) -> Reply:
     """Return the name, arity and key positions of each command. Clients of Redis Cluster route by them."""
     rows: list[Reply] = []
     for name, command in COMMANDS.items():
@@ -73,37 +147,50 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"INCRBY": Command(partial(strings.incrby, 1), _FIRST),
     b"DECRBY": Command(partial(strings.incrby, -1), _FIRST),
     b"INCRBYFLOAT": Command(strings.incrbyfloat, _FIRST),
-    b"HSET": Command(collections.hset, _FIRST),
-    b"HMSET": Command(collections.hmset, _FIRST),
-    b"HSETNX": Command(collections.hsetnx, _FIRST),
-    b"HGET": Command(collections.hget, _FIRST),
-    b"HEXISTS": Command(collections.hexists, _FIRST),
-    b"HMGET": Command(collections.hmget, _FIRST),
-    b"HGETALL": Command(collections.hgetall, _FIRST),
-    b"HKEYS": Command(collections.hkeys, _FIRST),
-    b"HVALS": Command(collections.hvals, _FIRST),
-    b"HDEL": Command(collections.hdel, _FIRST),
-    b"HLEN": Command(collections.hlen, _FIRST),
-    b"HINCRBY": Command(collections.hincrby, _FIRST),
-    b"SADD": Command(collections.sadd, _FIRST),
-    b"SREM": Command(collections.srem, _FIRST),
-    b"SISMEMBER": Command(collections.sismember, _FIRST),
-    b"SMEMBERS": Command(collections.smembers, _FIRST),
-    b"SCARD": Command(collections.scard, _FIRST),
-    b"ZADD": Command(collections.zadd, _FIRST),
-    b"ZINCRBY": Command(collections.zincrby, _FIRST),
-    b"ZREM": Command(collections.zrem, _FIRST),
-    b"ZSCORE": Command(collections.zscore, _FIRST),
-    b"ZRANK": Command(collections.zrank, _FIRST),
-    b"ZREVRANK": Command(partial(collections.zrank, desc=True), _FIRST),
-    b"ZCARD": Command(collections.zcard, _FIRST),
-    b"ZCOUNT": Command(collections.zcount, _FIRST),
-    b"ZRANGE": Command(collections.zrange, _FIRST),
-    b"ZREVRANGE": Command(partial(collections.zrange_with, (b"REV",)), _FIRST),
-    b"ZRANGEBYSCORE": Command(partial(collections.zrange_with, (b"BYSCORE",)), _FIRST),
-    b"ZREVRANGEBYSCORE": Command(partial(collections.zrange_with, (b"BYSCORE", b"REV")), _FIRST),
-    b"ZREMRANGEBYSCORE": Command(collections.zremrangebyscore, _FIRST),
-    b"ZREMRANGEBYRANK": Command(collections.zremrangebyrank, _FIRST),
+    b"HSET": Command(hashes.hset, _FIRST),
+    b"HMSET": Command(hashes.hmset, _FIRST),
+    b"HSETNX": Command(hashes.hsetnx, _FIRST),
+    b"HGET": Command(hashes.hget, _FIRST),
+    b"HEXISTS": Command(hashes.hexists, _FIRST),
+    b"HMGET": Command(hashes.hmget, _FIRST),
+    b"HGETALL": Command(hashes.hgetall, _FIRST),
+    b"HKEYS": Command(hashes.hkeys, _FIRST),
+    b"HVALS": Command(hashes.hvals, _FIRST),
+    b"HDEL": Command(partial(members.remove, HASH), _FIRST),
+    b"HLEN": Command(partial(members.count, HASH), _FIRST),
+    b"HINCRBY": Command(hashes.hincrby, _FIRST),
+    b"HINCRBYFLOAT": Command(hashes.hincrbyfloat, _FIRST),
+    b"HSCAN": Command(partial(scans.scan_members, HASH), _FIRST),
+    b"SADD": Command(sets.sadd, _FIRST),
+    b"SREM": Command(partial(members.remove, SET), _FIRST),
+    b"SISMEMBER": Command(sets.sismember, _FIRST),
+    b"SMISMEMBER": Command(sets.smismember, _FIRST),
+    b"SMEMBERS": Command(sets.smembers, _FIRST),
+    b"SCARD": Command(partial(members.count, SET), _FIRST),
+    b"SUNION": Command(partial(sets.combine, set.union), _ALL),
+    b"SINTER": Command(partial(sets.combine, set.intersection), _ALL),
+    b"SDIFF": Command(partial(sets.combine, set.difference), _ALL),
+    b"SSCAN": Command(partial(scans.scan_members, SET), _FIRST),
+    b"ZADD": Command(sorted_sets.zadd, _FIRST),
+    b"ZINCRBY": Command(sorted_sets.zincrby, _FIRST),
+    b"ZREM": Command(partial(members.remove, SORTED_SET), _FIRST),
+    b"ZSCORE": Command(sorted_sets.zscore, _FIRST),
+    b"ZRANK": Command(sorted_sets.zrank, _FIRST),
+    b"ZREVRANK": Command(partial(sorted_sets.zrank, desc=True), _FIRST),
+    b"ZCARD": Command(partial(members.count, SORTED_SET), _FIRST),
+    b"ZCOUNT": Command(sorted_sets.zcount, _FIRST),
+    b"ZRANGE": Command(sorted_sets.zrange, _FIRST),
+    b"ZREVRANGE": Command(partial(sorted_sets.zrange_with, (b"REV",)), _FIRST),
+    b"ZRANGEBYSCORE": Command(partial(sorted_sets.zrange_with, (b"BYSCORE",)), _FIRST),
+    b"ZREVRANGEBYSCORE": Command(partial(sorted_sets.zrange_with, (b"BYSCORE", b"REV")), _FIRST),
+    b"ZREMRANGEBYSCORE": Command(sorted_sets.zremrangebyscore, _FIRST),
+    b"ZREMRANGEBYRANK": Command(sorted_sets.zremrangebyrank, _FIRST),
+    b"ZMSCORE": Command(sorted_sets.zmscore, _FIRST),
+    b"ZPOPMIN": Command(partial(sorted_sets.zpop, desc=False), _FIRST),
+    b"ZPOPMAX": Command(partial(sorted_sets.zpop, desc=True), _FIRST),
+    b"BZPOPMIN": Command(partial(sorted_sets.bzpop, desc=False), _ALL_BUT_LAST),
+    b"BZPOPMAX": Command(partial(sorted_sets.bzpop, desc=True), _ALL_BUT_LAST),
+    b"ZSCAN": Command(partial(scans.scan_members, SORTED_SET), _FIRST),
     b"LPUSH": Command(partial(lists.push, is_right=False), _FIRST),
     b"RPUSH": Command(partial(lists.push, is_right=True), _FIRST),
     b"LPUSHX": Command(partial(lists.push, is_right=False, xx=True), _FIRST),
@@ -118,7 +205,7 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"BLMOVE": Command(lists.blmove, _FIRST_TWO),
     b"RPOPLPUSH": Command(lists.rpoplpush, _FIRST_TWO),
     b"BRPOPLPUSH": Command(lists.brpoplpush, _FIRST_TWO),
-    b"LLEN": Command(lists.llen, _FIRST),
+    b"LLEN": Command(partial(members.count, LIST), _FIRST),
     b"LRANGE": Command(lists.lrange, _FIRST),
     b"LINDEX": Command(lists.lindex, _FIRST),
     b"LPOS": Command(lists.lpos, _FIRST),
@@ -126,6 +213,13 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"LINSERT": Command(lists.linsert, _FIRST),
     b"LREM": Command(lists.lrem, _FIRST),
     b"LTRIM": Command(lists.ltrim, _FIRST),
+    b"XADD": Command(streams.xadd, _FIRST),
+    b"XTRIM": Command(streams.xtrim, _FIRST),
+    b"XDEL": Command(streams.xdel, _FIRST),
+    b"XLEN": Command(streams.xlen, _FIRST),
+    b"XRANGE": Command(streams.xrange, _FIRST),
+    b"XREVRANGE": Command(partial(streams.xrange, desc=True), _FIRST),
+    b"XREAD": Command(streams.xread),
     b"EXPIRE": Command(partial(keys.expire, b"EX"), _FIRST),
     b"PEXPIRE": Command(partial(keys.expire, b"PX"), _FIRST),
     b"EXPIREAT": Command(partial(keys.expire, b"EXAT"), _FIRST),
@@ -138,51 +232,68 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"UNLINK": Command(keys.delete, _ALL),
     b"EXISTS": Command(keys.exists, _ALL),
     b"TYPE": Command(keys.type_, _FIRST),
-    b"SCAN": Command(keys.scan),
-    b"KEYS": Command(keys.keys),
-    b"DBSIZE": Command(keys.dbsize),
-    b"FLUSHDB": Command(keys.flushdb),
-    b"FLUSHALL": Command(keys.flushall),
-    b"EVAL": Command(scripts.eval_),
-    b"EVALSHA": Command(scripts.evalsha),
-    b"SCRIPT LOAD": Command(scripts.load),
-    b"SCRIPT EXISTS": Command(scripts.exists),
+    b"SCAN": Command(scans.scan),
+    b"KEYS": Command(scans.keys),
+    b"DBSIZE": Command(scans.dbsize),
+    b"FLUSHDB": Command(scans.flushdb),
+    b"FLUSHALL": Command(scans.flushall, use=Use.PLAIN),
+    b"WATCH": Command(keys.watch, _ALL, Use.PLAIN),
+    b"UNWATCH": Command(keys.unwatch, use=Use.NOT_IN_SCRIPTS),
+    b"EVAL": Command(partial(scripts.eval_, _of_script), use=Use.SCRIPT),
+    b"EVALSHA": Command(partial(scripts.evalsha, _of_script), use=Use.SCRIPT),
+    b"EVAL_RO": Command(partial(scripts.eval_, _of_script, may_write=False), use=Use.SCRIPT),
+    b"EVALSHA_RO": Command(partial(scripts.evalsha, _of_script, may_write=False), use=Use.SCRIPT),
+    b"SCRIPT LOAD": Command(scripts.load, use=Use.NOT_IN_SCRIPTS),
+    b"SCRIPT EXISTS": Command(scripts.exists, use=Use.NOT_IN_SCRIPTS),
+    b"SCRIPT FLUSH": Command(scripts.flush, use=Use.NOT_IN_SCRIPTS),
     b"PUBLISH": Command(channels.publish),
-    b"SUBSCRIBE": Command(partial(channels.subscribe, channels.CHANNEL)),
-    b"PSUBSCRIBE": Command(partial(channels.subscribe, channels.PATTERN)),
-    b"UNSUBSCRIBE": Command(partial(channels.unsubscribe, channels.CHANNEL)),
-    b"PUNSUBSCRIBE": Command(partial(channels.unsubscribe, channels.PATTERN)),
-    b"AUTH": Command(handshake.auth),
-    b"HELLO": Command(handshake.hello),
+    b"SUBSCRIBE": Command(partial(channels.subscribe, channels.CHANNEL), use=Use.PLAIN),
+    b"PSUBSCRIBE": Command(partial(channels.subscribe, channels.PATTERN), use=Use.PLAIN),
+    b"UNSUBSCRIBE": Command(partial(channels.unsubscribe, channels.CHANNEL), use=Use.PLAIN),
+    b"PUNSUBSCRIBE": Command(partial(channels.unsubscribe, channels.PATTERN), use=Use.PLAIN),
+    b"AUTH": Command(handshake.auth, use=Use.NOT_IN_SCRIPTS),
+    b"HELLO": Command(handshake.hello, use=Use.PLAIN),
     b"INFO": Command(handshake.info),
     b"SELECT": Command(handshake.select),
+    b"GIMMAL LAYOUT": Command(handshake.layout, use=Use.PLAIN),
     b"PING": Command(handshake.ping),
     b"ECHO": Command(handshake.echo),
-    b"QUIT": Command(handshake.quit_),
-    b"CLIENT ID": Command(handshake.client_id),
-    b"CLIENT GETNAME": Command(handshake.get_name),
-    b"CLIENT SETNAME": Command(handshake.set_name),
-    b"CLIENT SETINFO": Command(handshake.set_info),
+    b"QUIT": Command(handshake.quit_, use=Use.PLAIN),
+    b"CLIENT ID": Command(handshake.client_id, use=Use.NOT_IN_SCRIPTS),
+    b"CLIENT INFO": Command(handshake.client_info, use=Use.NOT_IN_SCRIPTS),
+    b"CLIENT LIST": Command(handshake.client_list, use=Use.NOT_IN_SCRIPTS),
+    b"CLIENT GETNAME": Command(handshake.get_name, use=Use.NOT_IN_SCRIPTS),
+    b"CLIENT SETNAME": Command(handshake.set_name, use=Use.NOT_IN_SCRIPTS),
+    b"CLIENT SETINFO": Command(handshake.set_info, use=Use.NOT_IN_SCRIPTS),
     b"CLUSTER SLOTS": Command(topology.slots),
     b"CLUSTER KEYSLOT": Command(topology.keyslot),
     b"CLUSTER INFO": Command(topology.info),
     b"COMMAND": Command(_describe),
 }
-BATCH_COMMANDS: Final = (b"MULTI", b"EXEC", b"DISCARD")
+BLOCK_COMMANDS: Final = (b"MULTI", b"EXEC", b"DISCARD")
 """These have no handler: `dispatch` executes them."""
 
-_WITH_SUBCOMMANDS: Final = (b"CLIENT", b"CLUSTER", b"COMMAND", b"SCRIPT")
+_WITH_SUBCOMMANDS: Final = (b"CLIENT", b"CLUSTER", b"COMMAND", b"GIMMAL", b"SCRIPT")
+_OF_GROUPS: Final = (b"XACK", b"XAUTOCLAIM", b"XCLAIM", b"XGROUP", b"XINFO", b"XPENDING", b"XREADGROUP")
+_OF_FUNCTIONS: Final = (b"FCALL", b"FCALL_RO", b"FUNCTION")
 
 
-def parse(words: list[bytes]) -> tuple[bytes, list[bytes]]:
-    """Return the name and the arguments of a request. Raises ReplyError unless they fit a command."""
+def parse(words: list[bytes]) -> Parsed:
+    """Return the request in some words. Raises ReplyError unless they fit a command."""
     length = 2 if words[0].upper() in _WITH_SUBCOMMANDS else 1
     name, arguments = b" ".join(words[:length]).upper(), words[length:]
-    if name not in COMMANDS and name not in BATCH_COMMANDS:
-        raise ReplyError(
-            f"ERR unknown command '{shown(name)}': the gimmal gateway has strings, hashes, sets, sorted sets, lists "
-            "and channels, but not all their commands; `gimmal redis --commands` lists its commands"
-        )
+    if name not in COMMANDS and name not in BLOCK_COMMANDS:
+        raise Unsupported(f"ERR unknown command '{shown(name)}': the gimmal gateway {_lack_of(name)}")
     if len(arguments) not in (COMMANDS[name].argument_counts if name in COMMANDS else [0]):
         raise ReplyError(f"ERR wrong number of arguments for '{shown(name).lower()}' command")
-    return name, arguments
+    return Parsed(name, arguments)
+
+
+def _lack_of(name: bytes) -> str:
+    if name in _OF_GROUPS:
+        return "has no consumer groups of streams; the queues of gimmal have consumer groups"
+    if name in _OF_FUNCTIONS:
+        return "has no functions; use EVAL"
+    if name == b"MODULE" or b"." in name:
+        return "has no modules"
+    return "has only the commands that `gimmal redis --commands` lists"

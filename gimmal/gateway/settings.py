@@ -1,12 +1,13 @@
 """The settings of a gateway. Its clients have the permissions of its key, so it is not reachable by accident."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Final
 
 from gimmal.client.options import parse_seeds
 from gimmal.errors import ConfigError
+from gimmal.gateway.databases import DATABASES
 from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up
 
 _PASSWORD_BYTES: Final = range(16, 513)
@@ -22,6 +23,7 @@ class Settings:
     is_insecure: bool = False
     clients_max: int = 1_000
     gateway_by_node: Mapping[str, str] = field(default_factory=dict)
+    in_one_partition: Sequence[int] = ()
 
     def __post_init__(self) -> None:
         if self.password is not None and len(self.password) not in _PASSWORD_BYTES:
@@ -31,6 +33,8 @@ class Settings:
                 "cannot serve a key without a password: every user of this machine would get its permissions. Use "
                 "--password-file or GIMMAL_REDIS_PASSWORD, or --insecure if all users are trusted"
             )
+        if not all(0 < number < DATABASES for number in self.in_one_partition):
+            raise ConfigError(f"cannot use --one-partition: it takes a database from 1 to {DATABASES - 1}")
         for address in (self.listen, *self.gateway_by_node.values()):
             host_and_port(address)
 

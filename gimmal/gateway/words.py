@@ -4,14 +4,17 @@ Redis has only byte strings. A word that is the usual form of a 64-bit integer i
 add to it. Every word is read back unchanged.
 """
 
+import decimal
 import math
 import re
 import time
-from collections.abc import Collection, Iterable
-from typing import Any, Final
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, Final, TypeVar
 
-from gimmal.gateway.resp import ReplyError, shown
+from gimmal.gateway.resp import ReplyError, Unsupported, shown
 from gimmal.wire import limits
+
+_T = TypeVar("_T")
 
 TIME_UNITS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
 NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
@@ -21,9 +24,9 @@ TTL_MAX_S: Final = limits.TTL_MS_MAX / 1000
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _SCORE: Final = re.compile(rb"[-+]?((?P<digits>(\d+(\.\d*)?|\.\d+)(e[-+]?\d+)?)|inf|infinity)", re.IGNORECASE)
-
-COLLECTION: Final = object()
-"""Stands for the value of a collection."""
+_DECIMAL: Final = re.compile(rb"[-+]?(\d{1,400}(\.\d{0,400})?|\.\d{1,400})([eE][-+]?\d{1,3})?")
+_DECIMALS: Final = decimal.Context(prec=19, Emin=-308, Emax=308, traps=[])
+_NOT_A_FLOAT: Final = "ERR value is not a valid float"
 
 
 def value_of(word: bytes) -> bytes | int:
@@ -41,8 +44,6 @@ def word_of(value: Any) -> bytes | None:
     """Return the word for a stored value. None, for a missing key, stays None."""
     if value is None or isinstance(value, bytes):
         return value
-    if value is COLLECTION:
-        raise ReplyError(WRONG_TYPE)
     if not has_word(value):
         raise ReplyError(f"WRONGTYPE cannot read a value of type {type(value).__name__}: store text, bytes or a number")
     return str(value).encode()
@@ -55,7 +56,7 @@ def integer(word: bytes) -> int:
     return value
 
 
-def score(word: bytes, otherwise: str = "ERR value is not a valid float") -> float:
+def score(word: bytes, otherwise: str = _NOT_A_FLOAT) -> float:
     """Return an argument as the score of a member."""
     found = _SCORE.fullmatch(word)
     if found is None or (found["digits"] and math.isinf(float(word))):
@@ -63,11 +64,46 @@ def score(word: bytes, otherwise: str = "ERR value is not a valid float") -> flo
     return float(word)
 
 
-def bound(word: bytes) -> float:
-    """Return an argument as one end of a range of scores."""
-    if word.startswith(b"("):
-        raise ReplyError(f"ERR the gimmal gateway has no exclusive bounds such as '{shown(word)}': give the next score")
-    return score(word, "ERR min or max is not a float")
+def at_least(low: int, word: bytes, what: str) -> int:
+    """Return an argument as an integer of at least 0 or 1."""
+    if isinstance(number := value_of(word), bytes) or number < low:
+        raise ReplyError(f"ERR {what} {'should be greater than 0' if low else 'is out of range, must be positive'}")
+    return number
+
+
+def decimal_of(word: bytes, otherwise: str = _NOT_A_FLOAT) -> decimal.Decimal:
+    """Return a word as a decimal number."""
+    if not _DECIMAL.fullmatch(word):
+        raise ReplyError(otherwise)
+    return decimal.Decimal(word.decode())
+
+
+def decimal_sum(old: bytes | None, amount: bytes, if_old_is_invalid: str = _NOT_A_FLOAT) -> bytes:
+    """Return the sum of two decimal numbers, with up to 19 significant digits. A missing one counts as 0."""
+    total = _DECIMALS.add(decimal_of(b"0" if old is None else old, if_old_is_invalid), decimal_of(amount))
+    if not total.is_finite():
+        raise ReplyError("ERR increment would produce NaN or Infinity")
+    return f"{_DECIMALS.normalize(total):f}".encode()
+
+
+def wait_seconds(word: bytes) -> float:
+    """Return the timeout of a blocking command. In Redis, 0 means for ever."""
+    seconds = score(word, "ERR timeout is not a float or out of range")
+    if seconds < 0:
+        raise ReplyError("ERR timeout is negative")
+    return seconds if 0 < seconds <= TTL_MAX_S else math.inf
+
+
+def pairs_of(command: str, words: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
+    """Return the arguments of a command as one or more pairs."""
+    if not words or len(words) % 2:
+        raise ReplyError(f"ERR wrong number of arguments for '{command}' command")
+    return list(zip(words[::2], words[1::2], strict=True))
+
+
+def portions(items: Sequence[_T]) -> list[list[_T]]:
+    """Return members or items in lists that each fit into one write."""
+    return [list(items[start : start + limits.MEMBERS_MAX]) for start in range(0, len(items), limits.MEMBERS_MAX)]
 
 
 def seconds_until(unit: bytes, word: bytes) -> float:
@@ -87,7 +123,7 @@ def options_of(words: Iterable[bytes], flags: Collection[bytes], named: Collecti
     for word in rest:
         name = word.upper()
         if name not in flags and name not in named:
-            raise ReplyError(f"ERR syntax error: the gimmal gateway has no option '{shown(word)}' for this command")
+            raise Unsupported(f"ERR syntax error: the gimmal gateway has no option '{shown(word)}' for this command")
         value = next(rest, None) if name in named else b""
         if value is None:
             raise ReplyError(f"ERR syntax error: option '{shown(word)}' needs a value")

@@ -15,7 +15,7 @@ import redis
 
 from gimmal.testing import LocalCluster
 from tests.contrib.framework_runner import SUITES, packages_directory
-from tests.contrib.gateway_process import gateway
+from tests.contrib.gateway.gateway_process import gateway
 from tests.doc_pages import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

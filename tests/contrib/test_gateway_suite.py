@@ -7,7 +7,7 @@ import pytest
 
 from gimmal.testing import LocalCluster
 from tests.contrib.framework_runner import run_suite
-from tests.contrib.gateway_process import gateway
+from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.sources import source_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

@@ -8,11 +8,13 @@ import logging
 from typing import Final
 
 from gimmal.client.aio.subscription import AsyncSubscription
-from gimmal.client.pubsub.inbox import Gap
+from gimmal.client.pubsub.inbox import Gap, channel_bytes
 from gimmal.errors import GimmalError
 from gimmal.gateway.connection import Connection
-from gimmal.gateway.resp import Reply, ReplyError
+from gimmal.gateway.outcomes import Outcome, Publication
+from gimmal.gateway.resp import ReplyError
 from gimmal.gateway.words import has_word, word_of
+from gimmal.gateway.work import Work
 
 logger = logging.getLogger("gimmal.gateway")
 
@@ -23,36 +25,40 @@ PATTERN: Final = b"p"
 _SUBSCRIPTIONS_MAX: Final = 10_000
 
 
-async def publish(connection: Connection, channel: bytes, message: bytes) -> Reply:
+async def publish(work: Work, channel: bytes, message: bytes) -> Outcome:
     """Publish a message; return the number of subscriptions in the cluster."""
-    return await connection.db.publish(channel, message)
+    work.commands.publish(channel_bytes(channel), [message])  # raises an error now, and not after a commit
+    return Publication(channel, message)
 
 
-async def subscribe(kind: bytes, connection: Connection, first: bytes, *more: bytes) -> None:
+async def subscribe(kind: bytes, work: Work, first: bytes, *more: bytes) -> None:
     """Subscribe to channels or patterns, and confirm each before its first message."""
-    subscriptions = connection.subscriptions
+    subscriptions = work.connection.subscriptions
     for name in (first, *more):
         if (kind, name) not in subscriptions:
             if len(subscriptions) == _SUBSCRIPTIONS_MAX:
                 raise ReplyError(f"ERR cannot subscribe: the connection has {_SUBSCRIPTIONS_MAX:,} subscriptions")
-            subscription = await connection.db.subscribe(name, pattern=kind == PATTERN)
+            subscription = await work.connection.db.subscribe(name, pattern=kind == PATTERN)
             start = (b"pmessage", name) if kind == PATTERN else (b"message",)
-            subscriptions[kind, name] = subscription, asyncio.create_task(_forward(connection, subscription, start))
-        connection.push(kind + b"subscribe", name, len(subscriptions))
+            subscriptions[kind, name] = (
+                subscription,
+                asyncio.create_task(_forward(work.connection, subscription, start)),
+            )
+        work.connection.push(kind + b"subscribe", name, len(subscriptions))
 
 
-async def unsubscribe(kind: bytes, connection: Connection, *names: bytes) -> None:
+async def unsubscribe(kind: bytes, work: Work, *names: bytes) -> None:
     """End the named subscriptions, or all of this kind, and confirm each."""
-    subscriptions = connection.subscriptions
+    subscriptions = work.connection.subscriptions
     names = names or tuple(name for its_kind, name in subscriptions if its_kind == kind)
     if not names:
-        connection.push(kind + b"unsubscribe", None, len(subscriptions))
+        work.connection.push(kind + b"unsubscribe", None, len(subscriptions))
     for name in names:
         if (kind, name) in subscriptions:
             subscription, forwarder = subscriptions.pop((kind, name))
             await subscription.unsubscribe()
             await forwarder  # sends the messages that have arrived
-        connection.push(kind + b"unsubscribe", name, len(subscriptions))
+        work.connection.push(kind + b"unsubscribe", name, len(subscriptions))
 
 
 async def end_subscriptions(connection: Connection) -> None:

@@ -6,9 +6,10 @@ from typing import Final
 
 import gimmal
 from gimmal.gateway.connection import Connection
-from gimmal.gateway.databases import DATABASES, Database
+from gimmal.gateway.databases import DATABASES
 from gimmal.gateway.resp import OK, Reply, ReplyError
 from gimmal.gateway.words import integer, options_of
+from gimmal.gateway.work import Work
 
 NOT_AUTHENTICATED: Final = "NOAUTH Authentication required."
 
@@ -16,92 +17,117 @@ _REDIS_VERSION: Final = b"7.0.0"  # clients choose their commands by it
 _USER: Final = b"default"
 
 
-async def auth(connection: Connection, first: bytes, second: bytes | None = None) -> Reply:
+async def auth(work: Work, first: bytes, second: bytes | None = None) -> Reply:
     """Check a password, which may follow the user name `default`."""
     user, password = (_USER, first) if second is None else (first, second)
-    if connection.settings.password is None:
+    if work.connection.settings.password is None:
         raise ReplyError("ERR Client sent AUTH, but no password is set")
-    if not hmac.compare_digest(password, connection.settings.password) or user != _USER:
+    if not hmac.compare_digest(password, work.connection.settings.password) or user != _USER:
         raise ReplyError("WRONGPASS invalid username-password pair")
-    connection.has_sent_password = True
+    work.connection.has_sent_password = True
     return OK
 
 
-async def hello(connection: Connection, version: bytes | None = None, *rest: bytes) -> Reply:
+async def hello(work: Work, version: bytes | None = None, *rest: bytes) -> Reply:
     """Select the protocol, optionally with AUTH and SETNAME, and describe the server."""
     if version not in (None, b"2", b"3"):
         raise ReplyError("NOPROTO unsupported protocol version")
     if len(rest) >= 3 and rest[0].upper() == b"AUTH":
-        await auth(connection, rest[1], rest[2])
+        await auth(work, rest[1], rest[2])
         rest = rest[3:]
-    if not connection.is_authenticated:
+    if not work.connection.is_authenticated:
         raise ReplyError(NOT_AUTHENTICATED)
     if options := options_of(rest, (), (b"SETNAME",)):
-        await set_name(connection, options[b"SETNAME"])
-    connection.protocol = int(version or connection.protocol)
+        await set_name(work, options[b"SETNAME"])
+    work.connection.protocol = int(version or work.connection.protocol)
     return {
         b"server": b"redis",
         b"version": _REDIS_VERSION,
-        b"proto": connection.protocol,
-        b"id": connection.number,
-        b"mode": b"cluster" if connection.settings.gateway_by_node else b"standalone",
+        b"proto": work.connection.protocol,
+        b"id": work.connection.number,
+        b"mode": b"cluster" if work.connection.settings.gateway_by_node else b"standalone",
         b"role": b"master",
         b"modules": [],
     }
 
 
-async def info(connection: Connection, *sections: bytes) -> Reply:
+async def info(work: Work, *sections: bytes) -> Reply:
     """Return the fields that clients read when they connect, whichever sections they request."""
     return (
         b"# Server\r\nredis_version:%b\r\ngimmal_version:%b\r\narch_bits:64\r\n"
         b"# Persistence\r\nloading:0\r\n# Replication\r\nrole:master\r\n# Cluster\r\ncluster_enabled:%d\r\n"
-    ) % (_REDIS_VERSION, gimmal.__version__.encode(), bool(connection.settings.gateway_by_node))
+    ) % (_REDIS_VERSION, gimmal.__version__.encode(), bool(work.connection.settings.gateway_by_node))
 
 
-async def select(connection: Connection, database: bytes) -> Reply:
+async def select(work: Work, database: bytes) -> Reply:
     """Choose the database for the keys of further commands."""
     if not 0 <= (number := integer(database)) < DATABASES:
         raise ReplyError(f"ERR DB index is out of range: use 0 to {DATABASES - 1}")
-    connection.database = Database(connection.db, number)
+    work.database_number = number
     return OK
 
 
-async def ping(connection: Connection, message: bytes | None = None) -> Reply:
+async def layout(work: Work, wanted: bytes | None = None) -> Reply:
+    """Return the layout of the selected database, after changing it if one is given."""
+    layouts = work.connection.shared.layouts
+    if wanted is not None:
+        options = options_of([wanted], (b"ONE-PARTITION", b"SPREAD"), ())
+        await layouts.change(work.database_number, is_in_one_partition=b"ONE-PARTITION" in options)
+    return "ONE-PARTITION" if (await layouts.database(work.database_number)).is_in_one_partition else "SPREAD"
+
+
+async def ping(work: Work, message: bytes | None = None) -> Reply:
     """Reply without a request to the cluster."""
-    if connection.is_subscriber_only:
+    if work.connection.is_subscriber_only:
         return [b"pong", message or b""]
     return "PONG" if message is None else message
 
 
-async def echo(connection: Connection, message: bytes) -> Reply:
+async def echo(work: Work, message: bytes) -> Reply:
     """Return the message."""
     return message
 
 
-async def quit_(connection: Connection) -> Reply:
+async def quit_(work: Work) -> Reply:
     """Close the connection after this reply."""
-    connection.has_quit = True
+    work.connection.has_quit = True
     return OK
 
 
-async def client_id(connection: Connection) -> Reply:
+async def client_id(work: Work) -> Reply:
     """Return the number of the connection."""
-    return connection.number
+    return work.connection.number
 
 
-async def get_name(connection: Connection) -> Reply:
+async def client_info(work: Work) -> Reply:
+    """Describe the connection."""
+    return _described(work.connection)
+
+
+async def client_list(work: Work) -> Reply:
+    """Describe all connections of this gateway."""
+    return b"".join(map(_described, work.connection.shared.tasks))
+
+
+def _described(connection: Connection) -> bytes:
+    host, port, *_ = connection.writer.get_extra_info("peername") or ("", 0)
+    name, database = connection.name or b"", connection.database_number
+    return b"id=%d addr=%b:%d name=%b db=%d\n" % (connection.number, host.encode(), port, name, database)
+
+
+async def get_name(work: Work) -> Reply:
     """Return the name of the connection."""
-    return connection.name
+    return work.connection.name
 
 
-async def set_name(connection: Connection, name: bytes) -> Reply:
+async def set_name(work: Work, name: bytes) -> Reply:
     """Set the name of the connection."""
     if not re.fullmatch(rb"[!-~]{0,256}", name):
         raise ReplyError("ERR cannot set the name: use up to 256 ASCII characters without spaces")
-    connection.name = name or None
+    work.connection.name = name or None
     return OK
 
 
-async def set_info(connection: Connection, attribute: bytes, value: bytes) -> Reply:
+async def set_info(work: Work, attribute: bytes, value: bytes) -> Reply:
     """Accept the name or version of a client library. No command shows them."""
     return OK

@@ -1,116 +1,93 @@
-"""Commands that find, count, delete and expire keys."""
+"""Commands that delete and expire keys of any type."""
 
-import asyncio
 import math
 import time
 
-from gimmal.gateway.connection import Connection
-from gimmal.gateway.databases import PAGE_KEYS_MAX, Scan
-from gimmal.gateway.handlers.versions import attempts, contended, rewrite
-from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, WORD_OVERHEAD_BYTES, Reply, ReplyError, too_large
-from gimmal.gateway.words import integer, one_of, options_of, seconds_until
+from gimmal.client.collections import reads
+from gimmal.client.commands import encode_key, ttl_to_ms
+from gimmal.client.transactions.stamps import stamped
+from gimmal.gateway.outcomes import Outcome, Writes
+from gimmal.gateway.resp import OK, Reply, ReplyError
+from gimmal.gateway.words import one_of, options_of, seconds_until
+from gimmal.gateway.work import Work
+from gimmal.store import keys as kv
+from gimmal.types import Command
+from gimmal.wire import limits
 
 
-async def delete(connection: Connection, key: bytes, *more: bytes) -> Reply:
+def deletion(key: bytes) -> Command:
+    """Return the write that deletes a key."""
+    return kv.DELETE, encode_key(key), None
+
+
+def expiry(key: bytes, seconds: float) -> Command:
+    """Return the write that gives a key a time to live, or deletes it if that has passed."""
+    return deletion(key) if seconds <= 0 else (kv.SET_TTL, encode_key(key), ttl_to_ms(seconds), None)
+
+
+async def delete(work: Work, key: bytes, *more: bytes) -> Outcome:
     """Delete keys and return how many existed."""
-    return await connection.db.delete_many({key, *more})
+    return Writes(list(map(deletion, dict.fromkeys((key, *more)))), sum, is_divisible=True)
 
 
-async def exists(connection: Connection, key: bytes, *more: bytes) -> Reply:
+async def exists(work: Work, key: bytes, *more: bytes) -> int:
     """Return how many of the keys exist."""
-    return sum([await connection.db.exists(name) for name in (key, *more)])
+    work.isolate_reads((key, *more))
+    return sum([await work.read(work.commands.exists(name, "linearizable")) for name in (key, *more)])
 
 
-async def type_(connection: Connection, key: bytes) -> Reply:
+async def type_(work: Work, key: bytes) -> str:
     """Return the type of a key."""
-    return await connection.db.type(key)
+    return reads.TYPES[await work.read(reads.kind_of(work.commands, key))]
 
 
-async def expire(unit: bytes, connection: Connection, key: bytes, when: bytes, *rest: bytes) -> Reply:
-    """Set the expiry of a key; return False if it is missing, or if a condition is not met."""
+async def expire(unit: bytes, work: Work, key: bytes, when: bytes, *rest: bytes) -> Outcome:
+    """Set the expiry of a key; return 0 if it is missing, or if a condition is not met."""
     conditions = options_of(rest, (b"NX", b"XX", b"GT", b"LT"), ())
     one_of(conditions, b"NX", b"XX")
     one_of(conditions, b"NX", b"GT", b"LT")
     new_s = seconds_until(unit, when)
-    if not conditions:
-        return await expire_in(connection, key, new_s, None)
-    async for value, version in attempts(connection, key):
-        old_s = await connection.db.ttl(key)  # after the version, which then covers it
-        if not version or old_s == -2:
-            return False
+    if conditions:
+        work.isolate()
+        old_s = await work.read(work.commands.ttl(key, "linearizable"))
+        if old_s == -2:
+            return 0
         old_s = math.inf if old_s == -1 else old_s
         new_s = seconds_until(unit, when)
         is_met = {b"NX": old_s == math.inf, b"XX": old_s < math.inf, b"GT": new_s > old_s, b"LT": new_s < old_s}
         if not all(is_met[name] for name in conditions):
-            return False
-        if await rewrite(connection, key, value, version, new_s):
-            return True
-    raise contended()
+            return 0
+    return Writes([expiry(key, new_s)])
 
 
-async def expire_in(connection: Connection, key: bytes, seconds: float, version: int | None) -> bool:
-    """Set the time to live of a key, or delete it if the time has passed; return False for another version."""
-    if seconds <= 0:
-        return await connection.db.delete(key, if_version=version)
-    return await connection.db.expire(key, seconds, if_version=version)
-
-
-async def ttl(per_second: int, connection: Connection, key: bytes) -> Reply:
+async def ttl(per_second: int, work: Work, key: bytes) -> Reply:
     """Return the time to live; -1 without expiry, -2 without such a key."""
-    seconds = await connection.db.ttl(key)
+    seconds = await work.read(work.commands.ttl(key, "linearizable"))
     return round(seconds if seconds < 0 else seconds * per_second)
 
 
-async def persist(connection: Connection, key: bytes) -> Reply:
+async def persist(work: Work, key: bytes) -> Outcome:
     """Remove the expiry of a key; return whether it had one."""
-    return await connection.db.persist(key)
+    return Writes([(kv.PERSIST, encode_key(key))])
 
 
-async def time_(connection: Connection) -> Reply:
+async def time_(work: Work) -> Reply:
     """Return the Unix time that expiry times are compared with: seconds and microseconds."""
     return [b"%d" % part for part in divmod(time.time_ns() // 1_000, 1_000_000)]
 
 
-async def scan(connection: Connection, cursor: bytes, *rest: bytes) -> Reply:
-    """Return the next cursor and a page of keys. A scan keeps the pattern of its first call."""
-    options = options_of(rest, (), (b"MATCH", b"COUNT", b"TYPE"))
-    if (count := integer(options.get(b"COUNT", b"10"))) < 1:
-        raise ReplyError("ERR syntax error: COUNT is at least 1")
-    number, database = integer(cursor), connection.database
-    current = connection.scans.take(number, database) if number else Scan(database, options.get(b"MATCH", b"*"))
-    page = await current.next_page(count)
-    if b"TYPE" in options:
-        types = await asyncio.gather(*[connection.db.type(database.key_of(name)) for name in page])
-        page = [name for name, found in zip(page, types, strict=True) if found.encode() == options[b"TYPE"].lower()]
-    return [b"%d" % connection.scans.keep(current), page]
-
-
-async def keys(connection: Connection, pattern: bytes) -> Reply:
-    """Return all keys that match a pattern."""
-    current, found, size = Scan(connection.database, pattern), set[bytes](), 0
-    while not current.is_finished:
-        page = await current.next_page(PAGE_KEYS_MAX)
-        size += sum(len(key) + WORD_OVERHEAD_BYTES for key in page)
-        if size > REPLY_BYTES_MAX:
-            raise too_large()
-        found.update(page)
-    return list(found)
-
-
-async def dbsize(connection: Connection) -> Reply:
-    """Return the number of keys in the database."""
-    return await connection.database.count()
-
-
-async def flushdb(connection: Connection, *rest: bytes) -> Reply:
-    """Delete all keys of the database."""
-    options_of(rest, (b"SYNC", b"ASYNC"), ())
-    await connection.database.clear()
+async def watch(work: Work, key: bytes, *more: bytes) -> Reply:
+    """Let the next EXEC apply nothing if one of these keys changes from now on."""
+    watched = work.connection.watched
+    new = [name for name in dict.fromkeys((key, *more)) if name not in watched]
+    if len(watched) + len(new) >= limits.TRANSACTION_STEPS_MAX:
+        raise ReplyError(f"ERR cannot watch the keys: a transaction has at most {limits.TRANSACTION_STEPS_MAX:,} steps")
+    for name in new:
+        (watched[name],) = (await work.read(stamped(work.commands.exists(name, "linearizable")))).checks
     return OK
 
 
-async def flushall(connection: Connection, *rest: bytes) -> Reply:
-    """Delete all keys of the cluster."""
-    options_of(rest, (b"SYNC", b"ASYNC"), ())
-    await connection.db.delete_prefix(b"")
+async def unwatch(work: Work) -> Reply:
+    """Forget the watched keys. In MULTI this has no effect, because EXEC has taken them already."""
+    work.connection.watched = {}
     return OK

@@ -1,24 +1,31 @@
-"""Commands on lists. Items are stored as the values of strings are."""
+"""Commands on lists. Items are stored as the values of strings are.
 
-import asyncio
-import math
+A plain pop or move is one write without a read (`gimmal.client.pops`), so many workers on one list do not conflict. In
+a transaction it reads the items and trims the list, because its commit could not return large items.
+"""
+
+from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final
+from operator import itemgetter
+from typing import Any
 
-from gimmal import errors
 from gimmal.client import pops
-from gimmal.client.collections import lists
-from gimmal.client.commands import Key
-from gimmal.gateway.connection import Connection
+from gimmal.client.collections import lists, reads
+from gimmal.client.collections.reads import Window
+from gimmal.gateway.execution import while_connected
+from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError
-from gimmal.gateway.words import TTL_MAX_S, integer, options_of, score, value_of, word_of
-
-_SYNTAX_ERROR: Final = "ERR syntax error"
+from gimmal.gateway.words import WRONG_TYPE, at_least, integer, options_of, portions, value_of, wait_seconds, word_of
+from gimmal.gateway.work import Work
+from gimmal.store.collection import LIST
+from gimmal.store.lists import PUSH
+from gimmal.types import Command
+from gimmal.wire import limits
 
 
 def _one_of(word: bytes, *choices: str) -> Any:
     if (text := word.upper().decode(errors="replace")) not in choices:
-        raise ReplyError(f"{_SYNTAX_ERROR}: expected {' or '.join(choices)}")
+        raise ReplyError(f"ERR syntax error: expected {' or '.join(choices)}")
     return text
 
 
@@ -26,183 +33,187 @@ def _end(word: bytes) -> Any:
     return _one_of(word, "LEFT", "RIGHT")
 
 
-def _at_least(low: int, word: bytes, what: str) -> int:
-    if (number := integer(word)) < low:
-        raise ReplyError(f"ERR {what} is out of range, must be {'positive' if low == 0 else 'greater than 0'}")
-    return number
+def _word(work: Work, key: object, item: bytes) -> bytes | None:
+    """Return the word of a stored item. A pop calls this itself, so that it pushes back an item that has none."""
+    return word_of(reads.item_value(work.values, key, item))
 
 
-def _wait_s(word: bytes) -> float:
-    seconds = score(word, "ERR timeout is not a float or out of range")
-    if seconds < 0:
-        raise ReplyError("ERR timeout is negative")
-    return seconds if 0 < seconds <= TTL_MAX_S else math.inf
+async def _at_end(work: Work, key: bytes, count: int, *, is_right: bool) -> list[bytes]:
+    _, items = await work.read(reads.stored_items(work.commands, key, LIST, Window(stop=count, is_reverse=is_right)))
+    return items
 
 
-def _decoder(connection: Connection) -> pops.Decode:
-    """A pop makes the words itself, so that it pushes back an item that has none."""
-    decode = pops.decoder(connection.db._values)
-    return lambda key, data: word_of(decode(key, data))
+def _dropping(key: bytes, count: int, *, is_right: bool) -> Command:
+    return lists.ltrim(key, 0, -count - 1) if is_right else lists.ltrim(key, count, -1)
 
 
-def _popper(connection: Connection, count: int, *, is_right: bool) -> pops.Attempt:
-    return partial(pops.pop, connection.db._commands, _decoder(connection), count=count, is_right=is_right)
+async def _take(work: Work, keys: Sequence[bytes], attempt: pops.Attempt, wait_s: float) -> Any:
+    """Run a plain pop or move. Return (key, words) of the first list with items, or None."""
+    names = pops.names_of(keys)
+    if not wait_s:
+        return await work.connection.run(pops.from_first(work.commands, names, attempt))
+    return await while_connected(work, work.connection.run(pops.when_ready(work.commands, names, attempt, wait_s)))
 
 
-async def _take(connection: Connection, keys: list[Key], attempt: pops.Attempt, wait_s: float) -> Any:
-    """Return (key, words) of the first list with items, or None. A wait ends when the client closes the connection."""
-    db, keys = connection.db, pops.names_of(keys)
-    if not wait_s or connection.is_in_batch:
-        return await db._run_pages(pops.from_first(db._commands, keys, attempt), None)
-    taking = asyncio.ensure_future(db._run_pages(pops.when_ready(db._commands, keys, attempt, wait_s), None))
-    closing = asyncio.ensure_future(connection.input_ended.wait())
-    try:
-        await asyncio.wait([taking, closing], return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        closing.cancel()
-        taking.cancel()
-        await asyncio.wait([taking])  # it pushes back what it has popped
-    if taking.cancelled():
-        connection.has_quit = True  # its later requests may depend on an item
-        raise ReplyError("ERR the client has closed the connection during the wait")
-    return taking.result()
+async def _pop(
+    work: Work, keys: Sequence[bytes], count: int, wait_s: float, *, is_right: bool
+) -> tuple[bytes | None, list[Reply], list[Command]]:
+    """Return the name of the first list with items, up to `count` of them, and the writes that are still needed."""
+    database = await work.database()
+    if work.is_plain:
+        attempt = partial(pops.pop, work.commands, partial(_word, work), count=count, is_right=is_right)
+        if found := await _take(work, keys, attempt, wait_s):
+            return database.name_of(found[0]), found[1], []
+        return None, [], []
+    for key in keys:
+        if items := await _at_end(work, key, count, is_right=is_right):
+            words: list[Reply] = [_word(work, key, item) for item in items]
+            return database.name_of(key), words, [_dropping(key, len(items), is_right=is_right)]
+    return None, [], []
 
 
 # -- pushes and pops --------------------------------------------------------------------------------------------
 
 
-async def push(
-    connection: Connection, key: bytes, word: bytes, *more: bytes, is_right: bool, xx: bool = False
-) -> Reply:
+async def push(work: Work, key: bytes, word: bytes, *more: bytes, is_right: bool, xx: bool = False) -> Outcome:
     """Add items at one end and return the new length."""
-    items = map(value_of, (word, *more))
-    length: int = await connection.send(
-        lists.push(connection.db._values, key, items, is_right=is_right, xx=xx, ttl=None)
-    )
-    return length
+    parts = portions(list(map(value_of, (word, *more))))
+    commands = [lists.push(work.values, key, items, is_right=is_right, xx=xx, ttl=None) for items in parts]
+    return Writes(commands, itemgetter(-1), is_divisible=True)
 
 
-async def pop(connection: Connection, key: bytes, count: bytes | None = None, *, is_right: bool) -> Reply:
+async def pop(work: Work, key: bytes, count: bytes | None = None, *, is_right: bool) -> Outcome:
     """Remove and return one item, or an array of up to `count`."""
-    wanted = 1 if count is None else _at_least(0, count, "value")
+    wanted = 1 if count is None else at_least(0, count, "value")
     if not wanted:
-        return [] if await connection.db.llen(key) else NoArray()
-    words: list[Reply] = await connection.db._run_pages(_popper(connection, wanted, is_right=is_right)(key), None)
-    return next(iter(words), None) if count is None else words or NoArray()
+        return [] if await work.read(reads.count(work.commands, key, LIST)) else NoArray()
+    _, words, commands = await _pop(work, [key], wanted, 0.0, is_right=is_right)
+    return then(next(iter(words), None) if count is None else words or NoArray(), *commands)
 
 
-async def bpop(connection: Connection, key: bytes, second: bytes, *more: bytes, is_right: bool) -> Reply:
+async def bpop(work: Work, key: bytes, second: bytes, *more: bytes, is_right: bool) -> Outcome:
     """Wait for an item of one of several lists, and return its key with it. The last argument is the timeout."""
-    words = [key, second, *more]
-    found = await _take(connection, [*words[:-1]], _popper(connection, 1, is_right=is_right), _wait_s(words[-1]))
-    return NoArray() if found is None else [connection.database.name_of(found[0]), *found[1]]
+    arguments = [key, second, *more]
+    name, words, commands = await _pop(work, arguments[:-1], 1, wait_seconds(arguments[-1]), is_right=is_right)
+    return then([name, *words] if words else NoArray(), *commands)
 
 
-async def lmpop(connection: Connection, key_count: bytes, key: bytes, second: bytes, *more: bytes) -> Reply:
+async def lmpop(work: Work, key_count: bytes, key: bytes, second: bytes, *more: bytes) -> Outcome:
     """Return the first of several keys that has items, and an array of those that are removed."""
-    return await _pop_many(connection, (key_count, key, second, *more), 0.0)
+    return await _pop_many(work, (key_count, key, second, *more), None)
 
 
-async def blmpop(
-    connection: Connection, timeout: bytes, key_count: bytes, key: bytes, second: bytes, *more: bytes
-) -> Reply:
+async def blmpop(work: Work, timeout: bytes, key_count: bytes, key: bytes, second: bytes, *more: bytes) -> Outcome:
     """Wait for items; otherwise as LMPOP."""
-    return await _pop_many(connection, (key_count, key, second, *more), _wait_s(timeout))
+    return await _pop_many(work, (key_count, key, second, *more), timeout)
 
 
-async def _pop_many(connection: Connection, words: tuple[bytes, ...], wait_s: float) -> Reply:
-    end_at = 1 + _at_least(1, words[0], "numkeys")
-    if end_at >= len(words):
-        raise ReplyError(f"{_SYNTAX_ERROR}: expected LEFT or RIGHT after the keys")
-    count = _at_least(1, options_of(words[end_at + 1 :], (), (b"COUNT",)).get(b"COUNT", b"1"), "count")
-    attempt = _popper(connection, count, is_right=_end(words[end_at]) == "RIGHT")
-    found = await _take(connection, list(map(connection.database.key_of, words[1:end_at])), attempt, wait_s)
-    return NoArray() if found is None else [connection.database.name_of(found[0]), found[1]]
+async def _pop_many(work: Work, arguments: tuple[bytes, ...], timeout: bytes | None) -> Outcome:
+    end_at = 1 + at_least(1, arguments[0], "numkeys")
+    if end_at >= len(arguments):
+        raise ReplyError("ERR syntax error: expected LEFT or RIGHT after the keys")
+    is_right = _end(arguments[end_at]) == "RIGHT"
+    count = at_least(1, options_of(arguments[end_at + 1 :], (), (b"COUNT",)).get(b"COUNT", b"1"), "count")
+    keys = list(map((await work.database()).key_of, arguments[1:end_at]))
+    wait_s = 0.0 if timeout is None else wait_seconds(timeout)
+    name, words, commands = await _pop(work, keys, count, wait_s, is_right=is_right)
+    return then([name, words] if words else NoArray(), *commands)
 
 
 # -- moves ------------------------------------------------------------------------------------------------------
 
 
-async def lmove(connection: Connection, source: bytes, destination: bytes, src: bytes, dest: bytes) -> Reply:
+async def lmove(work: Work, source: bytes, destination: bytes, src: bytes, dest: bytes) -> Outcome:
     """Move an item from one end of a list to one end of another, and return it."""
-    return await _move(connection, source, destination, _end(src), _end(dest), 0.0)
+    return await _move(work, source, destination, _end(src), _end(dest), 0.0)
 
 
-async def blmove(
-    connection: Connection, source: bytes, destination: bytes, src: bytes, dest: bytes, timeout: bytes
-) -> Reply:
+async def blmove(work: Work, source: bytes, destination: bytes, src: bytes, dest: bytes, timeout: bytes) -> Outcome:
     """Wait for an item; otherwise as LMOVE."""
-    return await _move(connection, source, destination, _end(src), _end(dest), _wait_s(timeout))
+    return await _move(work, source, destination, _end(src), _end(dest), wait_seconds(timeout))
 
 
-async def rpoplpush(connection: Connection, source: bytes, destination: bytes) -> Reply:
+async def rpoplpush(work: Work, source: bytes, destination: bytes) -> Outcome:
     """Move the last item of a list to the left end of another, and return it."""
-    return await _move(connection, source, destination, "RIGHT", "LEFT", 0.0)
+    return await _move(work, source, destination, "RIGHT", "LEFT", 0.0)
 
 
-async def brpoplpush(connection: Connection, source: bytes, destination: bytes, timeout: bytes) -> Reply:
+async def brpoplpush(work: Work, source: bytes, destination: bytes, timeout: bytes) -> Outcome:
     """Wait for an item; otherwise as RPOPLPUSH."""
-    return await _move(connection, source, destination, "RIGHT", "LEFT", _wait_s(timeout))
+    return await _move(work, source, destination, "RIGHT", "LEFT", wait_seconds(timeout))
 
 
-async def _move(connection: Connection, source: bytes, destination: bytes, src: str, dest: str, wait_s: float) -> Reply:
-    attempt = pops.mover(connection.db._commands, _decoder(connection), destination, src, dest)
-    found = await _take(connection, [source], attempt, wait_s)
-    if found is None:
-        return NoArray() if wait_s and not connection.is_in_batch else None
-    word: Reply = found[1][0]
-    return word
+async def _move(work: Work, source: bytes, destination: bytes, src: str, dest: str, wait_s: float) -> Outcome:
+    if work.is_plain:
+        attempt = pops.mover(work.commands, partial(_word, work), destination, src, dest)
+        found = await _take(work, [source], attempt, wait_s)
+        word: Reply = found[1][0] if found else NoArray() if wait_s else None
+        return word
+    items = await _at_end(work, source, 1, is_right=src == "RIGHT")
+    if not items:
+        return None
+    if await work.read(reads.kind_of(work.commands, destination)) not in (None, LIST):
+        raise ReplyError(WRONG_TYPE)
+    # In this order, a list that is rotated never becomes empty, and so keeps its expiry time.
+    pushing = PUSH, destination, tuple(items), 0, dest == "RIGHT", False
+    return then(_word(work, source, items[0]), pushing, _dropping(source, 1, is_right=src == "RIGHT"))
 
 
 # -- any place of a list ----------------------------------------------------------------------------------------
 
 
-async def llen(connection: Connection, key: bytes) -> Reply:
-    """Return the number of items."""
-    return await connection.db.llen(key)
-
-
-async def lrange(connection: Connection, key: bytes, first: bytes, last: bytes) -> Reply:
+async def lrange(work: Work, key: bytes, first: bytes, last: bytes) -> list[Reply]:
     """Return the items in a range of indexes."""
-    return [word_of(item) for item in await connection.db.lrange(key, integer(first), integer(last))]
+    window = reads.by_rank(integer(first), integer(last))
+    _, items = await work.read(reads.stored_items(work.commands, key, LIST, window))
+    return [_word(work, key, item) for item in items]
 
 
-async def lindex(connection: Connection, key: bytes, index: bytes) -> Reply:
+async def lindex(work: Work, key: bytes, index: bytes) -> Reply:
     """Return the item at an index."""
-    return word_of(await connection.db.lindex(key, integer(index)))
+    return word_of(await work.read(lists.lindex(work.commands, work.values, key, integer(index), None)))
 
 
-async def lpos(connection: Connection, key: bytes, word: bytes, *rest: bytes) -> Reply:
+async def lpos(work: Work, key: bytes, word: bytes, *rest: bytes) -> Reply:
     """Return the index of an item, or with COUNT an array of indexes."""
     options = options_of(rest, (), (b"RANK", b"COUNT", b"MAXLEN"))
     rank, count, maxlen = (
         integer(options[name]) if name in options else None for name in (b"RANK", b"COUNT", b"MAXLEN")
     )
-    found: Reply = await connection.db.lpos(key, value_of(word), rank, count, maxlen)
+    search = lists.lpos(work.commands, work.values, key, value_of(word), rank=rank, count=count, maxlen=maxlen)
+    found: Reply = await work.read(search)
     return found
 
 
-async def lset(connection: Connection, key: bytes, index: bytes, word: bytes) -> Reply:
+async def lset(work: Work, key: bytes, index: bytes, word: bytes) -> Outcome:
     """Replace the item at an index."""
-    call = connection.db._commands.one(lists.lset(connection.db._values, key, integer(index), value_of(word)))
-    try:
-        await connection.db._run(call, None)
-    except errors.InvalidArgument:
-        raise ReplyError("ERR index out of range" if await connection.db.exists(key) else "ERR no such key") from None
-    return OK
+    work.isolate()
+    length = await work.read(reads.count(work.commands, key, LIST))
+    if not length:
+        raise ReplyError("ERR no such key")
+    if not -length <= integer(index) < length:
+        raise ReplyError("ERR index out of range")
+    return then(OK, lists.lset(work.values, key, integer(index), value_of(word)))
 
 
-async def linsert(connection: Connection, key: bytes, where: bytes, pivot: bytes, word: bytes) -> Reply:
+async def linsert(work: Work, key: bytes, where: bytes, pivot: bytes, word: bytes) -> Outcome:
     """Add an item beside another, and return the new length; -1 without that item, 0 without the key."""
-    return await connection.db.linsert(key, _one_of(where, "BEFORE", "AFTER"), value_of(pivot), value_of(word))
+    side = _one_of(where, "BEFORE", "AFTER")
+    return Writes([lists.linsert(work.values, key, side, value_of(pivot), value_of(word))])
 
 
-async def lrem(connection: Connection, key: bytes, count: bytes, word: bytes) -> Reply:
+async def lrem(work: Work, key: bytes, count: bytes, word: bytes) -> Outcome:
     """Remove equal items and return their number."""
-    return await connection.db.lrem(key, integer(count), value_of(word))
+    command = lists.lrem(work.values, key, max(integer(count), -limits.INTEGER_MAX), value_of(word))
+    if work.is_plain:
+        return await work.connection.run(lists.remove_all(work.commands, command))
+    return Writes([command], lambda results: results[0][1])
 
 
-async def ltrim(connection: Connection, key: bytes, first: bytes, last: bytes) -> Reply:
+async def ltrim(work: Work, key: bytes, first: bytes, last: bytes) -> Outcome:
     """Keep only the items in a range of indexes."""
-    await connection.db.ltrim(key, integer(first), integer(last))
+    command = lists.ltrim(key, integer(first), integer(last))
+    if not work.is_plain:
+        return then(OK, command)
+    await work.connection.run(lists.trim_all(work.commands, command))
     return OK

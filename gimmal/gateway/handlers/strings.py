@@ -1,30 +1,54 @@
-"""Commands on strings and counters. Each command on one key is atomic."""
+"""Commands on strings and counters."""
 
-import decimal
-import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Any
 
+from gimmal.client.collections import reads
+from gimmal.client.commands import encode_key
+from gimmal.client.core.calls import Call
 from gimmal.errors import WrongType
-from gimmal.gateway.connection import Connection
-from gimmal.gateway.handlers.keys import expire_in
-from gimmal.gateway.handlers.versions import attempts, contended, rewrite
+from gimmal.gateway.handlers.keys import deletion, expiry
+from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, Reply, ReplyError
-from gimmal.gateway.words import TIME_UNITS, has_word, integer, one_of, options_of, seconds_until, value_of, word_of
+from gimmal.gateway.words import (
+    TIME_UNITS,
+    WRONG_TYPE,
+    decimal_sum,
+    has_word,
+    integer,
+    one_of,
+    options_of,
+    pairs_of,
+    seconds_until,
+    value_of,
+    word_of,
+)
+from gimmal.gateway.work import Work
+from gimmal.store import keys as kv
+from gimmal.types import Command
 
-_FLOAT: Final = re.compile(rb"[-+]?(\d{1,400}(\.\d{0,400})?|\.\d{1,400})([eE][-+]?\d{1,3})?")
-_FLOATS: Final = decimal.Context(prec=19, Emin=-308, Emax=308, traps=[])
+
+def _command(call: Call[Any]) -> Command:
+    return call.parts[0][1]
 
 
-async def get(connection: Connection, key: bytes) -> bytes | None:
+def _setting(work: Work, key: bytes, word: bytes, **options: Any) -> Command:
+    return _command(work.commands.set(key, value_of(word), **options))
+
+
+async def get(work: Work, key: bytes) -> bytes | None:
     """Return a value."""
-    return word_of(await connection.db.get(key))
+    return word_of(await work.read(work.commands.get(key, None, "linearizable")))
 
 
-async def mget(connection: Connection, key: bytes, *more: bytes) -> Reply:
+async def mget(work: Work, key: bytes, *more: bytes) -> Reply:
     """Return several values. As in Redis, a value of another type is nil."""
+    keys = dict.fromkeys((key, *more))
+    call = work.commands.get_many(keys, "linearizable")
+    if len(call.parts) > 1:
+        work.isolate_reads(keys)
     try:
-        found = await connection.db.get_many({key, *more})
+        found = await work.read(call)
     except WrongType as error:
         if other := next((one for one in error.failed.values() if not isinstance(one, WrongType)), None):
             raise other from None
@@ -33,142 +57,109 @@ async def mget(connection: Connection, key: bytes, *more: bytes) -> Reply:
     return [word_by_key.get(name) for name in (key, *more)]
 
 
-async def strlen(connection: Connection, key: bytes) -> Reply:
+async def strlen(work: Work, key: bytes) -> Reply:
     """Return the length of a value."""
-    return len(await get(connection, key) or b"")
+    return len(await get(work, key) or b"")
 
 
-async def getrange(connection: Connection, key: bytes, first: bytes, last: bytes) -> Reply:
+async def getrange(work: Work, key: bytes, first: bytes, last: bytes) -> Reply:
     """Return a part of a value, with both ends. Negative positions count from its end."""
-    return (await get(connection, key) or b"")[integer(first) : integer(last) + 1 or None]
+    start, end = integer(first), integer(last)
+    word = await get(work, key) or b""
+    if end < start < 0:
+        return b""
+    return word[start : max(0, end + len(word) if end < 0 else end) + 1]
 
 
-async def set_(connection: Connection, key: bytes, word: bytes, *rest: bytes) -> Reply:
+async def set_(work: Work, key: bytes, word: bytes, *rest: bytes) -> Outcome:
     """Set a key. Return OK, nil if the condition is not met, or with GET the previous value."""
     options = options_of(rest, (b"NX", b"XX", b"GET", b"KEEPTTL"), TIME_UNITS)
     condition, ttl = one_of(options, b"NX", b"XX"), _ttl_in(options)
-    db, value, keep_ttl = connection.db, value_of(word), b"KEEPTTL" in options
     has_expired = ttl is not None and ttl <= 0
+    flags = {"nx": condition == b"NX", "xx": condition == b"XX", "keep_ttl": b"KEEPTTL" in options}
+    write = deletion(key) if has_expired else _setting(work, key, word, ttl=ttl, **flags)
     if b"GET" not in options and not has_expired:
-        is_set = await db.set(key, value, ttl=ttl, keep_ttl=keep_ttl, nx=condition == b"NX", xx=condition == b"XX")
-        return OK if is_set else None
-    async for stored, version in attempts(connection, key):
-        old = word_of(stored) if b"GET" in options else None
-        if condition == (b"NX" if version else b"XX"):
-            return old
-        if has_expired:
-            is_set = not version or await db.delete(key, if_version=version)
-        else:
-            is_set = await db.set(key, value, ttl=ttl, keep_ttl=keep_ttl, if_version=version)
-        if is_set:
-            return old if b"GET" in options else OK
-    raise contended()
+        return Writes([write], lambda results: OK if results[0] else None)
+    work.isolate()
+    found = await work.read(reads.header(work.commands, key))
+    if b"GET" in options and found is not None and found.kind:
+        raise ReplyError(WRONG_TYPE)
+    old = word_of(found.value) if b"GET" in options and found is not None else None
+    if condition == (b"XX" if found is None else b"NX"):
+        return old
+    return then(old if b"GET" in options else OK, write)
 
 
-async def setex(unit: bytes, connection: Connection, key: bytes, ttl: bytes, word: bytes) -> Reply:
+async def setex(unit: bytes, work: Work, key: bytes, ttl: bytes, word: bytes) -> Outcome:
     """Set a key with a time to live."""
-    return await set_(connection, key, word, unit, ttl)
+    return await set_(work, key, word, unit, ttl)
 
 
-async def setnx(connection: Connection, key: bytes, word: bytes) -> Reply:
+async def setnx(work: Work, key: bytes, word: bytes) -> Outcome:
     """Set a key; return 0 if it exists."""
-    return await connection.db.set(key, value_of(word), nx=True)
+    return Writes([_setting(work, key, word, nx=True)])
 
 
-async def mset(connection: Connection, key: bytes, word: bytes, *more: bytes) -> Reply:
-    """Set several keys, atomically for each partition."""
-    if len(more) % 2:
-        raise ReplyError("ERR wrong number of arguments for 'mset' command")
-    pairs = [(key, word), *zip(more[::2], more[1::2], strict=True)]
-    await connection.db.set_many({name: value_of(given) for name, given in pairs})
-    return OK
+async def mset(work: Work, key: bytes, word: bytes, *more: bytes) -> Outcome:
+    """Set several keys."""
+    pairs = dict(pairs_of("mset", (key, word, *more)))
+    return Writes([_setting(work, name, given) for name, given in pairs.items()], lambda _: OK, is_divisible=True)
 
 
-async def getset(connection: Connection, key: bytes, word: bytes) -> Reply:
+async def getset(work: Work, key: bytes, word: bytes) -> Outcome:
     """Set a key and return its previous value."""
-    return await set_(connection, key, word, b"GET")
+    return await set_(work, key, word, b"GET")
 
 
-async def getdel(connection: Connection, key: bytes) -> Reply:
+async def getdel(work: Work, key: bytes) -> Outcome:
     """Delete a key and return its value."""
-    async for stored, version in attempts(connection, key):
-        old = word_of(stored)
-        if not version or await connection.db.delete(key, if_version=version):
-            return old
-    raise contended()
+    work.isolate()
+    old = await get(work, key)
+    return None if old is None else then(old, deletion(key))
 
 
-async def delex(connection: Connection, key: bytes, *rest: bytes) -> Reply:
+async def delex(work: Work, key: bytes, *rest: bytes) -> Outcome:
     """Delete a key, with IFEQ only if it has this value; return whether it was deleted."""
-    expected = options_of(rest, (), (b"IFEQ",)).get(b"IFEQ")
-    if expected is None:
-        return await connection.db.delete(key)
-    return await delete_if_equal(connection, key, expected)
+    if (expected := options_of(rest, (), (b"IFEQ",)).get(b"IFEQ")) is not None:
+        work.isolate()
+        if await get(work, key) != expected:
+            return 0
+    return Writes([deletion(key)])
 
 
-async def delete_if_equal(connection: Connection, key: bytes, expected: bytes) -> bool:
-    """Delete a key if it has this value; return whether it was deleted."""
-    async for stored, version in attempts(connection, key):
-        if word_of(stored) != expected:
-            return False
-        if await connection.db.delete(key, if_version=version):
-            return True
-    raise contended()
-
-
-async def getex(connection: Connection, key: bytes, *rest: bytes) -> Reply:
+async def getex(work: Work, key: bytes, *rest: bytes) -> Outcome:
     """Return a value, and change its expiry."""
     options = options_of(rest, (b"PERSIST",), TIME_UNITS)
     ttl = _ttl_in(options)
-    async for stored, version in attempts(connection, key):
-        old = word_of(stored)
-        if old is None or not options:
-            return old
-        if ttl is None:  # `persist` has no condition
-            is_changed = await rewrite(connection, key, stored, version, None)
-        else:
-            is_changed = await expire_in(connection, key, ttl, version)
-        if is_changed:
-            return old
-    raise contended()
+    work.isolate()
+    old = await get(work, key)
+    if old is None or not options:
+        return old
+    return then(old, (kv.PERSIST, encode_key(key)) if ttl is None else expiry(key, ttl))
 
 
-async def append(connection: Connection, key: bytes, word: bytes) -> Reply:
+async def append(work: Work, key: bytes, word: bytes) -> Outcome:
     """Append to a value and return its length."""
-    async for stored, version in attempts(connection, key):
-        new = (word_of(stored) or b"") + word
-        if await connection.db.set(key, value_of(new), keep_ttl=True, if_version=version):
-            return len(new)
-    raise contended()
+    work.isolate()
+    new = (await get(work, key) or b"") + word
+    return then(len(new), _setting(work, key, new, keep_ttl=True))
 
 
-async def incr(sign: int, connection: Connection, key: bytes) -> Reply:
-    """Add 1 or -1 to a counter and return it."""
-    return await connection.db.incr(key, sign)
-
-
-async def incrby(sign: int, connection: Connection, key: bytes, amount: bytes) -> Reply:
+async def incrby(sign: int, work: Work, key: bytes, amount: bytes) -> Outcome:
     """Add to a counter, or subtract from it, and return it."""
-    return await connection.db.incr(key, sign * integer(amount))
+    return Writes([_command(work.commands.incr(key, sign * integer(amount)))])
 
 
-async def incrbyfloat(connection: Connection, key: bytes, amount: bytes) -> Reply:
-    """Add to a decimal number of up to 19 significant digits and return it."""
-    async for stored, version in attempts(connection, key):
-        old = word_of(stored)
-        total = _FLOATS.add(_decimal(b"0" if old is None else old), _decimal(amount))
-        if not total.is_finite():
-            raise ReplyError("ERR increment would produce NaN or Infinity")
-        new = f"{_FLOATS.normalize(total):f}".encode()
-        if await connection.db.set(key, value_of(new), keep_ttl=True, if_version=version):
-            return new
-    raise contended()
+async def incr(sign: int, work: Work, key: bytes) -> Outcome:
+    """Add 1 or -1 to a counter and return it."""
+    return await incrby(sign, work, key, b"1")
 
 
-def _decimal(word: bytes) -> decimal.Decimal:
-    if not _FLOAT.fullmatch(word):
-        raise ReplyError("ERR value is not a valid float")
-    return decimal.Decimal(word.decode())
+async def incrbyfloat(work: Work, key: bytes, amount: bytes) -> Outcome:
+    """Add to a decimal number and return it."""
+    work.isolate()
+    new = decimal_sum(await get(work, key), amount)
+    return then(new, _setting(work, key, new, keep_ttl=True))
 
 
 def _ttl_in(options: Mapping[bytes, bytes]) -> float | None:

@@ -85,7 +85,7 @@ class LockWaits:
         _, token, _, hold_ms = command
         if not hold_ms:
             self.end_reservation(partition, token)
-            self._replies.add(caller.peer, number, False)
+            self._replies.add(caller.peer, number, result=False)
             self.resume_released()
         elif (lock := self._first_taken(replica, command)) is not None:
             self._delay(lock, caller, operation)
@@ -123,7 +123,7 @@ class LockWaits:
         """Answer a PREPARE with the step that needs a lock, or a RESERVE with False."""
         number, _, _, _, _, prepare = operation
         if prepare[0] == RESERVE:
-            self._replies.add(caller.peer, number, False)
+            self._replies.add(caller.peer, number, result=False)
             return
         index = next(at for at, step in enumerate(prepare[-1]) if lock in locks_of((step,)))
         self._replies.add(caller.peer, number, vote_against(index, LOCKED))

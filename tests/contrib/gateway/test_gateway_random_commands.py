@@ -14,7 +14,7 @@ import pytest
 from gimmal.gateway.resp import encode
 from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
-from tests.contrib.gateway_process import gateway
+from tests.contrib.gateway.gateway_process import gateway
 from tests.integration.waiting import wait_until
 
 pytestmark = [

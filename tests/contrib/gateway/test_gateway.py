@@ -3,8 +3,6 @@
 import asyncio
 import contextlib
 import re
-import socket
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from pathlib import Path
@@ -15,69 +13,26 @@ import pytest
 import redis
 from django_redis.cache import RedisCache
 from django_redis.client import DefaultClient
-from redis.backoff import NoBackoff
-from redis.exceptions import LockNotOwnedError, NoScriptError
-from redis.lock import Lock
-from redis.retry import Retry
+from redis.exceptions import LockNotOwnedError
 
 import gimmal
 from gimmal.cli import main
-from gimmal.client.collections import reads
 from gimmal.gateway.databases import PAGE_KEYS_MAX, SCANS_MAX, Database
-from gimmal.gateway.dispatch import Dispatcher, error_text
-from gimmal.gateway.handlers import channels, scripts
-from gimmal.gateway.resp import encode
+from gimmal.gateway.handlers import channels
+from gimmal.gateway.outcomes import error_text
 from gimmal.gateway.settings import Settings
 from gimmal.hashing import key_slot
 from gimmal.security.key_files import cluster_key_text
 from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
-from tests.contrib.gateway_process import gateway
+from tests.contrib.gateway.gateway_process import gateway
+from tests.contrib.gateway.talking import assert_replies, connect, exchange, raw, requests
 from tests.doc_pages import ROOT
 from tests.integration.waiting import wait_until
 
 PASSWORD = "0123456789abcdef"
 MIB = b"x" * 2**20
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(nodes=1, partitions=16) as cluster:
-        yield cluster
-
-
-@pytest.fixture(scope="module")
-def port(cluster: LocalCluster) -> Iterator[int]:
-    with gateway(cluster.seeds) as port:
-        yield port
-
-
-@pytest.fixture
-def client(port: int) -> Iterator[Any]:
-    with connect(port) as client:
-        client.flushall()
-        yield client
-
-
-def connect(port: int, **options: Any) -> Any:
-    return redis.Redis("127.0.0.1", port, socket_timeout=60, retry=Retry(NoBackoff(), 0), **options)
-
-
-def raw(port: int) -> socket.socket:
-    return socket.create_connection(("127.0.0.1", port), timeout=60)
-
-
-def requests(script: str) -> bytes:
-    return b"".join(encode(command.encode().split(b" "), 2) for command in script.split("; "))
-
-
-def exchange(port: int, data: bytes) -> str:
-    """Send bytes, and return all lines of the replies with `|` between them."""
-    with raw(port) as connection, connection.makefile("rb") as replies:
-        connection.sendall(data)
-        connection.shutdown(socket.SHUT_WR)
-        return "|".join(replies.read().decode().splitlines())
 
 
 def test_a_blocked_pop_takes_no_item_for_a_client_that_has_left(client: Any, port: int) -> None:
@@ -108,7 +63,11 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
 @pytest.mark.parametrize(
     ("script", "replies"),
     [
-        ("XADD a 1; ping", "-ERR unknown command 'XADD': the gimmal gateway has...|+PONG"),
+        ("GEOADD a 1; ping", "-ERR unknown command 'GEOADD': the gimmal gateway has only...|+PONG"),
+        (
+            "XGROUP CREATE a b $; FCALL f 0; FT.SEARCH a",
+            "-ERR ...no consumer groups...|-ERR ...no functions...|-ERR ...no modules",
+        ),
         ("CLIENT KILL a", "-ERR unknown command 'CLIENT KILL'..."),
         ("X\r\n+OK", "-ERR unknown command..."),
         ("GET; GET a b; MSET a 1 b", "-ERR wrong number...|-ERR wrong number...|-ERR wrong number..."),
@@ -135,7 +94,7 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
         ("INCRBYFLOAT a 0.1; INCRBYFLOAT a 0.2; INCRBYFLOAT a 99.7; INCR a", "$3|0.1|$3|0.3|$3|100|:101"),
         ("INCRBYFLOAT a nan; INCRBYFLOAT a 1e999", "-ERR ...valid float|-ERR ...Infinity"),
         ("MULTI; SET a x; INCR a; GET a; EXEC", "+OK|+QUEUED|+QUEUED|+QUEUED|*3|+OK|-ERR value...|$1|x"),
-        ("MULTI; SET a 1; XADD b c; EXEC; GET a", "+OK|+QUEUED|-ERR unknown...|-EXECABORT...|$-1"),
+        ("MULTI; SET a 1; GEOADD b c; EXEC; GET a", "+OK|+QUEUED|-ERR unknown...|-EXECABORT...|$-1"),
         ("MULTI; BLPOP a 0; BLMOVE a b LEFT LEFT 0; EXEC", "+OK|+QUEUED|+QUEUED|*2|*-1|$-1"),
         ("BLPOP a 0; SET b 1", "-ERR the client has closed the connection..."),
         ("SELECT 1; RPUSH a x; LMPOP 2 b a LEFT; LSET a 0 y", "+OK|:1|*2|$1|a|*1|$1|x|-ERR no such key"),
@@ -146,18 +105,18 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
         ),
         ("SADD a x; EXPIRE a 500 NX; EXPIRE a 200 GT; SCARD a; SET a 1 EXAT 1; TYPE a", ":1|:1|:0|:1|+OK|+none"),
         ("SADD a x; HSET b x 1; SET c 1; SCAN 0 TYPE HASH COUNT 99; TYPE a", ":1|:1|+OK|*2|$1|0|*1|$1|b|+set"),
-        ("ZCOUNT a (1 2; ZRANGE a - + BYLEX", "-ERR ... no exclusive bounds...|-ERR ... no option 'BYLEX'..."),
+        ("ZADD a 1 x 2 y; ZCOUNT a (1 2; ZRANGE a - + BYLEX", ":2|:1|-ERR ... no option 'BYLEX'..."),
         (
             "ZADD a nan x; ZADD a 1e999 x; ZADD a NX CH; HSET a x 1 y",
-            "-ERR value...|-ERR value...|-ERR wrong...|-ERR wrong...",
+            "-ERR value...|-ERR value...|-ERR syntax...|-ERR wrong...",
         ),
         ("ZADD a -inf x 2.0 y; ZRANGE a 0 -1 WITHSCORES", ":2|*4|$1|x|$4|-inf|$1|y|$1|2"),
-        pytest.param(f"SADD a {' '.join(map(str, range(1_001)))}; EXISTS a", "-ERR ...1000 members...|:0", id="many"),
-        ("GET ; QUIT; PING", "-ERR InvalidArgument...|+OK"),
+        pytest.param(f"SADD a {' '.join(map(str, range(1_001)))}; SCARD a", ":1001|:1001", id="many"),
+        ("GET ; QUIT; PING", "-ERR ...empty name|+OK"),
     ],
 )
 def test_replies(port: int, script: str, replies: str) -> None:
-    assert re.fullmatch(re.escape(replies).replace(r"\.\.\.", "[^|]*"), exchange(port, requests(script)))
+    assert_replies(port, script, replies)
 
 
 def test_inline_commands_have_the_quotes_of_redis(port: int, client: Any) -> None:
@@ -229,22 +188,6 @@ def test_concurrent_changes_are_atomic(client: Any) -> None:
         assert client.ttl("a") > 9 * 3600
 
 
-def test_only_known_scripts_run(client: Any) -> None:
-    digest = client.script_load(Lock.LUA_RELEASE_SCRIPT)
-    assert client.script_exists(digest.upper(), "0" * 40) == [True, False]
-    client.set("a", "token")
-    changed = Lock.LUA_RELEASE_SCRIPT + " "
-    for run in client.script_load, lambda text: client.eval(text, 1, "a", "token"):
-        with pytest.raises(redis.ResponseError, match=r"unknown script [0-9a-f]{40}: the gimmal gateway has no Lua"):
-            run(changed)
-    with pytest.raises(NoScriptError):
-        client.evalsha("0" * 40, 1, "a", "token")
-    for arguments in (0, "a", "token"), (2, "a", "token"), (1, "a"), (1,), (1, "a", "token", "more"):
-        with pytest.raises(redis.ResponseError, match="wrong number of arguments"):
-            client.evalsha(digest, *arguments)
-    assert [client.eval(Lock.LUA_RELEASE_SCRIPT, 1, "a", token) for token in ("other", "token", "token")] == [0, 1, 0]
-
-
 @pytest.mark.usefixtures("client")
 def test_the_lock_of_redis_py_has_one_holder(port: int) -> None:
     with connect(port, db=1) as client, ThreadPoolExecutor(5) as pool:
@@ -265,27 +208,6 @@ def test_concurrent_extensions_of_a_lock_all_count(client: Any) -> None:
         assert 500 < client.ttl("lock") <= 1000
 
 
-@pytest.mark.parametrize(
-    ("text", "arguments"),
-    [(Lock.LUA_RELEASE_SCRIPT, []), (Lock.LUA_EXTEND_SCRIPT, [b"5", b"1"]), (Lock.LUA_REACQUIRE_SCRIPT, [b"5"])],
-    ids=["release", "extend", "reacquire"],
-)
-def test_a_script_leaves_a_lock_that_changes_its_holder_meanwhile(
-    cluster: LocalCluster, text: str, arguments: list[bytes]
-) -> None:
-    async def check() -> None:
-        async with gimmal.connect_async(cluster.seeds, timeout=30) as db:
-            await db.set("lock", b"first", ttl=600)
-            outdated = await db._run(reads.header(db._commands, "lock"), None)
-            await db.set("lock", b"second", ttl=600)
-            found = [outdated, await db._run(reads.header(db._commands, "lock"), None)]
-            connection = mock.Mock(db=db, database=Database(db), run=mock.AsyncMock(side_effect=found))
-            assert not await scripts.eval_(connection, text.encode(), b"1", b"lock", b"first", *arguments)
-            assert (await db.get("lock"), await db.ttl("lock") > 300) == (b"second", True)
-
-    asyncio.run(check())
-
-
 def test_a_lock_without_a_lease_cannot_be_extended(client: Any) -> None:
     with client.lock("lock", timeout=600) as lock:
         client.persist("lock")
@@ -293,16 +215,6 @@ def test_a_lock_without_a_lease_cannot_be_extended(client: Any) -> None:
             lock.extend(600)
         assert lock.reacquire()
         assert client.ttl("lock") > 0
-
-
-def test_a_lease_of_0_ends_a_lock_only_with_the_scripts_of_earlier_versions(client: Any) -> None:
-    for text, earlier, arguments in (
-        (Lock.LUA_EXTEND_SCRIPT, "a4e8783852e6b949f9ef3a97212805108459a890", (0, 1)),
-        (Lock.LUA_REACQUIRE_SCRIPT, "1cac51482acf5858da00f6d685d68f886cd6b6b2", (0,)),
-    ):
-        client.set("lock", "token", ex=600)
-        assert (client.eval(text, 1, "lock", "token", *arguments), client.exists("lock")) == (1, 1)
-        assert (client.evalsha(earlier, 1, "lock", "token", *arguments), client.exists("lock")) == (1, 0)
 
 
 def django_redis_client(port: int) -> Any:
@@ -321,22 +233,6 @@ def test_each_increment_of_django_redis_counts(port: int) -> None:
         assert sorted(pool.map(cache.decr, ["hits"] * 30)) == list(range(30))
         cache.set("large", 2**63 - 1)
         assert cache.incr("large") == 2**63
-
-
-@pytest.mark.parametrize(
-    ("error", "is_disconnected"),
-    [
-        (gimmal.OperationTimeout("late", maybe_applied=True), True),
-        (gimmal.OperationTimeout("late", maybe_applied=False), True),
-        (gimmal.NotAnInteger("text"), False),
-    ],
-)
-def test_django_redis_gets_no_error_reply_for_a_failure_of_the_cluster(error: Exception, is_disconnected: bool) -> None:
-    connection = mock.Mock()
-    connection.db.incr.side_effect = error
-    with pytest.raises(type(error)):
-        asyncio.run(scripts._count(connection, b"hits", b"1", creates=False))
-    assert connection.disconnect.called == is_disconnected
 
 
 def test_a_scan_continues_on_another_connection_until_it_is_dropped(port: int, client: Any) -> None:
@@ -395,19 +291,6 @@ def test_a_subscriber_that_does_not_read_is_disconnected(port: int, client: Any)
         assert b"subscribe" in subscriber.recv(100)
         assert client.publish("large", MIB) == 1
         assert any(client.publish("large", MIB) == 0 for _ in range(300))
-
-
-def test_other_connections_are_served_during_a_batch() -> None:
-    async def check() -> None:
-        dispatcher = Dispatcher(mock.Mock(protocol=2, is_subscriber_only=False))
-        for name in [b"MULTI", *[b"PING"] * 100]:
-            await dispatcher.reply_to([name])
-        batch = asyncio.create_task(dispatcher.reply_to([b"EXEC"]))
-        await asyncio.sleep(0)
-        assert not batch.done()
-        assert (await batch).count(b"PONG") == 100
-
-    asyncio.run(check())
 
 
 def test_a_write_that_may_be_applied_is_not_retried() -> None:

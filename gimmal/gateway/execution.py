@@ -1,0 +1,161 @@
+"""Executes requests until they have a reply: it repeats a transaction after a conflict, and waits for blocked commands.
+
+Redis has no conflicts, because it runs one command at a time. So only a key of WATCH may end a transaction here. After
+any other conflict the next attempt first reserves its keys, and other writers then wait for it.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Mapping, Sequence
+from random import SystemRandom
+from typing import Any, Final, TypeVar
+
+from gimmal import errors
+from gimmal.client.keys.watch import KeyWatch
+from gimmal.client.transactions.commit import PlacedStep, TooManyPartitions
+from gimmal.client.transactions.reservations import Reservation
+from gimmal.client.transactions.stamps import validation
+from gimmal.gateway.connection import Connection
+from gimmal.gateway.layouts import LEASE_S
+from gimmal.gateway.lua import ScriptAborted
+from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Request, Writes
+from gimmal.gateway.resp import REPLY_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported, encode, too_large
+from gimmal.gateway.words import WRONG_TYPE
+from gimmal.gateway.work import OVER_LIMIT, Work
+from gimmal.timing.backoff import backoff_s
+
+_T = TypeVar("_T")
+
+_ATTEMPTS_MAX: Final = 32
+"""Only a transaction that takes longer than the longest reservation, or gets none, needs more than a few."""
+
+_PAUSE_FIRST_S: Final = 0.001
+_PAUSE_MAX_S: Final = 0.2
+_RNG: Final = SystemRandom()
+
+
+async def execute_plain(connection: Connection, request: Request) -> Reply:
+    """Return the reply to a command outside MULTI.
+
+    Raises:
+        ReplyError, GimmalError: the command has exceeded a limit, or the cluster has failed.
+    """
+    work, (outcome,) = await _until_committed(connection, [request], is_plain=True, watched={})
+    if isinstance(outcome, Blocked):
+        return await _wait(work, outcome)
+    reply: Reply = outcome
+    return reply
+
+
+async def execute_block(
+    connection: Connection, requests: Sequence[Request], watched: Mapping[bytes, PlacedStep]
+) -> list[Reply]:
+    """Return the replies to the commands of one transaction; `NoArray` if a watched key has changed.
+
+    Raises:
+        ReplyError, GimmalError: as for `execute_plain`. Nothing is applied, unless an `OperationTimeout` says so.
+    """
+    _, replies = await _until_committed(connection, requests, is_plain=False, watched=watched)
+    return replies
+
+
+async def _until_committed(
+    connection: Connection, requests: Sequence[Request], *, is_plain: bool, watched: Mapping[bytes, PlacedStep]
+) -> tuple[Work, list[Any]]:
+    contended: dict[bytes, None] = {}
+    for attempt in range(_ATTEMPTS_MAX):
+        work = Work(connection, is_plain=is_plain, watched=watched)
+        reservation = Reservation(work.commands, contended)
+        try:
+            if attempt:
+                await connection.run(reservation.take(attempt))
+            return work, await _attempt(work, requests, reservation, is_first=not attempt)
+        except errors.Conflict:
+            if watched and not await connection.run(validation(watched.values())):
+                return work, NoArray()
+            if not work.keys:
+                raise  # a plain read of a large collection that keeps changing
+            contended |= dict.fromkeys(work.keys)
+        finally:
+            if attempt:
+                await connection.run(reservation.release())
+        if attempt:
+            await asyncio.sleep(backoff_s(attempt - 1, _PAUSE_FIRST_S, _PAUSE_MAX_S, _RNG))
+    raise errors.Overloaded(
+        f"the keys could not be reserved for long enough in {_ATTEMPTS_MAX} attempts; nothing was applied: retry"
+    )
+
+
+async def _attempt(work: Work, requests: Sequence[Request], reservation: Reservation, *, is_first: bool) -> list[Any]:
+    replies, size_bytes = [], 0
+    try:
+        for request in requests:
+            outcome = await work.outcome_of(request)
+            replies.append(work.defer(outcome))
+            if len(requests) > 1:
+                if (size_bytes := size_bytes + _size_of(outcome)) > REPLY_BYTES_MAX:
+                    raise too_large()
+                await asyncio.sleep(0)  # commands such as PING never wait
+        await work.commit(reservation.new_id)
+    except OVER_LIMIT as error:
+        # Reads that do not fit together may have misled a script. But one that never ends must not run again and again.
+        if is_first and not await work.has_right_reads():
+            raise errors.Conflict("a key has changed since it was read") from None
+        raise (error if isinstance(error, ScriptAborted) else _over_limit(error, work)) from None
+    await _check_layouts(work)
+    return [reply() for reply in replies]
+
+
+def _size_of(outcome: Outcome) -> int:
+    return 0 if isinstance(outcome, Writes | Publication | Blocked) else len(encode(outcome, 2))
+
+
+def _over_limit(error: errors.GimmalError, work: Work) -> ReplyError:
+    text = str(error)
+    if isinstance(error, TooManyPartitions):
+        number = work.database_number or 1
+        text = (
+            f"{text.partition(':')[0]}: use a database from 1 on that is in one partition "
+            f"(`gimmal redis --one-partition {number}`), or give the keys the same {{tag}}"
+        )
+    return Unsupported(f"ERR nothing was applied, because {text}")
+
+
+async def _check_layouts(work: Work) -> None:
+    """End the connection if the layout of a database has changed during a command: its keys are not in use any more."""
+    for number, database in work.databases.items():
+        with contextlib.suppress(errors.GimmalError):  # a change needs the same partition as this read
+            if number and await work.connection.shared.layouts.database(number) != database:
+                work.connection.disconnect(f"the layout of database {number} has changed during a command")
+
+
+async def _wait(work: Work, blocked: Blocked) -> Reply:
+    """Repeat the attempt of a blocked command after each change of its keys. The first changes are their states now."""
+    connection = work.connection
+    watch = KeyWatch(work.commands, dict.fromkeys(blocked.keys), blocked.wait_s)
+    reply = await execute_plain(connection, blocked.attempt)
+    while reply is None:
+        if not await while_connected(work, connection.run(watch.next_changes())):
+            return NoArray()
+        reply = await execute_plain(connection, blocked.attempt)
+        if isinstance(reply, ReplyError) and str(reply) == WRONG_TYPE:
+            reply = None  # as in Redis, a key that gets another type during the wait does not end it
+    return reply
+
+
+async def while_connected(work: Work, wait: Awaitable[_T]) -> _T:
+    """Return the result of a wait. If the connection ends first, cancel it and raise ReplyError."""
+    connection = work.connection
+    waiting, closing = asyncio.ensure_future(wait), asyncio.ensure_future(connection.input_ended.wait())
+    try:
+        while not (waiting.done() or closing.done()):
+            await asyncio.wait([waiting, closing], timeout=LEASE_S, return_when=asyncio.FIRST_COMPLETED)
+            await _check_layouts(work)
+    finally:
+        closing.cancel()
+        waiting.cancel()
+        await asyncio.wait([waiting])  # a pop pushes back what it has taken
+    if waiting.cancelled():
+        connection.has_quit = True  # its later requests may depend on an item
+        raise ReplyError("ERR the client has closed the connection during the wait")
+    return waiting.result()

@@ -1,0 +1,39 @@
+"""The reads and writes that hashes, sets, sorted sets and streams have in common."""
+
+from collections.abc import Sequence
+
+from gimmal.client.collections import reads, writes
+from gimmal.client.collections.reads import Window
+from gimmal.gateway.outcomes import Outcome, Writes
+from gimmal.gateway.resp import Reply
+from gimmal.gateway.words import portions
+from gimmal.gateway.work import Work
+from gimmal.store.collection import SCORE_BYTES, SORTED_SET
+
+
+def putting(key: bytes, kind: int, pairs: Sequence[tuple[bytes, bytes]], flags: int = 0) -> Writes:
+    """Return the writes that give members their stored values. The reply is the number of new ones."""
+    return Writes([writes.put(key, kind, part, None, flags) for part in portions(pairs)], sum, is_divisible=True)
+
+
+def removing(key: bytes, kind: int, names: Sequence[bytes]) -> Writes:
+    """Return the writes that remove members. The reply is the number of those that existed."""
+    return Writes([writes.remove(key, kind, part) for part in portions(names)], sum, is_divisible=True)
+
+
+async def remove(kind: int, work: Work, key: bytes, member: bytes, *more: bytes) -> Outcome:
+    """Remove members and return how many existed."""
+    return removing(key, kind, (member, *more))
+
+
+async def count(kind: int, work: Work, key: bytes) -> Reply:
+    """Return the number of members."""
+    return await work.read(reads.count(work.commands, key, kind))
+
+
+async def remove_window(work: Work, key: bytes, kind: int, window: Window) -> Outcome:
+    """Remove the members in an ascending window and return their number."""
+    if work.is_plain:
+        return await work.connection.run(reads.remove_range(work.commands, key, window, kind))
+    sort_keys, _ = await work.read(reads.stored_items(work.commands, key, kind, window))
+    return removing(key, kind, [sort_key[SCORE_BYTES if kind == SORTED_SET else 0 :] for sort_key in sort_keys])

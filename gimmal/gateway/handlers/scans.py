@@ -1,0 +1,116 @@
+"""Commands that find keys or members by a pattern, and those on whole databases.
+
+In a block or a script, a scan returns everything in its first page, because a repeated attempt could not use its cursor
+again. The keys that it finds include the writes of its transaction. But a key that another client adds or deletes
+meanwhile causes no conflict.
+"""
+
+import asyncio
+from collections.abc import Sequence
+
+from gimmal.client.collections import reads
+from gimmal.client.commands import encode_key
+from gimmal.gateway.databases import PAGE_KEYS_MAX, Pattern, Scan, clear_all
+from gimmal.gateway.handlers.keys import deletion, exists, type_
+from gimmal.gateway.outcomes import Outcome, then
+from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, WORD_OVERHEAD_BYTES, Reply, ReplyError, digits_of, too_large
+from gimmal.gateway.words import integer, options_of, word_of
+from gimmal.gateway.work import Work
+from gimmal.store import members
+from gimmal.store.collection import HASH, SCORE_BYTES, SORTED_SET, score_of
+
+
+def _arguments(cursor: bytes, rest: Sequence[bytes], *more: bytes) -> tuple[int, Pattern, int, dict[bytes, bytes]]:
+    """Return the cursor, the pattern, the COUNT and all options of a scan."""
+    if not cursor.isdigit() or len(cursor) > 20:
+        raise ReplyError("ERR invalid cursor")
+    options = options_of(rest, (), (b"MATCH", b"COUNT", *more))
+    if (count := integer(options.get(b"COUNT", b"10"))) < 1:
+        raise ReplyError("ERR syntax error: COUNT is at least 1")
+    return int(cursor), Pattern(options.get(b"MATCH", b"*")), count, options
+
+
+async def scan(work: Work, cursor: bytes, *rest: bytes) -> Reply:
+    """Return the next cursor and a page of keys. A scan keeps the pattern of its first call."""
+    number, pattern, count, options = _arguments(cursor, rest, b"TYPE")
+    database, cursors = await work.database(), work.connection.shared.cursors
+    if work.is_plain:
+        current: Scan = cursors.take(number, database) if number else Scan(database, pattern)
+        page = await current.next_page(count)
+        number = 0 if current.is_finished else cursors.keep(database, current)
+    else:
+        page, number = await _names(work, pattern), 0
+    if b"TYPE" in options:
+        found = await asyncio.gather(*[type_(work, database.key_of(name)) for name in page], return_exceptions=True)
+        if error := next((one for one in found if isinstance(one, BaseException)), None):
+            raise error
+        wanted = options[b"TYPE"].lower().decode(errors="replace")
+        page = [name for name, its_type in zip(page, found, strict=True) if its_type == wanted]
+    return [b"%d" % number, page]
+
+
+async def keys(work: Work, pattern: bytes) -> Reply:
+    """Return all keys that match a pattern."""
+    return await _names(work, Pattern(pattern))
+
+
+async def _names(work: Work, pattern: Pattern) -> list[bytes]:
+    database = await work.database()
+    current, found, size = Scan(database, pattern), set[bytes](), 0
+    while not current.is_finished:
+        page = await current.next_page(PAGE_KEYS_MAX)
+        size += sum(len(key) + WORD_OVERHEAD_BYTES for key in page)
+        if size > REPLY_BYTES_MAX:
+            raise too_large()
+        found.update(page)
+    for key in dict.fromkeys(command[1] for command in work.written):
+        if (name := database.name_of(key)) is not None and pattern.matches(name):
+            found.discard(name)
+            if await exists(work, key):
+                found.add(name)
+    return sorted(found)
+
+
+async def dbsize(work: Work) -> Reply:
+    """Return the number of keys in the database."""
+    return len(await _names(work, Pattern(b"*"))) if work.written else await (await work.database()).count()
+
+
+async def flushdb(work: Work, *rest: bytes) -> Outcome:
+    """Delete all keys of the database."""
+    options_of(rest, (b"SYNC", b"ASYNC"), ())
+    database = await work.database()
+    if not work.is_plain:
+        return then(OK, *[deletion(database.key_of(name)) for name in await _names(work, Pattern(b"*"))])
+    await database.clear()
+    return OK
+
+
+async def flushall(work: Work, *rest: bytes) -> Reply:
+    """Delete all keys of the cluster."""
+    options_of(rest, (b"SYNC", b"ASYNC"), ())
+    await clear_all(work.connection.db)
+    return OK
+
+
+async def scan_members(kind: int, work: Work, key: bytes, cursor: bytes, *rest: bytes) -> Reply:
+    """Return the next cursor and up to 1,000 members of a collection, each followed by its value or score."""
+    number, pattern, _, _ = _arguments(cursor, rest)  # as in Redis, COUNT is only a hint
+    cursors = work.connection.shared.cursors
+    if work.is_plain:
+        low = cursors.take(number, key) if number else b""
+        has_more, names, values = await work.read(work.commands.one((members.SCAN_MEMBERS, encode_key(key), kind, low)))
+        number = cursors.keep(key, names[-1] + b"\0") if has_more else 0
+    else:
+        (names, values), number = await work.read(reads.stored_items(work.commands, key, kind, reads.ALL)), 0
+        if kind == SORTED_SET:
+            names, values = [sort_key[SCORE_BYTES:] for sort_key in names], names
+    page: list[Reply] = []
+    for index, name in enumerate(names):
+        if pattern.matches(name):
+            page.append(name)
+            if kind == HASH:
+                page.append(word_of(work.values.decode(values[index])))
+            elif kind == SORTED_SET:
+                page.append(digits_of(score_of(values[index])))
+    return [b"%d" % number, page]

@@ -1,0 +1,184 @@
+"""Commands on sorted sets."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from gimmal import errors
+from gimmal.client.collections import reads, writes
+from gimmal.client.collections.reads import Window
+from gimmal.gateway.handlers.members import putting, remove_window, removing
+from gimmal.gateway.outcomes import Blocked, Outcome, Writes
+from gimmal.gateway.resp import Reply, ReplyError
+from gimmal.gateway.words import at_least, integer, one_of, options_of, score, wait_seconds
+from gimmal.gateway.work import Work
+from gimmal.store.collection import SCORE_BYTES, SORTED_SET, pack_score, score_of
+from gimmal.wire import limits
+
+_ZADD_OPTIONS: Final = (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR")
+
+_Scored = list[tuple[bytes, float]]
+
+
+async def zadd(work: Work, key: bytes, first: bytes, second: bytes, *more: bytes) -> Outcome:
+    """Set scores and return the number of new members. With INCR, add to a score and return it, or nil."""
+    words = first, second, *more
+    count = next((index for index, word in enumerate(words) if word.upper() not in _ZADD_OPTIONS), len(words))
+    options, words = options_of(words[:count], _ZADD_OPTIONS, ()), words[count:]
+    if not words or len(words) % 2:
+        raise ReplyError("ERR syntax error: each member follows its score")
+    one_of(options, b"NX", b"XX")
+    one_of(options, b"NX", b"GT", b"LT")
+    pairs = [(member, score(word)) for word, member in zip(words[::2], words[1::2], strict=True)]
+    nx, xx, gt, lt, ch, is_increment = (name in options for name in _ZADD_OPTIONS)
+    flags = writes.zadd_flags(nx=nx, xx=xx, gt=gt, lt=lt, ch=ch and not is_increment)
+    if not is_increment:
+        return putting(key, SORTED_SET, [(member, pack_score(number)) for member, number in pairs], flags)
+    if len(pairs) > 1:
+        raise ReplyError("ERR INCR option supports a single increment-element pair")
+    return _adding(key, *pairs[0], flags)
+
+
+async def zincrby(work: Work, key: bytes, amount: bytes, member: bytes) -> Outcome:
+    """Add to a score and return it."""
+    return _adding(key, member, score(amount), 0)
+
+
+def _adding(key: bytes, member: bytes, amount: float, flags: int) -> Writes:
+    return Writes(
+        [writes.zincrby(key, amount, member, None, flags)],
+        lambda results: None if results[0] is None else score_of(results[0]),
+        texts={errors.InvalidArgument: "ERR resulting score is not a number (NaN)"},
+    )
+
+
+async def zmscore(work: Work, key: bytes, member: bytes, *more: bytes) -> list[Reply]:
+    """Return the scores of members."""
+    found = await work.read(reads.stored_values(work.commands, key, SORTED_SET, (member, *more)))
+    return [None if data is None else score_of(data) for data in found]
+
+
+async def zscore(work: Work, key: bytes, member: bytes) -> Reply:
+    """Return the score of a member."""
+    return (await zmscore(work, key, member))[0]
+
+
+async def zrank(work: Work, key: bytes, member: bytes, *rest: bytes, desc: bool = False) -> Reply:
+    """Return the rank of a member, with WITHSCORE also its score."""
+    with_score = b"WITHSCORE" in options_of(rest, (b"WITHSCORE",), ())
+    found = await work.read(reads.rank(work.commands, key, member, desc=desc))
+    return found if found is None or with_score else found[0]
+
+
+# -- ranges -----------------------------------------------------------------------------------------------------
+
+
+def _by_score(low: bytes, high: bytes) -> Window:
+    """Return the window between two scores. One that begins with `(` is excluded."""
+
+    def bound(word: bytes, *, is_above: bool) -> bytes:
+        packed = pack_score(score(word.removeprefix(b"("), "ERR min or max is not a float"))
+        return (int.from_bytes(packed) + 1).to_bytes(SCORE_BYTES) if is_above else packed
+
+    return Window(bound(low, is_above=low.startswith(b"(")), bound(high, is_above=not high.startswith(b"(")))
+
+
+async def _scored(work: Work, key: bytes, window: Window) -> _Scored:
+    sort_keys, _ = await work.read(reads.stored_items(work.commands, key, SORTED_SET, window))
+    return [(sort_key[SCORE_BYTES:], score_of(sort_key)) for sort_key in sort_keys]
+
+
+def _with_scores(found: _Scored, *, is_nested: bool) -> Reply:
+    return found if is_nested else [part for pair in found for part in pair]
+
+
+async def zcount(work: Work, key: bytes, low: bytes, high: bytes) -> Reply:
+    """Return the number of members in a range of scores."""
+    return await work.read(reads.count(work.commands, key, SORTED_SET, _by_score(low, high)))
+
+
+async def zrange(work: Work, key: bytes, first: bytes, last: bytes, *rest: bytes) -> Reply:
+    """Return the members in a range of ranks, or with BYSCORE of scores. With REV, `first` is the highest."""
+    flags, limit = _range_options(rest, b"BYSCORE", b"REV")
+    return await _range(work, key, first, last, flags, limit)
+
+
+async def zrange_with(
+    implied: tuple[bytes, ...], work: Work, key: bytes, first: bytes, last: bytes, *rest: bytes
+) -> Reply:
+    """Execute one of the older forms of ZRANGE, whose name implies options."""
+    flags, limit = _range_options(rest)
+    return await _range(work, key, first, last, {*flags, *implied}, limit)
+
+
+async def zremrangebyscore(work: Work, key: bytes, low: bytes, high: bytes) -> Outcome:
+    """Remove the members in a range of scores and return their number."""
+    return await remove_window(work, key, SORTED_SET, _by_score(low, high))
+
+
+async def zremrangebyrank(work: Work, key: bytes, first: bytes, last: bytes) -> Outcome:
+    """Remove the members in a range of ranks and return their number."""
+    return await remove_window(work, key, SORTED_SET, reads.by_rank(integer(first), integer(last)))
+
+
+def _range_options(words: Iterable[bytes], *allowed: bytes) -> tuple[set[bytes], tuple[int, int] | None]:
+    """Return the flags of a range, and the offset and the count of its LIMIT."""
+    flags, limit, rest = set[bytes](), None, iter(words)
+    for word in rest:
+        if word.upper() == b"LIMIT":
+            offset, count = next(rest, None), next(rest, None)
+            if offset is None or count is None:
+                raise ReplyError("ERR syntax error: option 'LIMIT' needs an offset and a count")
+            limit = integer(offset), integer(count)
+        else:
+            flags.update(options_of([word], (b"WITHSCORES", *allowed), ()))
+    return flags, limit
+
+
+async def _range(
+    work: Work, key: bytes, first: bytes, last: bytes, flags: set[bytes], limit: tuple[int, int] | None
+) -> Reply:
+    desc = b"REV" in flags
+    if b"BYSCORE" in flags:
+        offset, count = limit or (0, -1)
+        offset, count = (0, 0) if offset < 0 else (offset, count)  # as in Redis, this selects nothing
+        stop = None if count < 0 else min(offset + count, limits.INTEGER_MAX)
+        window = _by_score(*((last, first) if desc else (first, last)))._replace(start=offset, stop=stop)
+    elif limit is None:
+        window = reads.by_rank(integer(first), integer(last))
+    else:
+        raise ReplyError("ERR syntax error, LIMIT is only supported in combination with BYSCORE")
+    found = await _scored(work, key, window._replace(is_reverse=desc))
+    if b"WITHSCORES" not in flags:
+        return [member for member, _ in found]
+    return _with_scores(found, is_nested=work.protocol == 3)
+
+
+# -- pops -------------------------------------------------------------------------------------------------------
+
+
+def _popping(key: bytes, found: _Scored, reply: Reply) -> Writes:
+    return replace(removing(key, SORTED_SET, [member for member, _ in found]), reply=lambda _: reply)
+
+
+async def zpop(work: Work, key: bytes, count: bytes | None = None, *, desc: bool) -> Outcome:
+    """Remove and return the members with the lowest scores, or with the highest."""
+    wanted = 1 if count is None else at_least(0, count, "value")
+    work.isolate()
+    found = await _scored(work, key, Window(stop=wanted, is_reverse=desc))
+    return _popping(key, found, _with_scores(found, is_nested=count is not None and work.protocol == 3))
+
+
+async def bzpop(work: Work, key: bytes, second: bytes, *more: bytes, desc: bool) -> Outcome:
+    """Wait for a member of one of several sorted sets, and return it after its key. The timeout comes last."""
+    words = [key, second, *more]
+    return Blocked(words[:-1], partial(_pop_first, words[:-1], desc=desc), wait_seconds(words[-1]))
+
+
+async def _pop_first(keys: Sequence[bytes], work: Work, *, desc: bool) -> Outcome:
+    work.isolate()
+    for key in keys:
+        if found := await _scored(work, key, Window(stop=1, is_reverse=desc)):
+            return _popping(key, found, [(await work.database()).name_of(key), *found[0]])
+    return None

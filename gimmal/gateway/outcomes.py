@@ -1,0 +1,89 @@
+"""What the handler of a command returns. A handler changes nothing itself: it reads, and describes what is to be done.
+
+That is why one handler serves a plain command, a block of MULTI and a script, and why an attempt can be repeated.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from gimmal import errors
+from gimmal.gateway.resp import Reply, ReplyError
+from gimmal.gateway.words import NOT_AN_INTEGER, WRONG_TYPE
+from gimmal.types import Command
+
+if TYPE_CHECKING:
+    from gimmal.gateway.work import Work
+
+
+@dataclass(frozen=True)
+class Writes:
+    """Writes of the store, and the function that makes the reply from their results.
+
+    If one is refused, its error is the reply. So a handler with several writes first makes sure that they all succeed,
+    or all fail.
+    """
+
+    commands: Sequence[Command]
+    reply: Callable[[list[Any]], Reply] = itemgetter(0)
+    texts: Mapping[type, str] = field(default_factory=dict, kw_only=True)
+    """The reply for a class of errors, where Redis has a special one."""
+    is_divisible: bool = field(default=False, kw_only=True)
+    """Whether a plain command that is too large for one transaction may be applied in parts."""
+
+    def reply_to(self, results: list[Any]) -> Reply:
+        """Return the reply. Each result may be the error of its write."""
+        for result in results:
+            if isinstance(result, errors.GimmalError):
+                return ReplyError(self.texts.get(type(result)) or error_text(result))
+        return self.reply(results)
+
+
+@dataclass(frozen=True)
+class Publication:
+    """A message for a channel. A transaction sends it after its commit. The reply is the number of subscriptions."""
+
+    channel: bytes
+    message: bytes
+
+
+@dataclass(frozen=True)
+class Blocked:
+    """A command that waits until `attempt` returns something other than None. It is tried after each change of a key.
+
+    In a block or a script it is tried once, as in Redis.
+    """
+
+    keys: Sequence[bytes]
+    attempt: "Request"
+    wait_s: float
+
+
+Outcome: TypeAlias = "Reply | Writes | Publication | Blocked"
+
+Request: TypeAlias = Callable[["Work"], Awaitable[Outcome]]
+"""A handler with its arguments. It may raise a `ReplyError`, or an error of the client."""
+
+
+def then(reply: Reply, *commands: Command) -> Writes:
+    """Return writes whose reply is known already."""
+    return Writes(commands, lambda _: reply)
+
+
+def error_text(error: errors.GimmalError) -> str:
+    """Return the reply for an error. Clients retry after TRYAGAIN, so a write that may be applied has another code."""
+    match error:
+        case errors.NotAnInteger():
+            return NOT_AN_INTEGER
+        case errors.WrongType():
+            return WRONG_TYPE
+        case errors.IntegerOverflow():
+            return "ERR increment or decrement would overflow"
+        case errors.PermissionDenied():
+            return f"NOPERM {error}"
+        case errors.OutOfMemory():
+            return f"OOM {error}"
+        case errors.Unavailable() | errors.OperationTimeout(maybe_applied=False):
+            return f"TRYAGAIN {error}"
+    return f"ERR {type(error).__name__}: {error}"

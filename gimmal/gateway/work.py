@@ -1,0 +1,229 @@
+"""One attempt to execute a plain command, a block of MULTI or a script. Handlers read through it.
+
+Work is either *direct* or *isolated*. Direct work sends one read or one write to the cluster as it is, which is what
+most plain commands need. Isolated work is a transaction: its reads go through a `View`, and its writes are committed
+together, on the condition that these reads are still right. Blocks and scripts are always isolated.
+
+Nothing is visible to other clients before `commit`, so an attempt that raises `Conflict` can be repeated.
+"""
+
+import logging
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any, Final, TypeVar
+
+from gimmal import errors
+from gimmal.client.core.calls import Call
+from gimmal.client.flows import Flow
+from gimmal.client.transactions.commit import (
+    PlacedStep,
+    TooManyBytes,
+    TooManyPartitions,
+    TooManySteps,
+    commit_with_results,
+)
+from gimmal.client.transactions.stamps import validation
+from gimmal.client.transactions.view import View
+from gimmal.gateway.connection import Connection
+from gimmal.gateway.databases import Database
+from gimmal.gateway.lua import ScriptAborted
+from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Request, Writes, error_text
+from gimmal.gateway.resp import NoArray, Reply, ReplyError
+from gimmal.security.escaping import escaped
+from gimmal.store.channels import PUBLISH
+from gimmal.store.transactions.steps import REPORT
+from gimmal.types import Command
+from gimmal.wire import limits
+from gimmal.wire.commands import COMMANDS
+
+_T = TypeVar("_T")
+
+logger = logging.getLogger("gimmal.gateway")
+
+OVER_LIMIT: Final = TooManySteps, TooManyPartitions, TooManyBytes, ScriptAborted
+"""These end a whole block or script, and nothing of it is applied."""
+
+_OF_ONE_COMMAND: Final = (
+    errors.WrongType,
+    errors.NotAnInteger,
+    errors.IntegerOverflow,
+    errors.InvalidArgument,
+    errors.TooLarge,
+)
+"""These are the reply to one command, and the other commands of its block are still applied."""
+
+
+class Work:
+    """The reads and writes of one attempt. `watched` has the checks of WATCH, by key."""
+
+    def __init__(self, connection: Connection, *, is_plain: bool, watched: Mapping[bytes, PlacedStep]) -> None:
+        self.connection = connection
+        self.commands = connection.db._commands
+        self.values = connection.db._values
+        self.is_plain = is_plain  # whether it is one command outside MULTI and scripts; only such a one may block
+        self.protocol = connection.protocol  # of the replies; a script has its own
+        self.database_number = connection.database_number
+        self.databases: dict[int, Database] = {}  # those used so far; the layout of each is fixed for the attempt
+        self.written: list[Command] = []
+        self._watched = watched
+        self._view: View | None = None
+        self._read_count = 0
+        self._is_divided = False
+        self._results: list[Any] = []  # of `written`, after the commit
+        self._publications: list[Publication] = []
+        self._receiver_counts: list[Reply] = []  # of `_publications`, after the commit
+        if not is_plain:
+            self._isolated().draft.depend_on(watched.values())
+
+    # -- for handlers -----------------------------------------------------------------------------------------
+
+    async def database(self) -> Database:
+        """Return the selected database."""
+        if self.database_number not in self.databases:
+            self.databases[self.database_number] = await self.connection.shared.layouts.database(self.database_number)
+        return self.databases[self.database_number]
+
+    def isolate(self) -> None:
+        """Make a plain command a transaction. A handler calls this before reads on which its writes depend."""
+        self._isolated()
+
+    def isolate_reads(self, keys: Collection[bytes]) -> None:
+        """Let the reads of several keys see one moment, unless a plain command has too many for a transaction."""
+        if 1 < len(keys) < limits.TRANSACTION_STEPS_MAX:
+            self._isolated()
+
+    async def read(self, read: Call[_T] | Flow[_T]) -> _T:
+        """Return the result of a read of the client. In a transaction, it sees the earlier writes."""
+        self._read_count += 1
+        return await self.connection.run(read if self._view is None else self._view.read(read))
+
+    def _isolated(self) -> View:
+        if self._view is None:
+            assert not self._read_count, "a read before `isolate` would not be checked"
+            self._view = View(self.commands, skips_refused=True)
+            self._view.draft.leave_room((REPORT, b""))
+        return self._view
+
+    # -- commands ---------------------------------------------------------------------------------------------
+
+    async def outcome_of(self, request: Request) -> Outcome:
+        """Run a handler. An error that concerns only its command is returned as the reply."""
+        try:
+            outcome = await request(self)
+            if isinstance(outcome, Blocked) and not self.is_plain:
+                outcome = await outcome.attempt(self)
+                return NoArray() if outcome is None else outcome
+        except OVER_LIMIT:
+            raise
+        except ReplyError as error:
+            return error
+        except _OF_ONE_COMMAND as error:
+            return ReplyError(error_text(error))
+        return outcome
+
+    def defer(self, outcome: Outcome) -> Callable[[], Any]:
+        """Add an outcome to the commit, and return the function that gives its reply afterwards. This reads nothing."""
+        if isinstance(outcome, Publication):
+            index = len(self._publications)
+            self._publications.append(outcome)
+            return lambda: self._receiver_counts[index]
+        if not isinstance(outcome, Writes):
+            return lambda: outcome
+        if self._view is None and outcome.commands:
+            assert not self._read_count, "writes that depend on a read need `isolate`"
+            self._is_divided = outcome.is_divisible and not self._fit(outcome.commands)
+            if len(outcome.commands) > 1 and not self._is_divided:
+                self._isolated()
+        if self._view is not None:
+            for command in outcome.commands:
+                self._view.write(self.commands.one(command))
+        place = slice(len(self.written), len(self.written) + len(outcome.commands))
+        self.written += outcome.commands
+        return lambda: outcome.reply_to(self._results[place])
+
+    async def settle(self, outcome: Outcome) -> Reply:
+        """Add an outcome to the commit, and return its reply now, for a script. This reads what that depends on."""
+        assert not isinstance(outcome, Blocked), "a script does not block"
+        if isinstance(outcome, Publication):
+            self._publications.append(outcome)
+            count: int = await self.connection.run(self.commands.one((PUBLISH, outcome.channel, ())))
+            return count
+        if not isinstance(outcome, Writes):
+            return outcome
+        self.written += outcome.commands
+        view, run = self._isolated(), self.connection.run
+        return outcome.reply_to([await run(view.apply(self.commands.one(command))) for command in outcome.commands])
+
+    def _fit(self, commands: Collection[Command]) -> bool:
+        if sum([COMMANDS[command[0]].step_count(command) for command in commands]) >= limits.TRANSACTION_STEPS_MAX:
+            return len(commands) == 1
+        return len({self.commands.part(command)[0] for command in commands}) <= limits.TRANSACTION_PARTITIONS_MAX
+
+    # -- the end ----------------------------------------------------------------------------------------------
+
+    @property
+    def keys(self) -> list[bytes]:
+        """The keys that a transaction has read or written; none for direct work."""
+        return [] if self._view is None else [*self._view.stamps, *[command[1] for command in self.written]]
+
+    async def has_right_reads(self) -> bool:
+        """Return whether there was a moment in which all reads were right, and no watched key had changed."""
+        checks = {**(self._view.stamps if self._view else {}), **self._watched}
+        is_one_read = self._read_count == 1 and len({partition for partition, _ in checks.values()}) == 1
+        if not checks or (is_one_read and not self._watched and not self.written):
+            return True
+        return await self.connection.run(validation(checks.values()))
+
+    async def commit(self, new_id: Callable[[], bytes]) -> None:
+        """Apply the writes, and then send the messages.
+
+        Raises:
+            Conflict: a key has changed since it was read or watched. Nothing was applied.
+        """
+        if not self.written:
+            if not await self.has_right_reads():
+                raise errors.Conflict("a key has changed since it was read")
+        elif self._view is not None:
+            flow = commit_with_results(self._view.draft.key_steps, new_id)
+            self._results = await self.connection.db._run_flow(flow, None)
+        elif self._is_divided:
+            await self._write_in_parts()
+        else:
+            try:
+                self._results = [await self.connection.run(self.commands.one(self.written[0]))]
+            except _OF_ONE_COMMAND as error:
+                self._results = [error]
+        self.connection.database_number = self.database_number
+        self._receiver_counts = [await self._publish(publication) for publication in self._publications]
+
+    async def _write_in_parts(self) -> None:
+        for commands in _independent(self.written):
+            try:
+                self._results += await self.connection.run(Call(list(map(self.commands.part, commands)), list))
+            except errors.GimmalError as error:
+                if not self._results and len(commands) == 1:
+                    raise
+                raise ReplyError(f"ERR a part of the command may be applied: {error}") from None
+
+    async def _publish(self, publication: Publication) -> Reply:
+        """Send a message once. As with a failover of Redis, it may be lost without an error for the publisher."""
+        try:
+            return await self.connection.db.publish(publication.channel, publication.message)
+        except errors.GimmalError as error:
+            is_lost = isinstance(error, errors.OperationTimeout) and error.maybe_applied
+            if is_lost or not self.is_plain:  # a script never sees this error
+                logger.warning("message may be lost: %s", escaped(str(error)))
+            if is_lost:
+                return 0
+            text = error_text(error)
+            return ReplyError(text if self.is_plain else text.replace("TRYAGAIN", "ERR", 1))  # the rest is applied
+
+
+def _independent(commands: Iterable[Command]) -> Iterator[list[Command]]:
+    """Yield the commands in order, in groups with different keys. Those of one group may be applied in any order."""
+    by_key: dict[bytes, Command] = {}
+    for command in commands:
+        if command[1] in by_key or len(by_key) == limits.TRANSACTION_STEPS_MAX:
+            yield list(by_key.values())
+            by_key = {}
+        by_key[command[1]] = command
+    yield list(by_key.values())

@@ -1,0 +1,244 @@
+"""MULTI, WATCH and scripts are transactions, in both layouts of a database."""
+
+import asyncio
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from threading import Event
+from typing import Any
+from unittest import mock
+
+import pytest
+import redis
+
+import gimmal
+from gimmal.gateway import dispatch
+from gimmal.gateway.layouts import Layouts
+from gimmal.testing import LocalCluster
+from tests.contrib.gateway.gateway_process import gateway
+from tests.contrib.gateway.talking import assert_replies, connect, exchange, raw, requests
+from tests.integration.waiting import wait_until
+
+IN_ONE = 9
+KEYS = [f"k{number}" for number in range(200)]
+
+
+@pytest.fixture(scope="module")
+def other_port(cluster: LocalCluster) -> Iterator[int]:
+    with gateway(cluster.seeds, f"--one-partition={IN_ONE}") as port:
+        yield port
+
+
+@pytest.fixture(params=[0, IN_ONE], ids=["spread", "one partition"])
+def clients(request: pytest.FixtureRequest, port: int, other_port: int, client: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield clients of two gateways for one empty database."""
+    with connect(port, db=request.param) as one, connect(other_port, db=request.param) as other:
+        yield one, other
+
+
+@pytest.mark.usefixtures("client")
+@pytest.mark.parametrize(
+    ("script", "replies"),
+    [
+        (
+            "SET a x; MULTI; INCR a; RPUSH b 1; LPUSH a 1; EXEC",
+            "+OK|+OK|+QUEUED|+QUEUED|+QUEUED|*3|-ERR v...|:1|-WRONG...",
+        ),
+        ("SET a x; MULTI; INCR a; GET a; EXEC", "+OK|+OK|+QUEUED|+QUEUED|*2|-ERR value...|$1|x"),
+        ("WATCH a; SET a 1; MULTI; SET b 1; EXEC; GET b", "+OK|+OK|+OK|+QUEUED|*-1|$-1"),
+        ("WATCH a; SET a 1; DEL a; MULTI; EXEC", "+OK|+OK|:1|+OK|*-1"),
+        ("SET a 1; WATCH a; EXPIRE a 900; MULTI; GET a; EXEC", "+OK|+OK|:1|+OK|+QUEUED|*-1"),
+        ("WATCH a; SET a 1; UNWATCH; MULTI; INCR a; EXEC", "+OK|+OK|+OK|+OK|+QUEUED|*1|:2"),
+        ("WATCH a; SET a 1; MULTI; DISCARD; MULTI; WATCH a; EXEC", "+OK|+OK|+OK|+OK|+OK|-ERR WATCH inside...|*0"),
+        ("SET a 1; MULTI; DEL a; SET b 1; KEYS *; EXEC", "+OK|+OK|+QUEUED|+QUEUED|+QUEUED|*3|:1|+OK|*1|$1|b"),
+        ("SET a 1; MULTI; FLUSHDB; DBSIZE; EXEC; GET a", "+OK|+OK|+QUEUED|+QUEUED|*2|+OK|:0|$-1"),
+        ("MULTI; BZPOPMIN a 0; XREAD BLOCK 0 STREAMS a $; EXEC", "+OK|+QUEUED|+QUEUED|*2|*-1|*-1"),
+        ("EVAL redis.call('set','a',1);error('late') 0; GET a", "-ERR ...late...|$1|1"),
+        ("SET a 1; EVAL return{redis.call('persist','a'),redis.call('del','a')} 0", "+OK|*2|:0|:1"),
+        ("EVAL redis.call('select',1);redis.call('set','a',1) 0; GET a", "$-1|$-1"),
+        ("EVAL_RO redis.call('set','a',1) 0; GET a", "-ERR Write commands...|$-1"),
+        ("EVAL redis.call('multi') 0; EVAL redis.call('geoadd') 0", "-ERR ...not allowed...|-ERR Unknown Redis..."),
+        (
+            "XADD a 1-1 f v; XDEL a 1-1; TYPE a; XADD a 1-1 f v; HLEN a",
+            "$3|1-1|:1|+stream|-ERR The ID...|-WRONGTYPE...",
+        ),
+    ],
+)
+def test_replies(port: int, script: str, replies: str) -> None:
+    assert_replies(port, script, replies)
+
+
+def test_blocks_and_scripts_on_a_busy_key_never_conflict(clients: tuple[Any, Any]) -> None:
+    is_done = Event()
+
+    def keep_writing() -> int:
+        count = 0
+        while not is_done.is_set():
+            clients[count % 2].incr("busy")
+            count += 1
+        return count
+
+    def add_one(number: int) -> None:
+        client = clients[number % 2]
+        if number % 4 < 2:
+            client.eval("redis.call('set', 'busy', (redis.call('get', 'busy') or 0) + 1) redis.call('incr', 'n')", 0)
+        else:
+            before, after, _ = client.pipeline().get("busy").incr("busy").incr("n").execute()
+            assert int(before or 0) + 1 == after
+
+    with ThreadPoolExecutor(8) as pool:
+        writers = [pool.submit(keep_writing) for _ in range(4)]
+        try:
+            list(pool.map(add_one, range(24)))
+        finally:
+            is_done.set()
+    assert clients[0].mget("busy", "n") == [b"%d" % (24 + sum(one.result() for one in writers)), b"24"]
+
+
+def test_no_read_sees_half_of_a_write(clients: tuple[Any, Any]) -> None:
+    one, other = clients
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(lambda: [one.mset(dict.fromkeys("abcd", number)) for number in range(40)])
+        while not writing.done():
+            assert len(set(other.mget(*"abcd"))) == 1
+            assert len(set(other.pipeline().get("a").get("b").execute())) == 1
+        writing.result()
+
+
+def test_a_message_is_published_once_and_after_its_commit(clients: tuple[Any, Any]) -> None:
+    script = "local n = redis.call('incr', 'n') return {n, redis.call('publish', 'news', n)}"
+    with clients[0].pubsub() as subscriber, ThreadPoolExecutor(6) as pool:
+        subscriber.subscribe("news")
+        subscriber.get_message(timeout=30)
+        replies = pool.map(lambda number: clients[number % 2].eval(script, 0), range(12))
+        heard = []
+        for _ in range(12):
+            heard.append(int(subscriber.get_message(timeout=30)["data"]))
+            assert int(clients[1].get("n")) >= heard[-1]
+        assert sorted(replies) == [[number, 1] for number in sorted(heard)] == [[n, 1] for n in range(1, 13)]
+        assert clients[0].pipeline().publish("news", "end").execute() == [1]
+        assert subscriber.get_message(timeout=30)["data"] == b"end"
+
+
+def test_blocked_commands_continue_after_a_write(port: int, client: Any) -> None:
+    with ThreadPoolExecutor(3) as pool:
+        pops = [pool.submit(client.bzpopmin, ["none", "board"], 60) for _ in range(2)]
+        read = pool.submit(client.xread, {"events": "0"}, block=60_000)
+        client.zadd("board", {"a": 1, "b": 2})
+        entry_id = client.xadd("events", {"f": "v"})
+        assert sorted(one.result()[1] for one in pops) == [b"a", b"b"]
+        assert entry_id.decode() in str(read.result())
+    assert exchange(port, requests("BZPOPMIN board 0")).startswith("-ERR the client has closed")
+
+
+def test_a_limit_applies_nothing_and_names_the_option(port: int, other_port: int, client: Any) -> None:
+    def set_all(target: Any, keys: list[str]) -> Any:
+        block = target.pipeline()
+        for key in keys:
+            block.set(key, 1)
+        return block.execute()
+
+    with pytest.raises(redis.ResponseError, match=r"nothing was applied.*--one-partition 1"):
+        set_all(client, KEYS)
+    with connect(port, db=IN_ONE) as in_one:
+        with pytest.raises(redis.ResponseError, match=r"nothing was applied.*1,000 steps"):
+            set_all(in_one, KEYS * 5)
+        assert (client.dbsize(), in_one.dbsize()) == (0, 0)
+        assert all(set_all(in_one, (KEYS * 5)[1:]))
+
+
+def test_plain_commands_that_exceed_a_transaction_are_applied_in_parts(client: Any) -> None:
+    assert client.mset(dict.fromkeys(KEYS, 1))
+    assert client.delete(*KEYS, "missing") == len(KEYS)
+    assert client.rpush("list", *range(2_500)) == 2_500
+    assert client.lrange("list", 0, -1) == [b"%d" % number for number in range(2_500)]
+    assert client.hset("hash", mapping=dict.fromkeys(range(1_500), 1)) == 1_500
+    assert sorted(int(field) for field, _ in client.hscan_iter("hash")) == list(range(1_500))
+
+
+def test_a_script_at_a_limit_applies_nothing(client: Any) -> None:
+    with pytest.raises(redis.ResponseError, match="none of its writes"):
+        client.eval("redis.call('set', 'a', 1) local s = 'x' while true do s = s .. s end", 0)
+    assert client.get("a") is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("endless", ["while true do end", "string.find(('a'):rep(9000), ('.-'):rep(9) .. 'b')"])
+def test_others_are_served_while_a_script_runs_for_ever(port: int, client: Any, endless: str) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(client.eval, f"redis.call('set', 'a', 1) {endless}", 0)
+        served = 0
+        while not running.done():
+            served = client.eval("return redis.call('incr', 'served')", 0)
+        with pytest.raises(redis.ResponseError, match="none of its writes were applied: it ran for more"):
+            running.result()
+    assert (client.get("a"), served > 5) == (None, True)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_disconnected"),
+    [
+        (gimmal.OperationTimeout("late", maybe_applied=True), True),
+        (gimmal.OperationTimeout("late", maybe_applied=False), True),
+        (gimmal.PermissionDenied("not allowed"), False),
+    ],
+)
+def test_a_script_gets_no_error_reply_for_a_failure_of_the_cluster(error: Exception, is_disconnected: bool) -> None:
+    connection = mock.Mock(protocol=2, is_subscriber_only=False)
+    with mock.patch.object(dispatch, "execute_block", side_effect=error):
+        asyncio.run(dispatch.Dispatcher(connection).reply_to([b"EVAL", b"return 1", b"0"]))
+    assert connection.disconnect.called == is_disconnected
+
+
+def test_each_refusal_is_logged_once(cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
+    with gateway(cluster.seeds) as port:
+        exchange(port, requests("GEOADD a; EVAL redis.pcall('pfadd') 0; ZRANGE a - + BYLEX; GET") * 3)
+    assert [line.split(": ")[2] for line in capsys.readouterr().out.splitlines() if line] == [
+        "GEOADD",
+        "PFADD",
+        "ZRANGE",
+    ]
+
+
+# -- layouts ----------------------------------------------------------------------------------------------------
+
+
+def test_gateways_agree_on_a_layout_that_changes_only_while_empty(port: int, other_port: int, client: Any) -> None:
+    with connect(port, db=5) as one, connect(other_port, db=5) as other, raw(other_port) as blocked:
+        other.set("a", 1)
+        with pytest.raises(redis.ResponseError, match="has keys"):
+            one.execute_command("GIMMAL", "LAYOUT", "ONE-PARTITION")
+        other.flushdb()
+        blocked.sendall(requests("SELECT 5; BLPOP jobs 0"))
+        assert blocked.recv(100) == b"+OK\r\n"
+        assert one.execute_command("GIMMAL", "LAYOUT", "ONE-PARTITION") == b"ONE-PARTITION"
+        assert blocked.recv(100) == b"", "it would wait for a key of the other layout"
+        client.flushall()
+        other.set("a", 2)
+        assert (one.get("a"), one.keys(), one.dbsize()) == (b"2", [b"a"], 1)
+    assert_replies(port, "GIMMAL LAYOUT ONE-PARTITION; GIMMAL LAYOUT", "-ERR database 0...|+SPREAD")
+
+
+@pytest.mark.slow
+def test_a_write_during_a_change_of_the_layout_is_kept(cluster: LocalCluster, port: int, other_port: int) -> None:
+    with ExitStack() as stack:
+        db = stack.enter_context(cluster.connect(timeout=30))
+        one, other = (stack.enter_context(connect(each, db=6)) for each in (port, other_port))
+        pool = stack.enter_context(ThreadPoolExecutor(1))
+        assert other.get("a") is None  # so its gateway has a lease of the old layout
+        changing = pool.submit(one.execute_command, "GIMMAL", "LAYOUT", "ONE-PARTITION")
+        wait_until(lambda: db.exists("redis-db:6:"), "the change has begun")
+        other.set("a", 1)
+        changing.exception()
+        assert (one.get("a"), other.get("a")) == (b"1", b"1")
+
+
+def test_a_layout_survives_the_loss_of_its_key(cluster: LocalCluster, other_port: int, client: Any) -> None:
+    async def check() -> None:
+        async with gimmal.connect_async(cluster.seeds, timeout=30) as db:
+            await db.delete(f"redis-db:{IN_ONE}:")
+            assert (await Layouts(db).database(IN_ONE)).is_in_one_partition
+
+    with connect(other_port, db=IN_ONE) as in_one:
+        in_one.set("a", 1)
+    asyncio.run(check())
