@@ -1,4 +1,4 @@
-"""The packages in the table of `docs/how-to/integrations/redis.md` work through the gateway."""
+"""The packages in the table of `docs/how-to/integrations/redis-packages.md` work through the gateway."""
 
 import os
 import re
@@ -20,7 +20,7 @@ from tests.doc_pages import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-_PAGE = (ROOT / "docs/how-to/integrations/redis.md").read_text(encoding="utf-8")
+_PAGE = (ROOT / "docs/how-to/integrations/redis-packages.md").read_text(encoding="utf-8")
 IN_TABLE = re.findall(r"^\| `([\w-]+)`", _PAGE.partition("## Packages\n")[2].partition("\n## ")[0], re.MULTILINE)
 
 # The development environment has the other packages of the table, and the other dependencies of these.
