@@ -8,7 +8,8 @@ from typing import Any, TypeAlias
 
 from matplotlib import ticker
 
-from benchmarks.pages import BLUE, DOCS, GREEN, GREY, RED, drawing, replace_section
+from benchmarks.harness.report import table as markdown_table
+from benchmarks.pages import BLUE, DOCS, GREEN, GREY, RED, drawing, replace_section, without_targets
 
 Table: TypeAlias = list[dict[str, str]]
 
@@ -84,13 +85,23 @@ def draw_failover(panel: Any, table: Table) -> None:
     panel.set_xlabel("seconds without an acknowledged write; less is better")
 
 
+def security_costs(targets: str) -> str:
+    """Return the results in the security suite's table of targets, with one line for each row instead of two."""
+    costs_by_row: dict[str, list[str]] = {}
+    for line in targets.splitlines()[2:]:
+        row, _, result, *_ = (cell.strip() for cell in line.strip("|").split("|"))
+        costs_by_row.setdefault(row, []).append(result)
+    head = "CPU time, relative", "encryption / none", "permissions / encryption"
+    return markdown_table(head, ([row, *costs] for row, costs in costs_by_row.items()))
+
+
 def copy_report(report: Path) -> None:
     """Replace the tables of the page by those of a report. Each of its sections has markers of the same name there."""
     for section in report.read_text(encoding="utf-8").split("\n## ")[1:]:
         title, *parts = section.strip().split("\n\n")
         if title == "Security":  # its other tables have three lines for each row
-            parts = [parts[0], parts[-1]]
-        replace_section(PAGE, title.lower(), *parts)
+            parts = [parts[0], security_costs(parts[-1])]
+        replace_section(PAGE, title.lower(), without_targets("\n\n".join(parts)))
 
 
 def main() -> None:

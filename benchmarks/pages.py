@@ -12,6 +12,21 @@ DOCS = Path(__file__).parent.parent / "docs"
 BLUE, GREY, GREEN, RED = "#2f6db3", "#7a8794", "#3b7a57", "#b5443b"
 
 
+def without_targets(text: str) -> str:
+    """Return a report without its targets. They guide the work on gimmal, while users need only the measurements.
+
+    This drops the tables of targets, their columns in other tables, and the paragraphs that begin with "Target".
+    """
+    parts = [part for part in text.split("\n\n") if not part.startswith(("| row | figure | result |", "Target"))]
+    return "\n\n".join(_without_target_columns(part) if part.startswith("|") else part for part in parts)
+
+
+def _without_target_columns(table: str) -> str:
+    rows = [line.split("|") for line in table.splitlines()]
+    kept = [index for index, title in enumerate(rows[0]) if title.strip() not in ("target", "met?")]
+    return "\n".join("|".join(row[index] for index in kept) for row in rows)
+
+
 def replace_section(page: Path, marker: str, *parts: str) -> None:
     """Replace the text between the comments `MARKER: begin` and `MARKER: end` of a page."""
     begin, end = f"<!-- {marker}: begin -->", f"<!-- {marker}: end -->"

@@ -18,8 +18,9 @@ NOTES = """\
 | interval | `appendfsync everysec` | file storage | none; redis: up to 2 s | 1 s; redis: 2 s; jetstream: 60 s |
 | always | `appendfsync always` | not in version 2.9 | none | none |
 
-Redis replies before its replicas have a write, so it is compared only with one replica. The targets are for a disk
-that syncs in 0.3 ms."""
+Redis replies before its replicas have a write, so it is compared only with one replica.
+
+Targets are for a disk that syncs in 0.3 ms."""
 
 
 def gimmal(replicas: int, *, is_queue: bool = False) -> list[System]:

@@ -18,8 +18,10 @@ from benchmarks.harness.report import table_of, verdict
 from gimmal.errors import GimmalError
 
 LEGEND = """\
-Times are the longest without an acknowledged write, by default for keys of the failed node. A lost write or a trial
-without recovery misses the target. Unknown writes have failed, and may have been applied."""
+Each time is the longest pause between acknowledged writes. Unless the column says otherwise, it is for the keys of the
+failed node. An unknown write has ended with an error, and may or may not have been applied.
+
+Targets are also missed if a write is lost, or if the cluster does not recover in a trial."""
 
 
 class Scenario(NamedTuple):

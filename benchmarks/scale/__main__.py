@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks.harness.record import RESULTS
-from benchmarks.pages import DOCS, replace_section
+from benchmarks.pages import DOCS, replace_section, without_targets
 from benchmarks.scale.messages import messages
 from benchmarks.scale.moves import moves
 from benchmarks.scale.partitions import partitions
@@ -39,7 +39,7 @@ def main() -> None:
         print(text := PARTS[part](image, options), end="\n\n", flush=True)
         if options.write:
             link = [f"![Chart of the table below](../images/{image.name})"] if image.exists() else []
-            replace_section(DOCS / "explanation" / "scaling.md", part, *link, text)
+            replace_section(DOCS / "explanation" / "scaling.md", part, *link, without_targets(text))
 
 
 if __name__ == "__main__":

@@ -113,5 +113,5 @@ def _report(followers: Sequence[float], counts: Mapping[Writers, Sequence[float]
     rows = ([title, *(f"{each:.2f}" for each in (*line, line[-1] / line[0]))] for title, line in lines.items())
     return (
         f"**Counted:** with {BUSY.title}, a write on {most} nodes takes {ratio:.2f} times the messages of one on "
-        f"{fewest} nodes. The target of at most {TARGET:g} is {verdict(is_met=ratio <= TARGET)}.\n\n"
+        f"{fewest} nodes.\n\nTarget: a ratio of at most {TARGET:g} is {verdict(is_met=ratio <= TARGET)}.\n\n"
     ) + table(["messages per write", *(f"{nodes} nodes" for nodes in SIZES), f"{most} / {fewest}"], rows)

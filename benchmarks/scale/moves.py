@@ -116,9 +116,10 @@ def judge(rows: Sequence[Mapping[str, str]]) -> str:
     rise_ms = max(int(row["p99, ms"]) for row in planned) - int(steady["p99, ms"])
     longest_ms = max(int(row["longest call, ms"]) for row in planned)
     return (
-        f"While nodes join or are drained, the p99 rises by up to {rise_ms} ms: the target of {P99_RISE_MAX_MS} ms is "
-        f"{verdict(is_met=rise_ms <= P99_RISE_MAX_MS)}. The longest call then takes {longest_ms} ms: the target of "
-        f"{LONGEST_MAX_MS} ms is {verdict(is_met=longest_ms <= LONGEST_MAX_MS)}."
+        f"While nodes join or are drained, the p99 rises by up to {rise_ms} ms, and the longest call takes "
+        f"{longest_ms} ms.\n\n"
+        f"Targets: a rise of at most {P99_RISE_MAX_MS} ms is {verdict(is_met=rise_ms <= P99_RISE_MAX_MS)}. "
+        f"A longest call of at most {LONGEST_MAX_MS} ms is {verdict(is_met=longest_ms <= LONGEST_MAX_MS)}."
     )
 
 

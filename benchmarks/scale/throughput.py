@@ -107,7 +107,7 @@ def report(by_size: BySize, obstacle: str = "", busy: float = 0.0) -> str:
         )
     else:
         outcome = "not judged" if doubts else verdict(is_met=min(ratios) >= TARGET)
-        summary = f"**Measured:** {most} nodes serve {result} The target of {TARGET:g} is {outcome}."
+        summary = f"**Measured:** {most} nodes serve {result}\n\nTarget: a ratio of {TARGET:g} is {outcome}."
     return "\n\n".join([summary, *doubts, table_of(rows)])
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.metrics import Round
+from benchmarks.pages import without_targets
 from benchmarks.scale.cgroups import Controller, NoLimitsError, Share, find_controller
 from benchmarks.scale.messages import Writers, followers_per_leader, messages_per_write, start_cluster
 from benchmarks.scale.moves import judge
@@ -82,13 +83,23 @@ def test_a_run_without_limits_says_why_and_predicts_from_cpu_time() -> None:
     text = report({3: rounds(1_000), 9: rounds(1_000, used=0.5)}, "no right")
     assert text.startswith("**Predicted, not measured:** this run could not limit the nodes (no right).")
     assert "would serve 2.00 times" in text
-    assert "target" not in text
+    assert "target" not in text.lower()
 
 
 def test_the_targets_of_moves_leave_out_the_lost_node() -> None:
     rows = [{"p99, ms": p99, "longest call, ms": most} for p99, most in (("10", "20"), ("40", "90"), ("900", "999"))]
-    assert "30 ms: the target of 20 ms is **MISSED**" in judge(rows)
-    assert "90 ms: the target of 250 ms is met" in judge(rows)
+    assert "rises by up to 30 ms, and the longest call takes 90 ms" in judge(rows)
+    assert "at most 20 ms is **MISSED**" in judge(rows)
+    assert "at most 250 ms is met" in judge(rows)
+
+
+def test_a_page_gets_the_measurements_of_a_report_without_its_targets() -> None:
+    text = without_targets(report({3: rounds(1_000), 9: rounds(2_500)}))
+    assert "2.50 times" in text
+    assert "target" not in text.lower()
+    faults = "| fault | target | met? | lost |\n| --- | ---: | ---: | ---: |\n| kill | < 2 s | met | 0 |"
+    targets = "| row | figure | result | target | met? |\n| --- | ---: | ---: | ---: | ---: |"
+    assert without_targets(f"{faults}\n\n{targets}") == "| fault | lost |\n| --- | ---: |\n| kill | 0 |"
 
 
 def test_a_single_write_takes_two_appends_and_two_acks_and_busy_processes_share_them() -> None:
