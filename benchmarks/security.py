@@ -10,8 +10,9 @@ from benchmarks.queues import rows as queues
 from benchmarks.servers import PERMISSIONS, Gimmal
 
 NOTES = """\
-With an admin key, all connections are encrypted. With permissions, the key of the clients has three prefixes in each
-permission, the last of which matches. The targets are for the CPU time per operation of clients and nodes together."""
+Each row runs on three clusters. The first has no authentication. In the second, all connections are encrypted, and the
+clients may do everything. In the third, each of their permissions also lists three prefixes, the last of which matches.
+The ratios compare the CPU time per operation, of clients and nodes together."""
 
 TARGETS = (
     Target(1.2, "gimmal (no keys)", "gimmal (admin key)", TOTAL_CPU),

@@ -12,7 +12,7 @@ from benchmarks.workers.tasks import Echo, Send, WorkOff, connect_celery
 NOTES = """\
 | system | replicas | in memory | on disk |
 | --- | ---: | --- | --- |
-| gimmal | 3 | default settings | `--data-dir` with its default `fsync`, and keys |
+| gimmal | 3 | default settings | `--data-dir` with its default `fsync`, and encryption |
 | jetstream | 3 | memory storage | file storage, which syncs every 60 s; no encryption |
 | redis-single | 1 | no persistence | `appendfsync everysec`; no encryption |
 
