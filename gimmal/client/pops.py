@@ -17,7 +17,7 @@ from gimmal.client.collections.lists import first_items, is_right
 from gimmal.client.collections.reads import item_value
 from gimmal.client.collections.writes import item_batches
 from gimmal.client.commands import Commands, Key, encode_key
-from gimmal.client.core.calls import Call
+from gimmal.client.core.calls import Call, FollowUp
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import BackgroundStep, Flow
 from gimmal.client.keys.watch import KEYS_MAX, KeyWatch, wait_for_records
@@ -26,6 +26,7 @@ from gimmal.client.transactions.commit import commit
 from gimmal.client.values import Values
 from gimmal.errors import Conflict, GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import lists
+from gimmal.store.collection import DIGEST_BYTES
 from gimmal.store.transactions.commands import ACK_MARK, ID_BYTES
 from gimmal.timing.backoff import backoff_s
 from gimmal.types import Command
@@ -144,19 +145,21 @@ class _Pop:
                 yield from _pause(self._commands, self._key, self._conflicts, tried_at)
                 self._conflicts += 1
                 return True
-        items, left, self._ttl_ms = self._removed(command, reply)
+        items, left, self._ttl_ms = self._removed(reply)
         self._items += items
         return bool(left)
 
-    def _removed(self, command: Command, reply: Any) -> tuple[Sequence[bytes], int, int]:
+    def _removed(self, reply: Any) -> tuple[Sequence[bytes], int, int]:
         """Return the items that a POP or TAKE has removed, the number of those left, and the TTL of the list."""
         first, left, ttl_ms = reply
-        return unpack_tree(first) if command[0] == lists.POP else self._read, left, ttl_ms
+        return unpack_tree(first) if type(first) is bytes else self._read, left, ttl_ms
 
     def _write(self, command: Command) -> Flow[Any]:
         """Return the result of a write, also after an interrupt: only the reply shows which items it has removed."""
         call = self._commands.one(command)
-        call.outlasts_interrupts, call.follow_up = True, self._follow_up
+        no_effect = lists.TAKE, self._key, 1, self._is_right, bytes(DIGEST_BYTES)  # no item has this digest
+        call.follow_up = FollowUp(command if command[0] == lists.PUT_BACK else no_effect, self._follow_up)
+        call.outlasts_interrupts = True
         started_at = time.monotonic()
         while True:
             try:
@@ -201,7 +204,7 @@ class _Pop:
             return None
         if command[0] == lists.PUT_BACK or reply is None:
             return None
-        items, _, ttl_ms = self._removed(command, reply)
+        items, _, ttl_ms = self._removed(reply)
         return self._undoing(items[::-1], ttl_ms) if items else None
 
     def _warn(self, error: GimmalError) -> None:

@@ -167,7 +167,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
         out, the unsent messages of its queue fail with `ClientClosed`.
 
         It also waits for the pops of lists that are under way, so that their items reach the callers or return to the
-        list. That wait is no longer than the client's own timeout.
+        list. Without a `timeout`, that wait ends after the client's own timeout.
 
         The last client of a local store also waits for the store's node to exit, again for at most `timeout` seconds.
 
@@ -180,7 +180,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
         have_ended = await stop_all(list(self._consumers), limit_s)
         have_ended &= await self._producer.get().close(max(0.0, give_up_at - time.monotonic()))
         if self._network_client is not None:
-            ends_at = min(give_up_at, time.monotonic() + self._timeout)
+            ends_at = time.monotonic() + self._timeout if limit_s == math.inf else give_up_at
             for pause_s in ending_pops(self._commands, self._network_client.core, ends_at):
                 have_ended &= bool(pause_s)
                 await asyncio.sleep(pause_s)

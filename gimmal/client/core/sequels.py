@@ -1,8 +1,8 @@
 """What keeps a client from losing the items of a pop whose caller can no longer get them.
 
 Only the reply to a pop shows which items it has removed. So a pop that times out with an unknown outcome is not given
-up. A *sequel* takes over its operation: a call without a caller, which is retried for another `TIMEOUT_MAX_S`. Each
-time the sequel is done, the `follow_up` of the pop may return a further command for it, which puts the items back.
+up. A *sequel* takes over its operation: a call without a caller, which asks for the reply for another `TIMEOUT_MAX_S`,
+and then puts the items back. The `FollowUp` of the pop has the commands for both.
 """
 
 from collections.abc import Iterator
@@ -22,7 +22,8 @@ class Sequels:
 
     def take_over(self, call: Call[Any], now: float) -> Call[Any]:
         """Return the sequel of a call with one write, whose operation keeps its number."""
-        sequel: Call[Any] = Call(call.parts, call.decode)
+        assert call.follow_up is not None, "only such a call has a sequel"
+        sequel: Call[Any] = Call(((call.parts[0][0], call.follow_up.command),), call.decode)
         sequel.first, sequel.follow_up, sequel.outlasts_interrupts = call.first, call.follow_up, True
         sequel.timeout, sequel.deadline = limits.TIMEOUT_MAX_S, now + limits.TIMEOUT_MAX_S
         sequel.resend_at, sequel.late_count = now, 1
@@ -38,7 +39,7 @@ class Sequels:
         again: list[Call[Any]] = []
         for sequel in [one for one in self.calls if one.is_done]:
             del self.calls[sequel]  # first: after an interrupt, no items are put back twice
-            command = sequel.follow_up(sequel) if sequel.follow_up is not None else None
+            command = sequel.follow_up.then(sequel) if sequel.follow_up is not None else None
             if command is not None:
                 sequel.parts = ((sequel.parts[0][0], command),)
                 sequel.results, sequel.errors, sequel.late_count, sequel.open_count = [UNANSWERED], None, 0, 1

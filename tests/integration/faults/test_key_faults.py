@@ -13,6 +13,7 @@ from gimmal.testing import LocalCluster
 from tests.integration.faults.checker import check_data
 from tests.integration.faults.clients import Clients
 from tests.integration.faults.cluster_control import ClusterControl
+from tests.integration.faults.list_workers import ListWorkers
 from tests.integration.faults.nemesis import ClusterFailure, Nemesis
 from tests.integration.faults.plan import Kind
 from tests.integration.faults.record import Record
@@ -49,7 +50,7 @@ def run_faults(
     record = Record(PARTITIONS)
     started_at = reported_at = time.monotonic()
     nemesis = Nemesis(cluster, seed, report if minutes > 1 else lambda line: None)
-    clients = Clients(cluster, seed, record)
+    clients, list_workers = Clients(cluster, seed, record), ListWorkers(cluster, seed, record)
 
     def report_progress() -> None:
         nonlocal reported_at
@@ -59,6 +60,7 @@ def run_faults(
 
     found = []
     clients.start()
+    list_workers.start()
     try:
         nemesis.inject_faults(started_at + minutes * 60, report_progress)
         nemesis.wait_until_healthy()
@@ -67,17 +69,19 @@ def run_faults(
         found.append(str(failure))
     finally:
         clients.stop()
+        list_workers.stop()
     seconds = time.monotonic() - started_at
     if not found:
         imbalance = nemesis.wait_until_balanced()
         if imbalance not in (0, 1):
             found.append(f"leaders are not balanced: the difference is {imbalance} partitions")
         began_at = time.monotonic()
-        found += check_data(cluster, record)
+        found += check_data(cluster, record) + list_workers.violations()
         report(f"checked {len(record.history):,} operations on registers in {time.monotonic() - began_at:.0f} s")
     report(record.text(seconds))
     for kind, example in record.examples.items():
         report(f"  first {kind}: {example}")
+    report(list_workers.text())
     report(nemesis.text())
     report(record.gaps.text(nemesis.intervals, started_at))
     report(record.gaps.stalls(nemesis.intervals, nemesis.replicas, started_at))

@@ -23,7 +23,7 @@ _CANDIDATES: Final = range(1, 501)
 
 _ANY, _QUEUES, _CHANNELS, _TRANSACTIONS = "any", "queues", "channels", "transactions"
 _HALF_HEAL, _MAY_LOSE, _DAMAGED_LOGS = "half heal", "may lose", "damaged logs"
-_SINGLE_REPLICAS, _WORK_SET = "single replicas", "work set"
+_SINGLE_REPLICAS, _WORK_SET, _LISTS = "single replicas", "work set", "lists"
 
 _EVENTS_BY_FEATURE: Final = {
     _ANY: (
@@ -49,6 +49,10 @@ _EVENTS_BY_FEATURE: Final = {
         *("transaction_audits", "transaction_payments", "transactions_watched"),
     ),
     _WORK_SET: ("transaction_members_taken",),
+    _LISTS: (
+        *("list_items_popped", "list_items_moved", "list_items_moved_apart"),
+        *("list_items_put_back", "list_items_put_back_late"),
+    ),
     kinds.FULL_NODES: ("transactions_without_memory",),
     _HALF_HEAL: ("half_heals",),
     _MAY_LOSE: ("partitions_lost",),
@@ -132,6 +136,7 @@ def _likely_events(seed: int) -> frozenset[str]:
         _CHANNELS: plan.has_channels,
         _TRANSACTIONS: plan.has_transactions,
         _WORK_SET: plan.has_work_set,
+        _LISTS: plan.has_lists,
         _HALF_HEAL: plan.half_heal_s > 0,
         _MAY_LOSE: plan.may_lose and kinds.CRASH in plan.kinds,
         _SINGLE_REPLICAS: kinds.IMPOSTOR in plan.kinds and kinds.grows_from_one_disk(plan) and not plan.may_lose,

@@ -71,6 +71,10 @@ _WORKERS_SHARE: Final = 0.2
 _WORKERS_STREAM: Final = 6707
 """The share of `with_workers`. This stream has none of the seeds that were stored before it, so they stay valid."""
 
+_LISTS_SHARE: Final = 0.18
+_LISTS_STREAM: Final = 147_736
+"""The same for the schedules with lists."""
+
 KINDS: Final = (*NETWORK, *RECURRING, *TRIGGERED, *ONCE)
 """The kinds of faults. They are drawn without the operations, which have their own random numbers."""
 
@@ -114,6 +118,7 @@ class Plan:
     has_transactions: bool = False
     has_collections: bool = False  # among the accounts of transactions
     has_work_set: bool = False  # which is often empty, because transactions take its members
+    has_lists: bool = False
     log_bytes: int = LOG_BYTES
     lost_after_s: float = LOST_AFTER_S
     may_lose: bool = False
@@ -156,6 +161,7 @@ def draw_plan(seed: int) -> Plan:
     plan = with_clock_faults(plan, [kind for kind, share in _CLOCK_SHARES.items() if clock_rng.random() < share])
     has_transactions = Random(f"with transactions {seed}").random() < _TRANSACTIONS_SHARE
     plan = replace(plan, has_transactions=has_transactions, has_collections=has_transactions)
+    plan = replace(plan, has_lists=Random(f"lists {_LISTS_STREAM} {seed}").random() < _LISTS_SHARE)
     return with_workers(plan) if Random(f"workers {_WORKERS_STREAM} {seed}").random() < _WORKERS_SHARE else plan
 
 

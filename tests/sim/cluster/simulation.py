@@ -15,6 +15,7 @@ from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.faults import Cut, Faults
 from tests.sim.cluster.host import HOME, Host, Settings
 from tests.sim.cluster.intruders import Intruders
+from tests.sim.cluster.list_workload import ListWorkload
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.plan import Plan, draw_plan
 from tests.sim.cluster.queue_workload import QueueWorkload
@@ -69,6 +70,7 @@ class Simulation:
         self.queues = QueueWorkload(self.world, plan, self.clients)
         self.channels = ChannelWorkload(self.world, plan, self.clients)
         self.transactions = TransactionWorkload(self.world, plan, self.clients)
+        self.lists = ListWorkload(self.world, plan, self.clients)
         self.full_nodes = FullNodes(self.world, plan)
         self.disasters = Disasters(
             self.world, plan, self.budget, faults=self.faults, workload=self.workload, allow_loss=self._allow_loss
@@ -115,6 +117,7 @@ class Simulation:
         self.queues.allow_loss(partition)
         self.channels.allow_loss(partition)
         self.times.allow_loss(partition)
+        self.lists.allow_loss(partition)
         self.transactions.is_suspended = True
 
     def _on_crash(self, host: Host) -> None:
@@ -167,6 +170,7 @@ class Simulation:
         self.queues.begin()
         self.channels.begin()
         self.transactions.begin()
+        self.lists.begin()
         self.full_nodes.begin()
         self._audit()
         self.world.run(self.plan.heal_at)
@@ -284,6 +288,9 @@ class Simulation:
         if self.plan.has_transactions:
             self._eventually(UNLOCKED, _ENDS_IN_S, self.transactions.left_behind)
             self.transactions.check_state()
+        if self.plan.has_lists:
+            self._eventually("calls on lists end", _ENDS_IN_S, self.lists.unfinished)
+            self.lists.check_state()
         if self.plan.has_queues:
             self._check_queues()
         if self.plan.has_channels:

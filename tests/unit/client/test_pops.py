@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from gimmal.client import pops
+from gimmal.client.core import pending
 from gimmal.errors import ClientClosed, OperationTimeout, OutOfMemory, TypeMismatch, WrongType
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.watches import WAKES_ALL_AFTER_S
@@ -176,6 +177,27 @@ def test_a_pop_that_has_timed_out_puts_its_items_back_when_the_reply_arrives(
     assert not db.client.core.sequels.calls
 
 
+def test_a_pop_that_has_timed_out_is_not_applied_later(world: QueueWorld, db: SimulatedClient) -> None:
+    run(world, db.rpush("k", 1, 2))
+    world.fate = delaying(lists.POP, 3.0)
+    running = start_pop(db)
+    world.run(8.0)
+    assert isinstance(running.error(), OperationTimeout)
+    assert (run(world, db.lrange("k", 0, -1)), db.client.sent_operations(lists.PUT_BACK)) == ([1, 2], [])
+
+
+@pytest.mark.source_only
+def test_a_sequel_does_not_use_up_its_attempts(
+    world: QueueWorld, db: SimulatedClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pending, "ATTEMPTS_MAX", 2)
+    run(world, db.rpush("k", 1))
+    lose_replies(world, lists.POP, 6.0)
+    start_pop(db)
+    world.run(15.0)
+    assert run(world, db.lrange("k", 0, -1)) == [1]
+
+
 def test_a_blocking_pop_outlasts_an_outage_that_begins_during_its_write(world: QueueWorld, db: SimulatedClient) -> None:
     run(world, db.rpush("k", 1))
     lose_replies(world, lists.POP, 4.0)
@@ -184,6 +206,7 @@ def test_a_blocking_pop_outlasts_an_outage_that_begins_during_its_write(world: Q
     assert (running.result(), run(world, db.llen("k"))) == (("k", [1]), 0)
 
 
+@pytest.mark.source_only
 def test_a_pop_whose_reply_never_arrives_is_logged(
     world: QueueWorld, db: SimulatedClient, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
