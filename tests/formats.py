@@ -5,6 +5,8 @@ named tuple, or from the records that a node writes for the data of `tests.data.
 
 A format may change as long as no release in `tests/data` has its version. There is one exception: a command that the
 files of a release may contain keeps its shape in all later versions, because nodes apply it again at their start.
+
+After a release, its formats keep their lines. A higher feature level may add some, and a new command names that level.
 """
 
 import struct
@@ -15,6 +17,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Any
 
+from gimmal import version
 from gimmal.cluster import raft, table
 from gimmal.cluster.meta import commands as meta_commands
 from gimmal.node.control.meta_member import ProcessStarts
@@ -27,6 +30,8 @@ from tests.data import items_of, releases, started, states_of
 from tests.data.writer import write_data
 
 PATH = Path(__file__).with_suffix(".txt")
+_LEVEL = "feature level "
+_SINCE = ", since level "
 
 Formats = dict[str, list[str]]
 """The lines of each format, by its name and version, such as "protocol 4"."""
@@ -56,12 +61,18 @@ def _commands(*, only_logged: bool) -> Iterator[str]:
     for code, spec in sorted(commands.COMMANDS.items()):
         is_of_gimmal = spec.write is None or spec.write.__module__.startswith("gimmal")  # tests add rows
         if is_of_gimmal and (spec.write is not None or not only_logged):
-            yield f"command {code} {spec.name}: {described(schema.Row(*spec.shapes, *spec.added))}"
+            yield f"command {code} {spec.name}: {described(schema.Row(*spec.shapes, *spec.added))}{_since(spec.level)}"
+        if is_of_gimmal and spec.is_step:
+            yield f"step {code} {spec.name}{_since(max(spec.level, spec.step_level))}"
+
+
+def _since(level: int) -> str:
+    return f"{_SINCE}{level}" if level > version.FIRST_LEVEL else ""
 
 
 def _meta_group() -> Iterator[str]:
     for code, spec in sorted(meta_commands.COMMANDS.items()):
-        yield f"meta command {code} {spec.name}: {described(spec.arguments)}"
+        yield f"meta command {code} {spec.name}: {described(spec.arguments)}{_since(spec.level)}"
     yield from _fields(meta_commands.Registration, meta_commands.Restored, raft.Configuration)
     yield from _fields(table.NodeRow, table.PartitionRow, table.ReturnedReplica, table.Addresses)
 
@@ -71,7 +82,7 @@ def _fields(*kinds: Any) -> Iterator[str]:
 
 
 def _numbers(*kinds: type[IntEnum]) -> Iterator[str]:
-    return (f"{kind.__name__}: {', '.join(f'{one.value} {one.name}' for one in kind)}" for kind in kinds)
+    return (f"{kind.__name__} {one.value}: {one.name}" for kind in kinds for one in kind)
 
 
 def _kinds_of(title: str, records: list[Any]) -> list[str]:
@@ -104,6 +115,7 @@ def current() -> Formats:
     meta_group = [*_meta_group(), f"table: {len(node.core.control.table.to_wire())} fields"]
     codes = _numbers(Refusal, ErrorCode, meta_commands.Outcome)
     return {
+        f"{_LEVEL}{version.FEATURE_LEVEL}": [],
         f"protocol {VERSION}": [*_messages(), *codes, *_commands(only_logged=False), *meta_group, *items],
         f"log {log_format}": [header, frame, *_messages(Append, SnapshotChunk), *_commands(only_logged=True), *items],
         f"journal {records[0][1]}": [*_kinds_of("record", records), *_fields(ProcessStarts), *meta_group],
@@ -123,8 +135,25 @@ def released() -> Formats:
 
 
 def changed_without_a_version(before: Formats, after: Formats) -> list[str]:
-    """Return the formats that have other shapes and the same version."""
-    return [title for title, lines in after.items() if before.get(title, lines) != lines]
+    """Return the formats that have the same version, and have lost or changed a line."""
+    return [title for title, lines in after.items() if not set(before.get(title, ())) <= set(lines)]
+
+
+def added_without_a_level(before: Formats, after: Formats) -> list[str]:
+    """Return the new lines of a released format, unless a higher feature level keeps them from earlier nodes."""
+    released_level, level = _level_in(before), _level_in(after)
+    added = {line for title in before.keys() & after.keys() for line in after[title] if line not in before[title]}
+
+    def level_of(line: str) -> int:
+        if not line.startswith(("command", "meta command", "step")):
+            return level  # a new command causes it, or its sender checks the level
+        return int(line.partition(_SINCE)[2] or version.FIRST_LEVEL)
+
+    return sorted(line for line in added if not released_level < level_of(line) <= level)
+
+
+def _level_in(formats: Formats) -> int:
+    return max((int(title.removeprefix(_LEVEL)) for title in formats if title.startswith(_LEVEL)), default=0)
 
 
 def changed_commands(before: Formats, after: Formats) -> list[str]:
@@ -135,7 +164,7 @@ def changed_commands(before: Formats, after: Formats) -> list[str]:
 def stored_commands(formats: Formats) -> set[str]:
     """Return the lines of the commands that a log or a journal may contain."""
     lines = [line for title, section in formats.items() if title.startswith(("log", "journal")) for line in section]
-    return {line for line in lines if line.startswith(("command", "meta command"))}
+    return {line for line in lines if line.startswith(("command", "meta command", "step"))}
 
 
 def main() -> None:
@@ -146,6 +175,10 @@ def main() -> None:
         sys.exit(f"changed since a release: {', '.join(changed)}. Raise the version, as CONTRIBUTING.md describes")
     if changed := changed_commands(released(), formats):
         sys.exit("\n".join(["the files of a release contain these commands. Keep them, and add new codes:", *changed]))
+    if added := added_without_a_level(released(), formats):
+        level = _level_in(released()) + 1
+        advice = f"added since a release. Set FEATURE_LEVEL = {level}, and give each command and step that level:"
+        sys.exit("\n".join([advice, *added]))
     PATH.write_text("\n\n".join("\n".join([f"[{title}]", *lines]) for title, lines in formats.items()) + "\n")
 
 

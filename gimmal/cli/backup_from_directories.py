@@ -7,6 +7,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from gimmal import version
 from gimmal.cli.app import counted
 from gimmal.client.admin.backup import Contents, new_writer, now_ms
 from gimmal.client.admin.backup_files import destination
@@ -135,7 +136,13 @@ def back_up_directories(directories: Sequence[Path], path: Path, progress: Progr
             del engine  # before the next directory is read
             done += 1  # noqa: SIM113 - `enumerate` would keep the engine
             progress.update(writer.size_bytes, done / len(salvage.sources))
+        # Without any journal, the replicas may have whatever this release can read.
+        level = max((one.membership.level for one in nodes.surveys if one.membership), default=version.FEATURE_LEVEL)
         contents = writer.finish(
-            now_ms(), salvage.partition_count, is_consistent=salvage.is_complete, offset_ms=salvage.offset_ms
+            now_ms(),
+            salvage.partition_count,
+            is_consistent=salvage.is_complete,
+            offset_ms=salvage.offset_ms,
+            level=level,
         )
         return contents, Findings(salvage, nodes.surveys, outcomes)

@@ -34,7 +34,7 @@ COMMANDS_BY_SUBJECT: Final = {
     ),
     "Queues and channels": ("queue", "queues", "publish", "subscribe"),
     "Inspect a cluster": ("status", "health", "doctor", "verify"),
-    "Change a cluster": ("drain", "forget", "weight", "replicas", "rebalance"),
+    "Change a cluster": ("drain", "forget", "weight", "replicas", "rebalance", "features"),
     "Backup and recovery": ("backup", "restore", "export", "import", "recover", "unsafe-elect"),
     "Security": ("auth",),
 }

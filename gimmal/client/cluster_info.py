@@ -6,6 +6,7 @@ from typing import Final
 
 from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.table import ALIVE, COMPLETE, REBALANCE_ALL, Addresses
+from gimmal.version import FIRST_LEVEL
 
 VOTER: Final = "voter"
 
@@ -26,6 +27,7 @@ class NodeInfo:
         partitions_led: how many partitions it leads.
         partitions_held: how many replicas it has, including those that are being added.
         partitions_in_sync: how many of its replicas are in sync.
+        max_feature_level: the highest feature level that its release supports.
     """
 
     name: str
@@ -38,6 +40,7 @@ class NodeInfo:
     partitions_led: int
     partitions_held: int
     partitions_in_sync: int = 0
+    max_feature_level: int = FIRST_LEVEL
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +90,7 @@ class Cluster:
         partitions: all partitions, in the order of their numbers.
         replication_factor: how many replicas each partition should have. It has fewer if there are too few nodes.
         rebalancing: which replicas the cluster may move: "all", "repairs" (only to replace missing ones) or "none".
+        feature_level: the enabled feature level. The cluster refuses the commands of higher levels.
     """
 
     id: str
@@ -96,6 +100,7 @@ class Cluster:
     partitions: tuple[PartitionInfo, ...]
     replication_factor: int = 1
     rebalancing: str = REBALANCE_ALL
+    feature_level: int = FIRST_LEVEL
 
 
 def cluster_info(core: ClientCore) -> Cluster:
@@ -121,6 +126,7 @@ def cluster_info(core: ClientCore) -> Cluster:
                 partitions_led=led[row.name],
                 partitions_held=held[row.name],
                 partitions_in_sync=in_sync[row.name],
+                max_feature_level=row.max_level,
             )
             for row in table.nodes
         ),
@@ -141,4 +147,5 @@ def cluster_info(core: ClientCore) -> Cluster:
         ),
         replication_factor=table.replication_factor,
         rebalancing=table.rebalancing,
+        feature_level=table.level,
     )

@@ -18,8 +18,9 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import WEIGHT_MAX, check_partitions
 from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
+from gimmal.version import FIRST_LEVEL
 from gimmal.wire import limits
-from gimmal.wire.schema import BOOL
+from gimmal.wire.schema import BOOL, LEVEL
 
 
 class Addresses(NamedTuple):
@@ -57,6 +58,7 @@ class NodeRow(NamedTuple):
     - `networks`: (name, addresses) pairs, the default first. Clients inside and outside of a container network use
       different addresses of the same node.
     - `stores_replicas`: whether its replicas are on a disk. False in rows that 0.1.0 has written.
+    - `max_level`: the highest feature level that its release supports.
     """
 
     name: str
@@ -71,6 +73,7 @@ class NodeRow(NamedTuple):
     changed_at: int
     assigned_weight: int = -1
     stores_replicas: bool = False
+    max_level: int = FIRST_LEVEL
 
     @property
     def effective_weight(self) -> int:
@@ -166,6 +169,8 @@ class Table:
     version that removed the row of a node. `calendar` converts the times in the logs to dates.
 
     Versions, message numbers and tokens are above `first_number`. It is 0 in a cluster that 0.1.0 has created.
+
+    `level` is the enabled feature level. It never decreases, and each node in the table supports it.
     """
 
     cluster: bytes
@@ -178,6 +183,7 @@ class Table:
     removed_at: int = 0
     calendar: Calendar = field(default_factory=Calendar)
     first_number: int = 0
+    level: int = FIRST_LEVEL
     _row_by_name: dict[str, NodeRow] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -197,6 +203,7 @@ class Table:
             self.rebalancing,
             self.removed_at,
             self.first_number,
+            self.level,
             *self.calendar.changes,
         )
         return (self.cluster, self.version, since, self.voters, nodes, partitions, *settings)
@@ -223,8 +230,8 @@ class Table:
 def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
     try:
         cluster, version, since, voters, node_trees, partition_trees, *settings = tree
-        replication_factor, rebalancing, removed_at, first_number = _read_settings(*settings[:4])
-        calendar = Calendar.from_wire(tuple(settings[4:]))
+        replication_factor, rebalancing, removed_at, first_number, level = _read_settings(*settings[:5])
+        calendar = Calendar.from_wire(tuple(settings[5:]))
         if not (type(cluster) is bytes and len(cluster) == 16):
             raise ValueError("the cluster id is not 16 bytes")
         if not (_is_natural(version) and _is_natural(since)):
@@ -256,6 +263,7 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
             removed_at,
             calendar,
             first_number,
+            level,
         )
         _check_leaders(table, rows)
         if before is not None:
@@ -266,8 +274,12 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
 
 
 def _read_settings(
-    replication_factor: Any = 1, rebalancing: Any = REBALANCE_ALL, removed_at: Any = 0, first_number: Any = 0
-) -> tuple[int, str, Any, int]:
+    replication_factor: Any = 1,
+    rebalancing: Any = REBALANCE_ALL,
+    removed_at: Any = 0,
+    first_number: Any = 0,
+    level: Any = FIRST_LEVEL,
+) -> tuple[int, str, Any, int, int]:
     """Return the last fields of a table. Earlier journals lack some of them."""
     if not (type(replication_factor) is int and 1 <= replication_factor <= limits.ASSIGNED_MAX):
         raise ValueError(f"the replication factor is not 1 to {limits.ASSIGNED_MAX}")
@@ -275,7 +287,9 @@ def _read_settings(
         raise ValueError("the rebalancing mode is unknown")
     if not (_is_natural(first_number) and first_number <= limits.FIRST_NUMBER_MAX):
         raise ValueError("the first number is out of range")
-    return replication_factor, rebalancing, removed_at, first_number
+    if not LEVEL.accepts(level):
+        raise ValueError("the feature level is out of range")
+    return replication_factor, rebalancing, removed_at, first_number, level
 
 
 def _merged_nodes(rows: list[NodeRow], before: Table | None) -> tuple[NodeRow, ...]:
@@ -315,6 +329,8 @@ def _check_continues(table: Table, before: Table) -> None:
     """Check that a newer table has the rows of the older one or later ones, and that no row has gone back."""
     if len(table.partitions) != len(before.partitions):
         raise ValueError(f"it has {len(table.partitions)} partitions, not {len(before.partitions)}")
+    if table.level < before.level:
+        raise ValueError(f"it has feature level {table.level}, after level {before.level}")
     for known in before.nodes:
         row = table.node(known.name)
         if row is known:  # an update keeps the objects of unchanged rows
@@ -354,6 +370,7 @@ def _node_row(tree: tuple[Any, ...], span: range) -> NodeRow:
         and _is_natural(row.weight)
         and (row.assigned_weight == -1 or _is_natural(row.assigned_weight))
         and BOOL.accepts(row.stores_replicas)
+        and LEVEL.accepts(row.max_level)
         and type(row.uuid) is bytes
         and len(row.uuid) == 16
     ):

@@ -145,6 +145,7 @@ class NodeCore:
 
         Raises:
             SecondCluster: another cluster has this node or its address. The process must end.
+            ConfigError: the cluster has a feature level that this node does not support. Likewise.
         """
         control = self.control
         if type(message) in TIMED and message.cluster == control.cluster:
@@ -228,6 +229,8 @@ class NodeCore:
         request = data.take_request() if data.has_work else None
         if request is not None:
             control.alter_partitions(request, now.seconds)
+        if data.has_work and (level := data.take_wanted_level()):
+            control.enable_level(level, now.seconds)
         if control.tick(now.seconds):
             self._sync_planes(now)
         transfers = control.take_suggested_transfers() if control.has_work else None

@@ -212,6 +212,7 @@ def _is_short(name: str) -> bool:
 
 
 BOOL: Final = Bool()
+LEVEL: Final = Int(1, 2**31)  # a feature level
 NATURAL: Final = Int(0, limits.INTEGER_MAX)
 POSITIVE: Final = Int(1, limits.INTEGER_MAX)
 TUPLE: Final = AnyTuple()

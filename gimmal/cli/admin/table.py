@@ -11,6 +11,7 @@ from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
+from gimmal.cli.admin.features import next_step
 from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.cli.app import counted, shown_bytes
@@ -147,7 +148,9 @@ def _summary(report: ClusterReport, *, wide: bool) -> str:
     text += f", {leaderless} without a leader" if leaderless else ""
     incomplete = sum(partition.has_lost_writes for partition in partitions)
     text += f", {incomplete} with lost writes" if incomplete else ""
-    return text + (f", {lost} lost: run gimmal recover" if lost else "")
+    text += f", {lost} lost: run gimmal recover" if lost else ""
+    step = next_step(cluster)
+    return text + (f"\nfeature level {cluster.feature_level} is enabled; {step}" if step else "")
 
 
 def _shown(number: int | None) -> str:

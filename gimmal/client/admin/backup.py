@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
+from gimmal import version
 from gimmal.client.admin.backup_consistency import Pause, observed
 from gimmal.client.admin.backup_files import BackupError, destination
 from gimmal.client.admin.progress import BYTES, SILENT, Progress
@@ -46,7 +47,7 @@ from gimmal.timing.calendar import OFFSET_MS
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.messages import Wire
-from gimmal.wire.schema import BOOL, NATURAL, Int, Many, Row
+from gimmal.wire.schema import BOOL, LEVEL, NATURAL, Int, Many, Row
 from gimmal.wire.segments import MARK_BYTES, encode_frame, frame_at
 
 _MAGIC: Final = b"GIMMALBK"
@@ -61,7 +62,7 @@ _REFERENCE: Final = struct.Struct(">QQ48x")
 
 _TIME_MS: Final = Int(0, 2**47)  # a date that every platform can show
 _STATE: Final = Row(Int(0, limits.SKIPPED_NUMBER_MAX), Many(NATURAL, low=0, high=limits.INTEGER_MAX))
-_CONTENTS: Final = Row(_TIME_MS, _TIME_MS, Many(_STATE, high=limits.PARTITIONS_MAX), BOOL, OFFSET_MS)
+_CONTENTS: Final = Row(_TIME_MS, _TIME_MS, Many(_STATE, high=limits.PARTITIONS_MAX), BOOL, OFFSET_MS, LEVEL)
 
 
 class Contents(NamedTuple):
@@ -154,12 +155,18 @@ class BackupWriter:
         self._counts[partition].add_chunk(chunk)
 
     def finish(
-        self, ended_ms: int, partitions: int = 0, *, is_consistent: bool = False, offset_ms: int = 0
+        self,
+        ended_ms: int,
+        partitions: int = 0,
+        *,
+        is_consistent: bool = False,
+        offset_ms: int = 0,
+        level: int = version.FIRST_LEVEL,
     ) -> Contents:
         """Write the contents, and return them. Of a number of `partitions`, those without chunks are missing."""
         partitions = partitions or len(self._states)
         states = tuple(tuple(self._states.get(partition, _State(0, ()))) for partition in range(partitions))
-        self._append_frame(pack_tree((self._started_ms, ended_ms, states, is_consistent, offset_ms)))
+        self._append_frame(pack_tree((self._started_ms, ended_ms, states, is_consistent, offset_ms, level)))
         times_ms = self._started_ms, ended_ms
         return contents_of(self._cluster, times_ms, self._counts, partitions, is_consistent=is_consistent)
 
@@ -178,10 +185,11 @@ class Backup:
     """A complete backup. `data` has the bytes of the file, or maps them into memory.
 
     `cluster` is the id of the cluster. The states were read between `started_ms` and `ended_ms`, in Unix milliseconds.
-    `is_consistent` is as in `Contents`. A time in the states plus `offset_ms` is a date.
+    `is_consistent` is as in `Contents`. A time in the states plus `offset_ms` is a date. `level` is the feature level
+    that the cluster had.
 
     Raises:
-        BackupError: the file is no backup, has a later format, or is incomplete, damaged or malformed.
+        BackupError: the file is no backup, has a later format or feature level, or is incomplete, damaged or malformed.
     """
 
     def __init__(self, data: bytes) -> None:
@@ -202,13 +210,15 @@ class Backup:
             contents = unpack_tree(self._last_payload())
             if type(contents) is not tuple or len(contents) < 3:
                 raise BackupError("it is incomplete: its end is missing")
-            contents = (*contents, 0) if len(contents) == 4 else contents
+            contents = (*contents, 0, version.FIRST_LEVEL) if len(contents) == 4 else contents  # of 0.1.0
             if not _CONTENTS.accepts(contents):
                 raise ValueError("a time, a number or an offset has the wrong type or range")
-            self.started_ms, self.ended_ms, states, self.is_consistent, self.offset_ms = contents
+            self.started_ms, self.ended_ms, states, self.is_consistent, self.offset_ms, self.level = contents
             self.partition_count = check_partitions(len(states))
         except (RemoteProtocolError, ValueError) as reason:
             raise BackupError(f"its contents are malformed: {reason}") from None
+        if self.level > version.FEATURE_LEVEL:
+            raise BackupError(f"it has {version.unsupported_level(self.level)}")
         self._states = [_State(*state) for state in states]
 
     def _last_payload(self) -> bytes:
@@ -343,13 +353,14 @@ def back_up(
         reading, partitions = read_states(core, reader, writer, progress), len(core.table.partitions)
         if not consistent:
             is_consistent = client._run_flow(observed(_paced(reading), partitions), timeout, extra_s=math.inf)
-            return writer.finish(now_ms(), is_consistent=is_consistent, offset_ms=core.table.calendar.offset_ms)
-        pause = Pause(partitions, reader, time.monotonic)
-        try:
-            client._run_flow(pause.around(reading, timeout), timeout, extra_s=math.inf)
-        finally:
-            client._run_flow(pause.end(), timeout)
-        return writer.finish(now_ms(), is_consistent=True, offset_ms=core.table.calendar.offset_ms)
+        else:
+            pause, is_consistent = Pause(partitions, reader, time.monotonic), True
+            try:
+                client._run_flow(pause.around(reading, timeout), timeout, extra_s=math.inf)
+            finally:
+                client._run_flow(pause.end(), timeout)
+        offset_ms, level = core.table.calendar.offset_ms, core.table.level
+        return writer.finish(now_ms(), is_consistent=is_consistent, offset_ms=offset_ms, level=level)
 
 
 def new_writer(write: Callable[[bytes], object], cluster: bytes) -> BackupWriter:

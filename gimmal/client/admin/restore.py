@@ -32,7 +32,7 @@ from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow
 from gimmal.client.sync.client import Client
 from gimmal.cluster.table import ALIVE, Table
-from gimmal.errors import CommandError, GimmalError, OutOfDisk, OutOfMemory
+from gimmal.errors import CommandError, FeatureNotEnabled, GimmalError, OutOfDisk, OutOfMemory
 from gimmal.hashing import key_slot, partition_of
 from gimmal.store import keys as kv
 from gimmal.store import lists, members
@@ -45,6 +45,7 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_MESSAGES, LOAD_RETAINED, content_commands, queue_command
 from gimmal.store.snapshot import Frozen
 from gimmal.types import Command
+from gimmal.version import not_enabled
 from gimmal.wire import commands, limits
 
 _NUMBERS_SKIPPED: Final = 2**36
@@ -106,6 +107,7 @@ def restore_backup(
 
     Raises:
         BackupError: the file is no complete backup that this version can load.
+        FeatureNotEnabled: the backup has a higher feature level than the cluster.
         OutOfMemory, OutOfDisk: the backup does not fit.
         CommandError: the cluster is not empty.
         RestoreIncomplete: the cluster has only a part of the backup. After all other errors its data is unchanged.
@@ -115,6 +117,8 @@ def restore_backup(
         backup = Backup(data)
         footprints = inspect(backup, now_ms(), progress).footprints
         assert core.table is not None, "a client has a table when it is connected"
+        if backup.level > core.table.level:
+            raise FeatureNotEnabled(f"restore: {not_enabled('the backup', backup.level, core.table.level)}")
         needs = needs_by_node(footprints, core.table)
         before = _statuses(client, needs, timeout)
         check_room(needs, before)

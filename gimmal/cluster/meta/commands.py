@@ -34,11 +34,27 @@ from gimmal.cluster.table import (
 from gimmal.hashing import SLOTS, WEIGHT_MAX, check_partitions
 from gimmal.timing.calendar import OFFSET_MS, TIME_MS
 from gimmal.types import Command, Incarnation
+from gimmal.version import FIRST_LEVEL
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import rows_of
 from gimmal.wire.peer_messages import TRANSFERS
-from gimmal.wire.schema import BOOL, INDEX, NATURAL, TABLE_NAME, TUPLE, UUID, Check, Int, Many, OneOf, Row, Shape, Where
+from gimmal.wire.schema import (
+    BOOL,
+    INDEX,
+    LEVEL,
+    NATURAL,
+    TABLE_NAME,
+    TUPLE,
+    UUID,
+    Check,
+    Int,
+    Many,
+    OneOf,
+    Row,
+    Shape,
+    Where,
+)
 
 REPLICATION_FACTOR_MAX: Final = 5
 """What operators may choose. Rows have up to `limits.ASSIGNED_MAX` replicas while they move."""
@@ -81,20 +97,23 @@ class Proposer(Enum):
 
 @dataclass(slots=True)
 class Spec:
-    """The row of a command. `arguments` is the shape of the command without its code."""
+    """The row of a command. `arguments` is the shape of the command without its code, `level` its feature level."""
 
     name: str
     handler: Handler
     proposer: Proposer
     arguments: Shape
+    level: int
 
 
 COMMANDS: Final[dict[int, Spec]] = {}
 
 
-def _define(code: int, name: str, handler: Handler, proposer: Proposer, arguments: Shape) -> int:
+def _define(
+    code: int, name: str, handler: Handler, proposer: Proposer, arguments: Shape, *, since: int = FIRST_LEVEL
+) -> int:
     assert code not in COMMANDS, "each code has one command"
-    COMMANDS[code] = Spec(name, handler, proposer, arguments)
+    COMMANDS[code] = Spec(name, handler, proposer, arguments, since)
     return code
 
 
@@ -136,6 +155,7 @@ class Registration(NamedTuple):
     peer: str
     networks: tuple[tuple[str, Addresses], ...]
     stores_replicas: bool = False
+    max_level: int = FIRST_LEVEL
 
 
 class Restored(NamedTuple):
@@ -167,9 +187,11 @@ def read_registration(tree: Any) -> Registration:
     Raises:
         ValueError, TypeError: the tree is not a valid registration.
     """
-    name, uuid, voter, zone, weight, peer, networks, stores_replicas = Registration(*tree)  # 0.1.0 lacks the last
-    if not BOOL.accepts(stores_replicas):
-        raise ValueError("a node must say whether it stores its replicas")
+    name, uuid, voter, zone, weight, peer, networks, stores_replicas, max_level = Registration(
+        *tree
+    )  # 0.1.0: without two
+    if not (BOOL.accepts(stores_replicas) and LEVEL.accepts(max_level)):
+        raise ValueError("a node must say whether it stores its replicas, and which feature level it supports")
     if not all(map(TABLE_NAME.accepts, (name, voter, zone, peer))):
         raise ValueError(f"names and addresses must be text of at most {limits.NAME_BYTES_MAX} bytes")
     if not (name and peer and voter.rpartition("/")[0] == name):
@@ -184,7 +206,7 @@ def read_registration(tree: Any) -> Registration:
     for network, addresses in named:
         if not all(map(TABLE_NAME.accepts, (network, *addresses))):
             raise ValueError(f"networks and addresses must be text of at most {limits.NAME_BYTES_MAX} bytes")
-    node = Registration(name, uuid, voter, zone, weight, peer, named, stores_replicas)
+    node = Registration(name, uuid, voter, zone, weight, peer, named, stores_replicas, max_level)
     if len(pack_tree(node)) > limits.REGISTRATION_BYTES_MAX:
         raise ValueError(f"a registration must have at most {limits.REGISTRATION_BYTES_MAX} bytes")
     return node
@@ -226,14 +248,15 @@ def address_conflict(nodes: Mapping[str, NodeRow], member: Registration | NodeRo
 
 
 def _node_row(member: Registration, index: int) -> NodeRow:
-    name, uuid, voter, zone, weight, peer, networks, stores_replicas = member
-    return NodeRow(name, index, uuid, voter, zone, weight, ALIVE, peer, networks, index, -1, stores_replicas)
+    name, uuid, voter, zone, weight, peer, networks, stores_replicas, max_level = member
+    return NodeRow(name, index, uuid, voter, zone, weight, ALIVE, peer, networks, index, -1, stores_replicas, max_level)
 
 
 def _bootstrap(state: MetaState, index: int, command: Command) -> Result:
     _, cluster, replication_factor, on_total_loss, registrations, assigned = command
     members = [read_registration(tree) for tree in registrations]
     state.cluster, state.replication_factor, state.on_total_loss = cluster, replication_factor, on_total_loss
+    state.level = min(member.max_level for member in members)  # a new cluster has no release to go back to
     for member in members:
         state.nodes[member.name] = _node_row(member, index)
     for indexes in assigned:
@@ -278,6 +301,11 @@ def answer_without_entry(state: MetaState, command: Command) -> Result | None:
     known = state.nodes.get(member.name)
     if known is not None and known.uuid == member.uuid:
         return Result(Outcome.DONE, known.incarnation)
+    if member.max_level < state.level:
+        text = (
+            f"the cluster has feature level {state.level}, and {member.name} supports levels up to {member.max_level}"
+        )
+        return Result(Outcome.REFUSED, 0, f"{text}. Install a release that supports it")
     refusal = registration_conflict(state.nodes, member, read_restored(command))
     return Result(Outcome.REFUSED, 0, refusal) if refusal else None
 
@@ -679,6 +707,28 @@ def _set_date(state: MetaState, index: int, command: Command) -> Result:
 
 SET_DATE: Final = _define(20, "set date", _set_date, Proposer.LEADER, Row(TIME_MS, OFFSET_MS))
 """(time, offset): from this time of the cluster on, its date is the time plus the offset. Both are milliseconds."""
+
+
+# -- the feature level --------------------------------------------------------------------------------------------
+
+
+def _enable_level(state: MetaState, index: int, command: Command) -> Result:
+    _, level = command
+    if level < state.level:
+        return Result(Outcome.REFUSED, 0, f"feature level {state.level} is enabled, and a level cannot be lowered")
+    # A fenced node counts too, because it may return without a new registration.
+    earlier = sorted(name for name, row in state.nodes.items() if row.max_level < level)
+    if earlier:
+        text = f"cannot enable feature level {level}: it is not supported by {', '.join(earlier)}"
+        return Result(Outcome.REFUSED, 0, f"{text}. Upgrade each node, or remove a failed one with gimmal forget")
+    if level > state.level:
+        state.level = level
+        state.mark_changed(index)
+    return _DONE
+
+
+ENABLE_LEVEL: Final = _define(21, "enable level", _enable_level, Proposer.OPERATOR, Row(LEVEL))
+"""(feature level): allows the commands of this level. From then on, only nodes that support it are registered."""
 
 
 FROM_OPERATORS: Final = frozenset(code for code, spec in COMMANDS.items() if spec.proposer is Proposer.OPERATOR)

@@ -32,6 +32,7 @@ from gimmal.cluster.raft import (
 from gimmal.cluster.raft import Event as RaftEvent
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
+from gimmal.version import not_enabled
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import AppendEntries, InstallSnapshot, RaftMessage
 
@@ -163,6 +164,9 @@ class MetaGroup:
         """
         if not is_well_formed(command):
             return Result(Outcome.MALFORMED, 0, "malformed command")
+        level = COMMANDS[command[0]].level
+        if level > self.state.level:  # a voter of the earlier release would refuse the entry
+            return Result(Outcome.REFUSED, 0, not_enabled(COMMANDS[command[0]].name, level, self.state.level))
         if ticket is not None and any(waiting[1:] == (ticket, command) for waiting in self._waiting.values()):
             return None
         if len(self._waiting) >= _WAITING_MAX:

@@ -15,6 +15,7 @@ from gimmal.cluster.meta.displaced import DISPLACED_MAX, DisplacedReplica, read_
 from gimmal.cluster.table import ALIVE, REBALANCE_ALL, NodeRow, PartitionRow, Table
 from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
+from gimmal.version import FIRST_LEVEL
 from gimmal.wire import checks, limits
 from gimmal.wire.schema import NAME, NATURAL, OneOf
 
@@ -42,6 +43,7 @@ class MetaState:
         self.removed_at = 0
         self.calendar = Calendar()
         self.first_number = 0
+        self.level = FIRST_LEVEL
         self.on_total_loss = REFUSE
         self.voters: tuple[str, ...] = ()
         self.nodes: dict[str, NodeRow] = {}
@@ -61,8 +63,19 @@ class MetaState:
         """The table, or None before BOOTSTRAP."""
         if self._table is None and self._version:
             nodes = tuple(self.nodes[name] for name in sorted(self.nodes))
-            settings = (self.replication_factor, self.rebalancing, self.removed_at, self.calendar, self.first_number)
-            self._table = Table(self.cluster, self._version, self.voters, nodes, tuple(self.partitions), *settings)
+            self._table = Table(
+                self.cluster,
+                self._version,
+                self.voters,
+                nodes,
+                tuple(self.partitions),
+                self.replication_factor,
+                self.rebalancing,
+                self.removed_at,
+                self.calendar,
+                self.first_number,
+                self.level,
+            )
         return self._table
 
     def on_configuration(self, index: int, voters: tuple[str, ...]) -> None:
@@ -120,7 +133,7 @@ class MetaState:
         if table_tree is not None:
             table = Table.from_wire(table_tree)
             state.rebalancing, state.removed_at, state.calendar = table.rebalancing, table.removed_at, table.calendar
-            state.first_number = table.first_number
+            state.first_number, state.level = table.first_number, table.level
             state._version, state.cluster = table.version, table.cluster
             state.nodes = {row.name: row for row in table.nodes}
             state.partitions = list(table.partitions)

@@ -4,7 +4,7 @@ A record is `length u32, CRC-32 u32, payload`, big-endian. The payload is a msgp
 
     FORMAT      format, length                  starts a file: its format, and the bytes written together with it
     SYNCED      length                          follows the sync of an append: the length of the file before it
-    IDENTITY    cluster id, voter id, starts    the starts of the node's process: `gimmal.node.control.meta_member`
+    IDENTITY    cluster id, voter id, starts, feature level     for the starts, see `gimmal.node.control.meta_member`
     HARD_STATE  term, vote
     SNAPSHOT    index, term, configuration, state, mark (not in 0.1.0)
     ENTRY       index, term, kind, payload      replaces the entry at this index and all later ones
@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
+from gimmal import version
 from gimmal.cluster.raft.configuration import read_configuration
 from gimmal.cluster.raft.events import HardState, Unsaved
 from gimmal.cluster.raft.log import MARK_MAX, Entry, Log, Snapshot, Stored, read_entries
@@ -25,7 +26,7 @@ from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.messages import Wire
-from gimmal.wire.schema import NAME, NATURAL, TUPLE, UUID
+from gimmal.wire.schema import LEVEL, NAME, NATURAL, TUPLE, UUID
 
 IDENTITY: Final = 1
 HARD_STATE: Final = 2
@@ -62,11 +63,15 @@ class Save(NamedTuple):
 
 
 class Identity(NamedTuple):
-    """The owner of a journal: the 16-byte cluster id, the voter id, and what the node stores about its processes."""
+    """The owner of a journal: the 16-byte cluster id, the voter id, and what the node stores about its processes.
+
+    `level` is the highest feature level that the node has seen enabled. Its files may have commands of that level.
+    """
 
     cluster: bytes
     voter: str
     starts: tuple[Any, ...] = ()
+    level: int = version.FIRST_LEVEL
 
 
 class Journal(NamedTuple):
@@ -136,7 +141,7 @@ def read_journal(data: bytes) -> Journal:
 
     Raises:
         JournalCorrupt: synced data is damaged, or a record contradicts an earlier one.
-        ConfigError: the journal has an unknown format, for example that of a later version.
+        ConfigError: the journal has a format or a feature level of a later version.
     """
     reader = _Reader()
     length = 0
@@ -240,12 +245,16 @@ class _Reader:
         if length != self._start:
             raise ValueError(f"the sync of a file of {length} bytes")
 
-    def _take_identity(self, cluster: Any, voter: Any, starts: Any = ()) -> None:
+    def _take_identity(self, cluster: Any, voter: Any, starts: Any = (), level: Any = version.FIRST_LEVEL) -> None:
         if not (UUID.accepts(cluster) and NAME.accepts(voter) and TUPLE.accepts(starts)):
             raise ValueError("an identity must be a cluster id of 16 bytes, a voter id, and the starts of the process")
-        if self._identity not in (None, (cluster, voter, starts)):
+        if not LEVEL.accepts(level):
+            raise ValueError("its feature level is out of range")
+        if level > version.FEATURE_LEVEL:
+            raise ConfigError(f"cannot use the data directory: its cluster has {version.unsupported_level(level)}")
+        if self._identity not in (None, (cluster, voter, starts, level)):
             raise ValueError("its identity differs from that of earlier records")
-        self._identity = Identity(cluster, voter, starts)
+        self._identity = Identity(cluster, voter, starts, level)
 
     def _take_hard_state(self, term: Any, vote: Any) -> None:
         if not (NATURAL.accepts(term) and (vote is None or NAME.accepts(vote))):

@@ -17,6 +17,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
+from gimmal import version
 from gimmal.cluster.bootstrap import (
     INVITED_WITHIN_S,
     Bootstrapper,
@@ -94,7 +95,17 @@ def registration_of(config: NodeConfig, uuid: bytes, voter: str) -> Registration
     """Return what a start of the node's process registers with the cluster."""
     networks = tuple((name, Addresses(*addresses)) for name, addresses in config.advertised_networks)
     peer = config.advertised_peer
-    return Registration(config.name, uuid, voter, config.zone, config.weight, peer, networks, config.stores_replicas)
+    return Registration(
+        config.name,
+        uuid,
+        voter,
+        config.zone,
+        config.weight,
+        peer,
+        networks,
+        config.stores_replicas,
+        version.FEATURE_LEVEL,
+    )
 
 
 def check_registration(config: NodeConfig, uuid: bytes) -> None:
@@ -245,12 +256,12 @@ class NodeLifecycle:
         if self._bootstrapper is not None:
             self._bootstrapper.on_claimed(f"node {message.sender} of cluster {message.cluster.hex()}", now)
 
-    def on_other_protocol(self, version: int, now: float) -> None:
+    def on_other_protocol(self, protocol: int, now: float) -> None:
         """Log a frame of another protocol version. Its sender may be a member of this node's cluster."""
-        text = f"message of a node ignored: {UnsupportedVersion(version)}"
+        text = f"message of a node ignored: {UnsupportedVersion(protocol)}"
         self._event_log.log_limited("error", "protocol", text, now)
         if self._bootstrapper is not None:
-            self._bootstrapper.on_claimed(f"a node of protocol version {version} (this one has {VERSION})", now)
+            self._bootstrapper.on_claimed(f"a node of protocol version {protocol} (this one has {VERSION})", now)
 
     def on_bootstrap_message(self, message: PeerMessage, now: float) -> list[Event]:
         """Process a Lock, Locked or Release."""
@@ -328,8 +339,13 @@ class NodeLifecycle:
         return found
 
     def on_table(self, table: Table, now: float) -> list[Event]:
-        """Apply a newer table: it may register this node, or another process under its name."""
+        """Apply a newer table: it may register this node, or another process under its name.
+
+        Raises:
+            ConfigError: the cluster has enabled a feature level that this node does not support.
+        """
         self._table = table
+        self._accept_level(table.level)
         row = table.node(self.me.name)
         if row is not None and row.uuid == self.me.uuid:
             return self._on_registered(row.incarnation, now)
@@ -338,6 +354,14 @@ class NodeLifecycle:
         if row is None and 0 < self.incarnation <= table.version:
             return self._lose_registration(now, "the cluster has removed it after a long absence")
         return []
+
+    def _accept_level(self, level: int) -> None:
+        """Save the feature level of the cluster. A node that does not support it stops, so it cannot vote or lead."""
+        if level > self.me.max_level:
+            raise ConfigError(f"node {self.me.name} stops: its cluster has {version.unsupported_level(level)}")
+        if level > self._meta.level:
+            self._meta.level = level
+            self._event_log.log("info", f"feature level {level} is enabled")
 
     def verify_registration(self, now: float) -> None:
         """Register again, after gossip about a later incarnation of this node. The meta group decides."""
@@ -434,7 +458,7 @@ class NodeLifecycle:
             return []
         name = self.cluster.hex()
         self._event_log.log("warning", f"cluster {name} does not reply: looking for another cluster")
-        self._table = None
+        self._table, self._meta.level = None, version.FIRST_LEVEL
         self._start_bootstrap(now)
         return [ClusterAbandoned()]
 
@@ -485,14 +509,15 @@ class NodeLifecycle:
     def _begin(self, origin: Snapshot, now: float) -> list[Event]:
         """Start as one of the first members. The elected leader registers the node later."""
         self._table = self._meta.begin(origin, now)
+        self._accept_level(self._table.level)
         self._enter(self._table.cluster, now)
         self.join_responder = JoinResponder(self.cluster, origin)
         return [ClusterCreated(self._table)]
 
-    def _on_completed(self, answer: RequestCompleted, version: int, now: float) -> list[Event]:
+    def _on_completed(self, answer: RequestCompleted, table_version: int, now: float) -> list[Event]:
         command, result = answer
         if command[0] in (commands.ALTER_ISR, commands.TRANSFER_LEADERSHIP):
-            return [RequestAnswered(command[3], version)] if command[2] == self.incarnation else []
+            return [RequestAnswered(command[3], table_version)] if command[2] == self.incarnation else []
         if command[0] != commands.REGISTER:
             return [answer]
         if result.outcome == Outcome.DONE:

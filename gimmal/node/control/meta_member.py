@@ -117,6 +117,7 @@ class MetaMember:
     """One member of the meta group. `journal` is the content of the node's data directory.
 
     `starts` are those of the node's process: the earlier ones until `on_restored`, and None if it stores no replicas.
+    `level` is the highest feature level that this node has seen enabled. The journal keeps it.
     `replicas_max`, on the leader, says how many replicas each node has room for, as of its last heartbeat.
     """
 
@@ -129,6 +130,7 @@ class MetaMember:
         identity = found.identity or Identity(_NO_CLUSTER, f"{config.name}/{uuid.hex()}")
         self.cluster = identity.cluster if identity.cluster != _NO_CLUSTER else b""
         self.voter = identity.voter
+        self.level = identity.level
         self.uuid = uuid
         self.starts = ProcessStarts.from_wire(identity.starts) if config.stores_replicas else None
         self.disk_grace = DiskGrace()
@@ -405,7 +407,7 @@ class MetaMember:
         return save
 
     def _identity(self) -> Identity:
-        return Identity(self.cluster or _NO_CLUSTER, self.voter, tuple(self.starts or ()))
+        return Identity(self.cluster or _NO_CLUSTER, self.voter, tuple(self.starts or ()), self.level)
 
     def on_saved(self, now: float) -> list[Event]:
         """Continue after the journal holds the data that `unsaved` returned."""

@@ -227,6 +227,7 @@ class ControlPlane:
             "cluster": self.cluster.hex(),
             "incarnation": self.incarnation,
             "table_version": self.table_sync.version,
+            "feature_level": self.meta.level,
             **self.meta.status(),
             "nodes_alive": sum(row.status != FENCED for row in nodes),
             **self.meta.autopilot.rebalancer.status(),
@@ -314,6 +315,11 @@ class ControlPlane:
         """Forward an operator's command to the meta group; the result comes with `drain_for_operators`."""
         self.has_work = True
         self._admin_requests.add(peer, command, "" if self.incarnation else self.lifecycle.reason_for_clients(), now)
+
+    def enable_level(self, level: int, now: float) -> None:
+        """Request a feature level without an operator. The node learns the result from the table."""
+        self.has_work = True
+        self.lifecycle.meta_client.request((commands.ENABLE_LEVEL, level), now)
 
     def drain_for_operators(self) -> list[tuple[bytes, Result]]:
         """Return and clear the (client, result) pairs of operators' commands."""

@@ -34,6 +34,7 @@ from gimmal.replication.snapshot_transfer import COPY_RATE
 from gimmal.store import keys as kv
 from gimmal.store.memory import MemoryUsage
 from gimmal.types import Incarnation, Instant
+from gimmal.version import PROGRAM_VERSION
 from gimmal.wire import commands, limits
 from gimmal.wire.messages import (
     Digests,
@@ -239,6 +240,17 @@ class DataPlane:
         for number, reason in refusals:
             self._replies.refuse(peer, number, Refusal.FORBIDDEN, reason)
 
+    def refuse_unknown(self, peer: bytes, numbers: list[int], now: Instant) -> None:
+        """Refuse the operations whose commands belong to a later release."""
+        self._begin_work(now)
+        self._clients.seen(peer, now)
+        text = (
+            f"{self.name} runs gimmal {PROGRAM_VERSION}, which does not have this command. "
+            "Upgrade all nodes, then enable the new feature level with gimmal features"
+        )
+        for number in numbers:
+            self._replies.refuse(peer, number, Refusal.NOT_ENABLED, text)
+
     def reject(self, peer: bytes, error: RemoteProtocolError, now: Instant) -> None:
         """Count a malformed frame or one of another protocol version, and reply with the error."""
         self._begin_work(now)
@@ -341,6 +353,12 @@ class DataPlane:
     def take_request(self) -> AlterPartitionRequest | None:
         """Return the request that is now due at the meta group, once."""
         return self.serving.replica_manager.alter_queue.take() if self.incarnation else None
+
+    def take_wanted_level(self) -> int:
+        """Return the feature level that a local store has to enable now, once; 0 if there is none."""
+        leadership = self.serving.leadership
+        level, leadership.wanted_level = leadership.wanted_level, 0
+        return level
 
     def on_request_answered(self, number: int, version: int, now: Instant) -> None:
         """Process the meta group's decision about request `number`, made with the table of `version`."""

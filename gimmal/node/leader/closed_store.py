@@ -13,11 +13,14 @@ class ClosedStore:
     - `has_ended` returns whether a client, by its id, was a user of the store before that was last closed.
     - `closed` has the ids of those that have ended in order, one after the other.
     - `is_first_node`: the store had no user until this node was started.
+
+    `is_local` says whether this is the node of a local store at all.
     """
 
     def __init__(
         self, has_ended: Callable[[bytes], bool] | None = None, *, closed: bytes = b"", is_first_node: bool = False
     ) -> None:
+        self.is_local = has_ended is not None
         self._has_ended = has_ended
         self._closed = closed
         self._is_first_node = is_first_node

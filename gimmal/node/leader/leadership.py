@@ -26,7 +26,9 @@ from gimmal.store.keys import Keys, Refused
 from gimmal.store.queues import Queues
 from gimmal.timing.calendar import Calendar
 from gimmal.types import Command, Incarnation, Instant, Operation
+from gimmal.version import FIRST_LEVEL
 from gimmal.wire import limits
+from gimmal.wire.commands import COMMANDS
 from gimmal.wire.peer_messages import PeerMessage
 
 _NO_ORIGIN: Final = (0, 0, 0)
@@ -60,6 +62,8 @@ class Leadership:
         self.lease_until_s = -math.inf
         self.table: Table | None = None  # the last one that was applied
         self.calendar = Calendar()  # of that table
+        self.level = FIRST_LEVEL  # likewise
+        self.wanted_level = 0  # that a command in a local store waits for
         self.slots_per_partition = SLOTS
         self.closed_store = ClosedStore()
 
@@ -78,7 +82,7 @@ class Leadership:
     def on_table(self, table: Table) -> None:
         """Use a newer table."""
         self.table = self.refuse.table = table
-        self.calendar = table.calendar
+        self.calendar, self.level = table.calendar, table.level
         self.slots_per_partition = SLOTS // len(table.partitions)
 
     def add(self, replica: Replica) -> None:
@@ -160,6 +164,7 @@ class Leadership:
 
     def propose(self, partition: int, command: Command, ticket: "Ticket | None" = None) -> None:
         """Append a command of the leader to the log of a served partition. It is applied after the caller returns."""
+        assert COMMANDS[command[0]].level <= self.level, "a component checks `level` before it proposes a new command"
         self.replica_manager.propose(self.served[partition], ticket, _NO_ORIGIN, command, self.now.unix_ms)
 
     def report_steps(self, partition: int, steps: list[tuple[Command, Any]]) -> None:

@@ -25,6 +25,7 @@ from enum import Enum
 from itertools import chain
 from typing import Final, NamedTuple
 
+from gimmal import version
 from gimmal.cluster.meta.group import replayed
 from gimmal.cluster.raft import Stored, read_journal
 from gimmal.cluster.table import COMPLETE, DAMAGED, UNSYNCED, PartitionRow, Table
@@ -114,6 +115,7 @@ class Membership(NamedTuple):
     - `position`: the term and the index of the last entry.
     - `table`: the cluster table after that entry; None if the node has never been a voter.
     - `has_stopped`: whether its last process has stopped in order, so that the directory is no copy of a running node.
+    - `level`: the highest feature level that the node has seen enabled.
     """
 
     voter: str
@@ -121,6 +123,7 @@ class Membership(NamedTuple):
     position: tuple[int, int]
     table: Table | None
     has_stopped: bool = False
+    level: int = version.FIRST_LEVEL
 
     @property
     def name(self) -> str:
@@ -225,7 +228,9 @@ def _read_membership(journal: bytes, cluster: bytes, boot_id: str, *, is_damaged
     starts = stored.followed_by(b"", boot_id, syncs_writes=True, is_damaged=is_damaged)  # as a restart judges them
     table = replayed(found.stored).table
     states = dict(starts.states[:-1])
-    return identity.cluster, Membership(identity.voter, states, _position(found.stored), table, stored.has_stopped)
+    return identity.cluster, Membership(
+        identity.voter, states, _position(found.stored), table, stored.has_stopped, identity.level
+    )
 
 
 def _position(stored: Stored) -> tuple[int, int]:

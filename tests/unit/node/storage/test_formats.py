@@ -22,6 +22,17 @@ def test_no_shape_has_changed_without_a_new_version() -> None:
     assert formats.current() == formats.recorded(), "run python -m tests.formats, and review the diff"
     assert formats.changed_without_a_version(formats.released(), formats.recorded()) == []
     assert formats.changed_commands(formats.released(), formats.recorded()) == []
+    assert formats.added_without_a_level(formats.released(), formats.recorded()) == []
+
+
+def test_an_added_line_needs_the_next_feature_level_and_no_new_version() -> None:
+    before = {"feature level 1": [], "log 2": ["command 1 a: (Int)"]}
+    good = ["command 2 b: (Int), since level 2", "snapshot item 9: 1 fields", "step 1 a, since level 2"]
+    bad = ["command 3 c: (Int)", "command 4 d: (Int), since level 3", "meta command 1 e: (Int)", "step 3 c"]
+    after = {"log 2": [*before["log 2"], *good, *bad]}
+    assert formats.changed_without_a_version(before, after) == []
+    assert formats.added_without_a_level(before, {"feature level 2": [], **after}) == bad
+    assert formats.added_without_a_level(before, {"feature level 1": [], **after}) == sorted(good + bad)
 
 
 def test_a_changed_shape_needs_a_new_version() -> None:

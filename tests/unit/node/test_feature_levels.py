@@ -1,0 +1,285 @@
+"""A cluster uses the commands of a feature level only when it is enabled, and then has only nodes that support it.
+
+All commands of this code have level 1. So the tests declare some as level 2, and start nodes that support either level.
+"""
+
+import io
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from gimmal import version
+from gimmal.client.admin.backup import Backup, new_writer, now_ms
+from gimmal.client.admin.backup_files import BackupError
+from gimmal.cluster.meta import commands as meta_commands
+from gimmal.cluster.meta.commands import ENABLE_LEVEL, SET_REPLICATION_FACTOR, Outcome
+from gimmal.cluster.meta.state import MetaState
+from gimmal.cluster.raft import JournalCorrupt, read_journal
+from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.hashing import key_slot, partition_of
+from gimmal.node.leader.closed_store import ClosedStore
+from gimmal.store import keys as kv
+from gimmal.store.transactions.commands import COMMIT, PREPARE
+from gimmal.wire import codec
+from gimmal.wire.commands import CODES, COMMANDS
+from gimmal.wire.messages import AdminReply, AdminRequest, Refusal, Request
+from tests.harness.cluster.meta_states import Meta
+from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
+from tests.unit.node.control.test_new_addresses import Network
+
+INCR = (kv.INCR, b"k", 1, 0, 0)
+HOME = partition_of(key_slot(b"k"), PARTITIONS)
+TRANSACTION = bytes(16)
+UNKNOWN = CODES - 1
+
+
+@contextmanager
+def release(level: int) -> Iterator[None]:
+    """Let the nodes that start meanwhile, and the readers of files, support levels up to this one."""
+    with patch.object(version, "FEATURE_LEVEL", level):
+        yield
+
+
+@pytest.fixture(autouse=True)
+def first_release() -> Iterator[None]:
+    with release(1):
+        yield
+
+
+# -- the meta group -----------------------------------------------------------------------------------------------
+
+
+def upgrade(meta: Meta, *names: str) -> None:
+    for name in names:
+        meta.fence(name)
+        assert meta.register(name, 2, max_level=2).outcome == Outcome.DONE
+
+
+def test_a_level_is_enabled_only_when_all_nodes_support_it_also_the_failed_ones() -> None:
+    meta = Meta()
+    *others, last = meta.state.nodes
+    upgrade(meta, *others)
+    meta.fence(last)
+    refusal = meta.do(ENABLE_LEVEL, 2)
+    assert (refusal.outcome, meta.table.level) == (Outcome.REFUSED, 1)
+    assert f"not supported by {last}." in refusal.text
+    meta.register(last, 2, max_level=2)
+    assert meta.do(ENABLE_LEVEL, 3).outcome == Outcome.REFUSED
+    assert meta.table.level == 1, "an upgrade alone enables nothing"
+    assert [meta.do(ENABLE_LEVEL, level).outcome for level in (2, 2, 1)] == [
+        Outcome.DONE,
+        Outcome.DONE,
+        Outcome.REFUSED,
+    ]
+    assert meta.table.level == 2
+    assert MetaState.from_wire(codec.unpack_tree(codec.pack_tree(meta.state.to_wire()))).table == meta.table
+
+
+@pytest.mark.parametrize("is_enabled", [False, True])
+def test_a_node_of_the_earlier_release_returns_or_joins_only_before_the_level_is_enabled(is_enabled: bool) -> None:
+    meta = Meta()
+    upgrade(meta, *list(meta.state.nodes))
+    meta.do(ENABLE_LEVEL, 2 if is_enabled else 1)
+    meta.fence("a")
+    for result in (meta.register("a", 3), meta.register("new")):
+        assert result.outcome == (Outcome.REFUSED if is_enabled else Outcome.DONE)
+        assert ("supports levels up to 1" in result.text) is is_enabled
+
+
+def test_a_table_cannot_lower_the_level() -> None:
+    meta = Meta()
+    upgrade(meta, *list(meta.state.nodes))
+    meta.do(ENABLE_LEVEL, 2)
+    before = meta.table
+    meta.state.level = 1
+    meta.fence("a")
+    with pytest.raises(RemoteProtocolError, match="feature level 1, after level 2"):
+        before.updated(codec.unpack_tree(codec.pack_tree(meta.table.to_wire())))
+
+
+# -- clusters -----------------------------------------------------------------------------------------------------
+
+
+def operate(network: Network, *command: int) -> AdminReply:
+    node = network.nodes["a"]
+    node.core.receive(b"operator", AdminRequest(b"", 0, 0, 0, command), node.instant)
+    node.turn()
+    network.run(1)
+    _, reply = node.to_clients.pop()
+    assert isinstance(reply, AdminReply)
+    return reply
+
+
+def upgraded_cluster(names: str) -> Network:
+    network = Network(names)
+    with release(2):
+        network.move({name: name for name in names}, names)
+    network.run_until_serving()
+    return network
+
+
+def levels_in(network: Network) -> set[int]:
+    return {node.status()["feature_level"] for node in network.nodes.values()}
+
+
+def test_a_new_cluster_has_the_highest_level_of_its_nodes() -> None:
+    with release(2):
+        network = Network("abc")
+        assert levels_in(network) == {2}
+        assert {read_journal(node.journal).identity[-1] for node in network.nodes.values()} == {2}  # type: ignore[index]
+
+
+def test_a_new_cluster_of_two_releases_has_the_level_of_the_earlier_one() -> None:
+    network = Network("")
+    for name, level in (("a", 2), ("b", 1), ("c", 2)):
+        with release(level):
+            network.start(name, name, "abc", bootstrap=True, expect=3)
+    network.run_until_serving()
+    assert levels_in(network) == {1}
+
+
+def test_the_earlier_release_refuses_the_journal_of_each_node_after_the_step() -> None:
+    network = upgraded_cluster("abcd")  # one of them is no voter, so its journal has no table
+    for node in network.nodes.values():
+        read_journal(node.journal)
+    assert operate(network, ENABLE_LEVEL, 2).outcome == Outcome.DONE
+    assert levels_in(network) == {2}
+    for node in network.nodes.values():
+        with pytest.raises(ConfigError, match=r"feature level 2, and gimmal .* supports levels up to 1") as caught:
+            read_journal(node.journal)
+        assert not isinstance(caught.value, JournalCorrupt)
+
+
+def test_a_voter_that_went_back_while_the_level_was_enabled_stops() -> None:
+    network = upgraded_cluster("abc")
+    network.stop("c")
+    network.run(3)
+    assert operate(network, ENABLE_LEVEL, 2).outcome == Outcome.DONE
+    network.start("c", "c", "abc")
+    with pytest.raises(ConfigError, match="node c stops: its cluster has feature level 2"):
+        network.run(3)
+    assert not network.nodes["c"].core.control.incarnation
+
+
+def test_a_new_command_of_the_meta_group_is_not_logged_before_the_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(meta_commands.COMMANDS[SET_REPLICATION_FACTOR], "level", 2)
+    network = upgraded_cluster("a")
+    last_index = network.nodes["a"].status()["meta_last_index"]
+    assert "gimmal features --enable 2" in operate(network, SET_REPLICATION_FACTOR, 2).text
+    assert network.nodes["a"].status()["meta_last_index"] == last_index
+    operate(network, ENABLE_LEVEL, 2)
+    assert operate(network, SET_REPLICATION_FACTOR, 2).outcome == Outcome.DONE
+
+
+# -- the commands of partitions -----------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def node() -> Iterator[StoredNode]:
+    """The only node of a cluster with level 1, after its upgrade."""
+    node = StoredNode()
+    node.kill()
+    with release(2):
+        node.start()
+        yield node
+
+
+def enable(node: StoredNode) -> None:
+    node.core.receive(b"operator", AdminRequest(b"", 0, 0, 0, (ENABLE_LEVEL, 2)), node.instant())
+    node.wait(0.1)
+
+
+def last_entry(node: StoredNode) -> int:
+    return node.core.data.serving.served[HOME].log.last
+
+
+@pytest.mark.parametrize("command", [INCR, (kv.GET, b"k")], ids=["write", "read"])
+def test_a_command_is_refused_until_its_level_is_enabled_and_not_after_a_restart(
+    node: StoredNode, command: tuple[Any, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(COMMANDS[command[0]], "level", 2)
+    before = last_entry(node)
+    assert node.ask(command) is Refusal.NOT_ENABLED
+    assert last_entry(node) == before
+    enable(node)
+    assert node.ask(command) in (1, None)
+    node.kill()
+    node.start()
+    assert node.ask(command) in (2, None)
+
+
+@pytest.mark.parametrize("what_is_new", ["level", "step_level"])
+def test_a_transaction_is_refused_for_one_of_its_steps(
+    node: StoredNode, what_is_new: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(COMMANDS[kv.INCR], what_is_new, 2)
+    steps, other = ((kv.DELETE, b"k", None), INCR), (HOME + 1) % PARTITIONS
+    assert node.ask((PREPARE, TRANSACTION, other, 1_000, False, steps)) is Refusal.NOT_ENABLED
+    assert node.ask((COMMIT, TRANSACTION, 0, (), steps)) is Refusal.NOT_ENABLED
+    # With participants the refusal is a vote, so that the client can release their locks at once.
+    assert node.ask((COMMIT, TRANSACTION, 2**50, (other,), steps))[0] == Refusal.NOT_ENABLED
+    assert node.ask((kv.GET, b"k")) is None
+    assert node.ask(INCR) == (1 if what_is_new == "step_level" else Refusal.NOT_ENABLED)
+    enable(node)
+    assert node.ask((COMMIT, TRANSACTION, 0, (), steps))[0] == 0
+    assert node.ask(INCR) == 2
+
+
+def test_a_leader_cannot_propose_a_new_command_before_the_step(
+    node: StoredNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(COMMANDS[kv.INCR], "level", 2)
+    with pytest.raises(AssertionError, match="checks `level`"):
+        node.core.data.serving.leadership.propose(HOME, INCR)
+
+
+def test_a_local_store_enables_a_level_at_its_first_use(node: StoredNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(COMMANDS[kv.INCR], "level", 2)
+    node.core.data.serving.leadership.closed_store = ClosedStore(lambda client: False)
+    node.ask((kv.DELETE, b"k", None))
+    node.wait(1)
+    with release(1):
+        read_journal(node.journal.read())  # the earlier release can still open the store
+    assert node.ask(INCR) is Refusal.OVERLOADED  # which a client retries
+    node.wait(0.1)
+    assert node.ask(INCR) == 1
+
+
+# -- the earlier release ------------------------------------------------------------------------------------------
+
+
+def request_of(*commands: tuple[Any, ...]) -> Request:
+    operations = tuple((number, 0, 0, 0, 0, command) for number, command in enumerate(commands, 1))
+    return Request(b"", 0, 0, 0, 0, 1_000, operations)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        (UNKNOWN, b"k"),
+        (COMMIT, TRANSACTION, 0, (), (INCR, (UNKNOWN, b"k"))),
+        (COMMIT, TRANSACTION, 0, (), ((kv.SET_MANY,),)),
+    ],
+    ids=["command", "step", "known command as a step"],
+)
+def test_a_command_of_a_later_release_does_not_affect_the_others_in_its_request(command: tuple[Any, ...]) -> None:
+    with pytest.raises(codec.UnknownCommands) as caught:
+        codec.decode(codec.encode(request_of(INCR, command)))
+    assert (caught.value.request, caught.value.numbers) == (request_of(INCR), [2])
+
+
+def test_a_request_with_an_unknown_and_a_malformed_command_is_malformed() -> None:
+    with pytest.raises(RemoteProtocolError, match="wrong type"):
+        codec.decode(codec.encode(request_of((kv.INCR, 7), (UNKNOWN,))))
+
+
+def test_a_backup_is_refused_by_a_release_that_lacks_its_level() -> None:
+    file = io.BytesIO()
+    new_writer(file.write, bytes(16)).finish(now_ms(), 1, level=2)
+    with pytest.raises(BackupError, match="it has feature level 2"):
+        Backup(file.getvalue())
+    with release(2):
+        assert Backup(file.getvalue()).level == 2
