@@ -1,6 +1,7 @@
-"""A cluster of an earlier commit is upgraded under load, by the steps of `docs/how-to/upgrades.md`.
+"""Clusters are upgraded under load, by the steps of `docs/how-to/upgrades.md`: to this code, and from it.
 
-`--upgrade-from` names the commit. Its package gets the commit as its version, so nodes and clients show what they run.
+`--upgrade-from` names the earlier commit. Its package gets the commit as its version, so nodes and clients show what
+they run. The later release is a copy of this code with a new write: `tests.integration.next_release`.
 """
 
 import json
@@ -16,10 +17,15 @@ from unittest.mock import patch
 import pytest
 
 import gimmal
-from gimmal import Client, cli
+from gimmal import Client, cli, version
+from gimmal.client.admin.backup import back_up
+from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.admin.requests import ask_status
+from gimmal.client.admin.restore import restore_backup
+from gimmal.errors import FeatureNotEnabled, GimmalError
 from gimmal.system import interpreter
 from gimmal.testing import CounterLedger, LocalCluster, QueueLedger, SetLedger, TransactionLedger
+from tests.integration import next_release
 from tests.integration.earlier_code import export_package
 from tests.integration.waiting import PATIENCE_S, wait_until
 
@@ -43,7 +49,7 @@ class Code(NamedTuple):
         return patch.object(interpreter, "__file__", str(self.root / "gimmal" / "system" / "interpreter.py"))
 
 
-NEW = Code(Path(gimmal.__file__).parents[1], gimmal.__version__)
+PRESENT = Code(Path(gimmal.__file__).parents[1], gimmal.__version__)
 
 
 @pytest.fixture
@@ -152,29 +158,34 @@ def check_queue(db: Client, rounds: list[dict[str, Any]]) -> None:
     assert queue.stats()["completed"] == len(consumed) == len(rounds)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, report: Callable[[str], None]) -> None:
-    with ExitStack() as stack:
+class Upgrade:
+    """Three nodes that start with `old` code, under load from clients of both codes. `stack` ends all of them."""
+
+    def __init__(self, stack: ExitStack, old: Code, new: Code, directory: Path) -> None:
         with old.for_new_nodes():
-            cluster = stack.enter_context(LocalCluster(3, partitions=16, data_dir=True, network_faults=False))
-        loads = [
-            stack.enter_context(load_of(code, cluster.seeds, tmp_path / f"{name} client"))
-            for name, code in (("old", old), ("new", NEW))
+            self.cluster = stack.enter_context(LocalCluster(3, partitions=16, data_dir=True, network_faults=False))
+        self._loads = [
+            stack.enter_context(load_of(code, self.cluster.seeds, directory / f"{name} client"))
+            for name, code in (("old", old), ("new", new))
         ]
-        versions = dict.fromkeys(cluster.names, old.version)
+        self._versions = dict.fromkeys(self.cluster.names, old.version)
+        self.run_load()
 
-        def run_load() -> None:
-            assert status_of(cluster, "version") == versions
-            for load in loads:
-                load.wait_for_progress()
+    def run_load(self) -> None:
+        assert status_of(self.cluster, "version") == self._versions
+        for load in self._loads:
+            load.wait_for_progress()
 
-        run_load()
-        for name, code in (("n1", NEW), ("n2", NEW), ("n2", old), ("n2", NEW), ("n3", NEW)):  # n2 goes back once
-            replace(cluster, name, code)
-            versions[name] = code.version
-            run_load()
-        rounds = [one for load in loads for one in load.finish()]
+    def install(self, name: str, code: Code) -> None:
+        """Restart a node with other code, and let the load continue for a while."""
+        replace(self.cluster, name, code)
+        self._versions[name] = code.version
+        self.run_load()
+
+    def finish(self) -> int:
+        """End the load, check the data and the nodes, and return the number of rounds."""
+        cluster = self.cluster
+        rounds = [one for load in self._loads for one in load.finish()]
         cluster.wait_balanced()
         with cluster.connect(timeout=PATIENCE_S) as db:
             check_data(db, rounds)
@@ -183,4 +194,110 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
         copies = cluster.compare_replicas()
         assert (copies.equal, list(copies.differing)) == (16, [])
         check_nodes(cluster)
-    report(f"upgrade from {old.version} to {NEW.version}: {len(rounds)} rounds of all kinds of writes, no error")
+        return len(rounds)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, report: Callable[[str], None]) -> None:
+    with ExitStack() as stack:
+        upgrade = Upgrade(stack, old, PRESENT, tmp_path)
+        for name, code in (("n1", PRESENT), ("n2", PRESENT), ("n2", old), ("n2", PRESENT), ("n3", PRESENT)):
+            upgrade.install(name, code)
+        assert cli.main(["features", "--enable", str(version.FEATURE_LEVEL), "--seeds", upgrade.cluster.seeds]) == 0
+        upgrade.run_load()
+        rounds = upgrade.finish()
+    report(f"upgrade from {old.version} to {PRESENT.version}: {rounds} rounds of all kinds of writes, no error")
+
+
+@pytest.fixture(scope="module")
+def later(tmp_path_factory: pytest.TempPathFactory) -> Code:
+    """A release after this code, with a new write."""
+    directory = tmp_path_factory.mktemp("later")
+    next_release.write_package(directory)
+    return Code(directory, next_release.VERSION)
+
+
+_KEYS = [f"ten:{number}" for number in range(8)]
+_ADVICE = f"gimmal features --enable {next_release.LEVEL}"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_new_write_works_only_after_the_upgrade_and_the_step_of_the_operator(
+    later: Code, tmp_path: Path, capsys: pytest.CaptureFixture[str], report: Callable[[str], None]
+) -> None:
+    with ExitStack() as stack:
+        upgrade = Upgrade(stack, PRESENT, later, tmp_path)
+        cluster = upgrade.cluster
+        db = stack.enter_context(cluster.connect(timeout=PATIENCE_S))
+        enable = "features", "--enable", str(next_release.LEVEL), "--seeds", cluster.seeds
+
+        def count_refusals(text: str) -> int:
+            return sum(text in line for line in next_release.add_ten(later.root, cluster.seeds, _KEYS))
+
+        assert count_refusals("does not have this command") == 2
+        upgrade.install("n1", later)
+        assert count_refusals("gimmal features") == 2
+        assert cli.main(enable) == 1
+        assert "not supported by n2, n3" in capsys.readouterr().err
+        assert cli.main(["features", "--seeds", cluster.seeds]) == 0
+        assert "needs an upgrade of n2, n3" in capsys.readouterr().out
+        for name, code in (("n2", later), ("n3", later), ("n2", PRESENT), ("n2", later)):  # n2 goes back once
+            upgrade.install(name, code)
+        assert count_refusals(_ADVICE) == 2
+        cli.main(["status", "--seeds", cluster.seeds])
+        assert _ADVICE in capsys.readouterr().out
+        assert db.get_many(_KEYS) == {}
+
+        assert cli.main(enable) == 0
+        assert next_release.add_ten(later.root, cluster.seeds, _KEYS) == ["done", "done"]
+        check_no_way_back(cluster, "n3")
+        assert f"its cluster has feature level {next_release.LEVEL}" in capsys.readouterr().err
+        with later.for_new_nodes():
+            cluster.start("n3")
+        cluster.wait_healthy()
+        upgrade.run_load()
+        rounds = upgrade.finish()
+        assert db.get_many(_KEYS) == dict.fromkeys(_KEYS, 10) | {_KEYS[0]: 20}
+        assert db.ttl(_KEYS[0])
+        check_backup_needs_its_level(db, tmp_path / "backup")
+    report(f"upgrade to feature level {next_release.LEVEL}: {rounds} rounds of all kinds of writes, no error")
+
+
+def check_no_way_back(cluster: LocalCluster, name: str) -> None:
+    """Stop a node, and check that this code refuses its data directory and leaves it as it is."""
+    wait_until(lambda: cli.main(("health", "--in-sync", "--node", cluster.addresses[name])) == 0, "it may be stopped")
+    cluster.stop(name)
+    directory = cluster._data_dir(name)
+    before = {file: file.read_bytes() for file in directory.rglob("*") if file.is_file()}
+    cluster.start(name)
+    wait_until(lambda: name not in cluster.pids, f"{name} has ended")
+    assert f"feature level {next_release.LEVEL}, and gimmal {PRESENT.version} supports" in cluster.log_tail(name)
+    assert {file: file.read_bytes() for file in directory.rglob("*") if file.is_file()} == before
+    cluster.kill(name)
+    assert cli.main(["backup", str(directory.with_name("salvaged")), "--from-data-dir", str(directory)]) != 0
+
+
+def check_backup_needs_its_level(db: Client, file: Path) -> None:
+    """Check that a backup of the upgraded cluster changes nothing in a cluster of this code."""
+    back_up(db, file, PATIENCE_S)
+    with LocalCluster(1, partitions=1) as cluster, cluster.connect(timeout=PATIENCE_S) as other:
+        other.set("key", "value")
+        with pytest.raises(BackupError, match=f"it has feature level {next_release.LEVEL}"):
+            restore_backup(other, file, PATIENCE_S, replace=True)
+        with (
+            patch.object(version, "FEATURE_LEVEL", next_release.LEVEL),
+            pytest.raises(FeatureNotEnabled, match=_ADVICE),
+        ):
+            restore_backup(other, file, PATIENCE_S, replace=True)
+        assert other.get("key") == "value"
+
+
+@pytest.mark.slow
+def test_a_local_store_enables_the_level_of_a_new_write_by_itself(later: Code, tmp_path: Path) -> None:
+    with gimmal.open(tmp_path / "store") as db:
+        db.set(_KEYS[0], 1)
+    assert next_release.add_ten(later.root, str(tmp_path / "store"), _KEYS) == ["done", "done"]
+    with pytest.raises(GimmalError, match=f"feature level {next_release.LEVEL}"):
+        gimmal.open(tmp_path / "store")
