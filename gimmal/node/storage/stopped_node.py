@@ -8,13 +8,14 @@ import fcntl
 import os
 from collections import deque
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Self
 
+from gimmal.cluster.raft import JournalCorrupt, read_journal
 from gimmal.errors import ConfigError, GimmalError
 from gimmal.node.storage.files import UNREADABLE, VOID, LogError, LogFiles
-from gimmal.node.storage.journal import JOURNAL, LOCK, check_formats, last_frame_in
+from gimmal.node.storage.journal import JOURNAL, LOCK, last_frame_in
 from gimmal.node.storage.salvage import Salvage, Survey, choose_replicas, survey
 from gimmal.node.storage.salvaged_transactions import Decisions, Outcomes, decisions_of
 from gimmal.node.storage.wal import WriteAheadLog
@@ -86,7 +87,8 @@ class StoppedNodes:
             journal, fault = b"", f"the journal cannot be read: {error.strerror}"
         files = _ReadOnlyFiles(directory)
         try:
-            check_formats(directory)  # else the commands of a later release would be taken for damage
+            with suppress(JournalCorrupt):
+                read_journal(journal)  # it refuses a later feature level, whose commands would be taken for damage
             headers = {first: read_header(files.read(first, HEADER_BYTES)) for first in files.segments()}
             cluster = LogReader(headers).cluster
             log = WriteAheadLog(files, cluster, last_frame=last_frame_in(journal))

@@ -28,6 +28,7 @@ COMMANDS += ["smembers", "scard", "zadd", "zincrby", "zrem", "zscore", "zrank", 
 COMMANDS += ["lpush", "rpush", "lpop", "rpop", "lmove", "lrange", "lindex", "llen", "lpos", "lset", "linsert"]
 COMMANDS += ["lrem", "ltrim"]
 COMMANDS += ["count", "publish", "subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor"]
+COMMANDS += ["features"]
 COMMANDS += ["backup", "restore", "export", "import", "redis", "dev", "keys"]
 
 QUEUE_COMMANDS = [

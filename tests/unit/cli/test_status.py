@@ -163,6 +163,7 @@ def test_the_json_output_has_the_same_content(nodes: Nodes, capsys: pytest.Captu
         "partitions_held": 4,
         "partitions_in_sync": 4,
         "weight": 1,
+        "max_feature_level": 1,
         "table_version": 7,
         "entries": 1_234,
         "memory_bytes": 2048,

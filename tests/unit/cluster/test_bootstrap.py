@@ -362,7 +362,7 @@ def test_a_node_ignores_its_own_address_among_the_seeds() -> None:
 
 
 @pytest.mark.parametrize(
-    "profile", [(), (1,), tuple(registration("b"))[:-2], tuple(registration("b")._replace(weight=0))]
+    "profile", [(), (1,), tuple(registration("b"))[:-3], tuple(registration("b")._replace(weight=0))]
 )
 def test_a_malformed_introduction_is_ignored(profile: Any) -> None:
     nodes = NewNodes("a", {"a": 2})

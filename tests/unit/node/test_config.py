@@ -18,6 +18,7 @@ from gimmal.node.control.lifecycle import check_registration, registration_of
 from gimmal.node.core import NodeCore
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.replication.snapshot_transfer import COPY_RATE
+from gimmal.version import FEATURE_LEVEL
 
 UUID = bytes(range(16))
 
@@ -262,7 +263,8 @@ def test_a_node_without_seeds_bootstraps_its_own_cluster() -> None:
     config = load_config({}, {})
     assert (config.join, config.bootstrap_expect) == ((), 1)
     networks = (("default", Addresses("127.0.0.1:7700", "127.0.0.1:7702")),)
-    assert registration_of(config, UUID, "voter") == ("node1", UUID, "voter", "", 1, "127.0.0.1:7701", networks, False)
+    expected = "node1", UUID, "voter", "", 1, "127.0.0.1:7701", networks, False, FEATURE_LEVEL
+    assert registration_of(config, UUID, "voter") == expected
 
 
 def test_the_settings_agree_with_the_layers_that_they_cannot_import() -> None:

@@ -194,6 +194,7 @@ def test_refusals_and_faults_keep_their_numbers() -> None:
             "GROUP_DELETED",
             "OUT_OF_DISK",
             "FORBIDDEN",
+            "NOT_ENABLED",
             "LOCKED",
             "CONFLICT",
             "STALE_DELIVERY",
@@ -202,7 +203,7 @@ def test_refusals_and_faults_keep_their_numbers() -> None:
             "PAUSED",
         )
     ]
-    assert list(map(int, Refusal)) == [*range(1, 22), *range(45, 49), 55, 70]
+    assert list(map(int, Refusal)) == [*range(1, 23), *range(45, 49), 55, 70]
     assert [(fault.name, int(fault)) for fault in ErrorCode] == [
         *(
             ("MALFORMED", 1),

@@ -285,7 +285,8 @@ def alter_with(changes: Any, number: Any = 1) -> tuple[Any, ...]:
     "command",
     [
         (), (99,), (None,), ([],), ("register",), (commands.REGISTER,), (commands.REGISTER, ()), (commands.REGISTER, 5),
-        (commands.REGISTER, tuple(registration("d"))[:-2]), register_with(name=""), register_with(name=b"d"),
+        (commands.REGISTER, tuple(registration("d"))[:-3]), register_with(max_level=0),
+        register_with(name=""), register_with(name=b"d"),
         register_with(voter="e/1"), register_with(peer=""), register_with(uuid=b"short"), register_with(uuid="d" * 16),
         register_with(weight=0), register_with(weight=True), register_with(networks=()), register_with(zone=5),
         register_with(networks=(("default", ("d:1",)),)), register_with(networks=(("default", ("d:1", 5)),)),
