@@ -21,7 +21,7 @@ from gimmal.cli.help_text import CONNECTION, GENERAL, help_for
 from gimmal.errors import ConfigError, GimmalError, InvalidArgument
 from gimmal.security.escaping import escaped
 
-_HELP: Final = "Run nodes of a gimmal cluster, inspect the cluster, and use its keys, queues and channels."
+_HELP: Final = "Run and inspect a gimmal cluster, and work with its keys, queues and channels."
 
 app = typer.Typer(
     name="gimmal",
@@ -122,13 +122,14 @@ Seeds = Annotated[
     ),
 ]
 Timeout = Annotated[
-    float, typer.Option(metavar="SECONDS", help="Timeout of each request; at most 60.", rich_help_panel=CONNECTION)
+    float,
+    typer.Option(metavar="SECONDS", help="Timeout for each request, up to 60 seconds.", rich_help_panel=CONNECTION),
 ]
 Json = Annotated[
     bool,
     typer.Option(
         "--json",
-        help="Print results and errors as JSON. What JSON lacks is an object with one key, such as "
+        help="Print results and errors as JSON. A value that JSON cannot represent becomes an object, such as "
         '{"base64": "..."}, {"float": "nan"} or {"$date": "2026-07-01"}.',
         rich_help_panel=GENERAL,
     ),

@@ -1,4 +1,4 @@
-"""`gimmal auth ...` makes the keys of a cluster and of its clients, and explains permissions."""
+"""`gimmal auth ...` creates the key files of a cluster and its clients, and explains permissions."""
 
 import os
 from contextlib import suppress
@@ -37,10 +37,13 @@ stringData:
 
 ClusterKeyFile = Annotated[
     Path,
-    typer.Option(envvar="GIMMAL_CLUSTER_KEY_FILE", metavar="FILE", help="The key of the cluster."),
+    typer.Option(envvar="GIMMAL_CLUSTER_KEY_FILE", metavar="FILE", help="The cluster's key file."),
 ]
 AccessFile = Annotated[
-    Path, typer.Option(envvar="GIMMAL_ACCESS_FILE", metavar="FILE", help="The clients and their permissions.")
+    Path,
+    typer.Option(
+        envvar="GIMMAL_ACCESS_FILE", metavar="FILE", help="The file that lists the clients and their permissions."
+    ),
 ]
 
 
@@ -54,29 +57,33 @@ def _granted(things: str) -> Any:
 
 @auth.command()
 def new(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="`cluster`, or the name of a client.")],
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="A name for the client, or `cluster` for the nodes' key file.")
+    ],
     *,
     read: Annotated[list[str] | None, _granted("A key that the client may read")] = None,
-    write: Annotated[list[str] | None, _granted("A key that it may write")] = None,
-    produce: Annotated[list[str] | None, _granted("A queue that it may produce to")] = None,
-    consume: Annotated[list[str] | None, _granted("A queue that it may consume from")] = None,
-    publish: Annotated[list[str] | None, _granted("A channel that it may publish on")] = None,
-    subscribe: Annotated[list[str] | None, _granted("A channel that it may subscribe to")] = None,
+    write: Annotated[list[str] | None, _granted("A key that the client may write")] = None,
+    produce: Annotated[list[str] | None, _granted("A queue that the client may produce to")] = None,
+    consume: Annotated[list[str] | None, _granted("A queue that the client may consume from")] = None,
+    publish: Annotated[list[str] | None, _granted("A channel that the client may publish on")] = None,
+    subscribe: Annotated[list[str] | None, _granted("A channel that the client may subscribe to")] = None,
     admin: Annotated[
-        bool, typer.Option("--admin", help="It has all permissions.", rich_help_panel=_PERMISSIONS)
+        bool, typer.Option("--admin", help="Give the client all permissions.", rich_help_panel=_PERMISSIONS)
     ] = False,
     kubernetes: Annotated[
-        bool, typer.Option("--kubernetes", help="Also print the cluster's key as a Kubernetes Secret.")
+        bool, typer.Option("--kubernetes", help="Also print the cluster's key file as a Kubernetes Secret.")
     ] = False,
     cluster_key_file: ClusterKeyFile = _CLUSTER_FILE,
     access_file: AccessFile = _ACCESS_FILE,
     as_json: Json = False,
 ) -> None:
-    """Make the key of the cluster, or that of a client.
+    """Create a key file for the cluster or for a client.
 
-    `gimmal auth new cluster` writes cluster.key, which all nodes need. `gimmal auth new web` writes web.key for the
-    client `web`, and adds it to access.toml. If the client has an entry there, it gets one more key, to replace the
-    first. A key file is never overwritten.
+    Start with `gimmal auth new cluster`. It writes cluster.key, which all nodes need. Then `gimmal auth new web` writes
+    web.key for a client called `web`, and adds the client and its permissions to access.toml.
+
+    To replace a client's credentials, move its old key file away and run the command again. access.toml then accepts
+    both, until you remove the old entry. An existing key file is never overwritten.
     """
     from gimmal.security.key_pairs import CLUSTER, ClientKey, ClusterKey, KeyPair, check_name  # noqa: PLC0415
 
@@ -86,15 +93,17 @@ def new(
     }
     if name == CLUSTER:
         if any(given.values()):
-            raise InvalidArgument("the key of the cluster has all permissions: give permissions to clients")
+            raise InvalidArgument(
+                "the cluster's key file always has all permissions: the permission options are for clients"
+            )
         _make_cluster_key(ClusterKey((KeyPair.create(),)), cluster_key_file, as_json=as_json, prints=kubernetes)
         return
     if kubernetes:
-        raise InvalidArgument("--kubernetes is for the key of the cluster: gimmal auth new cluster --kubernetes")
+        raise InvalidArgument("--kubernetes is only for the cluster's key file: gimmal auth new cluster --kubernetes")
     try:
         check_name(name)
     except ValueError as reason:
-        raise InvalidArgument(f"cannot make a key for {name!r}: {reason}") from None
+        raise InvalidArgument(f"cannot create a key file for {name!r}: {reason}") from None
     from gimmal.security.access import Access  # noqa: PLC0415 - see gimmal.cli
     from gimmal.security.access_text import with_key  # noqa: PLC0415 - see gimmal.cli
     from gimmal.security.key_files import (  # noqa: PLC0415
@@ -104,7 +113,7 @@ def new(
         write_new,
     )
 
-    cluster = parse_cluster_key(read_text(cluster_key_file, "key of the cluster"), str(cluster_key_file))
+    cluster = parse_cluster_key(read_text(cluster_key_file, "cluster key file"), str(cluster_key_file))
     key = ClientKey(name, KeyPair.create(), cluster.publics)
     text = read_text(access_file, "access file") if access_file.exists() else ""
     try:
@@ -117,10 +126,10 @@ def new(
     if as_json:
         print_json({"client": name, "key_file": str(file), "access_file": str(access_file)})
         return
-    print_text(f"{file}: the key of client {name!r}")
+    print_text(f"{file}: the credentials of client {name!r}")
     permissions = "its permissions" if any(given.values()) else "it has no permissions yet: grant some there"
     if name in Access.parse(text).clients:
-        permissions = "one more key, with the same permissions"
+        permissions = "additional credentials, with the same permissions"
     print_text(f"{access_file}: {permissions}. Then copy the file to all nodes")
 
 
@@ -134,7 +143,7 @@ def _make_cluster_key(key: "Any", file: Path, *, as_json: bool, prints: bool) ->
     elif as_json:
         print_json({"key_file": str(file)})
     else:
-        print_text(f"{file}: the key of the cluster. Copy it to all nodes, and to no client")
+        print_text(f"{file}: the cluster's key file. Copy it to all nodes, but never to a client")
 
 
 def _replace(file: Path, text: str) -> None:
@@ -162,16 +171,17 @@ def rotate(
     cluster_key_file: ClusterKeyFile = _CLUSTER_FILE,
     as_json: Json = False,
 ) -> None:
-    """Replace the key of the cluster in three steps.
+    """Replace the cluster's secret without downtime, in three steps.
 
-    After each step, copy the file to all nodes, which use it within a second. `add` adds a second secret, which
-    nodes and clients accept. `use` lets nodes use it. `drop` removes the old one. A repeated step changes nothing.
-    The output names each secret by the beginning of its public key.
+    `add` adds a second secret, which nodes and clients accept. `use` makes the nodes use it. `drop` removes the old
+    one. After each step, copy the key file to all nodes, which pick it up within a second.
+
+    It is safe to repeat a step. The output identifies each secret by the beginning of its public key.
     """
     from gimmal.security.key_files import cluster_key_text, parse_cluster_key, read_text  # noqa: PLC0415 - see gimmal.cli
     from gimmal.security.key_pairs import encode, shown  # noqa: PLC0415
 
-    key = parse_cluster_key(read_text(cluster_key_file, "key of the cluster"), str(cluster_key_file))
+    key = parse_cluster_key(read_text(cluster_key_file, "cluster key file"), str(cluster_key_file))
     changed = _rotated(key, step, cluster_key_file)
     if changed != key:
         _replace(cluster_key_file, cluster_key_text(changed))
@@ -212,18 +222,21 @@ def _rotated(key: "ClusterKey", step: str, file: Path) -> "ClusterKey":
 
 @auth.command()
 def check(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="A client.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The client's name.")],
     permission: Annotated[
         str, typer.Argument(metavar="PERMISSION", help="read, write, produce, consume, publish, subscribe or admin.")
     ],
     target: Annotated[
-        str, typer.Argument(metavar="TARGET", help="A key, queue or channel, or a prefix with * behind it.")
+        str, typer.Argument(metavar="TARGET", help="A key, queue or channel, or a prefix followed by *.")
     ] = "",
     *,
     access_file: AccessFile = _ACCESS_FILE,
     as_json: Json = False,
 ) -> int:
-    """Show if a client has a permission, and what decides it. Exit status 1: it does not."""
+    """Check whether a client has a permission, and show why.
+
+    Exits with status 1 if it does not.
+    """
     from gimmal.security.access import Access  # noqa: PLC0415 - see gimmal.cli
     from gimmal.security.key_files import read_text  # noqa: PLC0415
 

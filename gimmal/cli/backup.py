@@ -31,7 +31,7 @@ _TIMEOUT_S: Final = 30.0
 _STREAM: Final = "-"
 _MAY_LACK_WRITES: Final = 3  # an exit status
 
-File = Annotated[str, typer.Argument(metavar="FILE", help="The backup; - for standard output or standard input.")]
+File = Annotated[str, typer.Argument(metavar="FILE", help="The backup file, or - for standard output or input.")]
 
 
 @app.command()
@@ -43,10 +43,10 @@ def backup(
     ] = None,
     *,
     check: Annotated[
-        bool, typer.Option("--check", help="Make no backup, but read an existing one and show what it has.")
+        bool, typer.Option("--check", help="Verify an existing backup and show its contents, instead of making one.")
     ] = False,
     consistent: Annotated[
-        bool, typer.Option("--consistent", help="Let transactions over several partitions wait until the backup ends.")
+        bool, typer.Option("--consistent", help="Pause transactions that span partitions until the backup is complete.")
     ] = False,
     from_data_dir: Annotated[
         bool, typer.Option("--from-data-dir", help="Read the data directories of stopped nodes instead of a cluster.")
@@ -55,17 +55,18 @@ def backup(
     timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
-    """Write all keys and queues of a cluster into FILE.
+    """Back up all keys and queues to FILE.
 
-    FILE gets its name when it is complete, and replaces an earlier one then. Each partition is consistent; partitions
-    are read one after the other, while clients may write. --check reads the whole file and contacts no cluster.
+    Clients may keep writing meanwhile. Each partition is consistent in itself, but partitions are read one after the
+    other. An earlier FILE is replaced only when the new backup is complete. To verify a backup without contacting a
+    cluster, use --check.
 
-    The output says if a transaction over several partitions has committed meanwhile: FILE may have only a part of it.
-    With --consistent, FILE has all of each transaction or nothing. If the command is killed, they wait 10 s at most.
+    If a transaction that spans partitions commits during the backup, FILE may contain only part of it, and the output
+    says so. --consistent prevents that by pausing such transactions. If the command is killed, they resume within 10 s.
 
-    --from-data-dir needs no majority and no intact journal, and changes nothing in the directories. Exit status 3: FILE
-    was written, but the directories do not show that it has every acknowledged write up to one moment. The output
-    says why.
+    After a disaster, --from-data-dir reads the data directories of stopped nodes and leaves them unchanged. It needs
+    neither a majority nor an intact journal. It exits with status 3 if it wrote FILE but cannot prove that FILE has
+    every acknowledged write up to one moment. The output says why.
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.backup_files import STANDARD_OUTPUT, is_standard_output  # noqa: PLC0415
@@ -167,11 +168,12 @@ def restore(
     timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
-    """Load a backup into an empty cluster with any number of nodes and partitions.
+    """Load a backup into an empty cluster.
 
-    Stop producers and consumers first. Nothing is changed if FILE is incomplete or damaged, if it does not fit into the
-    memory or the disks of the nodes, or if the cluster is not empty. After the error RestoreIncomplete or an interrupt,
-    begin again with --replace.
+    The cluster may have any number of nodes and partitions. Stop your producers and consumers first.
+
+    Nothing is changed if FILE is incomplete or damaged, if it does not fit into the nodes' memory or disks, or if the
+    cluster is not empty. If the restore is interrupted or fails with RestoreIncomplete, start again with --replace.
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.restore import restore_backup  # noqa: PLC0415

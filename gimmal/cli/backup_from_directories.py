@@ -74,8 +74,8 @@ class Findings(NamedTuple):
             yield f"the directories are of different moments: the in-sync replicas of {names} lack committed writes"
         elif not salvage.is_comparable:
             yield (
-                "unknown: whether the directories are of one moment. Their nodes have not stopped in order, and some "
-                "partitions have no node in common"
+                "unknown: whether the directories are of one moment. Their nodes were not shut down cleanly, and "
+                "some partitions have no node in common"
             )
         yield from _transaction_lines(self.outcomes)
         last_write = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(salvage.last_write_ms / 1000))

@@ -74,7 +74,8 @@ def subscribe(
     """Print the messages of a channel until Ctrl-C.
 
     Missed messages are reported on standard error. With --json, each line has `channel` and `payload`, or `channel` and
-    `missed`: the number of missed messages, or null if it is unknown. Exit status 1: fewer messages than --count.
+    `missed`: the number of missed messages, or null if it is unknown. Exits with status 1 if it printed fewer messages
+    than --count.
     """
     left = count
     with connected(seeds, timeout) as client, client.subscribe(given(channel), pattern=pattern) as subscription:

@@ -28,7 +28,9 @@ Member = Annotated[str, typer.Argument(metavar="MEMBER")]
 Members = Annotated[list[str], typer.Argument(metavar="MEMBER")]
 First = Annotated[str, typer.Argument(metavar="FIRST")]
 Last = Annotated[str, typer.Argument(metavar="LAST")]
-NewTtl = Annotated[float | None, typer.Option("--ttl", metavar="SECONDS", help="Expire a new key after this time.")]
+NewTtl = Annotated[
+    float | None, typer.Option("--ttl", metavar="SECONDS", help="If this creates the key, expire it after this time.")
+]
 Desc = Annotated[bool, typer.Option("--desc", help="Begin with the highest score.")]
 ByScore = Annotated[
     bool, typer.Option("--by-score", help="FIRST and LAST are the lowest and the highest score, such as -inf or 2.5.")
@@ -72,14 +74,14 @@ def _score(word: str) -> float:
     try:
         return float(word)
     except ValueError:
-        raise InvalidArgument(f"a score is a number, not {word!r}") from None
+        raise InvalidArgument(f"a score must be a number, not {word!r}") from None
 
 
 def _rank(word: str) -> int:
     try:
         return int(word)
     except ValueError:
-        raise InvalidArgument(f"a rank is an integer, not {word!r}; for scores, use --by-score") from None
+        raise InvalidArgument(f"a rank must be an integer, not {word!r}; for scores, use --by-score") from None
 
 
 @app.command("type")
@@ -103,7 +105,7 @@ def hset(
     timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
-    """Set fields of a hash and print the number of new ones.
+    """Set fields of a hash and print how many are new.
 
     A VALUE is stored as by `gimmal set`.
     """
@@ -118,7 +120,7 @@ def hget(
 ) -> int:
     """Print the value of a field.
 
-    Exit status 1: the field does not exist.
+    Exits with status 1 if the field does not exist.
     """
     with connected(seeds, timeout) as client:
         return _print_found(key, field, "value", client.hget(given(key), given(field), _ABSENT), as_json=as_json)
@@ -181,7 +183,7 @@ def sadd(
     timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
-    """Add members to a set and print the number of new ones."""
+    """Add members to a set and print how many are new."""
     with connected(seeds, timeout) as client:
         print_result(key, "added", client.sadd(given(key), *map(given, members), ttl=ttl), as_json=as_json)
 
@@ -201,7 +203,7 @@ def sismember(
 ) -> int:
     """Print whether a set has a member.
 
-    Exit status 1: it does not.
+    Exits with status 1 if it does not.
     """
     with connected(seeds, timeout) as client:
         is_member = client.sismember(given(key), given(member))
@@ -280,7 +282,7 @@ def zscore(
 ) -> int:
     """Print the score of a member.
 
-    Exit status 1: the member does not exist.
+    Exits with status 1 if the member does not exist.
     """
     with connected(seeds, timeout) as client:
         score = client.zscore(given(key), given(member))
@@ -300,7 +302,7 @@ def zrank(
 ) -> int:
     """Print the rank of a member; the first has 0.
 
-    Exit status 1: the member does not exist.
+    Exits with status 1 if the member does not exist.
     """
     with connected(seeds, timeout) as client:
         rank = client.zrank(given(key), given(member), desc=desc)
@@ -357,7 +359,7 @@ def zremrange(
     timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
-    """Remove the members with ranks from FIRST to LAST and print their number."""
+    """Remove the members with ranks from FIRST to LAST and print how many there were."""
     with connected(seeds, timeout) as client:
         if by_score:
             removed = client.zremrangebyscore(given(key), _score(first), _score(last))

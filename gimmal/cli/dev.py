@@ -44,7 +44,7 @@ def dev(
         typer.Option(
             envvar="GIMMAL_DATA_DIR",
             metavar="DIRECTORY",
-            help="Keep the data here for the next run. Default: delete it at the end.",
+            help="Keep the data here for the next run. Default: delete it on exit.",
         ),
     ] = None,
     listen: Annotated[
@@ -57,14 +57,17 @@ def dev(
         ),
     ] = None,
     restart_after: Annotated[
-        float, typer.Option(min=0.0, metavar="SECONDS", help="When to start a killed node again; inf: never.")
+        float,
+        typer.Option(
+            min=0.0, metavar="SECONDS", help="Delay before a killed node is restarted. Use inf to leave it down."
+        ),
     ] = 10.0,
     as_json: Json = False,
 ) -> None:
-    """Run a cluster on this machine until Ctrl-C.
+    """Run a development cluster on this machine until Ctrl-C.
 
-    Prints the seeds, and the live page and the process id of each node. Kill a node to watch a failover. The nodes have
-    no keys, and only this machine reaches them. Variables such as GIMMAL_MAX_MEMORY apply to each node.
+    Prints the seeds, and each node's live page and process id. Kill a node to watch a failover. Clients need no
+    credentials, because only this machine can reach the nodes. Variables such as GIMMAL_MAX_MEMORY apply to every node.
     """
     from gimmal.testing import LocalCluster  # noqa: PLC0415 - see gimmal.cli
     from gimmal.testing.places import places_from, taken_address  # noqa: PLC0415
@@ -153,7 +156,7 @@ def _restart_ended_nodes(cluster: "LocalCluster", after_s: float, *, as_json: bo
         time.sleep(_LOOKS_EVERY_S)
         for name in sorted({*cluster.names} - {*cluster.pids, *starts_at}):
             starts_at[name] = time.monotonic() + after_s
-            report(name, None, "has ended" + (f"; it starts again in {after_s:g} s" if after_s < math.inf else ""))
+            report(name, None, "has exited" + (f"; it starts again in {after_s:g} s" if after_s < math.inf else ""))
             if (last := cluster.log_tail(name).rpartition("\n")[2]) and not last[0].isdigit():
                 print_problem(f"{name}: {last}")  # log lines begin with their date, the error of a command does not
         for name in [name for name, at in starts_at.items() if at <= time.monotonic()]:

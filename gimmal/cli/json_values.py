@@ -48,10 +48,10 @@ def value_of_object(fields: dict[str, Any]) -> Any:
     ((tag, content),) = fields.items()
     if tag == _DICT:
         if not (isinstance(content, list) and all(map(is_pair, content))):
-            raise TypeError(f"{_DICT} has a list of [key, value] pairs")
+            raise TypeError(f"{_DICT} must hold a list of [key, value] pairs")
         return dict(content)
     if not isinstance(content, str):
-        raise TypeError(f"{tag} has a text; a dict with only this key is written as {_DICT}")
+        raise TypeError(f"{tag} must hold a string; a dict with only this key is written as {_DICT}")
     if tag == _BYTES:
         return base64.b64decode(content, validate=True)
     return float(content) if tag == _FLOAT else _EXTENSION_BY_TAG[tag].from_text(content)

@@ -96,7 +96,7 @@ def get(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S
     """Print the value of a key.
 
     Text and bytes are printed unchanged, but a terminal gets no control characters. Other types are printed as JSON.
-    Exit status 1: the key does not exist.
+    Exits with status 1 if the key does not exist.
     """
     with connected(seeds, timeout) as client:
         found = client.get_versioned(given(key))
@@ -127,7 +127,9 @@ def set_(
     keep_ttl: Annotated[bool, typer.Option("--keep-ttl", help="Keep the current expiry.")] = False,
     if_version: Annotated[
         int | None,
-        typer.Option(metavar="VERSION", help="Set only if the key has this version; 0: only if it does not exist."),
+        typer.Option(
+            metavar="VERSION", help="Set only if the key has this version. Version 0 means that it does not exist."
+        ),
     ] = None,
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Timeout = _TIMEOUT_S,
@@ -135,8 +137,8 @@ def set_(
 ) -> int:
     """Set a key.
 
-    A decimal VALUE such as 42 or -7 is stored as an integer of up to 64 bits, any other as text. Exit status 1: a
-    condition was not met.
+    A decimal VALUE such as 42 or -7 is stored as an integer of up to 64 bits, any other as text. Exits with status 1 if
+    a condition was not met.
     """
     with connected(seeds, timeout) as client:
         is_set = client.set(
@@ -177,7 +179,9 @@ def incr(
     key: Key,
     amount: Annotated[int, typer.Argument(metavar="AMOUNT")] = 1,
     *,
-    ttl: Annotated[float | None, typer.Option(metavar="SECONDS", help="Expire a new counter after this time.")] = None,
+    ttl: Annotated[
+        float | None, typer.Option(metavar="SECONDS", help="If this creates the counter, expire it after this time.")
+    ] = None,
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
@@ -260,7 +264,11 @@ def watch(
     key: Key,
     *,
     after: Annotated[
-        int | None, typer.Option(metavar="VERSION", help="Skip the present state if it has this version; 0: no key.")
+        int | None,
+        typer.Option(
+            metavar="VERSION",
+            help="Skip the current state if it has this version. Version 0 means that the key does not exist.",
+        ),
     ] = None,
     count: Annotated[
         int | None, typer.Option("--count", "-n", min=1, metavar="NUMBER", help="Exit after this number of states.")
@@ -272,8 +280,8 @@ def watch(
 ) -> int:
     """Print the version and the value of a key, and again after each change, until Ctrl-C.
 
-    Version 0 means that the key does not exist. Of changes in quick succession, only the last may be printed. With
-    --json, each line is as for `get`. Exit status 1: fewer states than --count.
+    Version 0 means that the key does not exist. If the key changes quickly, intermediate states may be skipped. With
+    --json, each line is as for `get`. Exits with status 1 if it printed fewer states than --count.
     """
     printed = 0
     with connected(seeds, timeout) as client, suppress(KeyboardInterrupt):

@@ -15,7 +15,7 @@ Items = Annotated[list[str], typer.Argument(metavar="ITEM")]
 Index = Annotated[int, typer.Argument(metavar="INDEX")]
 First = Annotated[int, typer.Argument(metavar="FIRST")]
 Last = Annotated[int, typer.Argument(metavar="LAST")]
-Wait = Annotated[float, typer.Option(min=0.0, metavar="SECONDS", help="Wait so long for an item.")]
+Wait = Annotated[float, typer.Option(min=0.0, metavar="SECONDS", help="Wait up to this long for an item.")]
 
 
 def _print_first(key: str, name: str, found: list[Any], otherwise: str, *, as_json: bool) -> int:
@@ -71,7 +71,7 @@ def lpop(
 ) -> int:
     """Remove the first item of a list and print it.
 
-    Exit status 1: the list is empty.
+    Exits with status 1 if the list is empty.
     """
     with connected(seeds, timeout) as client:
         found = (client.blpop(given(key), wait) or ())[1:] if wait else client.lpop(given(key), 1)
@@ -84,7 +84,7 @@ def rpop(
 ) -> int:
     """Remove the last item of a list and print it.
 
-    Exit status 1: the list is empty.
+    Exits with status 1 if the list is empty.
     """
     with connected(seeds, timeout) as client:
         found = (client.brpop(given(key), wait) or ())[1:] if wait else client.rpop(given(key), 1)
@@ -104,7 +104,7 @@ def lmove(
 ) -> int:
     """Move the first item of a list to the right end of another and print it.
 
-    Exit status 1: SOURCE is empty.
+    Exits with status 1 if SOURCE is empty.
     """
     from gimmal.client import pops  # noqa: PLC0415 - see gimmal.cli
 
@@ -141,7 +141,7 @@ def lindex(
 ) -> int:
     """Print the item at an index.
 
-    Exit status 1: the list has no such index.
+    Exits with status 1 if the list has no such index.
     """
     with connected(seeds, timeout) as client:
         found = client.lrange(given(key), index, index)
@@ -161,7 +161,7 @@ def lpos(
 ) -> int:
     """Print the index of the first equal item.
 
-    Exit status 1: there is none.
+    Exits with status 1 if there is no such item.
     """
     with connected(seeds, timeout) as client:
         found = client.lpos(given(key), value_of(item), count=1)
@@ -198,7 +198,7 @@ def linsert(
 ) -> int:
     """Add an item before the first one that equals PIVOT and print the length.
 
-    Exit status 1: there is none.
+    Exits with status 1 if there is no such item.
     """
     with connected(seeds, timeout) as client:
         length = client.linsert(given(key), "AFTER" if after else "BEFORE", value_of(pivot), value_of(item))
@@ -215,7 +215,7 @@ def lrem(
     timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
-    """Remove the first COUNT equal items and print their number.
+    """Remove the first COUNT equal items and print how many there were.
 
     A negative COUNT removes the last ones, and 0 removes all.
     """

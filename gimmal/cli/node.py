@@ -51,7 +51,8 @@ def node(
     """Run a node until SIGTERM, SIGHUP or Ctrl-C.
 
     Without options, the node is a cluster of one. To form a cluster of three, start each node with its address as
-    --listen, --expect 3, --join with the hosts of all three, a --data-dir, and keys. Later nodes need no --expect.
+    --listen, --expect 3, --join with the hosts of all three, a --data-dir, and a --cluster-key-file. Later nodes need
+    no --expect.
 
     Order of precedence: flag, environment variable (GIMMAL_MAX_ENTRIES for --max-entries), file (--config or
     GIMMAL_CONFIG), default.

@@ -21,11 +21,15 @@ def redis(
         typer.Option(metavar="FILE", help="File with the password for clients. Default: GIMMAL_REDIS_PASSWORD."),
     ] = None,
     insecure: Annotated[
-        bool, typer.Option("--insecure", help="Serve a key, or beyond loopback, without a password.")
+        bool,
+        typer.Option("--insecure", help="Do without a password, even with a key file or on a non-loopback address."),
     ] = False,
     gateway: Annotated[
         list[str] | None,
-        typer.Option(metavar="NODE=HOST:PORT", help="The gateway beside a node, for CLUSTER SLOTS. Repeat for each."),
+        typer.Option(
+            metavar="NODE=HOST:PORT",
+            help="The address of a node's gateway, for CLUSTER SLOTS. Repeat it for each node.",
+        ),
     ] = None,
     one_partition: Annotated[
         list[int] | None,
@@ -34,21 +38,26 @@ def redis(
             help="Keep this database in one partition, for fast and large transactions. Repeat for each.",
         ),
     ] = None,
-    max_clients: Annotated[int, typer.Option(min=1, metavar="NUMBER", help="Limit of open connections.")] = 1_000,
+    max_clients: Annotated[
+        int, typer.Option(min=1, metavar="NUMBER", help="Maximum number of open connections.")
+    ] = 1_000,
     commands: Annotated[bool, typer.Option("--commands", help="List the supported commands and exit.")] = False,
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Annotated[
         float | None,
         typer.Option(
-            metavar="SECONDS", help="Timeout of each request; default 5, at most 60.", rich_help_panel=CONNECTION
+            metavar="SECONDS",
+            help="Timeout for each request, up to 60 seconds. Default: 5.",
+            rich_help_panel=CONNECTION,
         ),
     ] = None,
     as_json: Json = False,
 ) -> None:
     """Serve Redis clients: keys, collections, streams, channels, transactions and Lua scripts.
 
-    Clients get the permissions of the gateway's key (GIMMAL_KEY_FILE). With a key, or on an address other than
-    loopback, it needs a password. Connections of Redis clients are not encrypted.
+    All its clients get the permissions of the gateway's key file (GIMMAL_KEY_FILE). The gateway therefore requires a
+    password if it has a key file, or listens on an address other than loopback. Connections from Redis clients are not
+    encrypted.
     """
     import asyncio  # noqa: PLC0415 - see gimmal.cli
     import logging  # noqa: PLC0415

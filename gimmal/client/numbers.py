@@ -31,15 +31,15 @@ def integer(what: str, number: Any, min_value: int = limits.INTEGER_MIN, max_val
     """Return an integer from `min_value` to `max_value`; `what` is its name in errors."""
     if type(number) is not int:
         if isinstance(number, bool):
-            raise NotANumber(f"{what} is an int, not bool")
+            raise NotANumber(f"{what} must be an int, not bool")
         try:
             number = int(operator.index(number))
         except TypeError:
-            raise NotANumber(f"{what} is an int, not {type(number).__name__}") from None
+            raise NotANumber(f"{what} must be an int, not {type(number).__name__}") from None
     if not min_value <= number <= max_value:
         is_any = (min_value, max_value) == (limits.INTEGER_MIN, limits.INTEGER_MAX)
         allowed = "within signed 64 bits" if is_any else f"from {min_value} to {max_value}"
-        raise InvalidArgument(f"{what} is {allowed}, not {_shown(number)}")
+        raise InvalidArgument(f"{what} must be {allowed}, not {_shown(number)}")
     return int(number)
 
 
@@ -53,7 +53,7 @@ def seconds(
     if not 0 <= value <= max_s or (above_zero and not value):  # also refuses NaN
         relation, or_infinite = "above" if above_zero else "from", ", or infinity" if may_be_infinite else ""
         raise InvalidArgument(
-            f"{what} is a number of seconds {relation} 0 and at most {max_s:g}{or_infinite}, not {_shown(number)}"
+            f"{what} must be a number of seconds {relation} 0 and at most {max_s:g}{or_infinite}, not {_shown(number)}"
         )
     return abs(value)  # -0.0 is 0.0
 
@@ -67,7 +67,7 @@ def score(what: str, number: Any) -> float:
     """Return the score of a member of a sorted set: any float but NaN."""
     value = _real(what, number, "a number")
     if math.isnan(value):
-        raise InvalidArgument(f"{what} is a number in the range of a float, not {_shown(number)}")
+        raise InvalidArgument(f"{what} must be a number in the range of a float, not {_shown(number)}")
     return value
 
 
@@ -88,7 +88,7 @@ def rate(what: str, number: Any, period_s: int) -> int:
     count = round(value * period_s) if 0 <= value <= limits.RATE_MAX else -1  # also refuses NaN
     if value and count < period_s // _DAY_S:
         raise InvalidArgument(
-            f"{what} is 0, or from 1 / {_DAY_S} (one a day) to {limits.RATE_MAX} per second, not {_shown(number)}"
+            f"{what} must be 0, or from 1 / {_DAY_S} (one a day) to {limits.RATE_MAX} per second, not {_shown(number)}"
         )
     return count
 
@@ -97,14 +97,14 @@ def _real(what: str, number: Any, kind: str) -> float:
     """Return a number as a float; NaN if no float has its value."""
     is_number = hasattr(type(number), "__float__") or hasattr(type(number), "__index__")
     if isinstance(number, bool) or not is_number:
-        raise NotANumber(f"{what} is {kind}, not {type(number).__name__}")
+        raise NotANumber(f"{what} must be {kind}, not {type(number).__name__}")
     try:
         value = float(number)
         return math.nan if math.isinf(value) and value != number else value  # a Decimal or longdouble too large
     except (OverflowError, ValueError):  # an int that is too large, a signalling NaN
         return math.nan
     except TypeError:  # an array, or a complex number of numpy
-        raise NotANumber(f"{what} is {kind}, not {type(number).__name__}") from None
+        raise NotANumber(f"{what} must be {kind}, not {type(number).__name__}") from None
 
 
 def _shown(number: Any) -> str:

@@ -31,12 +31,12 @@ def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
     """
     given = [seeds] if isinstance(seeds, str) or not isinstance(seeds, Iterable) else list(seeds)
     if not all(isinstance(text, str) for text in given):
-        raise TypeError(f"seeds are str, such as '127.0.0.1:{_PORT}', not {seeds!r}")
+        raise TypeError(f"seeds must be str, such as '127.0.0.1:{_PORT}', not {seeds!r}")
     addresses = [address for text in given for address in _split(text.strip())]
     for address in addresses:
         if not _is_address(address):
             shown = re.sub(r"[^/@]*@", "***@", hide_secrets(address))  # it may have a password
-            raise InvalidArgument(f"a seed is host:port, such as 127.0.0.1:{_PORT}, not {shown!r}{_advice(shown)}")
+            raise InvalidArgument(f"a seed must be host:port, such as 127.0.0.1:{_PORT}, not {shown!r}{_advice(shown)}")
     if not addresses:
         raise InvalidArgument("no seeds: pass the client address of at least one node")
     return tuple(dict.fromkeys(addresses))
@@ -159,7 +159,9 @@ def find_key(
     if not given:
         return None
     if SECRET_PREFIX in os.fspath(given):
-        raise InvalidArgument("a key is the name of a key file: a secret in an argument or a URL appears in logs")
+        raise InvalidArgument(
+            "pass the path of a key file, not the secret itself: a secret in an argument or a URL appears in logs"
+        )
     return parse_client_key(read_text(Path(given), "key file"), str(given))
 
 

@@ -258,7 +258,7 @@ def names_of(keys: Key | Iterable[Key]) -> list[Key]:
     for name in names:
         encode_key(name)
     if not 0 < len(names) <= KEYS_MAX:
-        raise InvalidArgument(f"a pop has 1 to {KEYS_MAX} keys, this one {len(names)}")
+        raise InvalidArgument(f"a pop must have 1 to {KEYS_MAX} keys, not {len(names)}")
     return names
 
 

@@ -38,7 +38,9 @@ class GimmalBackend(LenientCache, BytesBackend):
                 f"nodes, the timeout and the key file; the arguments are {', '.join(_ARGUMENTS)}"
             )
         if "ttl" in arguments and "redis_expiration_time" in arguments:
-            raise gimmal.ConfigError("cannot configure the region: ttl and redis_expiration_time are one; remove one")
+            raise gimmal.ConfigError(
+                "cannot configure the region: ttl and redis_expiration_time mean the same; remove one"
+            )
         if unknown := sorted(arguments.keys() - _ARGUMENTS):  # backends of dogpile.cache must accept them
             logger.warning("arguments of the region ignored: %s; the backend has %s", unknown, ", ".join(_ARGUMENTS))
         self.ignore_errors = bool(arguments.get("ignore_errors"))

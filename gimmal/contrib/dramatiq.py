@@ -131,7 +131,7 @@ class _Consumer(dramatiq.Consumer):
         try:
             return _Proxy(delivery, self._queue_name)
         except Exception as error:  # noqa: BLE001 - a user's encoder may raise anything
-            delivery.reject(f"not a message of dramatiq: {error!r}")
+            delivery.reject(f"not a dramatiq message: {error!r}")
             return None
 
     def ack(self, message: dramatiq.MessageProxy) -> None:

@@ -60,7 +60,7 @@ class GimmalBroker(AsyncBroker):
 
         async def handle(message: gimmal.Message) -> None:
             if not isinstance(message.payload, bytes):
-                await queue.nack(message, requeue=False, reason="not a message of taskiq: the payload is not bytes")
+                await queue.nack(message, requeue=False, reason="not a taskiq message: the payload is not bytes")
                 return
             delivery = _Delivery(queue, message)
             prefetched.put_nowait(delivery)
@@ -91,7 +91,7 @@ class _Delivery:
         self._message = message
         self._loop = asyncio.get_running_loop()
         self._has_ended = asyncio.Event()
-        self._failure: str | None = "taskiq dropped the message without acknowledging it: see the log of the worker"
+        self._failure: str | None = "taskiq dropped the message without acknowledging it: see the worker's log"
 
     async def wait(self) -> None:
         await self._has_ended.wait()

@@ -134,7 +134,7 @@ async def _respond(request: Request, handler: Handler) -> Response:
         raise
     except Exception:
         logger.exception("HTTP request failed: %s %s", request.method, request.path)
-        raise HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error: see the log of the node") from None
+        raise HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error: see the node's log") from None
 
 
 async def _read_request(connection: socket.socket) -> Request:

@@ -31,7 +31,10 @@ _FROM_STATUS: Final = {
     "ready": ("ready", "1 if /readyz succeeds."),
     "has_lease": ("has_lease", "1 if the node has a lease of the meta group."),
     "uptime_s": ("uptime_seconds", "Time since the start of the process."),
-    "nodes_alive": ("nodes_alive", "Nodes of the cluster that are not fenced. Needs a majority to change."),
+    "nodes_alive": (
+        "nodes_alive",
+        "Nodes in the cluster that are not down. It changes only while a majority of the voters is running.",
+    ),
     "voters_lacking": ("voters_lacking", "Voters that are silent, lack entries of the log, or are yet to be added."),
     "hits": ("hits_total", "Keys that get and get_many have found."),
     "misses": ("misses_total", "Keys that get and get_many have not found."),
@@ -46,7 +49,7 @@ _FROM_STATUS: Final = {
     "connections": ("connections", "Connections of clients and subscribers."),
     "connections_max": ("connections_limit", "The setting connections_max."),
     "connections_refused": ("connections_refused_total", "Connections closed at a limit."),
-    "keys_refused": ("authentication_failures_total", "Connections refused because of their key."),
+    "keys_refused": ("authentication_failures_total", "Connections refused because of their credentials."),
     "protocol_errors": ("protocol_errors_total", "Malformed messages."),
     "consumes_waiting": ("consumes_waiting", "Consume requests that wait for a message."),
     "watches_waiting": ("watches_waiting", "Requests that wait for a change of a key."),
@@ -66,7 +69,7 @@ _FROM_STATUS: Final = {
 
 _OF_SHARDS: Final = (
     ("queue_paused", "1 if the queue is paused."),
-    ("queue_rate_limit", "The setting rate, in messages per second."),
+    ("queue_rate_limit", "The queue's rate limit, in messages per second."),
     ("queue_in_flight_limit", "The setting max_in_flight."),
     ("queue_schedules", "Schedules of the queue."),
     ("queue_next_firing_timestamp_seconds", "Unix time at which the next schedule fires."),
@@ -76,7 +79,7 @@ _OF_SHARDS: Final = (
 
 _OF_GROUPS: Final = (
     ("queue_pending", "Messages that wait for a consumer."),
-    ("queue_in_progress", "Messages that are delivered and not settled."),
+    ("queue_in_progress", "Messages that consumers are working on."),
     ("queue_completed_total", "Acknowledged messages."),
     ("queue_dead_letters", "Dead letters."),
     ("queue_delayed", "Messages that are not due yet."),

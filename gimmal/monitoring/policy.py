@@ -38,8 +38,8 @@ class Policy:
         self._hosts = {"localhost", *map(_host_of, addresses)}
         if not (self._password or access is not None or config.insecure or is_loopback(config.http)):
             raise ConfigError(
-                f"node {config.name} would serve payloads to every program that reaches {config.http}. Set "
-                "--http-password-file, or use --insecure if all programs in this network are trusted"
+                f"node {config.name} would serve payloads to every application that reaches {config.http}. Set "
+                "--http-password-file, or use --insecure if all applications in this network are trusted"
             )
 
     def check_viewer(self, request: Request) -> None:
@@ -49,7 +49,7 @@ class Policy:
             if not hmac.compare_digest(_password_in(request), self._password):
                 raise HttpError(HTTPStatus.UNAUTHORIZED, "access denied: send the HTTP password, with any user name")
         elif self._access is not None:
-            raise _denied("a node with a key serves only probes without a password. Set --http-password-file")
+            raise _denied("a node with a key file needs a password for everything but probes. Set --http-password-file")
         elif host not in self._hosts and not _is_ip_address(host):
             raise _denied("the URL has another host name than the node. Use its IP address, or --http-password-file")
 

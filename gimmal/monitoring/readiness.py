@@ -52,4 +52,4 @@ def risk_of_stopping(status: Mapping[str, int | str]) -> str:
     if lacking:
         return f", {lacking} of its {held} partitions lack an in-sync replica"
     voters = status["voters_lacking"]
-    return f", but the log of the meta group is missing on {voters} of its voters" if voters else ""
+    return f", but the meta group's log is missing on {voters} of its voters" if voters else ""

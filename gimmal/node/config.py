@@ -71,7 +71,7 @@ def parse_address(value: Any) -> str:
     """Return an address as `host:port`; raise ValueError if it is none."""
     host, _, port = str(value).rpartition(":")
     if not host or re.search(r"[\s/,]", host) or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65_536:
-        raise ValueError("an address is host:port, such as 127.0.0.1:7700")
+        raise ValueError("an address must be host:port, such as 127.0.0.1:7700")
     return f"{host}:{int(port)}"
 
 
@@ -114,7 +114,7 @@ def is_loopback(address: str) -> bool:
 
 def _parse_name(value: Any) -> str:
     if not isinstance(value, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", value):
-        raise ValueError("a name is 1 to 63 letters, digits, dots, dashes and underscores")
+        raise ValueError("a name must be 1 to 63 letters, digits, dots, dashes and underscores")
     return value
 
 
@@ -137,7 +137,7 @@ def _parse_seconds(value: Any) -> float:
 def _parse_weight(value: Any) -> int:
     weight = _parse_count(value)
     if weight > WEIGHT_MAX:
-        raise ValueError(f"the largest weight is {WEIGHT_MAX}")
+        raise ValueError(f"the maximum weight is {WEIGHT_MAX}")
     return weight
 
 
@@ -167,7 +167,7 @@ def _parse_networks(value: Any) -> Networks:
     """Parse `lan=10.0.0.5:7700/10.0.0.5:7702,host=...`, or TOML tables with `client` and `pubsub`."""
     if isinstance(value, dict):
         if not all(isinstance(ends, dict) and ends.keys() == {"client", "pubsub"} for ends in value.values()):
-            raise ValueError("each network has the addresses 'client' and 'pubsub'")
+            raise ValueError("each network must have the addresses 'client' and 'pubsub'")
         given = [(name, ends["client"], ends["pubsub"]) for name, ends in value.items()]
     else:
         given = []
@@ -175,7 +175,7 @@ def _parse_networks(value: Any) -> Networks:
             name, is_named, ends = part.partition("=")
             client, is_pair, pubsub = ends.partition("/")
             if not (is_named and is_pair):
-                raise ValueError("a network is NAME=CLIENT/PUBSUB, such as lan=10.0.0.5:7700/10.0.0.5:7702")
+                raise ValueError("a network must be NAME=CLIENT/PUBSUB, such as lan=10.0.0.5:7700/10.0.0.5:7702")
             given.append((name.strip(), client.strip(), pubsub.strip()))
     networks = tuple(
         (_parse_name(name), (parse_address(client), parse_address(pubsub))) for name, client, pubsub in given
@@ -184,7 +184,7 @@ def _parse_networks(value: Any) -> Networks:
     if len({*names, DEFAULT_NETWORK}) <= len(names):
         raise ValueError(f"each network needs a different name, and {DEFAULT_NETWORK!r} is reserved")
     if len(names) >= limits.NETWORKS_MAX:
-        raise ValueError(f"a node has fewer than {limits.NETWORKS_MAX} networks")
+        raise ValueError(f"a node must have fewer than {limits.NETWORKS_MAX} networks")
     return networks
 
 
@@ -291,10 +291,15 @@ class NodeConfig:
         None, _SWITCH, "Form a new cluster if no node in --join has one.", unset="with --expect, or without --join"
     )
     cluster_key_file: Path | None = setting(
-        None, _FILE, "Key that all nodes share (gimmal auth new cluster). Clients then need keys too.", heading="Keys"
+        None,
+        _FILE,
+        "Key file that all nodes share (gimmal auth new cluster). Clients then need credentials too.",
+        heading="Security",
     )
-    access_file: Path | None = setting(None, _FILE, "Clients and their permissions.", unset="only the cluster's key")
-    insecure: bool = setting(False, _SWITCH, "Allow addresses that other machines can reach without a key.")
+    access_file: Path | None = setting(
+        None, _FILE, "File that lists the clients and their permissions.", unset="only the cluster's key file"
+    )
+    insecure: bool = setting(False, _SWITCH, "Run without a key file even though other machines can reach this node.")
     data_dir: Path | None = setting(
         None,
         _FILE._replace(metavar="DIRECTORY"),
@@ -360,7 +365,7 @@ class NodeConfig:
         heading="Monitoring",
     )
     http_password_file: Path | None = setting(
-        None, _FILE, "Password for the metrics and the page. A node with a key needs it to serve them."
+        None, _FILE, "Password for the metrics and the page. A node with a key file needs it to serve them."
     )
     log_level: str = setting(
         "info", _one_of("debug", "info", "warning", "error")._replace(metavar="LEVEL"), "debug, info, warning or error."

@@ -39,7 +39,7 @@ def with_key(text: str, name: str, key: bytes, grants: Mapping[str, Sequence[str
     changed = _add_key(text, name, encode(key))
     wanted = {**before.clients, name: replace(client, keys=(*client.keys, key))}
     if changed == text or Access.parse(changed).clients != wanted:
-        raise ConfigError(f'add "{encode(key)}" to the keys of client {name!r} in the access file yourself')
+        raise ConfigError(f'add "{encode(key)}" to the public keys of client {name!r} in the access file yourself')
     return changed
 
 
@@ -54,7 +54,7 @@ def _entry(name: str, key: bytes, grants: Mapping[str, Sequence[str] | bool]) ->
     for permission in FOR_NAMES:
         names = ["*"] if permission == SUBSCRIBE and grants.get(permission) is True else grants.get(permission) or ()
         if isinstance(names, bool | str):  # the characters of "news.*" would grant "*"
-            raise ValueError(f"{permission!r} is a list of texts")
+            raise ValueError(f"{permission!r} must be a list of strings")
         lines.append(f"{permission} = [{', '.join(map(_quoted, names))}]")
     return "\n".join([*lines, ""])
 

@@ -24,7 +24,7 @@ _CLIENT_FIELDS: Final = frozenset(["name", "secret", "cluster"])
 def cluster_key_text(key: ClusterKey) -> str:
     """Return the content of the key file of a cluster."""
     secrets = ", ".join(f'"{pair.encoded_secret()}"' for pair in key.pairs)
-    text = f"# The key of a gimmal cluster. All nodes need this file, and no client does.\nsecrets = [{secrets}]\n"
+    text = f"# The key file of a gimmal cluster. All nodes need this file, and no client does.\nsecrets = [{secrets}]\n"
     return text + ("switched = true  # the first secret is the new one\n" if key.has_switched else "")
 
 
@@ -32,7 +32,7 @@ def client_key_text(key: ClientKey) -> str:
     """Return the content of the key file of a client."""
     cluster = ", ".join(f'"{encode(public)}"' for public in key.cluster)
     return (
-        f"# The key of client {key.name!r} of a gimmal cluster: gimmal.connect(..., key=FILE)\n"
+        f"# The credentials of client {key.name!r} of a gimmal cluster: gimmal.connect(..., key=FILE)\n"
         f'name = "{key.name}"\nsecret = "{key.pair.encoded_secret()}"\ncluster = [{cluster}]\n'
     )
 
@@ -46,7 +46,9 @@ def write_new(file: Path, text: str) -> None:
     try:
         descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _MODE)
     except FileExistsError:
-        raise ConfigError(f"{file} exists, and a key is never overwritten: move it, or choose another name") from None
+        raise ConfigError(
+            f"{file} exists, and a key file is never overwritten: move it, or choose another name"
+        ) from None
     except OSError as reason:
         raise ConfigError(f"cannot write {file}: {reason.strerror}") from None
     with open(descriptor, "w", encoding="utf-8") as opened:
@@ -73,7 +75,7 @@ def parse_cluster_key(text: str, source: str) -> ClusterKey:
     """
     key = _parse(text, source)
     if not isinstance(key, ClusterKey):
-        raise ConfigError(f"{source} has the key of client {key.name!r}: nodes need that of the cluster")
+        raise ConfigError(f"{source} has the credentials of client {key.name!r}: nodes need the cluster's key file")
     return key
 
 
@@ -95,20 +97,20 @@ def _parse(text: str, source: str) -> ClientKey | ClusterKey:
             secrets = tuple([KeyPair.parse(secret) for secret in _texts(tree["secrets"])])
             has_switched = tree.get("switched", False)
             if not isinstance(has_switched, bool):
-                raise ValueError("`switched` is true or false")
+                raise ValueError("`switched` must be true or false")
             return ClusterKey(secrets, has_switched and len(secrets) > 1)
         if tree.keys() == _CLIENT_FIELDS:
             (name,) = _texts([tree["name"]])
             (secret,) = _texts([tree["secret"]])
             return ClientKey(name, KeyPair.parse(secret), tuple(map(decode_public, _texts(tree["cluster"]))))
     except (tomllib.TOMLDecodeError, RecursionError):  # the message may repeat a part of the content
-        raise ConfigError(f"{source} is not TOML: make a key with `gimmal auth new`") from None
+        raise ConfigError(f"{source} is not TOML: create a key file with `gimmal auth new`") from None
     except ValueError as reason:
-        raise ConfigError(f"{source} has no valid key: {reason}") from None
-    raise ConfigError(f"{source} is no key file: make one with `gimmal auth new`")
+        raise ConfigError(f"{source} has no valid credentials: {reason}") from None
+    raise ConfigError(f"{source} is not a key file: create one with `gimmal auth new`")
 
 
 def _texts(values: Any) -> list[str]:
     if not isinstance(values, list) or not values or not all(isinstance(value, str) for value in values):
-        raise ValueError("a field is missing, empty or no text")
+        raise ValueError("a field is missing, empty or not a string")
     return values

@@ -44,7 +44,7 @@ class KeyPair:
         from zmq.utils import z85  # noqa: PLC0415
 
         if not text.startswith(SECRET_PREFIX):
-            raise ValueError(f"a secret begins with {SECRET_PREFIX}")
+            raise ValueError(f"a secret must begin with {SECRET_PREFIX}")
         secret = _decode(text.removeprefix(SECRET_PREFIX))
         return cls(z85.decode(curve_public(z85.encode(secret))), secret)
 
@@ -104,7 +104,9 @@ def hide_secrets(text: str) -> str:
 def decode_public(text: str) -> bytes:
     """Return a public key; raise ValueError if the text is none."""
     if text.startswith(SECRET_PREFIX):
-        raise ValueError("a secret stands in the place of a public key: replace this key, others may have read it")
+        raise ValueError(
+            "a secret stands in the place of a public key: replace these credentials, because others may have read it"
+        )
     return _decode(text)
 
 
@@ -114,16 +116,16 @@ def _decode(text: str) -> bytes:
     except (binascii.Error, ValueError):
         key = b""
     if len(key) != KEY_BYTES:
-        raise ValueError("a key has 43 letters, digits, dashes and underscores")
+        raise ValueError("a secret or public key must have 43 letters, digits, dashes and underscores")
     return key
 
 
 def check_name(name: str) -> None:
     """Raise ValueError if a client cannot have this name."""
     if not _NAME.fullmatch(name):
-        raise ValueError("a name is 1 to 63 letters, digits, dots, dashes and underscores")
+        raise ValueError("a name must be 1 to 63 letters, digits, dots, dashes and underscores")
     if name == CLUSTER:
-        raise ValueError(f"{CLUSTER!r} is the name of the key that all nodes share: choose another one")
+        raise ValueError(f"{CLUSTER!r} is the name of the key file that all nodes share: choose another one")
 
 
 def check_support() -> None:
@@ -131,4 +133,6 @@ def check_support() -> None:
     from zmq import has  # noqa: PLC0415 - as above
 
     if not has("curve"):
-        raise ConfigError("a key was given, but this build of pyzmq has no CURVE encryption: install a wheel of pyzmq")
+        raise ConfigError(
+            "a key file was given, but this build of pyzmq has no CURVE encryption: install a wheel of pyzmq"
+        )

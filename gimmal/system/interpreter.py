@@ -36,7 +36,7 @@ def start_module(arguments: Sequence[str], output: IO[bytes], **options: Any) ->
     except OSError as error:
         text = f"cannot start a node with the Python interpreter {executable}: {error.strerror}"
         if getattr(sys, "frozen", False):
-            text += ". A frozen program has no interpreter: run `gimmal node` beside it, and use `gimmal.connect`"
+            text += ". A frozen application has no interpreter: run `gimmal node` beside it, and use `gimmal.connect`"
         raise ConfigError(text) from None
 
 

@@ -99,7 +99,7 @@ class ClusterKeys:
             check_name(name)
             text = with_key(self.access_file.read_text(encoding="utf-8"), name, key.pair.public, permissions)
         except ValueError as reason:
-            raise InvalidArgument(f"cannot make a key for client {name!r}: {reason}") from None
+            raise InvalidArgument(f"cannot create a key file for client {name!r}: {reason}") from None
         file = self._directory / f"{name}.key"
         write_new(file, client_key_text(key))
         self.replace_access(text)
@@ -491,7 +491,9 @@ class LocalCluster:
         """
         self._check_open()
         if self._keys is None:
-            raise InvalidArgument(f"cannot make a key for client {name!r}: the cluster has no keys; use keys=True")
+            raise InvalidArgument(
+                f"cannot create a key file for client {name!r}: the cluster has no authentication; use keys=True"
+            )
         file = self._keys.add(name, permissions)
         digest = self._keys.digest()
         self._checks.wait(lambda: self._checks.check_access(digest), START_TIMEOUT_S)
@@ -565,7 +567,7 @@ class LocalCluster:
         except subprocess.TimeoutExpired:
             self.kill(name)
             raise NoRoute(
-                f"node {name} did not end within {_STOP_TIMEOUT_S:g} s of SIGTERM and was killed; "
+                f"node {name} did not exit within {_STOP_TIMEOUT_S:g} s of SIGTERM and was killed; "
                 f"{self._logs.shown(name)}"
             ) from None
         self._has_ended(name)

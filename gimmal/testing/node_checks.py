@@ -73,7 +73,7 @@ class NodeChecks:
         """Raise NoRoute if the process of a node has ended by itself."""
         status = self._processes[name].poll()
         if status is not None:
-            raise NoRoute(f"node {name} ended with status {status}; {self._shown_log(name)}")
+            raise NoRoute(f"node {name} exited with status {status}; {self._shown_log(name)}")
 
     def are_own_nodes(self, timeout: float) -> bool:
         """Return whether the nodes that reply are those of this cluster: another one may have bound a port first."""

@@ -57,7 +57,8 @@ def _fields_of(rule: str) -> list[str]:
     fields = rule.split()
     if len(fields) != 5 or not all(map(_FIELD.fullmatch, fields)):
         raise InvalidArgument(
-            f"a cron rule has five fields (minute, hour, day, month, weekday) of numbers and * , - /, not {rule!r}"
+            "a cron rule must have five fields (minute, hour, day, month, weekday) of numbers and * , - /, not "
+            f"{rule!r}"
         )
     for place, every_day in ((2, "1-31"), (4, "0-7")):
         if fields[place] not in ("*", "*/1"):

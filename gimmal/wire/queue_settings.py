@@ -159,7 +159,9 @@ class Settings(NamedTuple):
             needs_one_shard=True,
         ),
     ] = 0
-    paused: Annotated[int, Setting("paused", Unit.NUMBER, 0, 1, "1: no message is delivered.", is_argument=False)] = 0
+    paused: Annotated[
+        int, Setting("paused", Unit.NUMBER, 0, 1, "Whether deliveries are paused.", is_argument=False)
+    ] = 0
     retention_ms: Annotated[
         int,
         _limit(

@@ -46,7 +46,9 @@ _AS_REGISTERED: Final = "default"
 Node = Annotated[str, typer.Argument(metavar="NODE", help="Name of the node.")]
 Wait = Annotated[
     float | None,
-    typer.Option(min=0.0, metavar="SECONDS", help="Longest time to wait; 0: do not wait. Default: no limit."),
+    typer.Option(
+        min=0.0, metavar="SECONDS", help="Maximum time to wait for completion. With 0, exit at once. Default: no limit."
+    ),
 ]
 
 
@@ -55,17 +57,19 @@ def drain(
     node: Node,
     *,
     fewer_replicas: Annotated[
-        bool, typer.Option("--fewer-replicas", help="Also if there are too few other nodes for all replicas.")
+        bool, typer.Option("--fewer-replicas", help="Drain even if too few nodes remain for the replication factor.")
     ] = False,
     wait: Wait = None,
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
-    """Move all replicas and the vote of a node to other nodes, so that it can be stopped.
+    """Move all replicas off a node, so that it can be removed from the cluster.
 
-    The node serves clients meanwhile. The drain continues if this command is interrupted; `gimmal weight NODE default`
-    takes it back. Exit status 1: refused, or not complete within --wait.
+    The node keeps serving clients meanwhile, and hands on its vote if it has one. The drain continues even if you
+    interrupt this command. To undo it, run `gimmal weight NODE default`.
+
+    Exits with status 1 if the drain is refused, or is not complete within --wait.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -96,10 +100,12 @@ def forget(
     timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
-    """Remove a failed node that will not return. Other nodes get its replicas and its vote at once.
+    """Remove a failed node that will not return.
 
-    Without this command, the cluster waits 60 s for the node. Exit status 1: refused because the node is alive, or not
-    complete within --wait.
+    The other nodes take over its replicas and its vote at once. Without this command, the cluster first waits for the
+    node, by default for 60 s.
+
+    Exits with status 1 if the node is still alive, or if the removal is not complete within --wait.
     """
     from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome  # noqa: PLC0415 - see gimmal.cli
     from gimmal.cluster.table import FENCED  # noqa: PLC0415
@@ -130,9 +136,10 @@ def weight(
     timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
-    """Set the weight of a node: its relative share of replicas and leaderships.
+    """Set a node's weight, which is its relative share of the data.
 
-    It replaces the node's own setting, also after a restart. `default` restores that, and takes back `gimmal drain`.
+    For example, a node with weight 2 gets twice as many replicas as one with weight 1. This overrides the node's own
+    setting, even after a restart. `default` restores that setting, and also undoes `gimmal drain`.
     """
     from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome  # noqa: PLC0415 - see gimmal.cli
     from gimmal.hashing import WEIGHT_MAX  # noqa: PLC0415
@@ -244,7 +251,7 @@ _HEADINGS: Final = ("node", "replicas", "after", "leaderships", "after", "to cop
 
 @app.command()
 def replicas(
-    number: Annotated[int, typer.Argument(metavar="NUMBER", help="Replicas of each partition, 1 to 5.")],
+    number: Annotated[int, typer.Argument(metavar="NUMBER", help="Number of replicas per partition, 1 to 5.")],
     *,
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Timeout = TIMEOUT_S,
@@ -284,9 +291,10 @@ def rebalance(
     timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
-    """Show, pause or resume the movement of replicas. Needs exactly one option.
+    """Show, pause or resume the movement of replicas between nodes.
 
-    Moves that have begun are completed. With --pause, partitions do not get new replicas after the loss of a node.
+    Choose exactly one option. Moves that have already begun are always completed. Note that --pause also stops repairs:
+    if a node is lost, its replicas are not replaced.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415

@@ -42,11 +42,14 @@ def recover(
     timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
-    """List partitions that have no complete replica to lead them, or accept the loss.
+    """List partitions that have lost all complete replicas, or accept the loss.
 
-    Their in-sync replicas have restarted without data, have not all returned, or were given up with `gimmal forget`.
-    --accept-loss continues each with the live replica that has the most writes, which may be empty. Exit status 0:
-    no partition waits for a failed node or for a decision, no replica has diverged, and no node is shut out.
+    This happens when their in-sync replicas have restarted without data, have not all returned, or were given up with
+    `gimmal forget`. With --accept-loss, each partition continues from the live replica that has the most writes, which
+    may be empty.
+
+    Exits with status 0 if nothing is left to do: no partition waits for a failed node or for your decision, no replica
+    has diverged, and no node is shut out.
     """
     report = fetch_for_decision(seeds, timeout)
     if report.outage:
@@ -98,7 +101,8 @@ def unsafe_elect(
     """Elect a leader with an incomplete replica.
 
     Use it for a partition without a leader whose in-sync replicas have failed permanently. Acknowledged writes that are
-    missing in the new leader's replica are lost, even if a complete replica returns later. Exit status 1: refused.
+    missing in the new leader's replica are lost, even if a complete replica returns later. Exits with status 1 if the
+    election is refused.
     """
     from gimmal.cluster.meta.commands import UNSAFE_ELECT, Outcome  # noqa: PLC0415 - see gimmal.cli
 

@@ -159,7 +159,7 @@ def notes(report: "ClusterReport") -> list[str]:
         if not _is_alive(node) and (node.partitions_held or node.role):
             forget = f"if it will not return, run gimmal forget {node.name}"
             found.append(f"{node.name} is down: {forget if len(alive) >= factor else 'start it again, or add a node'}")
-    found += [f"{name} votes, but lacks a part of the log of the meta group" for name in voters_without_log(report)]
+    found += [f"{name} votes, but lacks part of the meta group's log" for name in voters_without_log(report)]
     found += _unavailable(cluster)
     found += unwritable(report)
     found += _moves(report, cluster)
@@ -167,9 +167,9 @@ def notes(report: "ClusterReport") -> list[str]:
         state = "paused" if cluster.rebalancing == REBALANCE_NONE else "limited to repairs"
         found.append(f"rebalancing is {state}: to continue, run gimmal rebalance --resume")
     if len({node.status["access_digest"] for node in report.nodes if "access_digest" in node.status}) > 1:
-        found.append("the access files of the nodes differ: copy the newest one to all nodes")
+        found.append("the nodes have different access files: copy the newest one to all nodes")
     if len({node.status["cluster_keys"] for node in report.nodes if "cluster_keys" in node.status}) > 1:
-        found.append("the cluster keys of the nodes differ: copy the newest file to all nodes")
+        found.append("the nodes have different cluster key files: copy the newest file to all nodes")
     if len(usable) < factor:
         found.append(f"the replication factor is {factor}: it needs {counted(factor - len(usable), 'more node')}")
     return found

@@ -146,19 +146,27 @@ def health(
     ] = DEFAULT_ADDRESS,
     in_sync: Annotated[
         bool,
-        typer.Option("--in-sync", help="Also require that no partition on the node lacks a replica."),
+        typer.Option(
+            "--in-sync", help="Also require that the node can be stopped safely, because all replicas are in sync."
+        ),
     ] = False,
     live: Annotated[
-        bool, typer.Option("--live", help="Require only a reply. For checks that restart the node if they fail.")
+        bool,
+        typer.Option(
+            "--live", help="Only require a reply. Use this for liveness probes, which restart a node that fails them."
+        ),
     ] = False,
     timeout: Timeout = _STATUS_TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
-    """Check whether one node serves, and has a lease of the meta group.
+    """Check whether one node is ready to serve clients, for example in a health probe.
 
-    The command contacts no other node. With --in-sync, it checks whether the node may be stopped: all replicas of its
-    partitions are in sync, here and on other nodes, and each voter has the log of the meta group. Exit status 1: the
-    node does not reply, does not serve, does not reach a majority of the voters, or must not be stopped.
+    A node is ready if it serves and is in contact with a majority of the voters. The command contacts no other node.
+
+    With --in-sync, it also checks that you can stop the node safely: all replicas of its partitions must be in sync,
+    and every voter must have the meta group's log.
+
+    Exits with status 1 if the node does not reply or fails a check.
     """
     from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
     from gimmal.client.net.diagnosis import explain  # noqa: PLC0415
@@ -193,11 +201,15 @@ _HEADINGS: Final = ("node lost now", "writes refused", "data lost", "replicas re
 
 @app.command()
 def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> int:
-    """Report for each node what its loss would cost now, and whether other nodes could replace its replicas.
+    """Show what would happen if a node failed now, for each node.
 
-    Times are estimates for 20 MiB/s to each node, from the moment at which the cluster gives up the lost node. Exit
-    status 1: the cluster has no majority, a partition has no leader, or the loss of a node would stop writes or lose
-    data. Stop no node then. It is also 1 while the clocks of the nodes disagree, or a node is shut out.
+    Run it before maintenance. It reports whether writes would stop or data would be lost, and how long the other nodes
+    would take to replace the replicas. That time assumes 20 MiB/s per node, and starts when the cluster gives up on the
+    lost node.
+
+    Exits with status 1 if it is not safe to stop a node: the cluster has no majority, a partition has no leader, or
+    losing a node would stop writes or lose data. The status is also 1 while the nodes' clocks disagree, or a node is
+    shut out.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -264,8 +276,8 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     """Compare the replicas of every partition.
 
     The nodes compute a digest of each replica while they serve clients. Two replicas are compared at the same log
-    entry, so a partition with many writes may need several attempts. Exit status 1: replicas differ, or could not be
-    compared.
+    entry, so a partition with many writes may need several attempts. Exits with status 1 if replicas differ, or could
+    not be compared.
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.requests import compare_replicas  # noqa: PLC0415

@@ -16,8 +16,8 @@ _TIMEOUT_S: Final = 30.0  # the demo also has to pass on a machine that is busy
 def demo(*, as_json: Json = False) -> int:
     """Start three nodes, kill some, and check the guarantees.
 
-    Runs for about 30 seconds on free ports of this machine and leaves no process or file behind. Exit status 1: a check
-    failed.
+    Runs for about 30 seconds on free ports of this machine and leaves no process or file behind. Exits with status 1 if
+    a check failed.
     """
     from rich.console import Console  # noqa: PLC0415 - see gimmal.cli
 

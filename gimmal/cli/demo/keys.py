@@ -241,7 +241,7 @@ class KeyDemo:
             client.get_many(keys) == {key: f"value {key.partition(':')[2]}" for key in keys},
         )
         self._report.check_becomes(
-            f"the cluster has fenced {killed}",
+            f"the cluster has declared {killed} down",
             "fenced",
             lambda: {node.name: node.state for node in client.cluster().nodes}[killed],
             timeout=_CLUSTER_TIMEOUT_S,
@@ -255,7 +255,11 @@ class KeyDemo:
         cluster.start(killed)
         cluster.wait_healthy()
         after = _status(cluster, killed)["incarnation"]
-        self._report.check(f"{killed} serves as incarnation {after}, after {incarnation}", True, after > incarnation)
+        self._report.check(
+            f"{killed} has rejoined the cluster (incarnation {after}, previously {incarnation})",
+            True,
+            after > incarnation,
+        )
         self._report.check_becomes(
             "every partition has three in-sync replicas again",
             {3},
@@ -302,7 +306,7 @@ def eviction(report: Report, cluster: LocalCluster) -> None:
 def processes_ended(report: Report, pids: Iterable[int]) -> None:
     """Check that the processes of closed clusters have ended."""
     pids = list(pids)
-    report.check(f"all {len(pids)} node processes have ended", [], [pid for pid in pids if _exists(pid)])
+    report.check(f"all {len(pids)} node processes have exited", [], [pid for pid in pids if _exists(pid)])
 
 
 def _status(cluster: LocalCluster, node: str) -> dict[str, Any]:

@@ -24,8 +24,8 @@ def export(
     A collection is one line, with its type.
 
     Keys that are written meanwhile may be missing or printed twice. Queues are not exported, `gimmal backup` includes
-    them. --json changes only the form of errors. Exit status 1: values that cannot be read were left out; standard
-    error names their keys.
+    them. --json changes only the form of errors. Exits with status 1 if values that cannot be read were left out;
+    standard error names their keys.
     """
     import asyncio  # noqa: PLC0415 - see gimmal.cli
 

@@ -114,7 +114,7 @@ def writes_of(number: int, line: bytes) -> list[Command]:
         if not (isinstance(fields, dict) and _FIELDS <= fields.keys() <= _FIELDS | {"ttl", "type"}):
             raise ValueError('expected {"key": ..., "value": ...}, optionally with "ttl" and "type"')
         if not isinstance(fields["key"], str | bytes):
-            raise TypeError("the key is no text")
+            raise TypeError("the key must be a string")
         if "type" in fields:
             return _collection_writes(fields["key"], fields["type"], fields["value"], fields.get("ttl"))
         return [command for _, command in _COMMANDS.set(**fields).parts]
@@ -127,11 +127,11 @@ def writes_of(number: int, line: bytes) -> list[Command]:
 def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any) -> list[Command]:
     """Return the writes that replace a key with a collection. If it expires in between, none creates it again."""
     if type_name not in _KINDS:
-        raise ValueError(f"the type is one of {', '.join(_KINDS)}")
+        raise ValueError(f"the type must be one of {', '.join(_KINDS)}")
     kind = _KINDS[type_name]
     parts = {SET: "members", LIST: "items"}.get(kind, "pairs")
     if not (isinstance(items, list) and items and (parts != "pairs" or all(map(is_pair, items)))):
-        raise ValueError(f"the value of a {type_name} is a list of one or more {parts}")
+        raise ValueError(f"the value of a {type_name} must be a list of one or more {parts}")
     if kind == LIST:
         return _list_writes(encode_key(key), items, new_ttl_to_ms(ttl))
     if kind == SET:

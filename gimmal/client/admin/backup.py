@@ -195,7 +195,7 @@ class Backup:
     def __init__(self, data: bytes) -> None:
         header = bytes(data[:_HEADER_BYTES])
         if not header.startswith(_MAGIC):
-            raise BackupError("it is not a backup of gimmal")
+            raise BackupError("it is not a gimmal backup")
         if len(header) < _HEADER_BYTES or crc32(header[: _HEADER.size]) != _CRC.unpack_from(header, _HEADER.size)[0]:
             raise BackupError("it is incomplete or damaged: its header is not valid")
         _, number, self.cluster, self._mark = _HEADER.unpack_from(header)

@@ -15,7 +15,7 @@ from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed, OperationTimeout
 
-_CANCELLED: Final = "submit: the event loop ended without `flush` or `close`"
+_CANCELLED: Final = "submit: the event loop stopped without `flush` or `close`"
 
 
 class AsyncProducer:

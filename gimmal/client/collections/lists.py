@@ -31,13 +31,13 @@ def is_right(what: str, end: object) -> bool:
 
 def _is_second(what: str, word: object, first: str, second: str) -> bool:
     if not isinstance(word, str) or word.upper() not in (first, second):
-        raise InvalidArgument(f"{what} is {first!r} or {second!r}, not {word!r}")
+        raise InvalidArgument(f"{what} must be {first!r} or {second!r}, not {word!r}")
     return word.upper() == second
 
 
 def _checked_size(items: tuple[bytes, ...]) -> tuple[bytes, ...]:
     if (size_bytes := sum(map(len, items))) > limits.SET_MANY_BYTES_MAX:
-        raise TooLarge(f"the items take {size_bytes} bytes: a write has at most {limits.SET_MANY_BYTES_MAX}")
+        raise TooLarge(f"the items take {size_bytes} bytes: the maximum for one write is {limits.SET_MANY_BYTES_MAX}")
     return items
 
 
@@ -49,7 +49,7 @@ def push(values: Values, key: object, items: Iterable[Any], *, is_right: bool, x
     stored = tuple(map(values.encode, items))
     if not 0 < len(stored) <= limits.MEMBERS_MAX:
         advice = "; use several calls" if stored else ""
-        raise InvalidArgument(f"a push has 1 to {limits.MEMBERS_MAX} items, this one {len(stored)}{advice}")
+        raise InvalidArgument(f"a push must have 1 to {limits.MEMBERS_MAX} items, not {len(stored)}{advice}")
     if xx and ttl is not None:
         raise InvalidArgument("ttl applies only to a new list, and xx creates none: use expire")
     return lists.PUSH, encode_key(key), _checked_size(stored), new_ttl_to_ms(ttl), is_right, bool(xx)

@@ -70,7 +70,7 @@ def by_rank(start: object, end: object, *, desc: bool = False, names: tuple[str,
 def by_score(low: object, high: object, start: object = None, num: object = None, *, desc: bool = False) -> Window:
     """Return the window with the scores from `low` to `high`, inclusive: `num` members after the first `start`."""
     if (start is None) != (num is None):
-        raise InvalidArgument("start and num are given together; num=-1 stands for all further members")
+        raise InvalidArgument("start and num must be given together; num=-1 stands for all further members")
     first = 0 if start is None else integer("start", start, 0)
     count = -1 if num is None else integer("num", num)
     above = int.from_bytes(pack_score(score("max", high))) + 1

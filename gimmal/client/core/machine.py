@@ -466,7 +466,7 @@ class ClientCore:
         self.on_new_cluster()
         self._enter_cluster()
         finished = self._adopt(table)
-        for call in before.end(in_flight, "its cluster has ended, and the client continues in another one"):
+        for call in before.end(in_flight, "its cluster no longer exists, and the client continues in another one"):
             if call.is_done:
                 finished.append(call)
             else:

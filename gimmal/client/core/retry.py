@@ -214,7 +214,7 @@ _ADVICE: Final = {
     DataLost: "; all replicas are lost: an operator must accept the loss before the partition can be used again",
     NotEnoughReplicas: "; nothing was applied: retry when more replicas are in sync",
     Overloaded: "; retry with fewer operations at a time",
-    QueueFull: "; retry when some messages are settled",
+    QueueFull: "; retry when consumers have finished some messages",
     QueueSettingsMismatch: "; leave the setting out to use the queue as it is, or change the queue with `update`",
 }
 
@@ -272,7 +272,7 @@ class ErrorBuilder:
         if link.is_ready and before:
             return NoRoute(f"{text}, nothing was sent: {before}")
         if link.is_ready:
-            text += ", because the time was over before it could be sent; retry, or use a longer timeout"
+            text += ", because the timeout expired before it could be sent; retry, or use a longer timeout"
             return OperationTimeout(text, maybe_applied=False)
         node = self._routes.describe_node(link.address)
         return NoRoute(

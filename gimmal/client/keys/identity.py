@@ -48,7 +48,7 @@ class Names:
         if name is None:
             raise TypeError(
                 f"cannot cache {function!r}: only a function at the top of a module, a script or a class has a unique "
-                "name. Pass name= a text that identifies it, with all that it depends on besides its arguments"
+                "name. Pass name= a string that identifies it, with all that it depends on besides its arguments"
             )
         # A module that is loaded again defines its functions again. It then has another spec.
         spec = _globals_of(function).get("__spec__")
@@ -155,5 +155,5 @@ def _fingerprint(value: Any) -> bytes:
     elif isinstance(value, Enum) and (name := _qualified_name(kind)):
         return b"enum" + _fingerprint([name, value.value if isinstance(value, Flag) else value.name])
     else:
-        raise TypeError(f"{kind.__qualname__} is no plain type")
+        raise TypeError(f"{kind.__qualname__} is not a plain type")
     return b"%s(%s)" % (kind.__name__.encode(), b"".join(parts))

@@ -47,7 +47,7 @@ class KeyWatch:
         if not isinstance(after, Mapping):
             raise TypeError(f"expected a mapping of keys to versions, not {type(after).__name__}")
         if not 0 < len(after) <= KEYS_MAX:
-            raise InvalidArgument(f"a watch has 1 to {KEYS_MAX} keys, this one {len(after)}")
+            raise InvalidArgument(f"a watch must have 1 to {KEYS_MAX} keys, not {len(after)}")
         for key in after:
             encode_key(key)
         self._commands = commands

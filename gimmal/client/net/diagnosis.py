@@ -30,7 +30,7 @@ _MECHANISM: Final = re.compile(rb"NULL|PLAIN|CURVE|GSSAPI")
 _SOCKET_TYPE: Final = re.compile(rb"Socket-Type")
 _ANYTHING: Final = re.compile(b"")
 _CURVE: Final = b"CURVE"
-_NEEDS_KEY: Final = 'it requires a key: gimmal.connect(..., key="NAME.key"), or GIMMAL_KEY_FILE'
+_NEEDS_KEY: Final = 'it requires credentials: gimmal.connect(..., key="NAME.key"), or GIMMAL_KEY_FILE'
 _ATTEMPTS: Final = 2
 _VISIBLE_S: Final = 0.05
 _NO_REPLY: Final = "it accepts connections, but did not reply"
@@ -88,7 +88,9 @@ def explain(address: str, key: ClientKey | None = None) -> str:
             if b"XPUB" in _exchange(endpoint, _GREETING, until=_SOCKET_TYPE):
                 return "this is the pub/sub address of a node, not its client address"
             if key is not None:
-                return WrongKey(f"it uses no keys, but that of client {key.name!r} was given: connect without a key")
+                return WrongKey(
+                    f"it uses no authentication, but the key file of client {key.name!r} was given: connect without it"
+                )
         return _NO_REPLY
     return summary({str(end): _server_at(end) if end and why == SILENT else why for end, why in reasons.items()})
 
@@ -114,12 +116,14 @@ def _refusal_of(endpoint: Endpoint, key: ClientKey) -> str:
         sockets.close_all()
     if zmq.EVENT_HANDSHAKE_FAILED_AUTH in events:
         public = shown(encode(key.pair.public))
-        return WrongKey(f"it does not accept the key of client {key.name!r} ({public}): add it to the access file")
+        return WrongKey(
+            f"it does not accept the credentials of client {key.name!r} ({public}): add them to the access file"
+        )
     if events == {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL}:
         expected = " or ".join(shown(encode(public)) for public in key.cluster)
         return WrongKey(
-            f"it does not have the key that the key file of {key.name!r} expects ({expected}), or it has ended "
-            "or too many connections: check that this is the right cluster"
+            f"it does not have the public key that the key file of {key.name!r} expects ({expected}), or it has "
+            "exited or has too many connections: check that this is the right cluster"
         )
     return _NO_REPLY
 

@@ -91,7 +91,7 @@ class Transport:
         self._searched_at_s: dict[str, float] = {}
 
     def _on_new_cluster(self) -> None:
-        logger.warning("the cluster has ended: this client continues in a new one, without the previous data")
+        logger.warning("the cluster no longer exists: this client continues in a new one, without the previous data")
         if self.deliveries is not None:
             self.deliveries.on_new_cluster(os.urandom(CLIENT_BYTES))
 

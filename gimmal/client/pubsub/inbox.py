@@ -57,7 +57,7 @@ class Inbox:
     def __init__(self, name: str | bytes, max_pending: int, overflow: Overflow) -> None:
         max_pending = integer("max_pending", max_pending, 1, PENDING_MAX)
         if overflow not in ("drop_oldest", "drop_newest"):
-            raise InvalidArgument(f"overflow is 'drop_oldest' or 'drop_newest', not {overflow!r}")
+            raise InvalidArgument(f"overflow must be 'drop_oldest' or 'drop_newest', not {overflow!r}")
         self.name = name
         self.wake: Callable[[], None] = lambda: None
         self.on_half_full: Callable[[Inbox], None] = lambda inbox: None
@@ -175,7 +175,7 @@ _make_message: Callable[[tuple[Any, Any]], ChannelMessage] = partial(tuple.__new
 
 def channel_bytes(channel: Key) -> bytes:
     """Return the bytes of a channel name."""
-    return name_bytes("the name of a channel", channel, max_bytes=limits.CHANNEL_BYTES_MAX)
+    return name_bytes("a channel name", channel, max_bytes=limits.CHANNEL_BYTES_MAX)
 
 
 def inbox_for(channel: Key, max_pending: int, overflow: Overflow, *, pattern: bool) -> tuple[bytes, Inbox]:

@@ -23,7 +23,7 @@ def encode_headers(headers: Mapping[str, str] | None) -> bytes:
     if headers is None:
         return b""
     if not _are_headers(headers):
-        raise TypeError("headers are a mapping from str to str")
+        raise TypeError("headers must be a mapping from str to str")
     data = _MSGPACK.encode(dict(headers))
     if len(data) > HEADERS_BYTES_MAX:
         raise TooLarge(f"the headers take {len(data)} bytes; the limit is {HEADERS_BYTES_MAX}")
@@ -45,7 +45,7 @@ def split(data: bytes) -> tuple[dict[str, str], bytes]:
     end = _START + int.from_bytes(data[1:_START])
     headers = _MSGPACK.decode(data[_START:end])
     if not _are_headers(headers):
-        raise RemoteProtocolError("the headers of the message are not a map of texts")
+        raise RemoteProtocolError("the message's headers are not a map of strings")
     return headers, data[end:]
 
 

@@ -29,7 +29,9 @@ def recurrence_of(cron: str | None, every: Duration | None, timezone: str | None
             raise InvalidArgument("timezone applies to cron only: every fires at multiples of itself since 1970")
         every_ms = round(seconds("every", every) * 1000)  # the nearest: 16.1 s is a little more as a float
         if every_ms < limits.SCHEDULE_EVERY_MS_MIN:
-            raise InvalidArgument(f"every is at least {limits.SCHEDULE_EVERY_MS_MIN / 1000} seconds, not {every!r}")
+            raise InvalidArgument(
+                f"every must be at least {limits.SCHEDULE_EVERY_MS_MIN / 1000} seconds, not {every!r}"
+            )
         return Recurrence(every_ms, b"", b"")
     zone = b"" if timezone in (None, "UTC") else _text_bytes("timezone", timezone)
     recurrence = Recurrence(0, b" ".join(_text_bytes("cron", cron).split()), zone)
@@ -39,7 +41,7 @@ def recurrence_of(cron: str | None, every: Duration | None, timezone: str | None
 
 def _text_bytes(what: str, text: object) -> bytes:
     if not isinstance(text, str):
-        raise TypeError(f"{what} is str, not {type(text).__name__}")
+        raise TypeError(f"{what} must be str, not {type(text).__name__}")
     return name_bytes(what, text, max_bytes=limits.SCHEDULE_RULE_BYTES_MAX)
 
 
@@ -56,7 +58,7 @@ def definition_of(name: Key, recurrence: Recurrence, options: DeliveryOptions, m
 
 def schedule_name(name: Key) -> bytes:
     """Return the bytes of the name of a schedule."""
-    return name_bytes("the name of a schedule", name)
+    return name_bytes("a schedule name", name)
 
 
 def schedule(shards: QueueShards, definition: Command) -> Flow[bool]:

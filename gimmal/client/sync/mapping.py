@@ -25,7 +25,7 @@ class KeyMap(ProcessBound, MutableMapping[str, Any]):
 
     def __init__(self, client: Any, prefix: str) -> None:
         if not isinstance(prefix, str):
-            raise TypeError(f"the prefix of a map is str, not {type(prefix).__name__}")
+            raise TypeError(f"the prefix of a map must be str, not {type(prefix).__name__}")
         self._client = client
         self._prefix = prefix
 
@@ -34,7 +34,7 @@ class KeyMap(ProcessBound, MutableMapping[str, Any]):
 
     def __setitem__(self, key: str, value: Any) -> None:
         if not isinstance(key, str):
-            raise TypeError(f"a key of a map is str, not {type(key).__name__}")
+            raise TypeError(f"a key of a map must be str, not {type(key).__name__}")
         self._client.set(self._prefix + key, value)
 
     def __delitem__(self, key: str) -> None:

@@ -158,7 +158,7 @@ class Draft:
 def check_step_count(count: int) -> None:
     """Raise InvalidArgument if a transaction cannot have so many steps."""
     if count > limits.TRANSACTION_STEPS_MAX:
-        raise TooManySteps(f"a transaction has at most {limits.TRANSACTION_STEPS_MAX:,} steps: use several")
+        raise TooManySteps(f"a transaction can have at most {limits.TRANSACTION_STEPS_MAX:,} steps: use several")
 
 
 def _ack_arguments(receipt: Receipt) -> tuple[object, ...]:

@@ -241,7 +241,7 @@ class Channel(virtual.Channel):
             message = self.Message(envelope, channel=self)
         except Exception as error:  # noqa: BLE001 - registered JSON decoders may raise anything
             logger.warning("queue %r: malformed message %s rejected", delivery.message.queue, delivery.message.id)
-            delivery.reject(f"not a message of kombu: {error!r}")
+            delivery.reject(f"not a kombu message: {error!r}")
             return None
         if no_ack:
             delivery.ack()

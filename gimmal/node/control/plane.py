@@ -81,9 +81,7 @@ class AdminRequests:
         elif reason:
             self._outbox.append((peer, Result(Outcome.NOT_LEADER, 0, reason)))
         elif len(self._waiting) >= _WAITING_MAX:
-            self._outbox.append(
-                (peer, Result(Outcome.REFUSED, 0, f"{_WAITING_MAX} commands of operators are waiting; retry"))
-            )
+            self._outbox.append((peer, Result(Outcome.REFUSED, 0, f"{_WAITING_MAX} admin commands are waiting; retry")))
         else:
             self._waiting.append(_Pending(peer, command, now + _TIMEOUT_S))
             self._meta_client.request(command, now)

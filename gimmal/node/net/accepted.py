@@ -75,7 +75,7 @@ class AcceptedConnection:
         finally:
             one.detach()
         if not isinstance(own, tuple) or own[1] != port:  # another socket of the process has its descriptor now
-            raise ConnectionError("the connection has ended")
+            raise ConnectionError("the connection was closed")
         self.network = network_of(peer[0])
         self.host: str = peer[0].removeprefix(_IPV4_IN_IPV6)
 

@@ -71,7 +71,7 @@ class AccessControl:
     def _reload_key(self) -> None:
         if self._key_file is None:
             return
-        key = parse_cluster_key(read_text(self._key_file, "key of the cluster"), str(self._key_file))
+        key = parse_cluster_key(read_text(self._key_file, "cluster key file"), str(self._key_file))
         if key == self.key:
             return
         if key.pairs[0] not in self.key.pairs or self.key.pairs[0] not in key.pairs:
@@ -81,7 +81,7 @@ class AccessControl:
             )
         self.key = key
         self._adopt(self._text)
-        logger.info("key of the cluster changed: %s", self.status()["cluster_keys"])
+        logger.info("cluster key file changed: %s", self.status()["cluster_keys"])
 
     def _reload_permissions(self) -> None:
         text = read_text(self._file, "access file") if self._file is not None else ""
@@ -124,13 +124,13 @@ def open_access(config: NodeConfig, environment: Mapping[str, str]) -> AccessCon
     file, content = config.cluster_key_file, environment.get(CLUSTER_KEY)
     if file is None and not content:
         if config.access_file is not None:
-            raise ConfigError("setting 'access_file' needs the key of the cluster: set 'cluster_key_file' too")
+            raise ConfigError("setting 'access_file' needs the cluster's key file: set 'cluster_key_file' too")
         _check_exposure(config)
         return None
     if file is not None:
-        key = parse_cluster_key(read_text(file, "key of the cluster"), str(file))
+        key = parse_cluster_key(read_text(file, "cluster key file"), str(file))
         if file.stat().st_mode & stat.S_IROTH:
-            logger.warning("key of the cluster: every user of this machine can read %s: chmod 600 %s", file, file)
+            logger.warning("cluster key file: every user of this machine can read %s: chmod 600 %s", file, file)
     else:
         key = parse_cluster_key(content or "", CLUSTER_KEY)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would contain the secret and all data
@@ -141,11 +141,11 @@ def _check_exposure(config: NodeConfig) -> None:
     """Refuse to start a node without a key that other machines can reach, unless the user has decided so."""
     if config.exposed_address is None:
         return
-    danger = f"node {config.name} without a key serves every program that reaches {config.exposed_address}"
+    danger = f"node {config.name} without a key file serves every application that reaches {config.exposed_address}"
     if not config.insecure:
         raise ConfigError(
-            f"{danger}. Give it a key (gimmal auth new cluster, then --cluster-key-file), or use --insecure if all "
-            "programs in this network are trusted"
+            f"{danger}. Give it a key file (gimmal auth new cluster, then --cluster-key-file), or use --insecure if "
+            "all applications in this network are trusted"
         )
     logger.warning("%s", danger)
 
@@ -193,5 +193,5 @@ class Authenticator(ReceivingSocket):
         self.refused += 1
         refusal = address.decode("utf-8", "replace").removeprefix(_IPV4), shown(key), domain.decode()
         if self._log_limit.allows(refusal, time.monotonic()):
-            logger.warning("connection refused: %s, key %s, domain %s (%d in all)", *refusal, self.refused)
+            logger.warning("connection refused: %s, public key %s, domain %s (%d in all)", *refusal, self.refused)
         return [_VERSION, number, b"400", b"unknown key", b"", b""]

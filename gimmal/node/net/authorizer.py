@@ -132,7 +132,7 @@ class Authorizer:
         """Return why a client may not send a command. For a transaction, name the step."""
         spec = COMMANDS[command[0]]
         if spec.is_revealing:
-            return f"it needs the permissions to read and to write: {self._explain(client, (READ, *spec.permissions))}"
+            return f"it needs both read and write permission: {self._explain(client, (READ, *spec.permissions))}"
         if not spec.has_steps:
             return self._explain(client, spec.permissions)
         step = next(step for step in command[-1] if not client.may(step))

@@ -221,7 +221,7 @@ class ConnectionMonitor(ReceivingSocket):
         accepted.reset()
         self.overrun += 1
         if self._log_limit.allows(accepted.host, time.monotonic()):
-            logger.warning("connection ended: %s has sent too much to port %d", accepted.host, self._bound.port)
+            logger.warning("connection closed: %s has sent too much to port %d", accepted.host, self._bound.port)
 
     @property
     def descriptors(self) -> list[int]:

@@ -16,8 +16,8 @@ logger = logging.getLogger("gimmal.node")
 _PROTOCOL: Final = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
 FAILURES: Final = _PROTOCOL | int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
 _REASONS: Final[dict[int, str]] = {
-    zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH: "no key",
-    zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC: "it expects another cluster key",
+    zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH: "no credentials",
+    zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC: "it expects another cluster key file",
 }
 
 
@@ -57,4 +57,4 @@ class HandshakeLog:
         if reason:
             logger.warning("connection refused: %s, %s, domain %s", host, reason, self._domain)
         else:  # a program without a key that disconnects first, or a probe of the port
-            logger.info("connection ended before authentication: %s, domain %s", host, self._domain)
+            logger.info("connection closed before authentication: %s, domain %s", host, self._domain)

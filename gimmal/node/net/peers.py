@@ -409,7 +409,7 @@ class PeerLinks:
             elif event in _KEY_REFUSED:
                 peer.refusals += 1
                 if peer.refusals == _LOGGED_REFUSALS:
-                    text = "%s refuses connections of this node: give both the same cluster key, or none"
+                    text = "%s refuses connections of this node: give both the same cluster key file, or none"
                     logger.warning(text, peer.address)
             else:
                 broken = peer.link.endpoint if peer.link is not None and peer.is_connected else None

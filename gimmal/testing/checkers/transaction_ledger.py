@@ -50,7 +50,7 @@ class TransactionResult:
                 "applied more than once": self.duplicates,
                 "applied after an error, or never begun": self.phantoms,
                 "messages that several transactions have acknowledged": self.acknowledged_twice,
-                "wrong values (key, value, least, most)": self.wrong_values,
+                "wrong values (key, value, minimum, maximum)": self.wrong_values,
                 "reads of a part of a transaction (total, correct total)": self.wrong_totals,
                 "later reads with a lower value (at least, first, second)": self.backwards,
             },

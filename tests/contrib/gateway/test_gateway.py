@@ -326,7 +326,7 @@ def test_a_subscriber_is_disconnected_when_its_subscription_fails() -> None:
     ("variable", "options", "error"),
     [
         ("GIMMAL_KEY", [], "cannot serve a key without a password"),
-        ("GIMMAL_CLUSTER_KEY", ["--insecure"], "only the key of the cluster"),
+        ("GIMMAL_CLUSTER_KEY", ["--insecure"], "only the cluster's key file"),
     ],
 )
 def test_a_key_is_served_only_on_purpose(

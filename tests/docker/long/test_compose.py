@@ -128,9 +128,9 @@ def test_a_stranger_is_refused(project: Project) -> None:
     admin = find_key(None)
     assert admin is not None
     stranger = replace(admin, pair=KeyPair.create())
-    with pytest.raises(gimmal.AuthenticationFailed, match="it requires a key"):
+    with pytest.raises(gimmal.AuthenticationFailed, match="it requires credentials"):
         gimmal.connect(project.seeds, key=NO_KEY)
-    with pytest.raises(gimmal.AuthenticationFailed, match="does not accept the key"):
+    with pytest.raises(gimmal.AuthenticationFailed, match="does not accept the credentials"):
         gimmal.connect(project.seeds, key=stranger)
     wait_until(lambda: shown(encode(stranger.pair.public)) in project.run("logs"))
 

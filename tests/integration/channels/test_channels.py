@@ -116,7 +116,7 @@ def test_publish_counts_those_who_listen_now(db: gimmal.Client, other: gimmal.Cl
 @pytest.mark.parametrize("name", ["", "x" * (limits.CHANNEL_BYTES_MAX + 1), b""])
 def test_a_channel_has_a_name_that_is_not_too_long(db: gimmal.Client, name: str | bytes) -> None:
     for call in (db.subscribe, lambda name: db.publish(name, 1), lambda name: db.subscribe(name, pattern=True)):
-        with pytest.raises(InvalidArgument, match="the name of a channel"):
+        with pytest.raises(InvalidArgument, match="a channel name"):
             call(name)
 
 

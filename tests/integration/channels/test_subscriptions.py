@@ -201,9 +201,9 @@ def test_what_makes_no_sense_is_refused_before_anything_is_sent(db: gimmal.Clien
     for wrong in (5, None, ["a"]):
         with pytest.raises(TypeError):
             db.subscribe(wrong)  # type: ignore[call-overload] # that is the test
-    with pytest.raises(TypeError, match="callback is a function, not int"):
+    with pytest.raises(TypeError, match="callback must be a function, not int"):
         db.subscribe(name, 1_000)  # type: ignore[call-overload] # that is the test
-    with pytest.raises(TypeError, match="on_gap is a function, not str"):
+    with pytest.raises(TypeError, match="on_gap must be a function, not str"):
         db.subscribe(name, on_gap="drop_oldest")  # type: ignore[call-overload] # that is the test
     with pytest.raises(TypeError, match="callback is a coroutine function"):
         db.subscribe(name, asyncio.sleep)

@@ -55,7 +55,7 @@ SCRIPTS = {
         ("zremrange KEY -1 -1", 0, "1"),
         ("zrem KEY eve", 0, "1"),
         ("zcount KEY", 0, "2"),
-        ("zadd KEY nan x", 2, "a score is a number"),
+        ("zadd KEY nan x", 2, "a score must be a number"),
     ],
 }
 

@@ -54,7 +54,7 @@ def test_a_cluster_runs_until_ctrl_c_and_a_killed_node_returns() -> None:
         with urlopen(rows[0][2], timeout=PATIENCE_S) as page:
             assert page.status == 200
         os.kill(pids[2], signal.SIGKILL)
-        assert next_line(process) == "n3 has ended; it starts again in 0 s\n"
+        assert next_line(process) == "n3 has exited; it starts again in 0 s\n"
         pids.append(int(next_line(process).removeprefix("n3 was started again: process id ")))
         process.send_signal(signal.SIGINT)
         assert process.wait(PATIENCE_S) == 0

@@ -63,10 +63,10 @@ def test_keys_and_prefixes_are_text(db: gimmal.Client) -> None:
         assert view.get(key, 7) == 7
         with pytest.raises(KeyError):
             del view[key]
-        with pytest.raises(TypeError, match="a key of a map is str"):
+        with pytest.raises(TypeError, match="a key of a map must be str"):
             view[key] = 1
     for prefix in (5, b"k", None):
-        with pytest.raises(TypeError, match="the prefix of a map is str"):
+        with pytest.raises(TypeError, match="the prefix of a map must be str"):
             db.map(prefix)  # type: ignore[arg-type]
 
 

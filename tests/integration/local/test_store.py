@@ -203,7 +203,7 @@ def test_open_clients_follow_a_node_to_other_ports(directory: Path) -> None:
 def test_a_node_that_cannot_start_is_started_once(directory: Path, file: str, text: str, complaint: str) -> None:
     directory.mkdir(parents=True)
     (directory / file).write_text(text)
-    with pytest.raises(gimmal.ConfigError, match=f"(?s)has ended at its start.*node.log ends with:.*{complaint}"):
+    with pytest.raises(gimmal.ConfigError, match=f"(?s)exited during startup.*node.log ends with:.*{complaint}"):
         gimmal.open(directory)
     assert (directory / "node.log").read_text().count("ConfigError") == 1
 

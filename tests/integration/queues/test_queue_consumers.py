@@ -259,7 +259,7 @@ def test_closing_a_client_gives_up_handlers_that_take_too_long(
     message_id = db.queue(name).produce("a")
     assert begun.wait(10.0)
     assert not client.close(timeout=0.1)
-    assert f"handlers have not ended in time, redelivering messages {message_id}" in caplog.text
+    assert f"handlers have not finished in time, redelivering messages {message_id}" in caplog.text
     message = db.queue(name).consume(timeout=LONG_S)
     may_end.set()
     assert message is not None

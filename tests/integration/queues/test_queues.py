@@ -268,7 +268,7 @@ def test_the_leader_of_a_queue_is_the_node_at_which_its_consumers_wait(
             partition = db._network_client.deliveries.partition_of(key.encode())
             assert gimmal_cluster.leader_of_queue(name, shard) == db.cluster().partitions[partition].leader
     for shard in (-1, 1):
-        with pytest.raises(InvalidArgument, match="shard is from 0"):
+        with pytest.raises(InvalidArgument, match="shard must be from 0"):
             gimmal_cluster.leader_of_queue("{tag}", shard)
 
 

@@ -184,7 +184,7 @@ def test_messages_that_an_event_loop_leaves_behind_are_logged(
 
     errors = [type(future.exception()) for future in asyncio.run(run())]
     assert errors == [gimmal.OperationTimeout, gimmal.ClientClosed]
-    assert caplog.text.count("the event loop ended") == 2
+    assert caplog.text.count("the event loop stopped") == 2
 
 
 @pytest.mark.slow

@@ -40,7 +40,7 @@ class Operator:
     def rotate(self, step: str) -> ClusterKey:
         assert self._shell("auth", "rotate", step, f"--cluster-key-file={self._file}")[0] == 0
         self._steps += 1
-        wait_until(lambda: self._count("key of the cluster changed") == {self._steps}, f"all nodes {step} the key")
+        wait_until(lambda: self._count("cluster key file changed") == {self._steps}, f"all nodes {step} the key")
         return parse_cluster_key(self._file.read_text(), "the file")
 
     def _count(self, text: str) -> set[int]:

@@ -82,15 +82,17 @@ def test_a_refused_client_is_told_why(cluster: LocalCluster, tmp_path: Path, rep
         return str(caught.value)
 
     own = KeyPair.create()
-    assert "it requires a key" in refusal(cluster, "")
+    assert "it requires credentials" in refusal(cluster, "")
     accepted = cluster._keys.cluster  # type: ignore[union-attr]
-    assert "does not accept the key of client 'web'" in refusal(cluster, ClientKey("web", own, accepted.publics))
+    assert "does not accept the credentials of client 'web'" in refusal(
+        cluster, ClientKey("web", own, accepted.publics)
+    )
     other = ClientKey("web", accepted.pairs[0], (own.public,))
-    assert "it does not have the key that the key file of 'web' expects" in refusal(cluster, other)
+    assert "it does not have the public key that the key file of 'web' expects" in refusal(cluster, other)
     file = tmp_path / "web.key"
     write_new(file, client_key_text(other))
     with LocalCluster(nodes=1, partitions=16) as open_cluster:
-        assert "it uses no keys" in refusal(open_cluster, file)
+        assert "it uses no authentication" in refusal(open_cluster, file)
     report(f" slowest of {len(times_s)} refusals: {max(times_s):.2f} s (target: 1 s)")
 
 

@@ -83,12 +83,12 @@ def is_refused(cluster: LocalCluster, port: str, options: Options) -> bool:
 def test_zeromq_sockets_are_refused(cluster: LocalCluster, port: str) -> None:
     key = unknown_key(cluster)
     assert is_refused(cluster, port, {})
-    wait_for_line(cluster, "(refused: .*, no key|ended before authentication: .*)", port)
+    wait_for_line(cluster, "(refused: .*, no credentials|closed before authentication: .*)", port)
     assert is_refused(cluster, port, {zmq.PLAIN_USERNAME: b"cluster", zmq.PLAIN_PASSWORD: b"cluster"})
     assert is_refused(cluster, port, connecting_options(replace(key, cluster=(key.pair.public,))))
-    wait_for_line(cluster, "refused: .*, it expects another cluster key", port)
+    wait_for_line(cluster, "refused: .*, it expects another cluster key file", port)
     assert is_refused(cluster, port, connecting_options(key))
-    wait_for_line(cluster, f"refused: 127.0.0.1, key {shown(encode(key.pair.public))}", port)
+    wait_for_line(cluster, f"refused: 127.0.0.1, public key {shown(encode(key.pair.public))}", port)
     assert is_refused(cluster, port, connecting_options(replace(key, pair=KeyPair(key.cluster[0], key.pair.secret))))
 
 
@@ -104,7 +104,7 @@ def test_the_log_has_the_address_of_a_connection_without_a_key(cluster: LocalClu
         assert connection.recv(1)
         ask_status(cluster.seeds, LONG_S, cluster._key)  # the node has a turn, in which it reads the address
         connection.sendall(GREETING)
-        wait_for_line(cluster, "refused: 127.0.0.9, no key", port)
+        wait_for_line(cluster, "refused: 127.0.0.9, no credentials", port)
 
 
 @pytest.mark.parametrize("port", DOMAINS)
@@ -115,17 +115,17 @@ def test_clients_are_refused(cluster: LocalCluster, port: str) -> None:
         return is_logged(cluster, f"refused: 127.0.0.1, {reason}", port)
 
     key = unknown_key(cluster)
-    wait_until(lambda: is_refusal_logged(NO_KEY, "no key"), "the log has the address")
-    assert is_refusal_logged(key, f"key {shown(encode(key.pair.public))}")
+    wait_until(lambda: is_refusal_logged(NO_KEY, "no credentials"), "the log has the address")
+    assert is_refusal_logged(key, f"public key {shown(encode(key.pair.public))}")
 
 
-@pytest.mark.parametrize("has_key", [False, True], ids=["no key", "another key"])
+@pytest.mark.parametrize("has_key", [False, True], ids=["no credentials", "another key"])
 def test_nodes_are_refused(cluster: LocalCluster, tmp_path: Path, *, has_key: bool) -> None:
     addresses = cluster._places["n1"]
     flags = ClusterKeys(tmp_path).flags if has_key else []
     with node(tmp_path, "--name=stranger", f"--join={','.join(addresses.by_setting().values())}", *flags) as stranger:
         for port in DOMAINS:
-            wait_for_line(cluster, "refused: .* another cluster key" if has_key else "(refused|ended).*", port)
+            wait_for_line(cluster, "refused: .* another cluster key file" if has_key else "(refused|closed).*", port)
         wait_until(lambda: f"{addresses.peer} refuses connections" in stranger.log(), "the stranger logs the reason")
 
 
@@ -138,7 +138,7 @@ def test_a_node_without_a_key_does_not_start_beyond_loopback(
     with node(tmp_path, f"--{port}={host}:7709", f"--advertise-{port}=127.0.0.1:7709") as exposed:
         assert exposed.end() == 2
         report(f" exit after {time.monotonic() - began_at:.2f} s (target: 1 s)")
-        assert f"serves every program that reaches {host}:7709. Give it a key" in exposed.log()
+        assert f"serves every application that reaches {host}:7709. Give it a key" in exposed.log()
 
 
 def test_an_insecure_node_warns_once_and_serves(tmp_path: Path) -> None:
@@ -147,4 +147,4 @@ def test_an_insecure_node_warns_once_and_serves(tmp_path: Path) -> None:
         exposed.wait_until_serving()
         with gimmal.connect(exposed.client, timeout=LONG_S) as db, db.subscribe("news"):
             assert db.publish("news", "x") == 1
-        assert exposed.log().count("serves every program") == 1
+        assert exposed.log().count("serves every application") == 1

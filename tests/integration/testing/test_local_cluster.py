@@ -131,7 +131,7 @@ def test_wait_healthy_shows_the_log_of_a_node_that_does_not_answer(pair: LocalCl
 def test_wait_healthy_shows_the_log_of_a_node_that_died(pair: LocalCluster) -> None:
     os.kill(pair.pids["n1"], signal.SIGKILL)
     wait_until(lambda: "n1" not in pair.pids, "it has died")
-    with pytest.raises(NoRoute, match=r"n1 ended with status -9(?s:.*)node n1 started: client"):
+    with pytest.raises(NoRoute, match=r"n1 exited with status -9(?s:.*)node n1 started: client"):
         pair.wait_healthy()
 
 
@@ -260,7 +260,7 @@ def test_arguments_that_make_no_cluster_start_nothing(arguments: dict[str, int],
 
 @pytest.mark.slow
 def test_a_failed_start_shows_the_log_and_leaves_nothing(directories: Path) -> None:
-    with pytest.raises(NoRoute, match=r"n[12] ended with status 2; .*(?s:.*)ConfigError: setting 'max_memory'"):
+    with pytest.raises(NoRoute, match=r"n[12] exited with status 2; .*(?s:.*)ConfigError: setting 'max_memory'"):
         LocalCluster(nodes=2, max_memory="plenty")
     assert list(directories.iterdir()) == []
 

@@ -251,7 +251,7 @@ def test_the_help_shows_the_defaults_of_a_node(capsys: pytest.CaptureFixture[str
         (["--weight", "abc"], "setting 'weight' as --weight cannot be 'abc'"),
         (["--policy", "mru"], "setting 'policy' as --policy cannot be 'mru': expected one of refuse, lru"),
         (["--max-memory", "0"], "setting 'max_memory' as --max-memory cannot be '0'"),
-        (["--client", "7700"], "setting 'client' as --client cannot be '7700': an address is host:port"),
+        (["--client", "7700"], "setting 'client' as --client cannot be '7700': an address must be host:port"),
         (["--config", "no/such/file"], "cannot read the configuration file no/such/file"),
     ],
 )

@@ -143,7 +143,7 @@ def test_no_voter_may_be_stopped_while_another_one_lacks_the_log(nodes: Nodes, g
     assert (status, output.endswith("is missing on 1 of its voters\n")) == (1, True)
     status, output, _ = gimmal("doctor")
     assert (status, output.splitlines()[-1]) == (1, f"do not stop {', '.join(sorted((leader, other)))}")
-    assert f"{behind} votes, but lacks a part of the log" in output
+    assert f"{behind} votes, but lacks part of the meta group's log" in output
 
 
 def test_a_node_without_its_journal_is_in_sync_only_when_it_votes_again(nodes: Nodes, gimmal: Shell) -> None:

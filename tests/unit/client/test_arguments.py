@@ -95,10 +95,10 @@ def test_the_typed_settings_are_those_of_the_table() -> None:
     by_unit: dict[Unit, Any] = {Unit.NUMBER: int, Unit.PER_SECOND: float, Unit.SECONDS: float | timedelta}
     types = {name: by_unit[row.unit] | None for name, row in ARGUMENTS.items()}
     assert get_type_hints(QueueSettings) == types | {"log_only": bool | None}
-    with pytest.raises(TypeError, match="log_only is True or False, not str"):
+    with pytest.raises(TypeError, match="log_only must be True or False, not str"):
         settings_of(parse_queue_name("q"), log_only="no")  # type: ignore[arg-type]
     for name in ("paused", "version", "leas"):
-        with pytest.raises(TypeError, match=f"'{name}' is no setting"):
+        with pytest.raises(TypeError, match=f"'{name}' is not a queue setting"):
             settings_of(parse_queue_name("q"), **{name: 1})  # type: ignore[arg-type]
 
 
@@ -168,7 +168,7 @@ def test_a_timeout_may_be_zero_or_none() -> None:
 def test_a_count_is_a_positive_int() -> None:
     assert count_of("n", 1) == 1
     for wrong in (0, -1, 2**63):
-        with pytest.raises(InvalidArgument, match="n is from 1"):
+        with pytest.raises(InvalidArgument, match="n must be from 1"):
             count_of("n", wrong)
 
 
@@ -226,7 +226,7 @@ def test_message_ids_are_checked_before_a_request_is_sent() -> None:
     assert produce.parse_message_id("3-17") == (3, 17)
     assert produce.parse_message_id(message(5)) == (0, 5)
     for wrong in ("", "17", "0-0", "-1-5", "0-5 ", "0-5\n", "a-b", "0-" + "9" * 19, "1024-5", "0-\u0665"):
-        with pytest.raises(InvalidArgument, match="is not the id of a message"):
+        with pytest.raises(InvalidArgument, match="is not a message id"):
             produce.parse_message_id(wrong)
     no_id: Any = 5
     with pytest.raises(TypeError):

@@ -157,19 +157,19 @@ def test_delete_and_expire_accept_a_version() -> None:
 
 def test_an_amount_beyond_64_bits_is_an_invalid_argument() -> None:
     for method, number in (("incr", 2**63), ("incr", -(2**63) - 1), ("decr", -(2**63)), ("decr", 2**63)):
-        with pytest.raises(InvalidArgument, match="amount is within signed 64 bits"):
+        with pytest.raises(InvalidArgument, match="amount must be within signed 64 bits"):
             getattr(COMMANDS, method)("k", number)
     assert COMMANDS.decr("k", 2**63 - 1).parts[0][1][2] == 1 - 2**63
 
 
 @pytest.mark.parametrize("number", [1.0, "1", None, True, b"1"])
 def test_an_amount_and_a_version_are_ints(number: Any) -> None:
-    with pytest.raises(TypeError, match="amount is an int"):
+    with pytest.raises(TypeError, match="amount must be an int"):
         COMMANDS.incr("k", number)
-    with pytest.raises(TypeError, match="amount is an int"):
+    with pytest.raises(TypeError, match="amount must be an int"):
         COMMANDS.decr("k", number)
     if number is not None:
-        with pytest.raises(TypeError, match="if_version is an int"):
+        with pytest.raises(TypeError, match="if_version must be an int"):
             COMMANDS.set("k", 1, if_version=number)
 
 
@@ -360,7 +360,7 @@ def test_other_seeds_are_refused(seeds: Any) -> None:
 
 @pytest.mark.parametrize("seeds", [None, 7700, b"a:1", [None], ("a", 1)])  # None: as an unset variable
 def test_seeds_of_another_type_are_refused(seeds: Any) -> None:
-    with pytest.raises(TypeError, match="seeds are str, such as"):
+    with pytest.raises(TypeError, match="seeds must be str, such as"):
         parse_seeds(seeds)
 
 

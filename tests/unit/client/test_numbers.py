@@ -43,14 +43,14 @@ def test_integers_of_other_libraries_are_accepted(number: Any, expected: int) ->
 
 def test_an_integer_out_of_range_is_an_invalid_argument() -> None:
     for number in (-1, 11, HUGE, -HUGE):
-        with pytest.raises(InvalidArgument, match="n is from 0 to 10, not "):
+        with pytest.raises(InvalidArgument, match="n must be from 0 to 10, not "):
             integer("n", number, 0, 10)
 
 
 @pytest.mark.parametrize("number", [True, 1.0, math.nan, math.inf, Decimal(1), Fraction(1), "1", b"1", None, [1], 1j])
 def test_other_types_are_no_integers(number: Any) -> None:
     for error in (TypeError, InvalidArgument):
-        with pytest.raises(error, match="n is an int, not "):
+        with pytest.raises(error, match="n must be an int, not "):
             integer("n", number)
 
 
@@ -71,14 +71,14 @@ OUT_OF_RANGE = [
 
 @pytest.mark.parametrize("number", OUT_OF_RANGE, ids=lambda number: type(number).__name__)
 def test_seconds_out_of_range_are_an_invalid_argument(number: Any) -> None:
-    with pytest.raises(InvalidArgument, match="timeout is a number of seconds from 0 and at most 60, not "):
+    with pytest.raises(InvalidArgument, match="timeout must be a number of seconds from 0 and at most 60, not "):
         seconds("timeout", number, 60)
 
 
 @pytest.mark.parametrize("number", [True, "5", b"5", None, [1], 1j])
 def test_other_types_are_no_seconds(number: Any) -> None:
     for error in (TypeError, InvalidArgument):
-        with pytest.raises(error, match="timeout is a number of seconds or a timedelta, not "):
+        with pytest.raises(error, match="timeout must be a number of seconds or a timedelta, not "):
             seconds("timeout", number)
 
 

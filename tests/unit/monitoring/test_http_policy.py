@@ -20,7 +20,7 @@ def request(**headers: str) -> Request:
 
 
 def test_an_exposed_address_needs_a_long_password(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="every program that reaches"):
+    with pytest.raises(ConfigError, match="every application that reaches"):
         Policy(NodeConfig(http=EXPOSED), None)
     file = tmp_path / "password"
     file.write_text("short\n")
@@ -40,5 +40,5 @@ def test_addresses_and_the_advertised_name_are_hosts_of_the_node(host: str) -> N
 
 
 def test_a_node_with_a_key_shows_nothing_without_a_password() -> None:
-    with pytest.raises(HttpError, match="only probes"):
+    with pytest.raises(HttpError, match="everything but probes"):
         Policy(NodeConfig(http=EXPOSED, insecure=True), AccessControl(KEY)).check_viewer(request())

@@ -126,19 +126,19 @@ PUBLIC = encode(KeyPair.parse(SECRET).public)
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("clients = 7", "clients are tables"),
+        ("clients = 7", "clients must be tables"),
         ("[client.web]", "unknown field 'client'"),
-        ("[clients.cluster]", "the key that all nodes share"),
-        ('[clients."a b"]', "client 'a b': a name is"),
+        ("[clients.cluster]", "the key file that all nodes share"),
+        ('[clients."a b"]', "client 'a b': a name must be"),
         ("[clients.web]\nraed = []", "client 'web': unknown field 'raed'"),
-        ('[clients.web]\nread = "page:*"', "'read' is a list of texts"),
-        ("[clients.web]\nread = [7]", "'read' is a list of texts"),
+        ('[clients.web]\nread = "page:*"', "'read' must be a list of strings"),
+        ("[clients.web]\nread = [7]", "'read' must be a list of strings"),
         ('[clients.web]\nread = ["page:*:x"]', "'page:*:x' is neither a name nor a prefix"),
         ('[clients.web]\nread = [""]', "'' is neither a name nor a prefix"),
-        ('[clients.web]\nkeys = ["short"]', "a key has 43 letters"),
+        ('[clients.web]\nkeys = ["short"]', "must have 43 letters"),
         (f'[clients.web]\nkeys = ["{SECRET}"]', "a secret stands in the place"),
-        ("[clients.web]\nadmin = 1", "'admin' is true or false"),
-        (f'[clients.a]\nkeys = ["{PUBLIC}"]\n[clients.b]\nkeys = ["{PUBLIC}"]', "'a' and 'b' have the same key"),
+        ("[clients.web]\nadmin = 1", "'admin' must be true or false"),
+        (f'[clients.a]\nkeys = ["{PUBLIC}"]\n[clients.b]\nkeys = ["{PUBLIC}"]', "'a' and 'b' have the same public key"),
     ],
 )
 def test_a_mistake_in_the_file_is_an_error_with_its_client(text: str, complaint: str) -> None:
@@ -205,7 +205,7 @@ def test_all_channels_of_a_pattern_have_its_literal_prefix() -> None:
 
 
 def test_a_text_is_not_granted_as_its_characters() -> None:
-    with pytest.raises(ValueError, match="list of texts"):
+    with pytest.raises(ValueError, match="list of strings"):
         with_key("", "web", bytes(32), {"subscribe": "news.*"})
 
 

@@ -79,11 +79,11 @@ SECRET = SECRET_PREFIX + encode(bytes(range(32)))
     ("text", "complaint"),
     [
         (f"secrets = [{SECRET}]", "is not TOML"),
-        (f'secret = "{SECRET}"', "is no key file"),
-        (f'secrets = ["{SECRET[:-1]}"]', "a key has 43 letters"),
-        (f'secrets = ["{SECRET[14:]}"]', "a secret begins with"),
-        ("secrets = []", "missing, empty or no text"),
-        ("secrets = 7", "missing, empty or no text"),
+        (f'secret = "{SECRET}"', "is not a key file"),
+        (f'secrets = ["{SECRET[:-1]}"]', "must have 43 letters"),
+        (f'secrets = ["{SECRET[14:]}"]', "a secret must begin with"),
+        ("secrets = []", "missing, empty or not a string"),
+        ("secrets = 7", "missing, empty or not a string"),
         (f'name = "web"\nsecret = "{SECRET}"\ncluster = ["{SECRET}"]', "a secret stands in the place"),
     ],
 )
@@ -97,7 +97,7 @@ def test_errors_about_keys_repeat_no_secret(text: str, complaint: str) -> None:
 
 def test_the_key_of_a_client_is_none_for_nodes() -> None:
     text = f'name = "web"\nsecret = "{SECRET}"\ncluster = ["{encode(KeyPair.create().public)}"]'
-    with pytest.raises(ConfigError, match="the key of client 'web'"):
+    with pytest.raises(ConfigError, match="the credentials of client 'web'"):
         parse_cluster_key(text, "web.key")
 
 
@@ -190,4 +190,4 @@ def test_a_second_key_is_reported_with_the_same_permissions(
     main(["auth", "new", "ops", "--admin"])
     (directory / "ops.key").unlink()
     assert main(["auth", "new", "ops"]) == 0
-    assert "one more key, with the same permissions" in capsys.readouterr().out
+    assert "additional credentials, with the same permissions" in capsys.readouterr().out

@@ -41,5 +41,5 @@ def test_a_frozen_program_learns_that_it_has_no_interpreter(tmp_path: Path, monk
     sysconfig.get_paths()  # reads its data while the prefix is the real one
     for name, value in {"frozen": True, "executable": "/opt/app/app", "exec_prefix": "/opt/app/_internal"}.items():
         monkeypatch.setattr(sys, name, value, raising=False)
-    with pytest.raises(gimmal.ConfigError, match="A frozen program has no interpreter"):
+    with pytest.raises(gimmal.ConfigError, match="A frozen application has no interpreter"):
         gimmal.open(tmp_path)

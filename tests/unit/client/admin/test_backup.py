@@ -437,5 +437,5 @@ def test_a_backup_of_a_later_format_is_refused(monkeypatch: pytest.MonkeyPatch) 
         data = small_backup()
     with pytest.raises(BackupError, match=r"it has format 3, and this version of gimmal reads formats 1 to 2\. Use"):
         Backup(data)
-    with pytest.raises(BackupError, match="not a backup of gimmal"):
+    with pytest.raises(BackupError, match="not a gimmal backup"):
         Backup(b"PK\3\4 some other file")

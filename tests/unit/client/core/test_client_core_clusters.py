@@ -57,7 +57,7 @@ def test_a_write_without_a_reply_is_not_retried_in_the_new_cluster() -> None:
     error = lost.error()
     assert isinstance(error, OperationTimeout)
     assert error.maybe_applied
-    assert "its cluster has ended" in str(error)
+    assert "its cluster no longer exists" in str(error)
     assert read.result() is None
     assert renewed == [OTHER]
 

@@ -51,10 +51,10 @@ def test_pauses_grow_beyond_the_time_of_a_handshake() -> None:
 def test_a_refused_key_is_tried_every_2_s_and_is_the_reason_of_errors(
     examined: type[Examined], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(examined, "answer", WrongKey("it does not accept the key"))
+    monkeypatch.setattr(examined, "answer", WrongKey("it does not accept the credentials"))
     core, links, times = replacements(60)
     assert {later - earlier for earlier, later in pairwise(times)} == {2.0}
-    assert core.why_not_ready == f"{NODE}: it does not accept the key"
+    assert core.why_not_ready == f"{NODE}: it does not accept the credentials"
     core.on_ready(NODE)
     assert links.check(core, 61.0) == []
     assert not core.why_not_ready

@@ -228,7 +228,7 @@ async def awaits(payload: Any) -> None:
 @pytest.mark.parametrize(
     ("function", "awaits_it", "complaint"),
     [
-        (None, True, "handler is a function, not NoneType"),
+        (None, True, "handler must be a function, not NoneType"),
         (generates, True, "generator function"),
         (awaits, False, "use connect_async"),
         (awaits, True, None),

@@ -255,9 +255,9 @@ def test_a_message_of_another_queue_is_refused(client: QueueClient) -> None:
     queue.now(queue.produce("a"))
     (message,) = queue.now(queue.consume())
     other.now(other.produce("b"))
-    with pytest.raises(InvalidArgument, match="of queue 'q', not of 'other'"):
+    with pytest.raises(InvalidArgument, match="to queue 'q', not to 'other'"):
         other.now(other.ack(message))
-    with pytest.raises(InvalidArgument, match="of queue 'q', not of 'other'"):
+    with pytest.raises(InvalidArgument, match="to queue 'q', not to 'other'"):
         other.now(other.cancel(message))
     assert other.now(other.cancel(message.id)), "both queues have a message with this id"
 

@@ -31,7 +31,7 @@ def accepted_from(host: str, source: str) -> Iterator[tuple[AcceptedConnection, 
         server.accept()[0] as accepted,
         closing(DescriptorView()) as view,
     ):
-        with pytest.raises(OSError, match="has ended"):
+        with pytest.raises(OSError, match="was closed"):
             AcceptedConnection(view, client.fileno(), port)  # a link of the node may have the descriptor by now
         yield AcceptedConnection(view, accepted.fileno(), port), client
 

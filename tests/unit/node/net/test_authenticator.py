@@ -141,7 +141,7 @@ def test_the_key_of_a_node_comes_from_its_file_or_the_environment(tmp_path: Path
     ):
         assert opened is not None
         assert opened.key == CLUSTER
-    with pytest.raises(ConfigError, match="'access_file' needs the key of the cluster"):
+    with pytest.raises(ConfigError, match="'access_file' needs the cluster's key file"):
         open_access(NodeConfig(access_file=file), {})
     with pytest.raises(ConfigError, match="unknown field 'secrets'"):
         open_access(NodeConfig(cluster_key_file=file, access_file=file), {})
@@ -152,7 +152,7 @@ def test_the_key_of_a_node_comes_from_its_file_or_the_environment(tmp_path: Path
 def test_a_node_that_others_can_reach_needs_a_key(setting: str, host: str, caplog: pytest.LogCaptureFixture) -> None:
     address = f"{host}:7709"
     given: dict[str, Any] = {setting: address, f"advertise_{setting}": "10.0.0.5:7709"}
-    with pytest.raises(ConfigError, match="without a key serves every program") as caught:
+    with pytest.raises(ConfigError, match="without a key file serves every application") as caught:
         open_access(NodeConfig(**given), {})
     assert all(text in str(caught.value) for text in (address, "--cluster-key-file", "--insecure"))
     assert not caplog.records

@@ -19,7 +19,7 @@ def test_an_address_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) ->
     for second in range(100):
         refuse(log, "10.0.0.9", second)
     log.on_closed(8, 100.0)
-    assert caplog.messages == ["connection refused: 10.0.0.9, no key, domain nodes"] * 2
+    assert caplog.messages == ["connection refused: 10.0.0.9, no credentials, domain nodes"] * 2
 
 
 def test_many_addresses_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> None:
@@ -31,4 +31,4 @@ def test_many_addresses_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) ->
 
 def test_the_address_of_a_later_connection_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     refuse(HandshakeLog("nodes"), "10.0.0.9", 0.0, is_late=True)
-    assert caplog.messages == ["connection refused: unknown address, no key, domain nodes"]
+    assert caplog.messages == ["connection refused: unknown address, no credentials, domain nodes"]

@@ -78,6 +78,6 @@ def test_a_descriptor_that_is_used_again_ends_its_previous_connection() -> None:
 def test_a_descriptor_may_belong_to_another_socket_when_its_connection_is_examined() -> None:
     view = DescriptorView()
     ours, other = socket.socketpair()
-    with ours, other, pytest.raises(OSError, match="has ended"):
+    with ours, other, pytest.raises(OSError, match="was closed"):
         AcceptedConnection(view, ours.fileno(), 7700)
     view.close()
