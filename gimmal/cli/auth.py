@@ -1,6 +1,7 @@
 """`gimmal auth ...` creates the key files of a cluster and its clients, and explains permissions."""
 
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -85,12 +86,11 @@ def new(
     To replace a client's credentials, move its old key file away and run the command again. access.toml then accepts
     both, until you remove the old entry. An existing key file is never overwritten.
     """
-    from gimmal.security.key_pairs import CLUSTER, ClientKey, ClusterKey, KeyPair, check_name  # noqa: PLC0415
+    from gimmal.security.key_pairs import CLUSTER, ClusterKey, KeyPair  # noqa: PLC0415
 
     grants = {"read": read, "write": write, "produce": produce, "consume": consume, "publish": publish}
-    given = {permission: names or [] for permission, names in (grants | {"subscribe": subscribe}).items()} | {
-        "admin": admin
-    }
+    grants["subscribe"] = subscribe
+    given = {permission: names or [] for permission, names in grants.items()} | {"admin": admin}
     if name == CLUSTER:
         if any(given.values()):
             raise InvalidArgument(
@@ -100,10 +100,12 @@ def new(
         return
     if kubernetes:
         raise InvalidArgument("--kubernetes is only for the cluster's key file: gimmal auth new cluster --kubernetes")
-    try:
-        check_name(name)
-    except ValueError as reason:
-        raise InvalidArgument(f"cannot create a key file for {name!r}: {reason}") from None
+    _make_client_key(name, given, cluster_key_file, access_file, as_json=as_json)
+
+
+def _make_client_key(
+    name: str, given: Mapping[str, list[str] | bool], cluster_key_file: Path, access_file: Path, *, as_json: bool
+) -> None:
     from gimmal.security.access import Access  # noqa: PLC0415 - see gimmal.cli
     from gimmal.security.access_text import with_key  # noqa: PLC0415 - see gimmal.cli
     from gimmal.security.key_files import (  # noqa: PLC0415
@@ -112,7 +114,12 @@ def new(
         read_text,
         write_new,
     )
+    from gimmal.security.key_pairs import ClientKey, KeyPair, check_name  # noqa: PLC0415
 
+    try:
+        check_name(name)
+    except ValueError as reason:
+        raise InvalidArgument(f"cannot create a key file for {name!r}: {reason}") from None
     cluster = parse_cluster_key(read_text(cluster_key_file, "cluster key file"), str(cluster_key_file))
     key = ClientKey(name, KeyPair.create(), cluster.publics)
     text = read_text(access_file, "access file") if access_file.exists() else ""

@@ -1,8 +1,9 @@
 """`gimmal redis`: runs the gateway for Redis clients."""
 
 import os
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -10,6 +11,9 @@ import gimmal
 from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, app, print_json, print_lines, print_text
 from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import ConfigError
+
+if TYPE_CHECKING:
+    from gimmal.security.key_pairs import ClientKey
 
 
 @app.command()
@@ -62,25 +66,14 @@ def redis(
     import asyncio  # noqa: PLC0415 - see gimmal.cli
     import logging  # noqa: PLC0415
 
-    from gimmal.client.options import NO_KEY, find_key, find_own_key  # noqa: PLC0415
+    from gimmal.client.options import NO_KEY  # noqa: PLC0415
     from gimmal.gateway.server import run_gateway  # noqa: PLC0415
     from gimmal.gateway.settings import Settings  # noqa: PLC0415
-
-    def print_address(address: str) -> None:
-        if as_json:
-            print_json({"listen": address})
-        else:
-            print_text(f"serving Redis clients on {address}")
 
     if commands:
         _print_commands(as_json=as_json)
         return
-    key = find_own_key(seeds)
-    if key is None and find_key(None) is not None:
-        raise ConfigError(
-            "cannot start the gateway: the environment has only the cluster's key file, which has all permissions. "
-            "Create a key file for the gateway with `gimmal auth new`, and name it in GIMMAL_KEY_FILE"
-        )
+    key = _own_key(seeds)
     settings = Settings(
         listen=listen,
         password=_password(password_file),
@@ -90,8 +83,29 @@ def redis(
         gateway_by_node=dict(map(_node_and_address, gateway or [])),
         in_one_partition=one_partition or (),
     )
+    print_address = partial(_print_address, as_json=as_json)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     asyncio.run(run_gateway(gimmal.connect_async(seeds, timeout=timeout, key=key or NO_KEY), settings, print_address))
+
+
+def _own_key(seeds: str) -> "ClientKey | None":
+    """Return the gateway's credentials. Those of a node in the same environment would give clients all permissions."""
+    from gimmal.client.options import find_key, find_own_key  # noqa: PLC0415 - see gimmal.cli
+
+    key = find_own_key(seeds)
+    if key is None and find_key(None) is not None:
+        raise ConfigError(
+            "cannot start the gateway: the environment has only the cluster's key file, which has all permissions. "
+            "Create a key file for the gateway with `gimmal auth new`, and name it in GIMMAL_KEY_FILE"
+        )
+    return key
+
+
+def _print_address(address: str, *, as_json: bool) -> None:
+    if as_json:
+        print_json({"listen": address})
+    else:
+        print_text(f"serving Redis clients on {address}")
 
 
 def _print_commands(*, as_json: bool) -> None:

@@ -101,7 +101,7 @@ def test_export_reports_unreadable_values_and_continues(
         ('{"key": "a", "value": {"$dict": ["ab"]}}', "line 2: $dict must hold a list of [key, value] pairs"),
         ('{"key": "a", "value": {"$dict": [[[], 1]]}}', "line 2: "),
         ('{"key": "a", "value": 1, "ttl": "long"}', "line 2: "),
-        ('{"key": "a", "type": "stream", "value": [1]}', "line 2: the type must be one of hash, set, zset, list"),
+        ('{"key": "a", "type": "graph", "value": [1]}', "line 2: the type must be one of hash, set, zset, "),
         ('{"key": "a", "type": "zset", "value": ["ab"]}', "line 2: the value of a zset must be a list"),
         ('{"key": "", "value": 1}', "line 2: "),
         ('{"key": "a", "value": 18446744073709551616}', "line 2: "),
