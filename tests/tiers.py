@@ -52,6 +52,8 @@ class Kind(Enum):
         "tests/contrib/test_applications.py",
         "tests/contrib/test_cache_suites.py",
         "tests/contrib/test_gateway_suite.py",
+        "tests/contrib/test_gateway_suite_of_redis.py",
+        "tests/contrib/test_gateway_suite_of_rq.py",
         "tests/contrib/task_queues/test_celery_suite.py",
         "tests/contrib/task_queues/test_suites.py",
     )

@@ -147,6 +147,7 @@ async def while_connected(work: Work, wait: Awaitable[_T]) -> _T:
     """Return the result of a wait. If the connection ends first, cancel it and raise ReplyError."""
     connection = work.connection
     waiting, closing = asyncio.ensure_future(wait), asyncio.ensure_future(connection.input_ended.wait())
+    connection.is_blocked = True
     try:
         while not (waiting.done() or closing.done()):
             await asyncio.wait([waiting, closing], timeout=LEASE_S, return_when=asyncio.FIRST_COMPLETED)
@@ -155,6 +156,7 @@ async def while_connected(work: Work, wait: Awaitable[_T]) -> _T:
         closing.cancel()
         waiting.cancel()
         await asyncio.wait([waiting])  # a pop pushes back what it has taken
+        connection.is_blocked = False
     if waiting.cancelled():
         connection.has_quit = True  # its later requests may depend on an item
         raise ReplyError("ERR the client has closed the connection during the wait")

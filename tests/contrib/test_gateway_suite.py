@@ -12,7 +12,7 @@ from tests.contrib.sources import source_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-FILES = [f"tests/test_{name}.py" for name in ("commands", "encoding", "lock", "pipeline", "pubsub")]
+FILES = [f"tests/test_{name}.py" for name in ("commands", "encoding", "lock", "pipeline", "pubsub", "scripting")]
 
 
 @pytest.mark.parametrize("protocol", [2, 3])

@@ -52,11 +52,18 @@ async def hello(work: Work, version: bytes | None = None, *rest: bytes) -> Reply
 
 
 async def info(work: Work, *sections: bytes) -> Reply:
-    """Return the fields that clients read when they connect, whichever sections they request."""
-    return (
-        b"# Server\r\nredis_version:%b\r\ngimmal_version:%b\r\narch_bits:64\r\n"
-        b"# Persistence\r\nloading:0\r\n# Replication\r\nrole:master\r\n# Cluster\r\ncluster_enabled:%d\r\n"
-    ) % (_REDIS_VERSION, gimmal.__version__.encode(), bool(work.connection.settings.gateway_by_node))
+    """Return the fields that clients read, whichever sections they request. It counts the clients of this gateway."""
+    connections = work.connection.shared.tasks
+    return "\r\n".join(
+        (
+            f"# Server\r\nredis_version:{_REDIS_VERSION.decode()}",
+            f"gimmal_version:{gimmal.__version__}\r\narch_bits:64",
+            f"# Clients\r\nconnected_clients:{len(connections)}",
+            f"blocked_clients:{sum(connection.is_blocked for connection in connections)}",
+            "# Persistence\r\nloading:0\r\n# Replication\r\nrole:master",
+            f"# Cluster\r\ncluster_enabled:{bool(work.connection.settings.gateway_by_node):d}\r\n",
+        )
+    ).encode()
 
 
 async def select(work: Work, database: bytes) -> Reply:

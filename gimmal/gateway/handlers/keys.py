@@ -1,16 +1,22 @@
-"""Commands that delete and expire keys of any type."""
+"""Commands that delete, rename and expire keys of any type."""
 
 import math
 import time
+from collections.abc import Sequence
+from itertools import zip_longest
 
 from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key, ttl_to_ms
+from gimmal.client.transactions.draft import check_step_count
 from gimmal.client.transactions.stamps import stamped
-from gimmal.gateway.outcomes import Outcome, Writes
+from gimmal.gateway.handlers.members import putting
+from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, Reply, ReplyError
 from gimmal.gateway.words import one_of, options_of, seconds_until
 from gimmal.gateway.work import Work
 from gimmal.store import keys as kv
+from gimmal.store.collection import LIST, SCORE_BYTES, SORTED_SET
+from gimmal.store.lists import PUSH
 from gimmal.types import Command
 from gimmal.wire import limits
 
@@ -39,6 +45,35 @@ async def exists(work: Work, key: bytes, *more: bytes) -> int:
 async def type_(work: Work, key: bytes) -> str:
     """Return the type of a key."""
     return reads.TYPES[await work.read(reads.kind_of(work.commands, key))]
+
+
+async def rename(work: Work, source: bytes, destination: bytes, *, nx: bool = False) -> Outcome:
+    """Give a key another name. That name may be in another partition, so a transaction copies the contents."""
+    work.isolate()
+    found = await work.read(reads.header(work.commands, source))
+    if found is None:
+        raise ReplyError("ERR no such key")
+    if source == destination or (nx and await exists(work, destination)):
+        return 0 if nx else OK
+    if found.kind:
+        commands = [deletion(destination), *await _copy_of_members(work, source, found.kind, destination)]
+    else:
+        commands = [command for _, command in work.commands.set(destination, found.value).parts]
+    if (seconds := await work.read(work.commands.ttl(source, "linearizable"))) >= 0:
+        commands.append(expiry(destination, seconds))
+    return then(1 if nx else OK, *commands, deletion(source))
+
+
+async def _copy_of_members(work: Work, source: bytes, kind: int, destination: bytes) -> Sequence[Command]:
+    check_step_count(await work.read(reads.count(work.commands, source, kind)))  # before a large key is fetched
+    sort_keys, values = await work.read(reads.stored_items(work.commands, source, kind, reads.ALL))
+    if kind == LIST:
+        return [(PUSH, destination, tuple(values), 0, True, False)]
+    if kind == SORTED_SET:
+        pairs = [(sort_key[SCORE_BYTES:], sort_key[:SCORE_BYTES]) for sort_key in sort_keys]
+    else:
+        pairs = list(zip_longest(sort_keys, values, fillvalue=b""))  # the members of a set have no values
+    return putting(destination, kind, pairs).commands
 
 
 async def expire(unit: bytes, work: Work, key: bytes, when: bytes, *rest: bytes) -> Outcome:

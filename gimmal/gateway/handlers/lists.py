@@ -112,6 +112,8 @@ async def _pop_many(work: Work, arguments: tuple[bytes, ...], timeout: bytes | N
     end_at = 1 + at_least(1, arguments[0], "numkeys")
     if end_at >= len(arguments):
         raise ReplyError("ERR syntax error: expected LEFT or RIGHT after the keys")
+    if len(arguments) > end_at + 3:
+        raise ReplyError("ERR syntax error: only one COUNT may follow LEFT or RIGHT")
     is_right = _end(arguments[end_at]) == "RIGHT"
     count = at_least(1, options_of(arguments[end_at + 1 :], (), (b"COUNT",)).get(b"COUNT", b"1"), "count")
     keys = list(map((await work.database()).key_of, arguments[1:end_at]))
@@ -180,6 +182,11 @@ async def lpos(work: Work, key: bytes, word: bytes, *rest: bytes) -> Reply:
     rank, count, maxlen = (
         integer(options[name]) if name in options else None for name in (b"RANK", b"COUNT", b"MAXLEN")
     )
+    if rank == 0:
+        raise ReplyError(
+            "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
+            "or use negative to start from the end of the list"
+        )
     search = lists.lpos(work.commands, work.values, key, value_of(word), rank=rank, count=count, maxlen=maxlen)
     found: Reply = await work.read(search)
     return found

@@ -222,14 +222,17 @@ async def xread(work: Work, first: bytes, second: bytes, third: bytes, *more: by
     keys = list(map((await work.database()).key_of, named[: len(named) // 2]))
     if b"BLOCK" not in options:
         work.isolate_reads(keys)
-    after = [
-        (key, await _last_id(work, key) or 0 if word == b"$" else _id_of(word))
-        for key, word in zip(keys, named[len(keys) :], strict=True)
-    ]
+    after = [(key, await _start(work, key, word)) for key, word in zip(keys, named[len(keys) :], strict=True)]
     attempt = partial(_read_after, after, count)
     if b"BLOCK" not in options:
         return await attempt(work) or NoArray()
     return Blocked(keys, attempt, min(wait_ms / 1000, TTL_MAX_S) or TTL_MAX_S)
+
+
+async def _start(work: Work, key: bytes, word: bytes) -> int:
+    """Return the id after which XREAD begins. As in Redis, an error about the key comes before one about the id."""
+    last = None if _ID.fullmatch(word) else await _last_id(work, key)
+    return last or 0 if word == b"$" else _id_of(word)
 
 
 async def _read_after(after: Sequence[tuple[bytes, int]], count: int | None, work: Work) -> Reply:

@@ -16,16 +16,11 @@ IN_SCOPE = re.compile(rf"test_({'|'.join(NAMES)})(_|$)")
 
 SKIPPED = {
     "needs sharded channels": r"(?i:shard)|ssubscribe|test_ignore_(all|individual)_subscribe",
-    "needs lists or bitmaps": (
-        r"test_(type|scan_type|get_set_bit|list_encoding|command_on_invalid_key_type|pipeline_with_bitfield)$"
-        r"|test_exec_error_(in_response|raised|in_no_transaction)|test_callback_error_"
-    ),
-    "needs exclusive bounds": r"test_zcount$",
+    "needs bitmaps": r"test_(get_set_bit|pipeline_with_bitfield)$",
     "needs BYLEX": r"test_zrange_params$",
     "needs CONFIG, ACL or CLIENT KILL": r"test_auth$|errorstat|ConnectionKilled|redacts_credentials",
     "needs statistics in INFO": r"info_multi_sections",
     "needs 100 commands, or subcommands of COMMAND": r"test_command(_count|_docs|_list|_getkeys\w*)?$",
-    "needs WATCH": r"watch|transaction_callable",
     "needs PUBSUB": r"TestPubSubSubcommands|numsub",
     "uses no server": r"MetricsRecording|RetryChecker|RedisDown|TestClusterPubSub|test_cluster_(info|keyslot)",
 }

@@ -10,8 +10,8 @@ from gimmal.system.ports import free_ports
 
 
 @contextlib.contextmanager
-def gateway(url: str, *options: str, port: int = 0) -> Iterator[int]:
-    """Yield the port of a gateway. It must log no traceback, and end with status 0 after SIGTERM."""
+def gateway(url: str, *options: str, port: int = 0, is_killed: bool = False) -> Iterator[int]:
+    """Yield the port of a gateway. It must log no traceback. Unless `is_killed`, it must exit with 0 after SIGTERM."""
     port = port or free_ports(1)[0]
     command = [sys.executable, "-m", "gimmal", "redis", f"--seeds={url}", f"--listen=127.0.0.1:{port}", "--timeout=30"]
     with (
@@ -22,8 +22,9 @@ def gateway(url: str, *options: str, port: int = 0) -> Iterator[int]:
             assert process.stdout is not None
             assert process.stdout.readline() == f"serving Redis clients on 127.0.0.1:{port}\n"
             yield port
-            process.terminate()
-            assert process.wait(30) == 0
+            if not is_killed:
+                process.terminate()
+                assert process.wait(30) == 0
         finally:
             process.kill()
             log.seek(0)

@@ -1,133 +1,208 @@
-"""Random commands on collections get the same replies from the gateway as from redis-server."""
+"""Random commands get the same replies from the gateway as from redis-server, and leave the same data.
 
-import shutil
-import socket
-import subprocess
+They are sent alone, in MULTI, in scripts, and in scripts inside MULTI.
+"""
+
+import json
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from io import BufferedIOBase
 from random import Random
-from typing import Any, BinaryIO
+from typing import Any, NamedTuple
 
 import pytest
 
 from gimmal.gateway.resp import encode
-from gimmal.system.ports import free_ports
+from gimmal.gateway.scope import COMMANDS, Use
 from gimmal.testing import LocalCluster
 from tests.contrib.gateway.gateway_process import gateway
-from tests.integration.waiting import wait_until
+from tests.contrib.gateway.random_commands import NAMES, TTL_STEP_S, TYPE_BY_KEY, Commands
+from tests.contrib.gateway.redis_process import NEEDS_REDIS, redis_server
+from tests.contrib.gateway.talking import raw
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not shutil.which("redis-server"), reason="needs: apt-get install redis-server"),
-]
+SPREAD, IN_ONE = 1, 2
 
-# Each capital letter is an argument: a key, a member, a value, an integer, a score, an end, or options.
-FORMS = (
-    *("hset H M V", "hset H M V M V M V", "hmset H M V", "hsetnx H M V", "hincrby H M I", "hdel H M M", "hget H M"),
-    *("hexists H M", "hmget H M M M", "hgetall H", "hkeys H", "hvals H", "hlen H"),
-    *("sadd T M M M", "srem T M M", "sismember T M", "smembers T", "scard T"),
-    *["zadd Z O S M S M S M S M"] * 6,
-    *("zadd Z O incr S M", "zincrby Z S M", "zrem Z M M", "zscore Z M", "zrank Z M", "zrevrank Z M", "zcard Z"),
-    *("zcount Z S S", "zrange Z I I W", "zrange Z I I rev W", "zrevrange Z I I W", "zrange Z S S byscore L W"),
-    *("zrange Z S S byscore rev L", "zrangebyscore Z S S W L", "zrevrangebyscore Z S S L W"),
-    *("zremrangebyscore Z S S", "zremrangebyrank Z I I", "type K", "exists K", "get K", "mget K K", "set K V nx"),
-    *["lpush Q V V V", "rpush Q V V V", "linsert Q P V V"] * 3,
-    *("lpushx Q V", "rpushx Q V V", "lpop Q", "rpop Q", "lpop Q N", "rpop Q N", "llen Q", "lrange Q I I", "lindex Q I"),
-    *("lset Q I V", "lrem Q I V", "ltrim Q I I", "lpos Q V", "lpos Q V R C X", "lmove Q Q E E", "rpoplpush Q Q"),
-    *("lmpop 2 Q Q E C", "blpop Q Q B", "brpop Q B", "blmove Q Q E E B", "brpoplpush Q Q B", "blmpop B 1 Q E C"),
-)
-RARE_FORMS = ("del K", "set K V", "incr K", "append K V", "getdel K", "expire K 900 nx", "persist K")
-KEYS = "hash", "tags", "board", "other"
-WORDS = {
-    "K": KEYS,
-    **{letter: (*KEYS, *[key] * 30) for letter, key in zip("HTZ", KEYS, strict=False)},
-    "Q": (*KEYS, *["jobs", "{jobs}:beside", "done"] * 20),
-    "P": ("before", "AFTER"),
-    "E": ("left", "RIGHT"),
-    "N": ("0", "1", "3", "2000", "-1"),
-    "R": ("", "rank 2", "rank -1", "rank -2", "rank 0"),
-    "C": ("", "count 0", "count 2", "count -1"),
-    "X": ("", "maxlen 0", "maxlen 3"),
-    "B": ("0.01", "0.01", "0.01", "-1", "soon"),
-    "M": [f"m{number}" for number in range(25)] + ["ä"],
-    "V": ("1", "-7", "007", "text", "9223372036854775807", "2.5"),
-    "I": [str(number) for number in range(-12, 13)],
-    "S": ("-inf", "+inf", "0", "1", "-1", "2.5", "0.1", "-3e10", "7", "1e300"),
-    "O": ("", "", "", "nx", "xx", "gt", "lt ch", "xx gt ch", "ch", "nx gt"),
-    "W": ("", "withscores"),
-    "L": ("", "", "limit 1 3", "limit 2 -1", "limit 0 0", "limit -1 5"),
+# Each reply is in a table of its own, because a nil would end the table of all replies.
+SCRIPT = """
+redis.setresp(tonumber(ARGV[1]))
+local replies = {}
+for index, words in ipairs(cjson.decode(ARGV[2])) do replies[index] = {redis.pcall(unpack(words))} end
+return replies
+"""
+READS = {
+    b"string": "get {}",
+    b"hash": "hgetall {}",
+    b"set": "smembers {}",
+    b"zset": "zrange {} 0 -1 withscores",
+    b"list": "lrange {} 0 -1",
+    b"stream": "xrange {} - +",
 }
+
+
+class Reply(NamedTuple):
+    """A reply with the byte that marks its type in RESP."""
+
+    marker: bytes
+    value: Any
+
+    def __repr__(self) -> str:
+        return f"{self.marker.decode()}{self.value!r}"
+
+
+def read_reply(replies: BufferedIOBase) -> Reply:
+    """Return the next reply. An error keeps only its code."""
+    line = replies.readline().rstrip()
+    assert line, "the server has closed the connection"
+    marker, rest = line[:1], line[1:]
+    if rest == b"-1" and marker in b"*$":
+        return Reply(marker, None)
+    if marker in b"*~%":
+        return Reply(marker, tuple(read_reply(replies) for _ in range(int(rest) * (2 if marker == b"%" else 1))))
+    if marker == b"$":
+        return Reply(marker, replies.read(int(rest) + 2)[:-2])
+    return Reply(marker, rest.split()[0] if marker == b"-" else rest)
+
+
+def with_floats(reply: Reply) -> Reply:
+    """Return a reply with its scores as numbers, because versions of Redis print different numbers of digits."""
+    if isinstance(reply.value, tuple):
+        return Reply(reply.marker, tuple(map(with_floats, reply.value)))
+    if reply.marker in b"$," and reply.value and (b"." in reply.value or b"e+" in reply.value):
+        with suppress(ValueError):
+            return Reply(reply.marker, float(reply.value))
+    return reply
+
+
+def comparable(name: str, reply: Reply) -> Any:
+    """Return the reply to a command without what Redis does not define, such as the order of a set."""
+    marker, value = with_floats(reply) if name.startswith(("z", "bz")) else reply
+    if marker == b"-" or value is None:
+        return reply
+    match name:
+        case "hgetall":
+            return marker, Counter(zip(value[::2], value[1::2], strict=True))
+        case "hkeys" | "hvals" | "smembers" | "sunion" | "sinter" | "sdiff" | "keys":
+            return marker, Counter(value)
+        case "scan" | "sscan" | "hscan" | "zscan":
+            return value[0], comparable("keys" if name in ("scan", "sscan") else "hgetall", value[1])
+        case "xread" if marker == b"%" or (value and value[0].marker == b"$"):  # a map that has been a table of Lua
+            return comparable("hgetall", reply)
+        case "ttl" | "pttl" if int(value) >= 0:
+            return marker, round(int(value) / TTL_STEP_S / (1000 if name == "pttl" else 1))
+    return Reply(marker, value)
+
+
+class Server:
+    """A connection to Redis or to the gateway. Each way to send commands returns one comparable reply for each."""
+
+    def __init__(self, stack: ExitStack, port: int) -> None:
+        self._socket = stack.enter_context(raw(port))
+        self._replies = stack.enter_context(self._socket.makefile("rb"))
+
+    def send(self, *commands: list[str]) -> list[Reply]:
+        self._socket.sendall(b"".join(encode([word.encode() for word in words], 2) for words in commands))
+        return [read_reply(self._replies) for _ in commands]
+
+    def alone(self, commands: list[list[str]]) -> list[Any]:
+        return [comparable(words[0], reply) for words, reply in zip(commands, self.send(*commands), strict=True)]
+
+    def in_multi(self, commands: list[list[str]]) -> list[Any]:
+        replies = self._block(commands)
+        return [comparable(words[0], reply) for words, reply in zip(commands, replies, strict=True)]
+
+    def in_script(self, commands: list[list[str]], protocol: int = 2) -> list[Any]:
+        return _of_script(commands, *self.send(_script(commands, protocol)))
+
+    def in_script_with_resp3(self, commands: list[list[str]]) -> list[Any]:
+        return self.in_script(commands, 3)
+
+    def in_script_in_multi(self, commands: list[list[str]]) -> list[Any]:
+        """Send the first command before the script, so that the script starts with a write that is not settled."""
+        first, *others = commands
+        reply, of_script = self._block([first, _script(others, 2)])
+        return [comparable(first[0], reply), *_of_script(others, of_script)]
+
+    def _block(self, commands: list[list[str]]) -> tuple[Reply, ...]:
+        *_, executed = self.send(["multi"], *commands, ["exec"])
+        assert executed.marker == b"*", (commands, executed)
+        replies: tuple[Reply, ...] = executed.value
+        return replies
+
+    def data(self) -> dict[str, tuple[str, list[Any]]]:
+        """Return the type, the contents and the time to live of each key."""
+        (names,) = self.send(["keys", "*"])
+        keys = [name.value.decode() for name in names.value]
+        kinds = [kind.value for kind in self.send(*[["type", key] for key in keys])]
+        return {
+            key: (kind.decode(), self.alone([READS[kind].format(key).split(), ["ttl", key]]))
+            for key, kind in zip(keys, kinds, strict=True)
+        }
+
+
+def _script(commands: list[list[str]], protocol: int) -> list[str]:
+    return ["eval", SCRIPT, "0", str(protocol), json.dumps(commands)]
+
+
+def _of_script(commands: list[list[str]], reply: Reply) -> list[Any]:
+    assert reply.marker == b"*", (commands, reply)
+    tables = zip(commands, reply.value, strict=True)
+    return [comparable(words[0], *table.value) if table.value else None for words, table in tables]
+
+
+WAYS: list[Callable[[Server, list[list[str]]], list[Any]]] = [
+    *[Server.alone, Server.in_multi] * 3,
+    *(Server.in_script, Server.in_script, Server.in_script_with_resp3, Server.in_script_in_multi),
+]
 
 
 @pytest.fixture(scope="module")
 def ports() -> Iterator[tuple[int, int]]:
     """Yield the ports of redis-server and of a gateway."""
-    (port,) = free_ports(1)
-
-    def is_listening() -> bool:
-        with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-            return True
-        return False
-
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
-        try:
-            wait_until(is_listening, "redis-server listens")
-            with LocalCluster(1, partitions=16) as cluster, gateway(cluster.seeds) as other:
-                yield port, other
-        finally:
-            server.kill()
+    with (
+        redis_server() as port,
+        LocalCluster(1, partitions=16) as cluster,
+        gateway(cluster.seeds, f"--one-partition={IN_ONE}") as other,
+    ):
+        yield port, other
 
 
-def read_reply(replies: BinaryIO) -> Any:
-    """Return a reply with its RESP type. Errors keep only their code; versions of Redis print floats differently."""
-    line = replies.readline().rstrip()
-    marker, rest = line[:1], line[1:]
-    if marker in b"*~%":
-        return marker, None if rest == b"-1" else [
-            read_reply(replies) for _ in range(int(rest) * (2 if marker == b"%" else 1))
-        ]
-    if marker == b"$" and int(rest) >= 0:
-        rest = replies.read(int(rest) + 2)[:-2]
-    if marker == b"," or (marker == b"$" and (b"." in rest or b"e+" in rest or b"0" * 10 in rest)):
-        with suppress(ValueError):
-            return marker, float(rest)
-    return marker, rest.split()[0] if marker == b"-" else rest
+def test_each_data_command_is_drawn() -> None:
+    names = {name.decode().lower() for name, command in COMMANDS.items() if command.use is Use.ANYWHERE}
+    without_data = {"command", "echo", "info", "ping", "publish", "select", "time"}
+    newer_than_redis_7 = {"delex"}
+    assert {name for name in names if " " not in name} - without_data - newer_than_redis_7 == NAMES
 
 
-def comparable(name: str, reply: Any) -> Any:
-    """Return a reply without the order that Redis does not define."""
-    marker, items = reply
-    if name == "hgetall" and marker != b"-":
-        return marker, dict(zip(items[::2], items[1::2], strict=True))
-    return (marker, Counter(items)) if name in ("hkeys", "hvals", "smembers") and marker != b"-" else reply
-
-
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("protocol", [2, 3])
+@NEEDS_REDIS
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("protocol", [2, 3], ids=["RESP2", "RESP3"])
+@pytest.mark.parametrize("database", [SPREAD, IN_ONE], ids=["spread", "one partition"])
 def test_random_commands_get_the_replies_of_redis(
-    ports: tuple[int, int], protocol: int, full: bool, request: pytest.FixtureRequest, report: Callable[[str], None]
+    ports: tuple[int, int], database: int, protocol: int, request: pytest.FixtureRequest, report: Callable[[str], None]
 ) -> None:
-    seed, count = request.config.getoption("--fault-seed") or protocol, 50_000 if full else 2_000
-    rng, refused = Random(seed), 0
+    seed = request.config.getoption("--fault-seed") or 0
+    rng = Random(f"{seed} {database} {protocol}")
+    source, counts, differences = Commands(rng), Counter[str](), list[str]()
     with ExitStack() as stack:
-        servers = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 60)) for port in ports]
-        readers = [stack.enter_context(server.makefile("rb")) for server in servers]
-
-        def replies_to(words: list[str]) -> list[Any]:
+        redis, ours = servers = [Server(stack, port) for port in ports]
+        for server in servers:
+            server.send(["hello", str(protocol)], ["select", str(database)], ["flushdb"])
+        for _ in range(100 if request.config.getoption("--full") else 10):
+            for _ in range(50):
+                way = rng.choice(WAYS)
+                may_block = "script" not in way.__name__  # Redis 7.0 refuses it there; the gateway tries once
+                commands = [source.draw(may_block=may_block) for _ in range(rng.randint(1, 7))]
+                counts[way.__name__.replace("_", " ")] += len(commands)
+                for words, expected, found in zip(commands, way(redis, commands), way(ours, commands), strict=True):
+                    if found != expected:
+                        differences.append(f"{words} {way.__name__}: {found} instead of {expected}; among {commands}")
+            data = redis.data()
+            assert ours.data() == data, "\n".join([*differences, f"repeat with --fault-seed={seed}"])
+            # Otherwise more and more commands would only get WRONGTYPE.
+            misplaced = [["del", key] for key, (kind, _) in data.items() if kind != TYPE_BY_KEY[key]]
             for server in servers:
-                server.sendall(encode([word.encode() for word in words], 2))
-            return [comparable(words[0], read_reply(reader)) for reader in readers]
-
-        replies_to(["hello", str(protocol)])
-        replies_to(["flushall"])
-        for number in range(count):
-            form = rng.choice(RARE_FORMS if rng.random() < 0.005 else FORMS).split()
-            words = " ".join(rng.choice(WORDS.get(word, [word])) for word in form).split()
-            expected, found = replies_to(words)
-            assert found == expected, f"command {number}, {' '.join(words)}; repeat with --fault-seed={seed}"
-            refused += expected[0] == b"-"
-            if expected[1] == b"WRONGTYPE" and rng.random() < 0.1:  # or the key would keep the wrong kind
-                replies_to(["del", *words[1:3]])
-    report(f"RESP{protocol}, seed {seed}: {count:,} commands with equal replies, {refused:,} of them errors")
+                server.send(*misplaced)
+    assert not differences, "\n".join([*differences[:40], f"repeat with --fault-seed={seed}"])
+    report(f"{request.node.callspec.id}, seed {seed}: {counts.total():,} commands with equal replies: {dict(counts)}")

@@ -56,6 +56,8 @@ def clients(request: pytest.FixtureRequest, port: int, other_port: int, client: 
         ("EVAL redis.call('set','a',1);error('late') 0; GET a", "-ERR ...late...|$1|1"),
         ("SET a 1; EVAL return{redis.call('persist','a'),redis.call('del','a')} 0", "+OK|*2|:0|:1"),
         ("EVAL redis.call('select',1);redis.call('set','a',1) 0; GET a", "$-1|$-1"),
+        ("RPUSH a 1; LMPOP 1 a LEFT COUNT 1 COUNT 2; LPOS a 1 RANK 0", ":1|-ERR syntax error...|-ERR RANK can't..."),
+        ("SET a 1; XREAD STREAMS a x; XREAD STREAMS b x", "+OK|-WRONGTYPE...|-ERR Invalid stream ID..."),
         ("EVAL_RO redis.call('set','a',1) 0; GET a", "-ERR Write commands...|$-1"),
         ("EVAL redis.call('multi') 0; EVAL redis.call('geoadd') 0", "-ERR ...not allowed...|-ERR Unknown Redis..."),
         (
@@ -124,6 +126,7 @@ def test_blocked_commands_continue_after_a_write(port: int, client: Any) -> None
     with ThreadPoolExecutor(3) as pool:
         pops = [pool.submit(client.bzpopmin, ["none", "board"], 60) for _ in range(2)]
         read = pool.submit(client.xread, {"events": "0"}, block=60_000)
+        wait_until(lambda: client.info()["blocked_clients"] == 3, "all three wait")
         client.zadd("board", {"a": 1, "b": 2})
         entry_id = client.xadd("events", {"f": "v"})
         assert sorted(one.result()[1] for one in pops) == [b"a", b"b"]
@@ -154,6 +157,17 @@ def test_plain_commands_that_exceed_a_transaction_are_applied_in_parts(client: A
     assert client.lrange("list", 0, -1) == [b"%d" % number for number in range(2_500)]
     assert client.hset("hash", mapping=dict.fromkeys(range(1_500), 1)) == 1_500
     assert sorted(int(field) for field, _ in client.hscan_iter("hash")) == list(range(1_500))
+
+
+def test_rename_copies_only_what_fits_into_a_transaction(client: Any) -> None:
+    client.rpush("a", *range(997))
+    client.expire("a", 900)
+    with pytest.raises(redis.ResponseError, match=r"nothing was applied.*1,000 steps"):
+        client.rename("a", "b")
+    assert (client.llen("a"), client.exists("b")) == (997, 0)
+    client.ltrim("a", 0, 989)
+    client.rename("a", "b")
+    assert (client.exists("a"), client.llen("b"), client.ttl("b") > 0) == (0, 990, True)
 
 
 def test_a_script_at_a_limit_applies_nothing(client: Any) -> None:

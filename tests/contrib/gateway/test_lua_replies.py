@@ -2,12 +2,10 @@
 
 import asyncio
 import random
-import shutil
 import socket
 import struct
-import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from io import BufferedIOBase
 from typing import TypeAlias
 
@@ -15,10 +13,9 @@ import pytest
 
 from gimmal.gateway.lua import Interpreters
 from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError, Unordered, encode
-from gimmal.system.ports import free_ports
-from tests.integration.waiting import wait_until
+from tests.contrib.gateway.redis_process import NEEDS_REDIS, redis_server
 
-pytestmark = pytest.mark.skipif(not shutil.which("redis-server"), reason="needs: apt-get install redis-server")
+pytestmark = NEEDS_REDIS
 
 Compare: TypeAlias = Callable[..., None]
 
@@ -199,15 +196,7 @@ async def call(words: list[bytes], _: int) -> Reply:
 @pytest.fixture(scope="module")
 def compare() -> Iterator[Compare]:
     """Yield a function that runs scripts here and in Redis, and compares the bytes for clients of both protocols."""
-    (port,) = free_ports(1)
     streams: dict[int, BufferedIOBase] = {}
-
-    def connect() -> bool:
-        with suppress(OSError):
-            for protocol in (2, 3):
-                with socket.create_connection(("127.0.0.1", port)) as connection:
-                    streams[protocol] = stack.enter_context(connection.makefile("rwb"))
-        return len(streams) == 2
 
     def send(protocol: int, *words: bytes) -> bytes:
         streams[protocol].write(encode(words, 2))
@@ -225,16 +214,12 @@ def compare() -> Iterator[Compare]:
                     break
         assert not differences, "\n".join(differences)
 
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
-    with (
-        subprocess.Popen(command, stdout=subprocess.DEVNULL) as server,
-        asyncio.Runner() as runner,
-        ExitStack() as stack,
-    ):
-        stack.callback(server.kill)
+    with redis_server() as port, asyncio.Runner() as runner, ExitStack() as stack:
         lua = Interpreters(seconds_max=60)
         stack.callback(lambda: runner.run(lua.__aexit__()))
-        wait_until(connect, "redis-server listens")
+        for protocol in (2, 3):
+            with socket.create_connection(("127.0.0.1", port)) as connection:
+                streams[protocol] = stack.enter_context(connection.makefile("rwb"))
         for line in ("HELLO 3", *DATA):
             send(3, *line.encode().split())
         yield compare

@@ -1,0 +1,134 @@
+"""Draws random data commands on a few keys, with both valid and invalid arguments.
+
+No reply may depend on the clock or on the internals of Redis. So there is no `XADD` with `*` and no trimming with `~`,
+times to live differ by hours, and the amounts of `INCRBYFLOAT` are exact in binary.
+"""
+
+import re
+import time
+from random import Random
+
+TTL_STEP_S = 10_000
+"""Each time to live is a multiple of this."""
+
+TYPE_BY_KEY = {
+    **dict.fromkeys(("text", "{text}:beside", "count", "price"), "string"),
+    "hash": "hash",
+    "tags": "set",
+    "labels": "set",
+    "board": "zset",
+    "due": "zset",
+    **dict.fromkeys(("jobs", "{jobs}:beside", "done"), "list"),
+    **dict.fromkeys(("events", "log"), "stream"),
+}
+"""The type that each key has most of the time."""
+
+# A word in capitals stands for an argument, which `_CHOICES` or `Commands` defines.
+_COMMON = (
+    *("set STR VALUE CONDITION GET EXPIRY", "setnx STR VALUE", "getset STR VALUE", "mset STR VALUE STR VALUE"),
+    *("setex STR SECONDS VALUE", "psetex STR MILLIS VALUE", "get STR", "mget STR KEY KEY", "getdel STR", "strlen STR"),
+    *("getex STR EXPIRY", "getex STR persist", "getrange STR INDEX INDEX", "substr STR INDEX INDEX"),
+    *("append STR VALUE", "incr STR", "decr STR", "incrby STR AMOUNT", "decrby STR AMOUNT"),
+    *("incrbyfloat price FRACTION", "set price FRACTION", "hincrbyfloat HASH price FRACTION"),
+    *("hset HASH NAME VALUE", "hset HASH NAME VALUE NAME VALUE NAME VALUE", "hmset HASH NAME VALUE"),
+    *("hsetnx HASH NAME VALUE", "hincrby HASH NAME AMOUNT", "hset HASH price FRACTION", "hdel HASH NAME NAME"),
+    *("hget HASH NAME", "hexists HASH NAME", "hmget HASH NAME NAME NAME", "hgetall HASH", "hkeys HASH", "hvals HASH"),
+    *("hlen HASH", "hscan HASH 0 MATCH count 1000", "sscan SET 0 MATCH count 1000", "zscan ZSET 0 MATCH count 1000"),
+    *["sadd SET NAME NAME NAME", "srem SET NAME NAME NAME"] * 2,
+    *("sismember SET NAME", "smismember SET NAME NAME", "smembers SET", "scard SET"),
+    *("sunion SET SET", "sinter SET SET", "sdiff SET SET", "sinter SET", "sdiff SET SET KEY"),
+    *["zadd ZSET ZADD SCORE NAME SCORE NAME SCORE NAME SCORE NAME"] * 8,
+    *("zadd ZSET ZADD incr SCORE NAME", "zincrby ZSET SCORE NAME", "zrem ZSET NAME NAME", "zcard ZSET"),
+    *("zscore ZSET NAME", "zmscore ZSET NAME NAME", "zrank ZSET NAME", "zrevrank ZSET NAME", "zcount ZSET BOUND BOUND"),
+    *("zrange ZSET INDEX INDEX SCORES", "zrange ZSET INDEX INDEX rev SCORES", "zrevrange ZSET INDEX INDEX SCORES"),
+    *("zrange ZSET BOUND BOUND byscore LIMIT SCORES", "zrange ZSET BOUND BOUND byscore rev LIMIT"),
+    *("zrangebyscore ZSET BOUND BOUND SCORES LIMIT", "zrevrangebyscore ZSET BOUND BOUND LIMIT SCORES"),
+    *("zremrangebyscore ZSET BOUND BOUND", "zremrangebyrank ZSET INDEX INDEX"),
+    *("zpopmin ZSET NUMBER", "zpopmax ZSET NUMBER", "bzpopmin ZSET ZSET WAIT", "bzpopmax ZSET WAIT"),
+    *["lpush LIST VALUE VALUE VALUE", "rpush LIST VALUE VALUE VALUE", "linsert LIST SIDE VALUE VALUE"] * 3,
+    *("lpushx LIST VALUE", "rpushx LIST VALUE VALUE", "lpop LIST NUMBER", "rpop LIST NUMBER", "llen LIST"),
+    *("lrange LIST INDEX INDEX", "lindex LIST INDEX", "lset LIST INDEX VALUE", "lrem LIST INDEX VALUE"),
+    *("ltrim LIST INDEX INDEX", "lpos LIST VALUE", "lpos LIST VALUE RANK COUNT MAXLEN", "lmove LIST LIST END END"),
+    *("rpoplpush LIST LIST", "lmpop 2 LIST LIST END COUNT", "blpop LIST LIST WAIT", "brpop LIST WAIT"),
+    *("blmove LIST LIST END END WAIT", "brpoplpush LIST LIST WAIT", "blmpop WAIT 1 LIST END COUNT"),
+    *["xadd STREAM NEW NAME VALUE", "xadd STREAM NEW NAME VALUE NAME VALUE"] * 3,
+    *("xadd STREAM nomkstream NEW NAME VALUE", "xadd STREAM TRIM NEW NAME VALUE", "xtrim STREAM TRIM", "xlen STREAM"),
+    *("xdel STREAM ID ID", "xrange STREAM FROM TO COUNT", "xrevrange STREAM TO FROM COUNT"),
+    *("xread COUNT streams STREAM ID", "xread COUNT streams events log ID $", "xread BLOCK streams STREAM ID"),
+    *("expire KEY SECONDS IF", "pexpire KEY MILLIS IF", "expireat KEY AT IF", "pexpireat KEY AT_MILLIS IF"),
+    *("ttl KEY", "pttl KEY", "persist KEY", "type KEY", "exists KEY KEY", "touch KEY KEY"),
+    *("keys PATTERN", "scan 0 MATCH count 1000 TYPE", "dbsize", "rename LIST LIST", "renamenx KEY KEY"),
+)
+_RARE = (*["del KEY KEY", "unlink KEY", "rename KEY KEY", "set KEY VALUE", "expire KEY -1"] * 4, "flushdb")
+_BLOCKING = re.compile(r"b.*|xread BLOCK.*")
+NAMES = {form.split()[0] for form in (*_COMMON, *_RARE)}
+
+_KEYS = [key for key in TYPE_BY_KEY if key != "price"]  # INCRBYFLOAT rounds very long numbers differently
+_SCORES = ("-inf", "+inf", "0", "1", "-1", "2.5", "0.1", "-3e10", "7", "1e300")
+_TYPES = {"STR": "string", "HASH": "hash", "SET": "set", "ZSET": "zset", "LIST": "list", "STREAM": "stream"}
+
+# A choice may have several words, or none.
+_CHOICES: dict[str, tuple[str, ...]] = {
+    "KEY": tuple(_KEYS),
+    **{word: (*_KEYS, *[key for key in _KEYS if TYPE_BY_KEY[key] == kind] * 100) for word, kind in _TYPES.items()},
+    "NAME": (*[f"m{number}" for number in range(15)], "ä", "12", "EMPTY"),
+    "VALUE": ("1", "1", "-7", "007", "text", "9223372036854775807", "2.5", "EMPTY"),
+    "AMOUNT": ("1", "5", "-3", "0", "9223372036854775807", "-9223372036854775808", "1.5"),
+    "FRACTION": ("0.5", "-2.5", "3", "1e2", "some"),
+    "INDEX": (*map(str, range(-12, 13)), "0", "-1", "9223372036854775807", "-9223372036854775807"),
+    "NUMBER": ("", "", "", "0", "1", "3", "2000", "-1"),
+    "SCORE": (*_SCORES * 8, "nan"),
+    "BOUND": (*_SCORES, "(SCORE", "(SCORE", "(SCORE", "(SCORE", "(SCORE"),
+    "ZADD": ("", "", "", "nx", "xx", "gt", "lt ch", "xx gt ch", "ch", "nx gt"),
+    "SCORES": ("", "withscores"),
+    "LIMIT": ("", "", "limit 1 3", "limit 2 -1", "limit 0 0", "limit -1 5"),
+    "CONDITION": ("", "", "", "nx", "xx", "nx xx"),
+    "GET": ("", "get"),
+    "EXPIRY": ("", "", "keepttl", "ex SECONDS", "px MILLIS", "exat AT", "pxat AT_MILLIS", "ex 0"),
+    "IF": ("", "", "nx", "xx", "gt", "lt", "xx lt", "nx gt"),
+    "SIDE": ("before", "After"),
+    "END": ("left", "Right"),
+    "RANK": ("", "rank 2", "rank -1", "rank -2", "rank 0"),
+    "COUNT": ("", "", "count 0", "count 2", "count -1"),
+    "MAXLEN": ("", "maxlen 0", "maxlen 3"),
+    "WAIT": ("0.01", "0.01", "0.01", "0.01", "-1", "soon"),
+    "BLOCK": ("block 10", "block 10", "block -1"),
+    "PATTERN": ("*", "m1*", "*[s2]", "?[^1]*", "{*"),
+    "MATCH": ("", "match PATTERN"),
+    "TYPE": ("", "type list", "type Stream", "type string"),
+    "TRIM": ("maxlen 0", "maxlen 3", "maxlen = 8", "maxlen -1", "minid ID", "minid = ID", "maxlen 2 limit 1"),
+    "NEW": (*["NOW-*"] * 4, "NOW-0", "NOW-1", "NOW", "ID", "0-0", "0-*"),
+    "ID": ("THEN", "THEN-0", "THEN-0", "THEN-1", "THEN-2", "0", "THEN-x"),
+    "FROM": ("-", "-", "ID", "(ID", "+"),
+    "TO": ("+", "+", "ID", "(ID", "-"),
+}
+
+
+class Commands:
+    """A source of commands."""
+
+    def __init__(self, rng: Random) -> None:
+        self._rng = rng
+        self._stream_time = 10  # it rises, because streams accept only rising ids
+
+    def draw(self, *, may_block: bool) -> list[str]:
+        """Return the words of a command."""
+        forms = _RARE if self._rng.random() < 0.02 else _COMMON
+        form = self._rng.choice([form for form in forms if may_block or not _BLOCKING.fullmatch(form)])
+        return ["" if word == "EMPTY" else word for word in self._expanded(form).split()]
+
+    def _expanded(self, form: str) -> str:
+        return re.sub(r"\b[A-Z_]{2,}\b", lambda found: self._argument(found[0]), form)
+
+    def _argument(self, word: str) -> str:
+        if word in _CHOICES:
+            return self._expanded(self._rng.choice(_CHOICES[word]))
+        if word == "NOW":
+            self._stream_time += self._rng.random() < 0.3
+            return str(self._stream_time)
+        if word == "THEN":
+            return str(self._stream_time - self._rng.randrange(6))
+        if word == "EMPTY":
+            return word
+        seconds = self._rng.randrange(1, 300_000) * TTL_STEP_S + (int(time.time()) if word.startswith("AT") else 0)
+        return str({"SECONDS": 1, "AT": 1, "MILLIS": 1000, "AT_MILLIS": 1000}[word] * seconds)

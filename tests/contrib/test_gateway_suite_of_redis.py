@@ -1,0 +1,71 @@
+"""The TCL tests of Redis for lists, MULTI and scripts run on the gateway. Only those listed here find a difference."""
+
+import hashlib
+import io
+import shutil
+import subprocess
+import sys
+import tarfile
+import urllib.request
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from gimmal.testing import LocalCluster
+from tests.contrib.framework_runner import SUITES
+from tests.contrib.gateway.gateway_process import gateway
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(3600),
+    pytest.mark.skipif(not shutil.which("tclsh"), reason="needs: apt-get install tcl"),
+]
+
+VERSION = "7.0.15"
+URL = f"http://deb.debian.org/debian/pool/main/r/redis/redis_{VERSION}.orig.tar.gz"
+SHA256 = "4b1dc4ee6d622a09fff9c6777191209750fb5e5a725ef78ea012d6eef4c22982"
+
+PASSED_MIN = {"unit/type/list": 1, "unit/multi": 1, "unit/scripting": 1}
+
+DIFFERENT: dict[str, tuple[str, ...]] = {}
+"""The tests that may fail, by reason. Each is the start of a name, because some tests run in several variants."""
+
+
+@pytest.fixture(scope="module")
+def source() -> Path:
+    """Return the directory with the source of Redis. The virtual environment keeps it."""
+    directory = Path(sys.prefix) / "sources" / f"redis-server-{VERSION}"
+    if not directory.exists():
+        try:
+            with urllib.request.urlopen(URL, timeout=60) as response:
+                archive = response.read()
+        except OSError as error:
+            pytest.skip(f"needs the source of Redis from {URL}: {error}")
+        assert hashlib.sha256(archive).hexdigest() == SHA256
+        with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+            files.extractall(f"{directory}.new", filter="data")
+        Path(f"{directory}.new").rename(directory)
+    return directory / f"redis-{VERSION}"
+
+
+@pytest.fixture(scope="module")
+def port() -> Iterator[int]:
+    with LocalCluster(nodes=1, partitions=16) as cluster, gateway(cluster.seeds) as port:
+        yield port
+
+
+@pytest.mark.parametrize("unit", PASSED_MIN)
+def test_a_unit_of_redis_passes(
+    unit: str, source: Path, port: int, tmp_path: Path, report: Callable[[str], None]
+) -> None:
+    log = tmp_path / "outcomes.tsv"
+    with log.open("w", encoding="utf-8") as output:
+        subprocess.run(["tclsh", SUITES / "redis_units.tcl", str(port), unit], cwd=source, stdout=output, check=True)
+    rows = [line.split("\t", 2) for line in log.read_text(encoding="utf-8").split("\n") if "\t" in line]
+    counts = Counter(outcome for outcome, _, _ in rows)
+    report(f"{unit}: {dict(counts)}; each test is in {log}")
+    known = tuple(start for starts in DIFFERENT.values() for start in starts)
+    assert [row for row in rows if row[0] == "different" and not row[1].startswith(known)] == []
+    assert counts["passed"] >= PASSED_MIN[unit]
