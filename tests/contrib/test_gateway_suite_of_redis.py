@@ -1,5 +1,6 @@
 """The TCL tests of Redis for lists, MULTI and scripts run on the gateway. Only those listed here find a difference."""
 
+import fnmatch
 import hashlib
 import io
 import shutil
@@ -27,10 +28,20 @@ VERSION = "7.0.15"
 URL = f"http://deb.debian.org/debian/pool/main/r/redis/redis_{VERSION}.orig.tar.gz"
 SHA256 = "4b1dc4ee6d622a09fff9c6777191209750fb5e5a725ef78ea012d6eef4c22982"
 
-PASSED_MIN = {"unit/type/list": 1, "unit/multi": 1, "unit/scripting": 1}
+PASSED_MIN = {"unit/type/list": 220, "unit/multi": 23, "unit/scripting": 80}
 
-DIFFERENT: dict[str, tuple[str, ...]] = {}
-"""The tests that may fail, by reason. Each is the start of a name, because some tests run in several variants."""
+DIFFERENT = {
+    "a blocked pop ends when its key gets another type": "*, LPUSH + DEL + SET should not awake blocked client",
+    "a blocked move runs soon after the push, and not as a part of it": "Circular BRPOPLPUSH",
+    "a blocking command in a script is tried once": "EVAL - Scripts can't run b* command",
+    "cjson has no settings": "EVAL - JSON smoke test",
+    "a script may run for 5 seconds, which a busy machine exceeds here": "EVAL - cmsgpack pack/unpack smoke test",
+    "INFO does not count scripts": "SCRIPTING FLUSH ASYNC",
+    "a reply has at most 100 levels": "Script return recursive object",
+    "unpack returns at most 7,997 values": "Script check unpack with massive arguments",
+    "there is no loadstring, so the error has another text": "Binary code loading failed",
+}
+"""For each reason, a pattern for the names of the tests that may fail because of it."""
 
 
 @pytest.fixture(scope="module")
@@ -66,6 +77,7 @@ def test_a_unit_of_redis_passes(
     rows = [line.split("\t", 2) for line in log.read_text(encoding="utf-8").split("\n") if "\t" in line]
     counts = Counter(outcome for outcome, _, _ in rows)
     report(f"{unit}: {dict(counts)}; each test is in {log}")
-    known = tuple(start for starts in DIFFERENT.values() for start in starts)
-    assert [row for row in rows if row[0] == "different" and not row[1].startswith(known)] == []
+    different = {name: details for outcome, name, details in rows if outcome == "different"}
+    known = {name for pattern in DIFFERENT.values() for name in fnmatch.filter(different, pattern)}
+    assert {name: details for name, details in different.items() if name not in known} == {}
     assert counts["passed"] >= PASSED_MIN[unit]

@@ -25,7 +25,18 @@ from typing import Final, Self, TypeAlias
 
 from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.gateway.lua.shebang import split_shebang
-from gimmal.gateway.resp import REPLY_BYTES_MAX, Boolean, Pairs, Reply, ReplyError, Unordered, encode, read_request
+from gimmal.gateway.resp import (
+    REPLY_BYTES_MAX,
+    BigNumber,
+    Boolean,
+    Pairs,
+    Reply,
+    ReplyError,
+    Unordered,
+    Verbatim,
+    encode,
+    read_request,
+)
 from gimmal.security.escaping import escaped
 
 Call: TypeAlias = Callable[[list[bytes], int], Awaitable[Reply]]
@@ -235,6 +246,10 @@ def _reply(items: Iterator[bytes]) -> Reply:
             return float(value)
         case b"#":
             return Boolean(value == b"t")
+        case b"(":
+            return BigNumber(_text(value).encode())
+        case b"=":
+            return Verbatim(value)
         case b"+":
             return _text(value)
         case b"-":

@@ -94,8 +94,6 @@ local function add_reply(items, value, depth)
   local kind, at = type(value), #items + 1
   if depth > REPLY_DEPTH_MAX then abort(TOO_DEEP) end
   local verbatim = field(value, "verbatim_string", "table")
-  local text = field(value, "big_number", "string")
-    or field(verbatim, "format", "string") and field(verbatim, "string", "string")
   if kind == "string" then
     items[at] = "$" .. value
   elseif kind == "number" then
@@ -110,8 +108,10 @@ local function add_reply(items, value, depth)
     items[at] = "+" .. value.ok
   elseif field(value, "double", "number") then
     items[at] = format(",%.17g", value.double)
-  elseif text then
-    items[at] = "$" .. text
+  elseif field(value, "big_number", "string") then
+    items[at] = "(" .. value.big_number
+  elseif field(verbatim, "format", "string") and field(verbatim, "string", "string") then
+    items[at] = format("=%-3.3s:", verbatim.format) .. verbatim.string
   else
     local map, set, count = field(value, "map", "table"), field(value, "set", "table"), 0
     local function add(item)

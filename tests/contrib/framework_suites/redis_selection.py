@@ -21,6 +21,8 @@ SKIPPED = {
     "needs CONFIG, ACL or CLIENT KILL": r"test_auth$|errorstat|ConnectionKilled|redacts_credentials",
     "needs statistics in INFO": r"info_multi_sections",
     "needs 100 commands, or subcommands of COMMAND": r"test_command(_count|_docs|_list|_getkeys\w*)?$",
+    "needs filters of CLIENT LIST": r"test_client_list_(types_not_replica|replica|client_id)$",
+    "needs MONITOR": r"test_watch_(exec_no|reset)_unwatch$",
     "needs PUBSUB": r"TestPubSubSubcommands|numsub",
     "uses no server": r"MetricsRecording|RetryChecker|RedisDown|TestClusterPubSub|test_cluster_(info|keyslot)",
 }

@@ -49,6 +49,8 @@ return {ok='two\r\nlines'}
 return {err='MINE two\nlines'}
 return {1, {err='inner'}, {ok=1}}
 return {double=1.5}
+return {{big_number='12345678901234567890123'}, {big_number='1\r\n2'}}
+return {{verbatim_string={format='txt', string='a\nb'}}, {verbatim_string={format='md', string=''}}}
 return {map={a=1}}
 return {map={[{1}]={2}}}
 return {set={a=true}}
