@@ -1,4 +1,4 @@
-"""The settings of a gateway. Its clients have the permissions of its key, so it is not reachable by accident."""
+"""The settings of a gateway. Its clients have the permissions of its key file, so it is not open by accident."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -30,8 +30,8 @@ class Settings:
             raise ConfigError("cannot use the password: it needs 16 to 512 bytes; make one with `openssl rand -hex 24`")
         if self.has_key and not (self.password or self.is_insecure):
             raise ConfigError(
-                "cannot serve a key without a password: every user of this machine would get its permissions. Use "
-                "--password-file or GIMMAL_REDIS_PASSWORD, or --insecure if all users are trusted"
+                "cannot use credentials without a password: every user of this machine would get their permissions. "
+                "Use --password-file or GIMMAL_REDIS_PASSWORD, or --insecure if all users are trusted"
             )
         if not all(0 < number < DATABASES for number in self.in_one_partition):
             raise ConfigError(f"cannot use --one-partition: it takes a database from 1 to {DATABASES - 1}")

@@ -325,7 +325,7 @@ def test_a_subscriber_is_disconnected_when_its_subscription_fails() -> None:
 @pytest.mark.parametrize(
     ("variable", "options", "error"),
     [
-        ("GIMMAL_KEY", [], "cannot serve a key without a password"),
+        ("GIMMAL_KEY", [], "cannot use credentials without a password"),
         ("GIMMAL_CLUSTER_KEY", ["--insecure"], "only the cluster's key file"),
     ],
 )
