@@ -172,8 +172,8 @@ class AsyncClient(AsyncOperations, ProcessBound):
         The last client of a local store also waits for the store's node to exit, again for at most `timeout` seconds.
 
         Returns:
-            True if all handlers have finished. False if not, if a pop has not ended, or if a submitted message has no
-                reply or has failed with an error that no `flush` has raised.
+            True if all handlers and pops have finished, and every submitted message has a reply. False otherwise, and
+                also if a submitted message has failed with an error that no `flush` has raised.
         """
         limit_s = math.inf if timeout is None else wait_seconds(timeout)
         give_up_at = time.monotonic() + limit_s
