@@ -8,6 +8,8 @@ or a COMMIT that holds locks elsewhere, waits for one transaction and not for al
 after which its transaction could not finish. It gets a vote against it then, and takes no lock.
 
 A write also waits for the `Reservations` of others. A RESERVE waits as a PREPARE does, and in the same queue.
+On a busy key one reservation follows another, so an operation that needs two such keys would never find both free.
+Therefore each partition *favours* the most urgent of these operations: a RESERVE for one of its keys queues behind it.
 """
 
 import math
@@ -22,7 +24,7 @@ from gimmal.node.transactions.reservations import Reservations
 from gimmal.replication.replica import Replica
 from gimmal.store.transactions.commands import PREPARE, vote_against
 from gimmal.store.transactions.reservations import RESERVE
-from gimmal.store.transactions.state import LOCKED, Lock, first_locked, locks_of
+from gimmal.store.transactions.state import LOCKED, Lock, first_locked, locks_needed_by, locks_of
 from gimmal.types import Command, Operation
 from gimmal.wire.messages import Refusal
 
@@ -34,6 +36,15 @@ class Claims(NamedTuple):
 
     locks: dict[Lock, bytes]
     entries: deque[tuple[int, list[Lock]]]
+
+
+class _Favoured(NamedTuple):
+    """An operation that needs several `locks`, and is in the queue of one of them."""
+
+    caller: Caller
+    number: int
+    locks: set[Lock]
+    waits_for: Lock
 
 
 class LockWaits:
@@ -48,6 +59,7 @@ class LockWaits:
         self._purgatory = leadership.purgatory
         self._replies = leadership.replies
         self._released: deque[tuple[int, Lock]] = deque()  # (partition, lock) for which operations wait
+        self._favoured: dict[int, _Favoured] = {}  # by partition
 
     def delays_read(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
         """Return whether a read is answered later, or was refused. One that accepts stale data never is."""
@@ -64,7 +76,7 @@ class LockWaits:
         if lock is None or replica.engine.sessions.is_over(session, number):  # a retry needs only its reply
             return False
         if may_wait(command):
-            self._delay(lock, caller, operation)
+            self._delay_and_favour(lock, caller, operation)
         else:
             self._vote_locked(lock, caller, operation)
         return True
@@ -82,15 +94,38 @@ class LockWaits:
     def reserve(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Execute a RESERVE, now or when its keys are free."""
         number, partition, _, _, _, command = operation
-        _, token, _, hold_ms = command
+        _, token, keys, hold_ms = command
         if not hold_ms:
             self.end_reservation(partition, token)
             self._replies.add(caller.peer, number, result=False)
             self.resume_released()
         elif (lock := self._first_taken(replica, command)) is not None:
+            self._delay_and_favour(lock, caller, operation)
+        elif (lock := self._gives_way_at(partition, caller, keys)) is not None:
             self._delay(lock, caller, operation)
         else:
             self.reservations.add(replica, caller, operation)
+
+    def _more_urgent(self, partition: int, caller: Caller) -> _Favoured | None:
+        """Return the favoured operation if it still waits, and times out no later than those of a caller."""
+        favoured = self._favoured.get(partition)
+        if favoured is not None and self._leadership.now.seconds < favoured.caller.deadline_s <= caller.deadline_s:
+            return favoured
+        return None
+
+    def _gives_way_at(self, partition: int, caller: Caller, keys: Iterable[Lock]) -> Lock | None:
+        """Return the lock in whose queue a RESERVE has to wait, although its keys are free; or None."""
+        favoured = self._more_urgent(partition, caller)
+        if favoured is None or favoured.locks.isdisjoint(keys) or not self._is_taken(partition, favoured.waits_for):
+            return None
+        return favoured.waits_for
+
+    def _delay_and_favour(self, lock: Lock, caller: Caller, operation: Operation) -> None:
+        number, partition, _, _, _, command = operation
+        if self._delay(lock, caller, operation) and self._more_urgent(partition, caller) is None:
+            locks = set(locks_needed_by(command))
+            if len(locks) > 1:
+                self._favoured[partition] = _Favoured(caller, number, locks, lock)
 
     def end_reservation(self, partition: int, token: bytes) -> None:
         """End a reservation, if there is one. `resume_released` continues the operations that wait for its keys."""
@@ -107,7 +142,8 @@ class LockWaits:
         claims = self.claims.get(replica.partition)
         return len(replica.engine.locks) + (0 if claims is None else len(claims.locks))
 
-    def _delay(self, lock: Lock, caller: Caller, operation: Operation) -> None:
+    def _delay(self, lock: Lock, caller: Caller, operation: Operation) -> bool:
+        """Return whether an operation waits for a lock now. If not, it was refused."""
         number, partition, _, _, _, command = operation
         now_s = self._leadership.now.seconds
         if command[0] in (PREPARE, RESERVE):  # a second copy could take the lock after the first has got its vote
@@ -118,6 +154,7 @@ class LockWaits:
         if not is_delayed:
             text = "too many operations wait for the locks of transactions"
             self._replies.refuse(caller.peer, number, Refusal.OVERLOADED, text)
+        return is_delayed
 
     def _vote_locked(self, lock: object, caller: Caller, operation: Operation) -> None:
         """Answer a PREPARE with the step that needs a lock, or a RESERVE with False."""
@@ -189,6 +226,9 @@ class LockWaits:
                 self._released.popleft()
                 continue
             delayed = self._purgatory.pop(condition)
+            favoured = self._favoured.get(partition)
+            if favoured is not None and favoured.caller is delayed.caller and favoured.number == delayed.operation[0]:
+                del self._favoured[partition]
             if self._leadership.now.seconds < delayed.caller.deadline_s:
                 yield Resumed(delayed.caller, delayed.operation)
             elif is_to_take(condition):
@@ -203,6 +243,7 @@ class LockWaits:
     def on_not_led(self, partition: int) -> None:
         """Refuse the operations that wait in a partition that is not served any more."""
         self.claims.pop(partition, None)
+        self._favoured.pop(partition, None)
         self.reservations.on_not_led(partition)
         conditions = [one for one in self._purgatory.waiting if isinstance(one, tuple) and one[0] == partition]
         for condition in conditions:

@@ -11,7 +11,7 @@ from gimmal.node.clients import Caller
 from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
 from gimmal.store.transactions.reservations import RESERVE, TOKEN_BYTES
-from gimmal.store.transactions.state import Lock, locks_of
+from gimmal.store.transactions.state import Lock, locks_needed_by
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -42,9 +42,8 @@ class Reservations:
 
     def first_reserved(self, partition: int, command: Command) -> Lock | None:
         """Return the first key of a command that is reserved for another transaction, or None."""
-        has_steps = COMMANDS[command[0]].has_steps
-        own = command[1][:TOKEN_BYTES] if has_steps or command[0] == RESERVE else None
-        for lock in locks_of(command[-1] if has_steps else (command,)):
+        own = command[1][:TOKEN_BYTES] if COMMANDS[command[0]].has_steps or command[0] == RESERVE else None
+        for lock in locks_needed_by(command):
             if self.tokens.get((partition, lock), own) != own:
                 return lock
         return None
@@ -66,7 +65,8 @@ class Reservations:
             self._held[place] = self._unanswered[place] = reservation
             self.tokens.update([((partition, key), token) for key in reservation.keys])
             self.check_at_s = min(self.check_at_s, until_s)
-            self.answer_ready()
+            if replica.commit >= reservation.after_seq:  # `answer_ready` would take quadratic time in a burst
+                self._answer(place, is_reserved=True)
 
     def answer_ready(self) -> None:
         """Confirm the reservations whose earlier writes have committed."""

@@ -159,12 +159,17 @@ def locks_of(commands: Steps) -> list[Lock]:
     return locks
 
 
+def locks_needed_by(command: Command) -> list[Lock]:
+    """Return the locks that a command needs, or that its steps need."""
+    return locks_of(command[-1] if COMMANDS[command[0]].has_steps else (command,))
+
+
 def first_locked(locks: Mapping[Lock, bytes], command: Command) -> Lock | None:
     """Return the first of `locks` that a command needs, or None. A transaction does not wait for itself."""
     if command[0] == kv.DELETE_PREFIX:
         return next((lock for lock in locks if type(lock) is bytes and lock.startswith(command[1])), None)
-    own, commands = (command[1], command[-1]) if COMMANDS[command[0]].has_steps else (None, (command,))
-    for lock in locks_of(commands):
+    own = command[1] if COMMANDS[command[0]].has_steps else None
+    for lock in locks_needed_by(command):
         if locks.get(lock, own) != own:
             return lock
     return None

@@ -19,6 +19,7 @@ from gimmal.node.leader.purgatory import GROUP_WORK, TO_TAKE, Purgatory
 from gimmal.node.transactions import leader, lock_waits
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.node.transactions.lock_waits import LockWaits
+from gimmal.node.transactions.reservations import Reservations
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.security.access import Client
 from gimmal.store import changes, engine, memory
@@ -42,6 +43,7 @@ from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.node.transactions import test_commit_order as order
 from tests.unit.node.transactions import test_draining as draining
 from tests.unit.node.transactions import test_overload as overload
+from tests.unit.node.transactions import test_reservations as reserving
 from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_protocol as protocol
 from tests.unit.security import test_access as access
@@ -200,6 +202,10 @@ def _counting_from_zero(original: Any) -> Any:
 
 def _without_votes(original: Any) -> Any:
     return lambda waits: setattr(waits, "check_at_s", math.inf)
+
+
+def _without_expiry(original: Any) -> Any:
+    return lambda reservations: original(reservations)[:0]
 
 
 def _declining_without_session(original: Any) -> Any:
@@ -551,6 +557,39 @@ TRANSACTIONS: Final = (
         "DECLINE is outside the session",
         (ReplicaManager, "propose", _declining_without_session),
         draining.test_a_late_copy_of_a_declined_commit_is_not_applied,
+    ),
+    of_test(
+        "writes ignore reservations",
+        (Reservations, "first_reserved", always(None)),
+        reserving.test_only_its_holder_writes_a_reserved_key,
+    ),
+    of_test(
+        "a commit keeps its reservation",
+        (LockWaits, "end_reservation", always(None)),
+        reserving.test_only_its_holder_writes_a_reserved_key,
+    ),
+    of_test(
+        "reservations never expire",
+        (Reservations, "take_expired", _without_expiry),
+        reserving.test_reservations_take_turns_after_the_waiting_writes,
+        end="expiry",
+    ),
+    of_test(
+        "reservations overtake a write to several keys",
+        (LockWaits, "_gives_way_at", always(None)),
+        reserving.test_two_busy_keys_do_not_starve_what_needs_both,
+        waiter="commit",
+    ),
+    of_test(
+        "reservations overtake one of several keys",
+        (LockWaits, "_gives_way_at", always(None)),
+        reserving.test_two_busy_keys_do_not_starve_what_needs_both,
+        waiter="reservation",
+    ),
+    of_test(
+        "validation compares only versions",
+        (RecentKeys, "may_have", always(False)),
+        reserving.test_validation_notices_a_key_that_was_created_and_deleted,
     ),
     of_test(
         "a full disk accepts all transactions",

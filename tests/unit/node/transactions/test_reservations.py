@@ -96,6 +96,20 @@ def test_a_reservation_begins_after_earlier_writes_and_locks(world: QueueWorld, 
     assert taking.is_done
 
 
+@pytest.mark.parametrize("waiter", ["commit", "reservation"])
+def test_two_busy_keys_do_not_starve_what_needs_both(world: QueueWorld, client: QueueClient, waiter: str) -> None:
+    keys = "{a}1", "{a}2"
+    queues = [[reserved(client, key) for _ in range(2)] for key in keys]
+    both = Steps(world.client()).incr(*keys).commit() if waiter == "commit" else reserved(client, *keys)[1]
+    for _ in range(4):
+        for key, queue in zip(keys, queues, strict=True):
+            queue.append(reserved(client, key))
+            for holder in [one for one in queue if one[1].is_done]:
+                queue.remove(holder)
+                start(client, holder[0].release())
+    assert both.is_done
+
+
 def test_a_node_reserves_a_limited_number_of_keys(world: QueueWorld, client: QueueClient) -> None:
     with changed(((limits, "RESERVED_KEYS_MAX", lambda _: 1),)):
         assert reserved(client, "{a}1", "{a}2")[1].is_done
