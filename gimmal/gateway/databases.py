@@ -27,7 +27,7 @@ SCANS_MAX: Final = 128
 PAGE_KEYS_MAX: Final = 1_000
 _CURSOR_MAX: Final = 2**53 - 1  # exact in JavaScript
 _RESERVED: Final = b"redis-db:"
-_LAYOUT_KEY: Final = re.compile(rb"redis-db:\d+:")
+_LAYOUT_KEY: Final = re.compile(rb"redis-db:(\d+):")
 
 
 @dataclass(frozen=True)
@@ -84,6 +84,12 @@ class Database:
             await self.db.delete_prefix(self.prefix)
         else:  # no prefix has only the keys of database 0
             await _delete_where(self.db, lambda key: not key.startswith(_RESERVED))
+
+
+def number_of(key: bytes) -> int:
+    """Return the number of the database of a key that `Database.key_of` has returned."""
+    found = _LAYOUT_KEY.match(key)
+    return 0 if found is None else int(found[1])
 
 
 async def clear_all(db: AsyncClient) -> None:

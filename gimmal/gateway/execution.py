@@ -5,7 +5,6 @@ any other conflict the next attempt first reserves its keys, and other writers t
 """
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Mapping, Sequence
 from random import SystemRandom
 from typing import Any, Final, TypeVar
@@ -16,6 +15,7 @@ from gimmal.client.transactions.commit import PlacedStep, TooManyPartitions
 from gimmal.client.transactions.reservations import Reservation
 from gimmal.client.transactions.stamps import validation
 from gimmal.gateway.connection import Connection
+from gimmal.gateway.databases import number_of
 from gimmal.gateway.layouts import LEASE_S
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Request, Writes
@@ -65,6 +65,9 @@ async def _until_committed(
     contended: dict[bytes, None] = {}
     for attempt in range(_ATTEMPTS_MAX):
         work = Work(connection, is_plain=is_plain, watched=watched)
+        for key in watched:
+            if (await work.database(number_of(key))).name_of(key) is None:
+                return work, NoArray()  # the layout has changed since WATCH, so others write to another key now
         reservation = Reservation(work.commands, contended)
         try:
             if attempt:
@@ -122,11 +125,17 @@ def _over_limit(error: errors.GimmalError, work: Work) -> ReplyError:
 
 
 async def _check_layouts(work: Work) -> None:
-    """End the connection if the layout of a database has changed during a command: its keys are not in use any more."""
+    """End the connection if the layout of a database has changed during a command: its keys are not in use any more.
+
+    A write is not acknowledged either if the layout cannot be read, because other gateways may still reach it.
+    """
     for number, database in work.databases.items():
-        with contextlib.suppress(errors.GimmalError):  # a change needs the same partition as this read
+        try:
             if number and await work.connection.shared.layouts.database(number) != database:
                 work.connection.disconnect(f"the layout of database {number} has changed during a command")
+        except errors.GimmalError as error:
+            if work.written:
+                work.connection.disconnect(f"cannot read the layout of database {number} after a write: {error}")
 
 
 async def _wait(work: Work, blocked: Blocked) -> Reply:

@@ -10,7 +10,8 @@ A gateway uses what it has read for `LEASE_S`, and checks that again after each 
 stores `changing`, waits until all leases have ended, and only then makes sure that the database is empty. So no write
 that was acknowledged is left in the other layout.
 
-Eviction or a Python client can delete the key. A gateway then recognises the layout by the keys of the database.
+Eviction or a Python client can delete the key. A gateway then recognises the layout by most keys of the database. A few
+may be in the other layout: those of writes that arrived after a change, and were not acknowledged.
 """
 
 import asyncio
@@ -59,7 +60,7 @@ class Layouts:
             await asyncio.sleep(_POLL_S)
             return
         was_spread = number in self._leases and self._leases[number][0] == spread
-        if layout is None and not was_spread and await in_one.count():
+        if layout is None and not was_spread and await _has_most_keys(in_one, spread):
             layout = _ONE_PARTITION
             await self._db.set(spread.layout_key, layout, nx=True)
         self._leases[number] = (in_one if layout == _ONE_PARTITION else spread), until
@@ -93,3 +94,8 @@ class Layouts:
             await db.set(key, _ONE_PARTITION, if_version=version)
         else:
             await db.delete(key, if_version=version)
+
+
+async def _has_most_keys(in_one: Database, spread: Database) -> bool:
+    count = await in_one.count()
+    return count > 0 and 2 * count > await spread.count()  # the prefix of `spread` covers both layouts

@@ -27,13 +27,13 @@ from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import Database
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Request, Writes, error_text
-from gimmal.gateway.resp import NoArray, Reply, ReplyError
+from gimmal.gateway.resp import REQUEST_BYTES_MAX, WORD_OVERHEAD_BYTES, NoArray, Reply, ReplyError
 from gimmal.security.escaping import escaped
 from gimmal.store.channels import PUBLISH
 from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS
+from gimmal.wire.commands import COMMANDS, size_of
 
 _T = TypeVar("_T")
 
@@ -50,6 +50,9 @@ _OF_ONE_COMMAND: Final = (
     errors.TooLarge,
 )
 """These are the reply to one command, and the other commands of its block are still applied."""
+
+_REPORT: Final = REPORT, b""
+"""Stands for the step that a commit adds in each partition."""
 
 
 class Work:
@@ -70,17 +73,19 @@ class Work:
         self._is_divided = False
         self._results: list[Any] = []  # of `written`, after the commit
         self._publications: list[Publication] = []
+        self._published_bytes = 0  # by scripts; the messages of a block are bounded by its request
         self._receiver_counts: list[Reply] = []  # of `_publications`, after the commit
         if not is_plain:
             self._isolated().draft.depend_on(watched.values())
 
     # -- for handlers -----------------------------------------------------------------------------------------
 
-    async def database(self) -> Database:
-        """Return the selected database."""
-        if self.database_number not in self.databases:
-            self.databases[self.database_number] = await self.connection.shared.layouts.database(self.database_number)
-        return self.databases[self.database_number]
+    async def database(self, number: int | None = None) -> Database:
+        """Return a database, by default the selected one."""
+        number = self.database_number if number is None else number
+        if number not in self.databases:
+            self.databases[number] = await self.connection.shared.layouts.database(number)
+        return self.databases[number]
 
     def isolate(self) -> None:
         """Make a plain command a transaction. A handler calls this before reads on which its writes depend."""
@@ -100,7 +105,7 @@ class Work:
         if self._view is None:
             assert not self._read_count, "a read before `isolate` would not be checked"
             self._view = View(self.commands, skips_refused=True)
-            self._view.draft.leave_room((REPORT, b""))
+            self._view.draft.leave_room(_REPORT)
         return self._view
 
     # -- commands ---------------------------------------------------------------------------------------------
@@ -144,6 +149,9 @@ class Work:
         """Add an outcome to the commit, and return its reply now, for a script. This reads what that depends on."""
         assert not isinstance(outcome, Blocked), "a script does not block"
         if isinstance(outcome, Publication):
+            self._published_bytes += len(outcome.channel) + len(outcome.message) + WORD_OVERHEAD_BYTES
+            if self._published_bytes > REQUEST_BYTES_MAX:
+                raise TooManyBytes(f"a script may publish at most {REQUEST_BYTES_MAX >> 20} MiB")
             self._publications.append(outcome)
             count: int = await self.connection.run(self.commands.one((PUBLISH, outcome.channel, ())))
             return count
@@ -154,7 +162,9 @@ class Work:
         return outcome.reply_to([await run(view.apply(self.commands.one(command))) for command in outcome.commands])
 
     def _fit(self, commands: Collection[Command]) -> bool:
-        if sum([COMMANDS[command[0]].step_count(command) for command in commands]) >= limits.TRANSACTION_STEPS_MAX:
+        steps = [*commands, _REPORT]
+        step_count = sum([COMMANDS[step[0]].step_count(step) for step in steps])
+        if step_count > limits.TRANSACTION_STEPS_MAX or sum(map(size_of, steps)) > limits.TRANSACTION_BYTES_MAX:
             return len(commands) == 1
         return len({self.commands.part(command)[0] for command in commands}) <= limits.TRANSACTION_PARTITIONS_MAX
 

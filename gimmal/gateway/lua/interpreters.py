@@ -60,19 +60,22 @@ class ScriptAborted(ReplyError):
 class Interpreters:
     """The workers of a gateway. They start on demand, and end with the block of `async with`.
 
-    A script may run for `seconds_max`, without the waits for its commands. It may use `bytes_max` of memory, including
-    its arguments and its garbage.
+    A script may run for `seconds_max` without the waits for its commands, and for `total_seconds_max` with them. It may
+    use `bytes_max` of memory, including its arguments and its garbage.
 
     Raises:
         ConfigError: lupa is not installed.
     """
 
-    def __init__(self, *, seconds_max: float = 5.0, bytes_max: int = 64 * 2**20) -> None:
+    def __init__(
+        self, *, seconds_max: float = 5.0, total_seconds_max: float = 120.0, bytes_max: int = 64 * 2**20
+    ) -> None:
         lupa = importlib.util.find_spec("lupa")
         if lupa is None or lupa.origin is None:
             raise ConfigError("the Redis gateway needs the package lupa for scripts: pip install 'gimmal[redis]'")
         self._arguments = str(Path(lupa.origin).parents[1]), str(bytes_max), str(os.getpid())
         self._seconds_max = seconds_max
+        self._total_seconds_max = total_seconds_max
         self._places = asyncio.Semaphore(WORKERS_MAX)
         self._workers: set[_Worker] = set()
         self._idle: list[_Worker] = []
@@ -112,7 +115,8 @@ class Interpreters:
         async with self._places:
             worker = await self._take()
             try:
-                return await worker.serve([_sha1(text), *request], code, call, self._seconds_max)
+                request = [_sha1(text), *request]
+                return await worker.serve(request, code, call, self._seconds_max, self._total_seconds_max)
             finally:
                 if worker.is_idle:
                     self._idle.append(worker)
@@ -196,10 +200,12 @@ class _Worker:
             except (EOFError, OSError):
                 raise _aborted("its interpreter has died") from None
 
-    async def serve(self, request: Reply, code: bytes, call: Call | None, seconds_max: float) -> Reply:
+    async def serve(
+        self, request: Reply, code: bytes, call: Call | None, seconds_max: float, total_max: float
+    ) -> Reply:
         """Send a request, and answer the messages of the worker until it has the reply."""
         clock = asyncio.get_running_loop().time
-        deadline_s = clock() + seconds_max
+        deadline_s, last_call_s = clock() + seconds_max, clock() + total_max
         self.is_idle = False
         answer, protocol = request, 2
         while True:
@@ -210,6 +216,8 @@ class _Worker:
             match message:
                 case [b"call", version, *words] if call and words:
                     protocol, called_s = 3 if version == b"3" else 2, clock()
+                    if called_s > last_call_s:  # a loop around a slow command would use up its own time only in hours
+                        raise _aborted(f"it ran for more than {total_max:g} s with its commands")
                     try:
                         answer = await call(words, protocol)
                     except BaseException:

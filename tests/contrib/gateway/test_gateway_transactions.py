@@ -1,6 +1,8 @@
 """MULTI, WATCH and scripts are transactions, in both layouts of a database."""
 
 import asyncio
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -12,9 +14,11 @@ import pytest
 import redis
 
 import gimmal
-from gimmal.gateway import dispatch
+from gimmal.gateway import dispatch, execution
 from gimmal.gateway.layouts import Layouts
+from gimmal.store.keys import SET
 from gimmal.testing import LocalCluster
+from gimmal.wire import limits
 from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.talking import assert_replies, connect, exchange, raw, requests
 from tests.integration.waiting import wait_until
@@ -170,6 +174,36 @@ def test_rename_copies_only_what_fits_into_a_transaction(client: Any) -> None:
     assert (client.exists("a"), client.llen("b"), client.ttl("b") > 0) == (0, 990, True)
 
 
+def test_a_plain_command_with_too_many_bytes_for_a_transaction_is_applied_in_parts(client: Any) -> None:
+    values = dict.fromkeys("ab", bytes(limits.TRANSACTION_BYTES_MAX // 2))
+    with pytest.raises(redis.ResponseError, match=r"nothing was applied.*bytes"):
+        client.pipeline().mset(values).execute()
+    assert (client.mset(values), client.exists(*values)) == (True, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("save", "load"), [(["export"], ["import"]), (["backup", "-"], ["restore", "-"])])
+def test_streams_are_saved_with_their_last_ids(save: list[str], load: list[str]) -> None:
+    with LocalCluster(nodes=1, partitions=4) as cluster, gateway(cluster.seeds) as port, connect(port) as client:
+
+        def run(words: list[str], data: bytes) -> bytes:
+            command = [sys.executable, "-m", "gimmal", *words, f"--seeds={cluster.seeds}"]
+            return subprocess.run(command, input=data, stdout=subprocess.PIPE, check=True).stdout
+
+        client.xadd("events", {b"\xff": 1}, id="1-1")
+        client.xadd("events", {"f": "v"})
+        client.xadd("emptied", {"f": "v"}, id="7-7", maxlen=0, approximate=False)
+        entries, saved = client.xrange("events"), run(save, b"")
+        client.flushall()
+        run(load, saved)
+        assert (client.xrange("events"), client.xadd("emptied", {"f": "v"}, id="7-*")) == (entries, b"7-8")
+
+
+def test_the_messages_that_wait_for_the_commit_of_a_script_are_bounded(client: Any) -> None:
+    with pytest.raises(redis.ResponseError, match=r"nothing was applied.*publish at most 16 MiB"):
+        client.eval("local text = ('x'):rep(2^20) for _ = 1, 17 do redis.pcall('publish', 'news', text) end", 0)
+
+
 def test_a_script_at_a_limit_applies_nothing(client: Any) -> None:
     with pytest.raises(redis.ResponseError, match="none of its writes"):
         client.eval("redis.call('set', 'a', 1) local s = 'x' while true do s = s .. s end", 0)
@@ -256,3 +290,31 @@ def test_a_layout_survives_the_loss_of_its_key(cluster: LocalCluster, other_port
     with connect(other_port, db=IN_ONE) as in_one:
         in_one.set("a", 1)
     asyncio.run(check())
+
+
+def test_a_late_write_to_the_other_layout_does_not_bring_it_back(cluster: LocalCluster, client: Any) -> None:
+    async def check() -> None:
+        async with gimmal.connect_async(cluster.seeds, timeout=30) as db:
+            await db.set_many({"redis-db:7:{redis-db:7}late": 1, "redis-db:7:a": 1, "redis-db:7:b": 1})
+            assert not (await Layouts(db).database(7)).is_in_one_partition
+
+    asyncio.run(check())
+
+
+def test_a_key_that_was_watched_in_another_layout_counts_as_changed(port: int, client: Any) -> None:
+    with connect(port, db=8) as one, connect(port, db=8) as other, one.pipeline() as block:
+        block.watch("a")
+        other.execute_command("GIMMAL", "LAYOUT", "ONE-PARTITION")
+        other.set("a", 1)
+        block.multi()
+        with pytest.raises(redis.WatchError):
+            block.set("a", 2).execute()
+        assert other.get("a") == b"1"
+
+
+@pytest.mark.parametrize("has_written", [True, False])
+def test_a_write_is_not_acknowledged_while_its_layout_is_unknown(has_written: bool) -> None:
+    work = mock.Mock(databases={1: mock.Mock()}, written=[(SET,)] * has_written)
+    work.connection.shared.layouts.database.side_effect = gimmal.OperationTimeout("late", maybe_applied=False)
+    asyncio.run(execution._check_layouts(work))
+    assert work.connection.disconnect.called == has_written

@@ -227,6 +227,18 @@ def test_an_endless_script_is_aborted(script: str) -> None:
     asyncio.run(main())
 
 
+def test_an_endless_loop_around_a_slow_command_is_aborted() -> None:
+    async def slowly(*_: object) -> Reply:
+        return await asyncio.sleep(0.05, 1)
+
+    async def main() -> None:
+        async with Interpreters(seconds_max=60, total_seconds_max=0.2) as lua:
+            with pytest.raises(ScriptAborted, match=r"ran for more than 0\.2 s with its commands"):
+                await lua.run(b"for _ = 1, 20 do redis.pcall('a') end", [], [], slowly)
+
+    asyncio.run(main())
+
+
 async def spinning(lua: Interpreters) -> "asyncio.Task[Reply]":
     """Start an endless script, and return when it runs."""
     is_running = asyncio.Event()
