@@ -86,7 +86,7 @@ def _rank(word: str) -> int:
 
 @app.command("type")
 def type_(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
-    """Print what a key holds: hash, set, zset, list, string for any value, or none."""
+    """Print what a key holds: hash, set, zset, list, string (any plain value), or none (no such key)."""
     with connected(seeds, timeout) as client:
         print_result(key, "type", client.type(given(key)), as_json=as_json)
 

@@ -276,7 +276,7 @@ class NodeConfig:
         "node1",
         Parser("NAME", _parse_name),
         "Name of the node in the cluster.",
-        unset="as in --data-dir, else its host; node1 on loopback",
+        unset="the stored name, else its host; node1 on loopback",
     )
     join: tuple[str, ...] = setting(
         (),
@@ -288,7 +288,7 @@ class NodeConfig:
         None, _COUNT, "Wait for this many nodes before forming a new cluster. Implies --bootstrap.", unset="1"
     )
     bootstrap: bool | None = setting(
-        None, _SWITCH, "Form a new cluster if no node in --join has one.", unset="with --expect, or without --join"
+        None, _SWITCH, "Form a new cluster if no node in --join has one.", unset="yes if --expect or no --join"
     )
     cluster_key_file: Path | None = setting(
         None,
@@ -297,7 +297,7 @@ class NodeConfig:
         heading="Security",
     )
     access_file: Path | None = setting(
-        None, _FILE, "File that lists the clients and their permissions.", unset="only the cluster's key file"
+        None, _FILE, "File that lists the clients and their permissions.", unset="only the cluster key gets in"
     )
     insecure: bool = setting(False, _SWITCH, "Run without a key file even though other machines can reach this node.")
     data_dir: Path | None = setting(

@@ -44,9 +44,9 @@ def recover(
 ) -> int:
     """List partitions that have lost all complete replicas, or accept the loss.
 
-    This happens when their in-sync replicas have restarted without data, have not all returned, or were given up with
-    `gimmal forget`. With --accept-loss, each partition continues from the live replica that has the most writes, which
-    may be empty.
+    A partition is listed if the nodes with its in-sync replicas have restarted without data or were removed with
+    `gimmal forget`, or if only some of them are back after a failure. With --accept-loss, each partition continues from
+    the live replica that has the most writes, which may be empty.
 
     Exits with status 0 if nothing is left to do: no partition waits for a failed node or for your decision, no replica
     has diverged, and no node is shut out.

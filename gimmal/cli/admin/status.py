@@ -72,7 +72,7 @@ def status(
     and what you can do. With --watch and --json, each report is one line.
 
     The exit status is 0 if all data can be read and written, even if a node is down. Otherwise it is 1. It is also 1
-    if replicas have diverged, a node is shut out with its replicas, or a node of another cluster replied.
+    if replicas have diverged, a node that has data cannot rejoin (is shut out), or a node of another cluster replied.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415

@@ -38,10 +38,10 @@ def export(
 
 @app.command("import")
 def import_(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
-    """Set the keys of JSON lines from standard input, as `gimmal export` prints them.
+    """Load keys from standard input, in the format that `gimmal export` prints.
 
-    Existing keys are replaced; for a collection this takes several writes. After an
-    error, keys of earlier lines may be set: repeat the command with all lines.
+    Existing keys are replaced; for a collection this takes several writes. If the command fails, it may already have
+    set some of the keys. Run it again with the whole input.
     """
     import asyncio  # noqa: PLC0415 - see gimmal.cli
 
