@@ -569,6 +569,11 @@ TRANSACTIONS: Final = (
         reserving.test_only_its_holder_writes_a_reserved_key,
     ),
     of_test(
+        "a reservation outlasts its leader",
+        (Reservations, "on_not_led", always(None)),
+        reserving.test_a_reservation_ends_with_its_leader,
+    ),
+    of_test(
         "reservations never expire",
         (Reservations, "take_expired", _without_expiry),
         reserving.test_reservations_take_turns_after_the_waiting_writes,

@@ -19,7 +19,8 @@ from tests.changes import changed
 from tests.harness.cluster.fake_network import PEER_DELAY_S
 from tests.harness.cluster.queue_world import QueueClient, QueueWorld, RunningFlow
 from tests.harness.cluster.replicated_network import three_replicas
-from tests.harness.cluster.transactions import Steps, is_settled, keys_in
+from tests.harness.cluster.transactions import Steps, is_settled, keys_in, led_apart
+from tests.unit.node.transactions.test_commit_order import lose_finishes
 from tests.unit.node.transactions.test_overload import lock_for
 
 
@@ -57,6 +58,29 @@ def test_a_commit_returns_each_result_and_skips_refused_writes(world: QueueWorld
     assert isinstance(start(client, commit_with_results(steps, new_id), 0.2).error(), Conflict)
     text = start(client, world.commands.get(low, None, "linearizable")).result()
     assert (text, world.value(high), is_settled(world)) == ("text", 2, True)
+
+
+def test_the_next_leader_of_the_home_returns_the_same_results(world: QueueWorld, client: QueueClient) -> None:
+    low, high = led_apart(world, 2)
+    keys = keys_in(world, low, high)
+    lose_finishes(world, low, 0.7)
+    steps = Steps(client).incr(*keys, keys[1]).draft.key_steps
+    running = start(client, commit_with_results(steps, partial(world.rng.randbytes, ID_BYTES)), 0.2)
+    assert (world.value(keys[1]), running.is_done) == (2, False)
+    world.kill(world.table.partitions[high].leader or "")
+    world.run(3.0)
+    assert (running.result(), list(map(world.value, keys))) == ([1, 1, 2], [1, 2])
+
+
+def test_a_reservation_ends_with_its_leader(world: QueueWorld, client: QueueClient) -> None:
+    low, high = led_apart(world, 2)
+    (key,) = keys_in(world, low)
+    reserved(client, key)
+    write = start(client, world.commands.incr(key, 1))
+    world.become(world.with_leaders({low: world.table.partitions[high].leader or ""}))
+    world.run(0.5)
+    assert write.result() == 1
+    assert not any(core.serving.components.transactions.lock_waits.reservations.tokens for core in world.cores.values())
 
 
 def test_only_its_holder_writes_a_reserved_key(world: QueueWorld, client: QueueClient) -> None:
