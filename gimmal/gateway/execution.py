@@ -133,7 +133,7 @@ async def _check_layouts(work: Work) -> None:
         try:
             if number and await work.connection.shared.layouts.database(number) != database:
                 work.connection.disconnect(f"the layout of database {number} has changed during a command")
-        except errors.GimmalError as error:
+        except (errors.GimmalError, ReplyError) as error:
             if work.written:
                 work.connection.disconnect(f"cannot read the layout of database {number} after a write: {error}")
 

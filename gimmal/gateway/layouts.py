@@ -59,7 +59,10 @@ class Layouts:
         if layout == _CHANGING:
             await asyncio.sleep(_POLL_S)
             return
-        was_spread = number in self._leases and self._leases[number][0] == spread
+        if layout not in (None, _ONE_PARTITION):
+            raise ReplyError(f"ERR the key {spread.layout_key.decode()} holds no layout: remove it with `gimmal del`")
+        # A gateway in steady use has seen each change, so only the others have to count keys.
+        was_spread = self._is_valid(number, time.monotonic() - LEASE_S) and self._leases[number][0] == spread
         if layout is None and not was_spread and await _has_most_keys(in_one, spread):
             layout = _ONE_PARTITION
             await self._db.set(spread.layout_key, layout, nx=True)

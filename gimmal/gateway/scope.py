@@ -285,6 +285,8 @@ def parse(words: list[bytes]) -> Parsed:
     """Return the request in some words. Raises ReplyError unless they fit a command."""
     length = 2 if words[0].upper() in _WITH_SUBCOMMANDS else 1
     name, arguments = b" ".join(words[:length]).upper(), words[length:]
+    if name == b"CLIENT MAINT_NOTIFICATIONS":  # redis-py tries it on each connection, so it is not logged
+        raise ReplyError("ERR unknown subcommand 'MAINT_NOTIFICATIONS'")
     if name not in COMMANDS and name not in BLOCK_COMMANDS:
         raise Unsupported(f"ERR unknown command '{shown(name)}': the gimmal gateway {_lack_of(name)}")
     if len(arguments) not in (COMMANDS[name].argument_counts if name in COMMANDS else [0]):

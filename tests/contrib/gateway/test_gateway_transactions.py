@@ -318,3 +318,9 @@ def test_a_write_is_not_acknowledged_while_its_layout_is_unknown(has_written: bo
     work.connection.shared.layouts.database.side_effect = gimmal.OperationTimeout("late", maybe_applied=False)
     asyncio.run(execution._check_layouts(work))
     assert work.connection.disconnect.called == has_written
+
+
+def test_a_foreign_value_in_the_key_of_a_layout_is_an_error(cluster: LocalCluster, port: int) -> None:
+    with cluster.connect(timeout=30) as db:
+        db.set("redis-db:77:", "something")
+    assert_replies(port, "SELECT 77; GIMMAL LAYOUT ONE-PARTITION", "+OK|-ERR ...holds no layout...")
