@@ -18,10 +18,10 @@ from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import number_of
 from gimmal.gateway.layouts import LEASE_S
 from gimmal.gateway.lua import ScriptAborted
-from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Request, Writes
+from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes
 from gimmal.gateway.resp import REPLY_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported, encode, too_large
 from gimmal.gateway.words import WRONG_TYPE
-from gimmal.gateway.work import OVER_LIMIT, Work
+from gimmal.gateway.work import OVER_LIMIT, Request, Work
 from gimmal.timing.backoff import backoff_s
 
 _T = TypeVar("_T")

@@ -6,15 +6,12 @@ That is why one handler serves a plain command, a block of MULTI and a script, a
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from gimmal import errors
 from gimmal.gateway.resp import Reply, ReplyError
 from gimmal.gateway.words import NOT_AN_INTEGER, WRONG_TYPE
 from gimmal.types import Command
-
-if TYPE_CHECKING:
-    from gimmal.gateway.work import Work
 
 
 @dataclass(frozen=True)
@@ -56,14 +53,11 @@ class Blocked:
     """
 
     keys: Sequence[bytes]
-    attempt: "Request"
+    attempt: "Callable[[Any], Awaitable[Outcome]]"  # a `Request` of `gimmal.gateway.work`
     wait_s: float
 
 
 Outcome: TypeAlias = "Reply | Writes | Publication | Blocked"
-
-Request: TypeAlias = Callable[["Work"], Awaitable[Outcome]]
-"""A handler with its arguments. It may raise a `ReplyError`, or an error of the client."""
 
 
 def then(reply: Reply, *commands: Command) -> Writes:

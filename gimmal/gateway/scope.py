@@ -23,9 +23,9 @@ from gimmal.gateway.handlers import (
     strings,
     topology,
 )
-from gimmal.gateway.outcomes import Outcome, Request
+from gimmal.gateway.outcomes import Outcome
 from gimmal.gateway.resp import Reply, ReplyError, Unsupported, shown
-from gimmal.gateway.work import Work
+from gimmal.gateway.work import Request, Work
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET
 
 # Positions of the keys in a request: first, last, step.

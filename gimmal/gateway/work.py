@@ -8,8 +8,8 @@ Nothing is visible to other clients before `commit`, so an attempt that raises `
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Any, Final, TypeVar
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any, Final, TypeAlias, TypeVar
 
 from gimmal import errors
 from gimmal.client.core.calls import Call
@@ -26,7 +26,7 @@ from gimmal.client.transactions.view import View
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import Database
 from gimmal.gateway.lua import ScriptAborted
-from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Request, Writes, error_text
+from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_text
 from gimmal.gateway.resp import REQUEST_BYTES_MAX, WORD_OVERHEAD_BYTES, NoArray, Reply, ReplyError
 from gimmal.security.escaping import escaped
 from gimmal.store.channels import PUBLISH
@@ -53,6 +53,10 @@ _OF_ONE_COMMAND: Final = (
 
 _REPORT: Final = REPORT, b""
 """Stands for the step that a commit adds in each partition."""
+
+
+Request: TypeAlias = Callable[["Work"], Awaitable[Outcome]]
+"""A handler with its arguments. It may raise a `ReplyError`, or an error of the client."""
 
 
 class Work:

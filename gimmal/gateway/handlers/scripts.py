@@ -4,10 +4,10 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from gimmal.gateway.lua import is_read_only
-from gimmal.gateway.outcomes import Publication, Request, Writes
+from gimmal.gateway.outcomes import Publication, Writes
 from gimmal.gateway.resp import OK, Reply, ReplyError
 from gimmal.gateway.words import integer, options_of
-from gimmal.gateway.work import Work
+from gimmal.gateway.work import Request, Work
 
 Parse: TypeAlias = Callable[[list[bytes]], Request]
 """Returns the request for a command of a script. That raises ReplyError if a script may not send the command."""
