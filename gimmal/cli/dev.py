@@ -1,25 +1,35 @@
-"""`gimmal dev` runs a `LocalCluster` for development, and starts its nodes again when the user kills them."""
+"""`gimmal dev` runs a `LocalCluster` for development, and starts its nodes again when the user kills them.
+
+With `--redis`, the same process is also a gateway, so that its log appears in the terminal.
+"""
 
 import math
 import os
 import signal
+import socket
 import time
+from collections.abc import Callable
+from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from gimmal.cli.app import DEFAULT_ADDRESS, Json, app, counted, print_json, print_problem, print_table, print_text
+from gimmal.cli.redis import LOG_FORMAT, OnePartition
 from gimmal.errors import ConfigError
-from gimmal.node.config import CLUSTER_KEY, load_config, variables_by_setting
+from gimmal.node.config import CLUSTER_KEY, load_config, parse_host, variables_by_setting
+from gimmal.system.endpoints import look_up
 from gimmal.system.signals import stop_signals
 
 if TYPE_CHECKING:
+    from gimmal.gateway.settings import Settings
     from gimmal.testing import LocalCluster
 
 _NODES: Final = 3
 _NODES_MAX: Final = 20
+_REDIS_PORT: Final = 6379
 _LOOKS_EVERY_S: Final = 0.1
 _FILES_OF_ONE_NODE: Final = ("journal", "gimmal.toml")
 _OWN_SETTINGS: Final = ("listen", "data_dir")
@@ -62,6 +72,10 @@ def dev(
             min=0.0, metavar="SECONDS", help="Delay before a killed node is restarted. Use inf to leave it down."
         ),
     ] = 10.0,
+    redis: Annotated[
+        bool, typer.Option("--redis", help=f"Also serve Redis clients, on port {_REDIS_PORT} or else a free one.")
+    ] = False,
+    one_partition: OnePartition = None,
     as_json: Json = False,
 ) -> None:
     """Run a development cluster on this machine until Ctrl-C.
@@ -70,29 +84,82 @@ def dev(
     credentials, because only this machine can reach the nodes. Variables such as GIMMAL_MAX_MEMORY apply to every node.
     """
     from gimmal.testing import LocalCluster  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.testing.places import places_from, taken_address  # noqa: PLC0415
 
+    if one_partition and not redis:
+        raise ConfigError("cannot use --one-partition without --redis: it is an option of the Redis gateway")
     nodes, settings = _node_count(nodes, data_dir), _node_settings()
-    first = listen or DEFAULT_ADDRESS
-    if taken := taken_address(places_from(first, nodes, http=True)):
-        if listen:
-            raise ConfigError(f"cannot listen on {taken}: it is in use or not available. Choose another --listen")
-        print_problem(f"{taken} is in use, so the nodes take other ports: give commands and clients the seeds below")
+    first = _first_address(listen, nodes)
+    gateway = _gateway_settings(listen or DEFAULT_ADDRESS, one_partition or []) if redis else None
     for number in stop_signals():
         signal.signal(number, signal.default_int_handler)
     try:
         with LocalCluster(
             nodes,
-            listen=None if taken else first,
+            listen=first,
             data_dir=data_dir or True,
             http=True,
             network_faults=False,
             **settings,
         ) as cluster:
-            _print_cluster(cluster, data_dir, as_json=as_json)
-            _restart_ended_nodes(cluster, restart_after, as_json=as_json)
+            announce = partial(_print_cluster, cluster, data_dir, as_json=as_json)
+            restarter = _Restarter(cluster, restart_after, as_json=as_json)
+            if gateway:
+                _serve_redis(cluster, gateway, announce, restarter)
+                return
+            announce(None)
+            while True:
+                restarter.look()
     except KeyboardInterrupt:
         pass
+
+
+def _first_address(listen: str | None, nodes: int) -> str | None:
+    """Return the address of the first node, or None if the nodes have to take free ports."""
+    from gimmal.testing.places import places_from, taken_address  # noqa: PLC0415 - see gimmal.cli
+
+    first = listen or DEFAULT_ADDRESS
+    if not (taken := taken_address(places_from(first, nodes, http=True))):
+        return first
+    if listen:
+        raise ConfigError(f"cannot listen on {taken}: it is in use or not available. Choose another --listen")
+    print_problem(f"{taken} is in use, so the nodes take other ports: give commands and clients the seeds below")
+    return None
+
+
+def _gateway_settings(first_node: str, in_one_partition: list[int]) -> "Settings":
+    """Return the settings of a gateway on the host of the nodes. Raise ConfigError if it could not start."""
+    from gimmal.gateway.lua.interpreters import find_lupa  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.gateway.settings import Settings  # noqa: PLC0415
+
+    find_lupa()
+    host, _ = parse_host(first_node)
+    port, (endpoint, *_) = _REDIS_PORT, look_up(f"{host}:{_REDIS_PORT}")
+    try:
+        socket.create_server(endpoint.address, family=endpoint.family).close()
+    except OSError:
+        with socket.create_server((endpoint.address[0], 0), family=endpoint.family) as free:
+            port = free.getsockname()[1]
+        print_problem(f"{endpoint} is in use, so the gateway takes another port: give Redis clients the URL below")
+    return Settings(listen=f"{host}:{port}", in_one_partition=in_one_partition)
+
+
+def _serve_redis(
+    cluster: "LocalCluster", settings: "Settings", on_ready: Callable[[str], None], restarter: "_Restarter"
+) -> None:
+    """Be the gateway, and restart nodes meanwhile, until a signal stops the gateway."""
+    import asyncio  # noqa: PLC0415 - see gimmal.cli
+    import logging  # noqa: PLC0415
+
+    from gimmal.gateway.server import run_gateway  # noqa: PLC0415
+
+    async def serve() -> None:
+        gateway = asyncio.create_task(run_gateway(cluster.connect_async(), settings, on_ready))
+        while not gateway.done():
+            await asyncio.to_thread(restarter.look)
+        await gateway
+
+    logging.basicConfig(format=LOG_FORMAT)
+    asyncio.run(serve())
 
 
 def _node_settings() -> dict[str, Any]:
@@ -129,38 +196,49 @@ def _node_count(wanted: int | None, data_dir: Path | None) -> int:
     return wanted or stored or _NODES
 
 
-def _print_cluster(cluster: "LocalCluster", data_dir: Path | None, *, as_json: bool) -> None:
+def _print_cluster(cluster: "LocalCluster", data_dir: Path | None, gateway: str | None, *, as_json: bool) -> None:
+    redis_url = gateway and f"redis://{gateway}/1"
     rows = [(name, cluster.addresses[name], cluster.urls[name], pid) for name, pid in cluster.pids.items()]
     if as_json:
         nodes = [dict(zip(("name", "address", "url", "pid"), row, strict=True)) for row in rows]
-        print_json({"seeds": cluster.seeds, "nodes": nodes})
+        print_json({"seeds": cluster.seeds, "nodes": nodes} | ({"redis": redis_url} if redis_url else {}))
         return
     print_table([("node", "client address", "live page", "process id"), *(tuple(map(str, row)) for row in rows)])
     print_text(f"seeds: {cluster.seeds}")
+    if redis_url:
+        print_text(f"for Redis clients: {redis_url}")
     if len(rows) >= _NODES:
         print_text(f"to watch a failover: kill -9 {rows[-1][-1]}")
     print_text(f"Ctrl-C stops the cluster; {f'its data stays in {data_dir}' if data_dir else 'its data is deleted'}")
 
 
-def _restart_ended_nodes(cluster: "LocalCluster", after_s: float, *, as_json: bool) -> NoReturn:
-    """Report each node that ends, and start it again."""
+class _Restarter:
+    """Reports each node that ends, and starts it again."""
 
-    def report(name: str, pid: int | None, text: str) -> None:
-        if as_json:
-            print_json({"name": name, "pid": pid})
-        else:
-            print_text(f"{name} {text}")
+    def __init__(self, cluster: "LocalCluster", after_s: float, *, as_json: bool) -> None:
+        self._cluster = cluster
+        self._after_s = after_s
+        self._as_json = as_json
+        self._starts_at: dict[str, float] = {}
 
-    starts_at: dict[str, float] = {}
-    while True:
+    def look(self) -> None:
+        """Wait a moment, and then handle the nodes that have ended or are due to start."""
+        cluster, after_s, starts_at = self._cluster, self._after_s, self._starts_at
         time.sleep(_LOOKS_EVERY_S)
         for name in sorted({*cluster.names} - {*cluster.pids, *starts_at}):
             starts_at[name] = time.monotonic() + after_s
-            report(name, None, "has exited" + (f"; it starts again in {after_s:g} s" if after_s < math.inf else ""))
+            plan = f"; it starts again in {after_s:g} s" if after_s < math.inf else ""
+            self._report(name, None, f"has exited{plan}")
             if (last := cluster.log_tail(name).rpartition("\n")[2]) and not last[0].isdigit():
                 print_problem(f"{name}: {last}")  # log lines begin with their date, the error of a command does not
         for name in [name for name, at in starts_at.items() if at <= time.monotonic()]:
             del starts_at[name]
             cluster.restart(name)
             if pid := cluster.pids.get(name):
-                report(name, pid, f"was started again: process id {pid}")
+                self._report(name, pid, f"was started again: process id {pid}")
+
+    def _report(self, name: str, pid: int | None, text: str) -> None:
+        if self._as_json:
+            print_json({"name": name, "pid": pid})
+        else:
+            print_text(f"{name} {text}")

@@ -3,7 +3,7 @@
 import os
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -14,6 +14,15 @@ from gimmal.errors import ConfigError
 
 if TYPE_CHECKING:
     from gimmal.security.key_pairs import ClientKey
+
+OnePartition = Annotated[
+    list[int] | None,
+    typer.Option(
+        metavar="DATABASE",
+        help="Keep this Redis database in one partition, for fast and large transactions. Repeat for each.",
+    ),
+]
+LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
 @app.command()
@@ -35,13 +44,7 @@ def redis(
             help="The address of a node's gateway, for CLUSTER SLOTS. Repeat it for each node.",
         ),
     ] = None,
-    one_partition: Annotated[
-        list[int] | None,
-        typer.Option(
-            metavar="DATABASE",
-            help="Keep this database in one partition, for fast and large transactions. Repeat for each.",
-        ),
-    ] = None,
+    one_partition: OnePartition = None,
     max_clients: Annotated[
         int, typer.Option(min=1, metavar="NUMBER", help="Maximum number of open connections.")
     ] = 1_000,
@@ -84,7 +87,7 @@ def redis(
         in_one_partition=one_partition or (),
     )
     print_address = partial(_print_address, as_json=as_json)
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logging.basicConfig(format=LOG_FORMAT)
     asyncio.run(run_gateway(gimmal.connect_async(seeds, timeout=timeout, key=key or NO_KEY), settings, print_address))
 
 

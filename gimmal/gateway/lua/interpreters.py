@@ -57,6 +57,14 @@ class ScriptAborted(ReplyError):
     """A script has exceeded a limit, or its worker has died. The caller applies none of its writes."""
 
 
+def find_lupa() -> Path:
+    """Return the directory in which lupa is installed, without importing it. Raises ConfigError if there is none."""
+    lupa = importlib.util.find_spec("lupa")
+    if lupa is None or lupa.origin is None:
+        raise ConfigError("the Redis gateway needs the package lupa for scripts: pip install 'gimmal[redis]'")
+    return Path(lupa.origin).parents[1]
+
+
 class Interpreters:
     """The workers of a gateway. They start on demand, and end with the block of `async with`.
 
@@ -70,10 +78,7 @@ class Interpreters:
     def __init__(
         self, *, seconds_max: float = 5.0, total_seconds_max: float = 120.0, bytes_max: int = 64 * 2**20
     ) -> None:
-        lupa = importlib.util.find_spec("lupa")
-        if lupa is None or lupa.origin is None:
-            raise ConfigError("the Redis gateway needs the package lupa for scripts: pip install 'gimmal[redis]'")
-        self._arguments = str(Path(lupa.origin).parents[1]), str(bytes_max), str(os.getpid())
+        self._arguments = str(find_lupa()), str(bytes_max), str(os.getpid())
         self._seconds_max = seconds_max
         self._total_seconds_max = total_seconds_max
         self._places = asyncio.Semaphore(WORKERS_MAX)

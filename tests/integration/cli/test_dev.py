@@ -13,6 +13,7 @@ from typing import Any
 from urllib.request import urlopen
 
 import pytest
+import redis
 
 import gimmal
 from gimmal.cli import main
@@ -97,10 +98,47 @@ def test_the_nodes_have_the_settings_of_the_environment_and_start_again_after_a_
             assert process.wait(PATIENCE_S) == 0
 
 
+@pytest.mark.slow
+def test_redis_clients_are_served_while_a_killed_node_returns() -> None:
+    host = unused_host()
+    with dev("--json", "--redis", "--one-partition=1", "--listen", host, "--restart-after=0") as process:
+        started = next_event(process)
+        assert started["redis"] == f"redis://{host}:6379/1"
+        with redis.Redis.from_url(started["redis"], socket_timeout=PATIENCE_S) as client:
+            assert client.execute_command("GIMMAL", "LAYOUT") == b"ONE-PARTITION"
+            assert client.eval("return redis.call('incr', 'visits')", 0) == 1
+            os.kill(started["nodes"][0]["pid"], signal.SIGKILL)
+            assert [next_event(process)["name"], next_event(process)["name"]] == ["n1", "n1"]
+            assert client.get("visits") == b"1"
+        process.send_signal(signal.SIGINT)
+        assert process.wait(PATIENCE_S) == 0
+    assert not any(state_of(node["pid"]) for node in started["nodes"])
+
+
+@pytest.mark.slow
+def test_the_gateway_takes_another_port_beside_a_redis_server() -> None:
+    host = unused_host()
+    with socket.create_server((host, 6379)), dev("--redis", "--nodes=1", "--listen", host) as process:
+        url = [next_line(process) for _ in range(4)][-1].removeprefix("for Redis clients: ").strip()
+        assert ":6379/" not in url
+        with redis.Redis.from_url(url, socket_timeout=PATIENCE_S) as client:
+            assert client.set("greeting", "hello")
+
+
+def test_the_gateway_names_its_extra_before_a_node_starts(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setitem(sys.modules, "lupa", None)
+    monkeypatch.setattr("gimmal.testing.LocalCluster", None)
+    assert main(["dev", "--redis"]) == 2
+    assert "pip install 'gimmal[redis]'" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("variable", "message"),
     [
         ("GIMMAL_CLUSTER_KEY_FILE", "cannot apply GIMMAL_CLUSTER_KEY_FILE"),
+        ("GIMMAL_REDIS_PASSWORD", "cannot apply GIMMAL_REDIS_PASSWORD"),
         ("GIMMAL_CONFIG", "cannot apply GIMMAL_CONFIG"),
         ("GIMMAL_MAX_MEMROY", "cannot apply GIMMAL_MAX_MEMROY"),
         ("GIMMAL_FSYNC", "as GIMMAL_FSYNC cannot be 'some'"),
@@ -126,6 +164,8 @@ def default_port_in_use() -> Iterator[None]:
     ("words", "message"),
     [
         ("--listen 0.0.0.0", "it is not a loopback address"),
+        ("--one-partition 1", "cannot use --one-partition without --redis"),
+        ("--redis --one-partition 0", "it takes a database from 1 to 255"),
         ("--listen 7700", "expected HOST or HOST:PORT"),
         ("--listen 127.0.0.1:65520", "3 nodes need ports up to 65543"),
         ("--listen {taken}", "cannot listen on {taken}: it is in use"),
