@@ -1,9 +1,10 @@
-"""Runs the suites about workers, keys, queues, structures, channels, production, storage and security."""
+"""Runs the suites about workers, keys, queues, structures, channels, production, storage, security and the gateway."""
 
 import sys
 
 from benchmarks import production, security, storage, structures
 from benchmarks.channels import rows as channels
+from benchmarks.gateway import rows as gateway
 from benchmarks.harness.command import main
 from benchmarks.keys import rows as keys
 from benchmarks.queues import rows as queues
@@ -11,4 +12,4 @@ from benchmarks.workers import rows as workers
 
 if __name__ == "__main__":
     default = [workers.SUITE, keys.SUITE, queues.SUITE, structures.SUITE, channels.SUITE, production.SUITE]
-    sys.exit(main(default, further=[storage.SUITE, security.SUITE]))
+    sys.exit(main(default, further=[storage.SUITE, security.SUITE, gateway.SUITE]))

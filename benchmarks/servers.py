@@ -4,6 +4,7 @@ import os
 import secrets
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Hashable, Mapping, Sequence
 from contextlib import ExitStack
@@ -92,6 +93,20 @@ class Gimmal:
         stack.enter_context(cluster)
         key = f"/?key={cluster.new_key('bench', **PERMISSIONS[self.access])}" if self.access in PERMISSIONS else ""
         return Servers(list(cluster.pids.values()), url=f"gimmal://{cluster.seeds}{key}")
+
+
+@dataclass(frozen=True)
+class Gateway:
+    """A Redis gateway in front of three nodes with disks. Its URL names a database in one partition."""
+
+    def start(self, stack: ExitStack) -> Servers:
+        """Start the nodes and the gateway."""
+        nodes = Gimmal(fsync="always").start(stack)
+        (port,) = free_ports(1)
+        options = {"seeds": nodes.url, "listen": f"{LOOPBACK}:{port}", "one-partition": 1}
+        pid = spawn(stack, [sys.executable, "-m", "gimmal", "redis", *_flags(options)])
+        wait_for_ports(port)
+        return Servers([*nodes.pids, pid], [port], f"redis://{LOOPBACK}:{port}/1")
 
 
 def _redis_command(stack: ExitStack, port: int, settings: Mapping[str, object]) -> list[str]:

@@ -87,6 +87,7 @@ class Sender(NamedTuple):
     tasks: Any
     board: Board
     worker_pid: int
+    processes: int = PROCESSES
 
 
 async def connect_celery(session: Session, **transport_options: object) -> Sender:
@@ -108,7 +109,7 @@ class TaskLoad(Counted):
 
     async def open(self, session: Session) -> None:
         """Start the worker, and wait until it runs tasks."""
-        self.tasks_by_name, self.board, pid = await session.connect()
+        self.tasks_by_name, self.board, pid, self.processes = await session.connect()
         self.tasks_by_name["count"].delay()
         self.sent = 1
         self._wait_for_worker()
@@ -134,7 +135,7 @@ class WorkOff(TaskLoad):
     async def set_up(self, total: int) -> None:
         """Send the tasks."""
         self.board.set_gate(is_closed=True)
-        for _ in range(PROCESSES):
+        for _ in range(self.processes):
             self.tasks_by_name["gate"].delay()
         self._send(total)
 

@@ -1,0 +1,1 @@
+"""Job queues for Redis through the gateway, beside Redis."""
