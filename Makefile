@@ -80,7 +80,7 @@ up: $(VENV)/.runtime ## start a cluster of three containers (compose/README.md; 
 	@echo "Clients on this machine need a key: export GIMMAL_KEY_FILE='$(ADMIN_KEY)'"
 
 down: ## stop that cluster, and remove its containers, volumes and network
-	@$(COMPOSE) down --volumes --remove-orphans
+	@$(COMPOSE) --profile redis down --volumes --remove-orphans
 
 test: ## run the tests for every change, in five minutes (ARGS="-k queue" selects tests)
 test-all: ## run all tests, in about 45 minutes (TESTS=tests/contrib runs only these, one by one; ARGS=--full at full size)

@@ -6,14 +6,15 @@
 # COMPILED: 1 compiles the modules that every operation passes, in a few minutes. Empty installs plain Python.
 ARG BASE_IMAGE=python:3.13-slim
 
-# A virtual environment with gimmal and its dependencies.
+# A virtual environment with gimmal and its dependencies, also those of the Redis gateway.
 FROM ${BASE_IMAGE} AS build
 WORKDIR /source
 RUN python3 -m venv /opt/gimmal
 # The dependencies have a layer of their own, so that a change of the source does not install them again.
 COPY pyproject.toml .
 RUN /opt/gimmal/bin/python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
-    print(*project["dependencies"], *project["optional-dependencies"]["cli"], sep="\n")' > /tmp/dependencies \
+    extras = project["optional-dependencies"]; names = project["dependencies"] + extras["cli"] + extras["redis"]; \
+    print(*(name for name in names if not name.startswith("gimmal[")), sep="\n")' > /tmp/dependencies \
     && /opt/gimmal/bin/pip install --quiet --no-cache-dir --requirement /tmp/dependencies
 # The compiler stays in this stage. The official images have the headers of Python; Debian has them in a package.
 ARG COMPILED=1

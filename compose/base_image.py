@@ -103,7 +103,8 @@ def _requirements() -> list[str]:
     package = project["project"]
     compile_hook = project["tool"]["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]
     build = [*project["build-system"]["requires"], *compile_hook["dependencies"]]
-    return [*build, *package["dependencies"], *package["optional-dependencies"]["cli"]]
+    extras = [*package["optional-dependencies"]["cli"], *package["optional-dependencies"]["redis"]]
+    return [*build, *package["dependencies"], *(name for name in extras if not name.startswith("gimmal["))]
 
 
 def _get_wheels(tree: Path, requirements: list[str]) -> None:

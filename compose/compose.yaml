@@ -1,4 +1,5 @@
 # A cluster of three nodes. To add more: docker compose up -d --scale extra=2. Before you remove them, drain them.
+# To add a gateway for Redis clients: docker compose --profile redis up -d.
 #
 # Usage: README.md. Settings: .env. Works with `docker compose` and with `docker-compose` 1.29.
 
@@ -53,7 +54,7 @@ x-initial: &initial
 
 services:
   # Makes the key files before the first start, and exits. To add a client: docker compose run --rm auth new NAME ...
-  auth:
+  auth: &auth
     <<: *container
     entrypoint: [sh, /auth.sh]
     user: "0"
@@ -113,6 +114,38 @@ services:
     environment:
       <<: *settings
     volumes: ["extra:/data", *secrets]
+
+  # Makes the key file and the password of the gateway, and exits. Without the profile, the cluster has no such client.
+  redis-auth:
+    <<: *auth
+    profiles: [redis]
+    environment:
+      WITH_GATEWAY: "1"
+    depends_on:
+      auth:
+        condition: service_completed_successfully
+
+  # The gateway for Redis clients. It stores nothing, and has no access to the key of the cluster.
+  redis:
+    <<: *container
+    profiles: [redis]
+    command: [redis, "--listen=0.0.0.0:6379", --password-file=/etc/gimmal/password, --one-partition=1]
+    environment:
+      GIMMAL_SEEDS: node1,node2,node3
+      GIMMAL_KEY_FILE: /etc/gimmal/redis.key
+    ports: ["127.0.0.1:${REDIS_PORT:-6379}:6379"]
+    volumes: ["${CLUSTER_SECRETS_DIR:-./secrets}/gateway:/etc/gimmal:ro"]
+    # It exits if the cluster is not ready in time, and is then started again.
+    restart: unless-stopped
+    healthcheck:
+      test: [CMD, python3, -c, "import socket; socket.create_connection(('127.0.0.1', 6379), 5)"]
+    depends_on:
+      redis-auth:
+        condition: service_completed_successfully
+      node1: &started
+        condition: service_started
+      node2: *started
+      node3: *started
 
 volumes:
   node1:

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import redis
 
 import gimmal
 from gimmal.client.admin.balance import imbalance
@@ -39,9 +40,9 @@ class Project:
     def __init__(self, images: Images, secrets: Path) -> None:
         self.secrets = secrets
         self.name = f"gimmal-tests-{uuid.uuid4().hex[:8]}"
-        self.ports = free_ports(6)
+        *self.ports, self.redis_port = free_ports(7)
         names = [f"{node.upper()}_{what}_PORT" for node in NODES for what in ("CLIENT", "PUBSUB")]
-        ports = dict(zip(names, map(str, self.ports), strict=True))
+        ports = dict(zip(names, map(str, self.ports), strict=True)) | {"REDIS_PORT": str(self.redis_port)}
         build = {"BASE_IMAGE": images.base, "COMPILED": "1" if images.is_compiled else ""}
         self._environment = {**os.environ, **ports, **build, "CLUSTER_SECRETS_DIR": str(secrets)}
         has_plugin = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False).returncode == 0
@@ -96,7 +97,7 @@ def project(images: Images, secrets: Path) -> Iterator[Project]:
         three.wait()
         yield three
     finally:
-        three.run("down", "--volumes")
+        three.run("--profile", "redis", "down", "--volumes")
     for what in (["container", "ls", "--all"], ["volume", "ls"], ["network", "ls"]):
         left = subprocess.run(["docker", *what, "--format", "{{json .}}"], capture_output=True, text=True, check=True)
         assert three.name not in left.stdout
@@ -168,6 +169,25 @@ def test_keys_are_made_once_and_closed_to_other_users(project: Project) -> None:
     assert {file: file.read_text() for file in before} == before
     for path in (project.secrets, *before):
         assert (path.stat().st_uid, path.stat().st_mode & 0o007) == ((ROOT / "compose/auth.sh").stat().st_uid, 0)
+
+
+def test_the_gateway_is_optional_and_has_its_own_key_and_a_password(project: Project) -> None:
+    assert not (project.secrets / "gateway").exists()
+    project.run("--profile", "redis", "up", "-d")
+    wait_until(lambda: "serving Redis clients" in project.run("--profile", "redis", "logs", "redis"))
+    password = (project.secrets / "gateway/password").read_text().strip()
+    connect = partial(redis.Redis, "127.0.0.1", project.redis_port, socket_timeout=CALL_S)
+    with connect(db=1, password=password) as client:
+        assert client.execute_command("GIMMAL", "LAYOUT") == b"ONE-PARTITION"
+        assert client.eval("return redis.call('rpush', 'jobs', 'first')", 0) == 1
+        assert (client.blpop(["jobs"]), client.publish("news", "hello")) == ((b"jobs", b"first"), 0)
+    with connect(db=0, password=password) as client, pytest.raises(redis.exceptions.NoPermissionError):
+        client.get("greeting")
+    with connect() as stranger, pytest.raises(redis.AuthenticationError):
+        stranger.ping()
+    files = project.run("--profile", "redis", "exec", "-T", "redis", "ls", "/etc/gimmal")
+    assert files.split() == ["password", "redis.key"]
+    project.run("--profile", "redis", "rm", "--stop", "--force", "redis", "redis-auth")
 
 
 def test_added_nodes_hold_data_until_they_are_drained(project: Project) -> None:
