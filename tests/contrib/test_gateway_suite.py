@@ -23,4 +23,4 @@ def test_the_suite_of_redis_py_passes(protocol: int, tmp_path: Path, report: Cal
         options = f"--redis-url={url}", f"--redis-mod-url={url}", f"--protocol={protocol}"
         counts = run_suite([*plugins, *options, *FILES], source_of("redis"), url, tmp_path)
     report(f"redis-py with RESP{protocol}: {dict(+counts)}")
-    assert counts["passed"] >= 250
+    assert counts["passed"] >= 370

@@ -176,7 +176,12 @@ async def xtrim(work: Work, key: bytes, first: bytes, second: bytes, *more: byte
 
 async def xdel(work: Work, key: bytes, entry_id: bytes, *more: bytes) -> Outcome:
     """Remove entries and return how many existed."""
-    return removing(key, STREAM, [_member(_id_of(word)) for word in (entry_id, *more)])
+    try:
+        return removing(key, STREAM, [_member(_id_of(word)) for word in (entry_id, *more)])
+    except ReplyError:
+        if await _last_id(work, key) is None:  # as in Redis, the key is examined before the ids
+            return 0
+        raise
 
 
 # -- reads ------------------------------------------------------------------------------------------------------

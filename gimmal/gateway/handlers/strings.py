@@ -130,11 +130,12 @@ async def delex(work: Work, key: bytes, *rest: bytes) -> Outcome:
 async def getex(work: Work, key: bytes, *rest: bytes) -> Outcome:
     """Return a value, and change its expiry."""
     options = options_of(rest, (b"PERSIST",), TIME_UNITS)
-    ttl = _ttl_in(options)
+    unit = one_of(options, *TIME_UNITS, b"PERSIST")
     work.isolate()
     old = await get(work, key)
-    if old is None or not options:
+    if old is None or unit is None:
         return old
+    ttl = _ttl_in(options)  # as in Redis, the key is examined before the time
     return then(old, (kv.PERSIST, encode_key(key)) if ttl is None else expiry(key, ttl))
 
 

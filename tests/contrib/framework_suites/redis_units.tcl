@@ -19,6 +19,7 @@ fconfigure stdout -buffering line -encoding utf-8
 
 set ::lack {} ;# what the present test needs, and the gateway does not have
 set ::has_failed 0
+set ::protocol 2
 set ::REPLY_WAIT_MS 30000
 
 proc send_data_packet {channel status data {elapsed 0}} {
@@ -45,6 +46,7 @@ proc r {args} {
         return OK
     }
     if {$::cur_test eq {} && $args eq "function flush"} return
+    if {[lindex $args 0] eq "hello"} {set ::protocol [lindex $args 1]}
     r_of_redis {*}$args
 }
 
@@ -69,20 +71,27 @@ proc ::redis::redis_read_reply {id channel} {
     set code [catch {read_reply_of_redis $id $channel} reply]
     if {[regexp {unknown command '([^']*)': the gimmal} $reply -> name] && ![regexp {^NO|^FOO} $name]} {
         if {$::lack eq {}} {set ::lack $name}
+        error $reply ;# also for a raw reply, or the test would wait for its further lines
     }
     return -code $code $reply
 }
 
-# A failed test leaves connections blocked or in MULTI, which would let the next tests fail too.
+# A failed test leaves connections blocked or in MULTI, which would let the next tests fail too. The new connection
+# gets the protocol and the mode of reading that the group of tests has chosen.
 rename test test_of_redis
 proc test {args} {
     set last_id $::redis::id
+    set is_raw [expr {$::servers ne {} && [r readingraw]}]
     uplevel 1 [list test_of_redis {*}$args]
     if {$::has_failed && $::servers ne {}} {
         foreach id [array names ::redis::fd] {
             if {$id > $last_id && "::redis::redisHandle$id" ne [srv 0 client]} {::redis::redisHandle$id close}
         }
         reconnect
+        if {$is_raw} {
+            r hello $::protocol
+            r readraw 1
+        }
     }
     set ::lack {}
 }

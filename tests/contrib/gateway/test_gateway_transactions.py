@@ -62,6 +62,7 @@ def clients(request: pytest.FixtureRequest, port: int, other_port: int, client: 
         ("EVAL redis.call('select',1);redis.call('set','a',1) 0; GET a", "$-1|$-1"),
         ("RPUSH a 1; LMPOP 1 a LEFT COUNT 1 COUNT 2; LPOS a 1 RANK 0", ":1|-ERR syntax error...|-ERR RANK can't..."),
         ("SET a 1; XREAD STREAMS a x; XREAD STREAMS b x", "+OK|-WRONGTYPE...|-ERR Invalid stream ID..."),
+        ("XDEL a x; GETEX a EX 0; SET a 1; XDEL a x; GETEX a EX 0", ":0|$-1|+OK|-WRONGTYPE...|-ERR invalid expire..."),
         ("EVAL_RO redis.call('set','a',1) 0; GET a", "-ERR Write commands...|$-1"),
         ("EVAL redis.call('multi') 0; EVAL redis.call('geoadd') 0", "-ERR ...not allowed...|-ERR Unknown Redis..."),
         (
