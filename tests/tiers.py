@@ -49,6 +49,7 @@ class Kind(Enum):
     # No tier has the long runs with containers, or the suites of other projects. They run if `TESTS` names them.
     ON_REQUEST = (
         "tests/docker/long",
+        "tests/contrib/gateway/test_gateway_packages.py",
         "tests/contrib/test_applications.py",
         "tests/contrib/test_cache_suites.py",
         "tests/contrib/test_gateway_suite.py",

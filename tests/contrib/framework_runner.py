@@ -7,6 +7,7 @@ import subprocess
 import sys
 import zlib
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.doc_pages import ROOT
@@ -28,6 +29,23 @@ def packages_directory(names: tuple[str, ...]) -> Path:
             subprocess.run([sys.executable, "-m", "pip", "install", *options, *names], check=True)
             directory.with_suffix(".new").rename(directory)
     return directory
+
+
+def environment_with(requirements: Sequence[str]) -> Path:
+    """Return the directory of programs of a virtual environment with these packages. It is made once, and kept."""
+    directory = Path(sys.prefix) / f"environment-{zlib.crc32(repr(requirements).encode()):08x}"
+    with directory.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (directory / "complete").exists():
+            subprocess.run([uv(), "venv", "--quiet", "--clear", "--python", sys.executable, directory], check=True)
+            subprocess.run([uv(), "pip", "install", "--quiet", "--python", directory, *requirements], check=True)
+            (directory / "complete").touch()
+    return directory / "bin"
+
+
+def uv() -> Path:
+    """Return the installer uv, for large sets of packages with which pip would take minutes."""
+    return packages_directory(("uv",)) / "bin/uv"
 
 
 def run_suite(arguments: list[str | Path], source: Path, url: str, directory: Path) -> Counter[str]:

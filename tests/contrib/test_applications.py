@@ -16,6 +16,7 @@ import pytest
 
 from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
+from tests.contrib.framework_runner import uv
 from tests.doc_pages import ROOT, SEEDS
 from tests.integration.waiting import wait_until
 
@@ -33,12 +34,11 @@ def arguments_in_guide(command: str) -> list[str]:
 
 def install(directory: Path, requirements: list[str]) -> Path:
     """Make a virtual environment in which `gimmal` is this source, and return the directory of its programs."""
-    uv, environment = directory / "uv/bin/uv", directory / "venv"  # pip would take minutes
-    subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "--target", directory / "uv", "uv"], check=True)
-    subprocess.run([uv, "venv", "--quiet", "--python", sys.executable, environment], check=True)
+    environment = directory / "venv"
+    subprocess.run([uv(), "venv", "--quiet", "--python", sys.executable, environment], check=True)
     local = [f"{ROOT}{each[1:]}" if each.startswith(".[") else each for each in requirements]
     options = "--quiet", "--python", environment, "--refresh-package", "gimmal"
-    subprocess.run([uv, "pip", "install", *options, *local], check=True)
+    subprocess.run([uv(), "pip", "install", *options, *local], check=True)
     return environment / "bin"
 
 

@@ -1,0 +1,243 @@
+"""Caches, sessions and other stored data."""
+
+import io
+import operator
+from typing import Annotated, TypedDict
+
+from redis_packages.pacing import PATIENCE_S, STEPS, async_steps, steps
+
+
+def configure_django(**options):
+    import django
+    from django.conf import settings
+
+    settings.configure(SECRET_KEY="secret", **options)
+    django.setup()
+
+
+def _django_cache(url, backend="django.core.cache.backends.redis.RedisCache"):
+    configure_django(CACHES={"default": {"BACKEND": backend, "LOCATION": url}})
+    from django.core.cache import cache
+
+    return cache
+
+
+def _use_django_cache(cache):
+    cache.set("visits", 0, timeout=None)
+    for step in steps():
+        cache.set_many({"a": [step], "b": step}, timeout=None)
+        assert not cache.add("a", 2)
+        assert cache.incr("visits") == step + 1
+        assert cache.get_many(["a", "b", "c"]) == {"a": [step], "b": step}
+    assert (cache.decr("visits"), cache.touch("a", 600)) == (STEPS - 1, True)
+    cache.clear()
+    assert not cache.has_key("a")
+
+
+def django(url):
+    _use_django_cache(_django_cache(url))
+
+
+def django_set_many(url):
+    cache = _django_cache(url)
+    for step in steps(6):
+        values = {f"page:{number}": step for number in range(200)}
+        cache.set_many(values, timeout=3_600)
+        assert cache.get_many(values) == values
+
+
+def django_redis(url):
+    _use_django_cache(cache := _django_cache(url, "django_redis.cache.RedisCache"))
+    cache.set_many({"page:1": 1, "page:2": 2, "other": 3})
+    assert cache.persist("other")
+    assert cache.ttl("other") is None
+    assert cache.expire("other", 600)
+    assert sorted(cache.keys("page:*")) == sorted(set(cache.iter_keys("page:*"))) == ["page:1", "page:2"]
+    cache.delete_pattern("page:*")
+    with cache.lock("import", timeout=600):
+        assert not cache.lock("import").acquire(blocking=False)
+    assert cache.keys("*") == ["other"]
+
+
+def django_constance(url):
+    configure_django(
+        CONSTANCE_BACKEND="constance.backends.redisd.RedisBackend",
+        CONSTANCE_REDIS_CONNECTION=url,
+        CONSTANCE_CONFIG={"ANSWER": (0, "")},
+    )
+    from constance import config
+    from constance.utils import get_values
+
+    for _ in steps():
+        config.ANSWER += 1
+    assert get_values() == {"ANSWER": STEPS}
+
+
+def cacheops(url):
+    configure_django(
+        INSTALLED_APPS=["django.contrib.contenttypes", "django.contrib.auth", "cacheops"],
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+        CACHEOPS_REDIS=url,
+        CACHEOPS={"auth.group": {"ops": "all", "timeout": 3_600}},
+    )
+    from django.contrib.auth.models import Group
+    from django.db import connection
+    from django.test.utils import CaptureQueriesContext
+
+    with connection.schema_editor() as editor:
+        editor.create_model(Group)
+    for step in steps():
+        Group.objects.create(name=str(step))
+        with CaptureQueriesContext(connection) as queries:
+            assert [Group.objects.count(), Group.objects.count()] == [step + 1] * 2
+        assert len(queries) == 1
+
+
+def flask_caching(url):
+    from flask import Flask
+    from flask_caching import Cache
+
+    cache = Cache(Flask("site"), config={"CACHE_TYPE": "RedisCache", "CACHE_REDIS_URL": url})
+    for step in steps():
+        cache.set_many({"a": [step], "b": 2})
+        assert not cache.add("a", 2)
+        assert cache.get_many("a", "b") == [[step], 2]
+    cache.clear()
+    assert not cache.has("a")
+
+
+def flask_session(url):
+    import redis
+    from flask import Flask, session
+    from flask_session import Session
+
+    app = Flask("site")
+    app.config.update(SESSION_TYPE="redis", SESSION_REDIS=redis.from_url(url))
+    Session(app)
+
+    @app.get("/")
+    def count():
+        session["visits"] = session.get("visits", 0) + 1
+        return str(session["visits"])
+
+    browser = app.test_client()
+    for step in steps():
+        assert browser.get("/").text == str(step + 1)
+
+
+async def fastapi_cache(url):
+    import redis.asyncio
+    from fastapi_cache import FastAPICache
+    from fastapi_cache.backends.redis import RedisBackend
+    from fastapi_cache.decorator import cache
+
+    calls = []
+
+    @cache(expire=3_600)
+    async def view(page):
+        calls.append(page)
+        return page
+
+    FastAPICache.init(RedisBackend(redis.asyncio.from_url(url)), prefix="site")
+    async for step in async_steps():
+        assert [await view(step), await view(step)] == [step, step]
+    await FastAPICache.clear()
+    await view(0)
+    assert calls == [*range(STEPS), 0]
+
+
+def requests_cache(url):
+    import redis
+    from requests.adapters import HTTPAdapter
+    from requests_cache import CachedSession, RedisCache
+    from urllib3 import HTTPResponse
+
+    class Site(HTTPAdapter):
+        def send(self, request, **_):
+            body = io.BytesIO(request.url.encode())
+            return self.build_response(
+                request, HTTPResponse(body, status=200, preload_content=False, request_url=request.url)
+            )
+
+    session = CachedSession(backend=RedisCache(connection=redis.from_url(url)), expire_after=3_600)
+    session.mount("http://", Site())
+    for step in steps():
+        page = f"http://site.invalid/{step}"
+        replies = [session.get(page), session.get(page)]
+        assert [(reply.text, reply.from_cache) for reply in replies] == [(page, False), (page, True)]
+    session.cache.delete(urls=[page])
+    assert len(session.cache.urls()) == STEPS - 1
+    session.cache.clear()
+    assert session.cache.urls() == []
+
+
+async def py_key_value(url):
+    from key_value.aio.stores.redis import RedisStore
+
+    store = RedisStore(url=url)
+    async for step in async_steps():
+        await store.put(str(step), {"step": step}, ttl=3_600)
+    keys = [str(step) for step in range(STEPS)]
+    assert await store.get_many(keys) == [{"step": step} for step in range(STEPS)]
+
+
+async def litellm_cache(url):
+    from litellm.caching.redis_cache import RedisCache
+
+    writer, reader = (RedisCache(url=url, socket_timeout=PATIENCE_S) for _ in range(2))
+    async for step in async_steps():
+        await writer.async_set_cache(f"prompt:{step}", {"reply": step}, ttl=3_600)
+        assert await reader.async_get_cache(f"prompt:{step}") == {"reply": step}
+
+
+def langgraph_cache(url):
+    import redis
+    from langgraph.cache.redis import RedisCache
+    from langgraph.graph import START, StateGraph
+    from langgraph.types import CachePolicy
+
+    class State(TypedDict):
+        number: int
+        squares: Annotated[list, operator.add]
+
+    calls = []
+
+    def square(state):
+        calls.append(state["number"])
+        return {"squares": [state["number"] ** 2]}
+
+    builder = StateGraph(State).add_node(square, cache_policy=CachePolicy(ttl=3_600)).add_edge(START, "square")
+    graph = builder.compile(cache=RedisCache(redis.from_url(url)))
+    for step in steps():
+        assert [graph.invoke({"number": step})["squares"] for _ in range(2)] == [[step**2]] * 2
+    assert calls == list(range(STEPS))
+
+
+def langchain_cache(url):
+    import redis
+    from langchain_community.cache import RedisCache
+    from langchain_core.language_models import FakeListLLM
+
+    replies = [str(step) for step in range(2 * STEPS)]  # each call that misses the cache takes the next one
+    model = FakeListLLM(responses=replies, cache=RedisCache(redis.from_url(url), ttl=3_600))
+    for step in steps():
+        assert [model.invoke(f"prompt {step}") for _ in range(2)] == [str(step)] * 2
+
+
+def langchain_history(url):
+    from langchain_community.chat_message_histories import RedisChatMessageHistory
+
+    history = RedisChatMessageHistory("ada", url=url, ttl=3_600)
+    for step in steps():
+        history.add_user_message(str(step))
+    assert [int(message.content) for message in history.messages] == list(range(STEPS))
+
+
+async def openai_agents(url):
+    from agents.extensions.memory import RedisSession
+
+    session = RedisSession.from_url("ada", url=url, ttl=3_600)
+    async for step in async_steps():
+        await session.add_items([{"role": "user", "content": str(step)}])
+    assert (await session.pop_item())["content"] == str(STEPS - 1)
+    assert [int(item["content"]) for item in await session.get_items()] == list(range(STEPS - 1))
