@@ -26,7 +26,12 @@ USERS_API = (
     *("gimmal/client/aio/", "gimmal/client/sync/", "gimmal/client/deliveries.py", "gimmal/client/hooks.py"),
     *("gimmal/contrib/", "gimmal/testing/", "gimmal/errors.py"),
 )
-MAY_SLEEP = ("tests/integration/", "tests/docker/")
+MAY_SLEEP = (
+    "tests/integration/",
+    "tests/docker/",
+    "tests/contrib/framework_suites/redis_packages/",
+    "tests/contrib/gateway/test_gateway_packages.py",
+)
 NOT_OURS = frozenset((".git", ".venv", "build", "dist", "__pycache__"))
 
 Tree: TypeAlias = dict[str, str]
