@@ -21,7 +21,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from gimmal.node.leader.timers import Timers
+from gimmal.node.leader.timers import SWEEP_FROM, Timers
 from gimmal.store.queues import Queues
 from gimmal.wire import limits
 
@@ -90,6 +90,7 @@ class ConsumerLiveness:
         self._led = led
         self._heard_at_s: dict[bytes, float] = {}
         self._watches: dict[bytes, dict[tuple[int, bytes], _Watch]] = {}  # by client, then (partition, shard)
+        self._watches_until_sweep = SWEEP_FROM
         self._ended: dict[bytes, None] = {}
         self._connections: dict[bytes, bytes] = {}  # by client: the open connection of its latest keepalive
         self._client_by_connection: dict[bytes, bytes] = {}
@@ -179,6 +180,20 @@ class ConsumerLiveness:
         self._watches.setdefault(client, {})[place] = watch
         silent_since_s = max(watch.since_s, self._heard_at_s.get(client, -math.inf))
         self._checks.set_by(client, silent_since_s + limits.CLIENT_SILENCE_S)
+        self._watches_until_sweep -= 1
+        if not self._watches_until_sweep:
+            self._sweep_watches()
+
+    def _sweep_watches(self) -> None:
+        """Drop the watches of shards that were deleted or have another leader, because their client may never be lost.
+
+        At least as many watches as remain are added before the next time, which spreads the cost.
+        """
+        self._watches = {
+            client: {place: watch for place, watch in watches.items() if self._exists(place)}
+            for client, watches in self._watches.items()
+        }
+        self._watches_until_sweep = max(SWEEP_FROM, len(self._watches), sum(map(len, self._watches.values())))
 
     # -- leaders --------------------------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from gimmal.node.leader.timers import SWEEP_FROM
 from gimmal.node.queues.liveness import RECONNECT_S, ConsumerLiveness
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import Queues, Settings
@@ -268,3 +269,18 @@ def test_a_connection_belongs_to_one_client(led: dict[int, Any]) -> None:
     for number in range(1_000):
         liveness.on_keepalive(b"%016d" % number, 0.0, b"first")
     assert len(liveness._connections) == len(liveness._client_by_connection) == 1
+
+
+def test_a_client_that_stays_connected_is_not_watched_for_ever_for_deleted_queues(led: dict[int, Any]) -> None:
+    """For example, a client may use a new queue for the reply to each request."""
+    liveness = ConsumerLiveness(led)
+    liveness.on_consumer(ANNA, 1, b"s", 0.0)
+    liveness.on_keepalive(ANNA, 0.0, b"first")
+    for number in range(3 * SWEEP_FROM):
+        shard = b"reply %d" % number
+        led[1].create(shard, Settings(), 1)
+        liveness.on_consumer(ANNA, 1, shard, 0.0)
+        del led[1].shards[shard]
+    assert len(liveness._watches[ANNA]) <= SWEEP_FROM + 2
+    liveness.on_connection_ended(b"first", 0.0)
+    assert lost_consumers(liveness, until_s=9.0) == [(RECONNECT_S, ANNA, True, [1])]
