@@ -27,6 +27,7 @@ RUNS_MAX = 3
 """Many of these tests assume that a worker needs only a fraction of a second, so a failed one runs again."""
 
 DIFFERENT = {
+    "test_work_horse_force_death": "the id of a killed process is free right after the kill",
     "test_kill_horse_command": "a new worker starts a job within 0.25 s",
     "test_stop_execution_command": "a worker stops a job within 0.1 s",
     "test_stop_job_command": "a new worker starts a job within 1.35 s, and stops it within 0.25 s",
@@ -35,7 +36,7 @@ DIFFERENT = {
     "test_check_workers": "a worker starts within 0.5 s, and stops within 0.75 s",
     "test_pool_ignores_consecutive_shutdown_signals": "a new worker starts a job within 0.5 s",
 }
-"""The tests that can pass on Redis and fail on the gateway, each with the speed that it assumes."""
+"""The tests that can pass on Redis and fail on the gateway, each with the timing that it assumes."""
 
 
 def run(tests: Collection[str], log: Path) -> dict[str, str]:
