@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 import pytest
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-SHARDS: Final = range(3)
-"""The parts into which CI divides the slow tests with processes. With two, a slow machine needs over 35 minutes."""
+SHARDS: Final = range(5)
+"""The parts into which CI divides the slow tests with processes. With three, a slow machine needs over 35 minutes."""
 LONGEST: Final = "tests/integration/test_conformance.py"
 """This file runs first. Near the end of a stage, the other workers would be idle for half a minute."""
 
