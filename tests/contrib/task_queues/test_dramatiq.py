@@ -33,8 +33,8 @@ def test_results_retries_and_dead_letters(url: str, db: gimmal.Client, name: str
     finally:
         worker.stop()
     assert (calls, urgent.get_result(backend=backend)) == ([4, 0, 0], 0.25)
-    errors = sorted(letter.error[:13] for letter in queue.dead_letters())
-    assert errors == ["ZeroDivisionE", *3 * ["not a message"]]
+    errors = sorted(letter.error[:14] for letter in queue.dead_letters())
+    assert errors == ["ZeroDivisionEr", *3 * ["not a dramatiq"]]
 
 
 def test_delay_requeue_and_flush(url: str, db: gimmal.Client, name: str) -> None:

@@ -21,7 +21,7 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.errors import RemoteProtocolError
 from gimmal.store import keys as kv
 from gimmal.testing import LocalCluster
-from gimmal.wire.codec import VERSION, decode, encode, pack_value
+from gimmal.wire.codec import VERSION, UnknownCommands, decode, encode, pack_value
 from gimmal.wire.limits import MESSAGE_BYTES_MAX, UNREAD_REPLY_BYTES_MAX
 from gimmal.wire.messages import (
     FROM_CLIENTS,
@@ -235,6 +235,8 @@ def is_wrong(frames: tuple[bytes, ...], cluster_id: bytes) -> bool:
         return True
     try:
         message = decode(frames[0], FROM_CLIENTS)
+    except UnknownCommands as unknown:  # a client of a later release gets a refusal for each of them
+        message = unknown.request
     except RemoteProtocolError:
         return True
     if isinstance(message, FetchTable | Mark):
