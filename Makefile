@@ -77,7 +77,7 @@ up: $(VENV)/.runtime ## start a cluster of three containers (compose/README.md; 
 	    done; \
 	done
 	@$(BIN)/gimmal status --seeds 127.0.0.1:$${NODE1_CLIENT_PORT:-7700}
-	@echo "Clients on this machine need a key: export GIMMAL_KEY_FILE='$(ADMIN_KEY)'"
+	@echo "Clients on this machine need credentials: export GIMMAL_KEY_FILE='$(ADMIN_KEY)'"
 
 down: ## stop that cluster, and remove its containers, volumes and network
 	@$(COMPOSE) --profile redis down --volumes --remove-orphans

@@ -87,11 +87,15 @@ class Gimmal:
             data_dir=self.fsync is not None,
             fsync=self.fsync,
             max_memory=self.max_memory,
-            keys=self.access in PERMISSIONS,
+            auth=self.access in PERMISSIONS,
             network_faults=False,
         )
         stack.enter_context(cluster)
-        key = f"/?key={cluster.new_key('bench', **PERMISSIONS[self.access])}" if self.access in PERMISSIONS else ""
+        key = (
+            f"/?key_file={cluster.new_key_file('bench', **PERMISSIONS[self.access])}"
+            if self.access in PERMISSIONS
+            else ""
+        )
         return Servers(list(cluster.pids.values()), url=f"gimmal://{cluster.seeds}{key}")
 
 

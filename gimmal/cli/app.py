@@ -63,7 +63,7 @@ def resolve_seeds(context: typer.Context, seeds: str) -> str:
 
     store = LocalStore.of(seeds)
     if store is None:
-        if key_file := options_in(seeds).get("key"):
+        if key_file := options_in(seeds).get("key_file"):
             find_key(key_file)  # refuses a secret in place of a file
             context.with_resource(_variable("GIMMAL_KEY_FILE", key_file))
         return reachable_seeds(seeds)

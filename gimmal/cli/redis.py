@@ -88,7 +88,9 @@ def redis(
     )
     print_address = partial(_print_address, as_json=as_json)
     logging.basicConfig(format=LOG_FORMAT)
-    asyncio.run(run_gateway(gimmal.connect_async(seeds, timeout=timeout, key=key or NO_KEY), settings, print_address))
+    asyncio.run(
+        run_gateway(gimmal.connect_async(seeds, timeout=timeout, key_file=key or NO_KEY), settings, print_address)
+    )
 
 
 def _own_key(seeds: str) -> "ClientKey | None":

@@ -1,6 +1,6 @@
 """Combines the arguments of `connect` with the options in a URL. An argument takes precedence.
 
-Seeds are `host:port,host:port`, or a URL `gimmal://...` with options. The key of the client may also come from the
+Seeds are `host:port,host:port`, or a URL `gimmal://...` with options. The credentials may also come from the
 environment (`find_key`). A URL without a host, `gimmal:///path`, names a local store: see `gimmal.client.local`.
 """
 
@@ -19,7 +19,7 @@ from gimmal.security.key_files import parse_client_key, read_text
 from gimmal.security.key_pairs import SECRET_PREFIX, ClientKey, hide_secrets
 
 SCHEME: Final = "gimmal://"
-_OPTIONS: Final = ("timeout", "network", "key")
+_OPTIONS: Final = ("timeout", "network", "key_file")
 _PORT: Final = 7700
 
 
@@ -69,7 +69,7 @@ def url_of(directory: str | os.PathLike[str]) -> str:
 
 
 def options_in(seeds: str | Iterable[str]) -> dict[str, str]:
-    """Return the options of a URL such as `gimmal://host:port/?timeout=2&key=FILE`, by name.
+    """Return the options of a URL such as `gimmal://host:port/?timeout=2&key_file=FILE`, by name.
 
     Raises:
         InvalidArgument: an option is unknown or empty. The error does not repeat it: it may be a password.
@@ -127,7 +127,7 @@ def _advice(address: str) -> str:
 
 
 KeySource: TypeAlias = str | os.PathLike[str] | ClientKey | None
-"""A key file, or a key. With `NO_KEY`, a client uses no key, whatever the environment has."""
+"""A key file, or the credentials in it. With `NO_KEY`, a client uses none, whatever the environment has."""
 
 NO_KEY: Final = ""
 _FILES: Final = ("GIMMAL_KEY_FILE", "GIMMAL_CLUSTER_KEY_FILE")
@@ -137,10 +137,10 @@ _CONTENTS: Final = ("GIMMAL_KEY", "GIMMAL_CLUSTER_KEY")
 def find_key(
     given: KeySource, seeds: str | Iterable[str] = (), environment: Mapping[str, str] = os.environ
 ) -> ClientKey | None:
-    """Return the key for a cluster; None for a cluster without keys.
+    """Return the client's credentials; None if it has none, as for a cluster without authentication.
 
-    The sources are `given`, then `?key=FILE` in a URL, then the variables GIMMAL_KEY_FILE and GIMMAL_KEY (the content),
-    then those of a node, so that `gimmal health` works in its container.
+    The sources are `given`, then `?key_file=FILE` in a URL, then the variables GIMMAL_KEY_FILE and GIMMAL_KEY (the
+    content), then a node's variables, so that `gimmal health` works in its container.
 
     Raises:
         ConfigError: the file cannot be read, or has no valid key.
@@ -149,7 +149,7 @@ def find_key(
     if isinstance(given, ClientKey):
         return given
     if given is None:
-        given = options_in(seeds).get("key")
+        given = options_in(seeds).get("key_file")
     if given is None:
         for file, content in zip(_FILES, _CONTENTS, strict=True):
             if environment.get(file):

@@ -64,7 +64,7 @@ class QueueView:
         key = self._current_key()
         if self._client is None or key != self._key:
             ask_status(self._address, _TIMEOUT_S, key)  # a client that fails to connect is a reference cycle
-            before, self._client, self._key = self._client, Client(self._address, timeout=_TIMEOUT_S, key=key), key
+            before, self._client, self._key = self._client, Client(self._address, timeout=_TIMEOUT_S, key_file=key), key
             if before is not None:
                 before.close()
         return self._client

@@ -32,7 +32,7 @@ def client_key_text(key: ClientKey) -> str:
     """Return the content of the key file of a client."""
     cluster = ", ".join(f'"{encode(public)}"' for public in key.cluster)
     return (
-        f"# The credentials of client {key.name!r} of a gimmal cluster: gimmal.connect(..., key=FILE)\n"
+        f"# The credentials of client {key.name!r} of a gimmal cluster: gimmal.connect(..., key_file=FILE)\n"
         f'name = "{key.name}"\nsecret = "{key.pair.encoded_secret()}"\ncluster = [{cluster}]\n'
     )
 

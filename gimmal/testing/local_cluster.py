@@ -199,7 +199,7 @@ class LocalCluster:
     - `zones` spreads the nodes over that many zones in turn: n1 is in z1, n2 in z2, and so on.
     - `data_dir=True` gives each node a temporary data directory, which survives a restart of the node. If you pass a
       path, the directories are created there and kept, for a later cluster with at least as many nodes.
-    - `keys=True` turns on authentication and encryption. `connect` then uses the cluster's own credentials, which have
+    - `auth=True` turns on authentication and encryption. `connect` then uses the cluster's own credentials, which have
       all permissions.
     - `http=True` makes the nodes serve metrics and the live page at `urls`.
     - `listen` is a loopback `HOST[:PORT]` for n1, instead of a free port. Each further node is 10 ports higher.
@@ -243,7 +243,7 @@ class LocalCluster:
         data_dir: bool | str | os.PathLike[str] = False,
         storage: Literal["memory", "disk"] | None = None,
         fsync: Literal["always", "interval"] | None = None,
-        keys: bool = False,
+        auth: bool = False,
         http: bool = False,
         network_faults: bool = True,
         log_level: Literal["debug", "info", "warning", "error"] = "info",
@@ -280,7 +280,7 @@ class LocalCluster:
         self._is_closed = False
         self._group = ProcessGroup(Path(tempfile.mkdtemp(prefix="gimmal-")))
         self._logs = NodeLogs(self._group.directory)
-        self._keys = ClusterKeys(self._group.directory) if keys else None
+        self._keys = ClusterKeys(self._group.directory) if auth else None
         self._key = self._keys.cluster.as_client() if self._keys is not None else NO_KEY
         self._flags += self._keys.flags if self._keys is not None else []
         self._checks = NodeChecks(self._places, self._processes, self._logs.shown, self._key)
@@ -476,15 +476,15 @@ class LocalCluster:
     def connect(self, **options: Any) -> Client:
         """Return a client of this cluster. `options` are those of `gimmal.connect`."""
         self._check_open()
-        return connect(self.seeds, **{"key": self._key, **options})
+        return connect(self.seeds, **{"key_file": self._key, **options})
 
     def connect_async(self, **options: Any) -> AsyncClient:
         """Return an asyncio client of this cluster. `options` are those of `gimmal.connect_async`."""
         self._check_open()
-        return connect_async(self.seeds, **{"key": self._key, **options})
+        return connect_async(self.seeds, **{"key_file": self._key, **options})
 
-    def new_key(self, name: str, **permissions: Any) -> Path:
-        """Make a key for a client, and return its file when all running nodes accept it. Needs `keys=True`.
+    def new_key_file(self, name: str, **permissions: Any) -> Path:
+        """Create credentials for a client, and return their file once all running nodes accept them. Needs `auth=True`.
 
         `permissions` are those of the access file: `read=["page:*"]`, `subscribe=["news.*"]` or `admin=True`, for
         example.
@@ -492,7 +492,7 @@ class LocalCluster:
         self._check_open()
         if self._keys is None:
             raise InvalidArgument(
-                f"cannot create a key file for client {name!r}: the cluster has no authentication; use keys=True"
+                f"cannot create a key file for client {name!r}: the cluster has no authentication; use auth=True"
             )
         file = self._keys.add(name, permissions)
         digest = self._keys.digest()

@@ -78,7 +78,7 @@ class NodeChecks:
     def are_own_nodes(self, timeout: float) -> bool:
         """Return whether the nodes that reply are those of this cluster: another one may have bound a port first."""
         ours = {name: Addresses(place.client, place.pubsub) for name, place in self._places.items()}
-        with connect(next(iter(ours.values())).client, timeout=timeout, key=self._key) as client:
+        with connect(next(iter(ours.values())).client, timeout=timeout, key_file=self._key) as client:
             return {node.name: next(iter(node.addresses.values())) for node in client.cluster().nodes} == ours
 
     def check_serving(self, name: str) -> dict[str, int | str]:
@@ -140,7 +140,7 @@ class NodeChecks:
     def _undrained_count(self, name: str) -> int:
         """Ask a node how many nodes may vote. A command, or an earlier cluster in the directory, may drain some."""
         try:
-            with connect(self._places[name].client, timeout=_ASK_TIMEOUT_S, key=self._key) as client:
+            with connect(self._places[name].client, timeout=_ASK_TIMEOUT_S, key_file=self._key) as client:
                 return sum(node.weight > 0 for node in client.cluster().nodes if node.name in self._places)
         except (NoRoute, OperationTimeout) as error:
             raise NotYet(name, "did not send the cluster table", str(error)) from None

@@ -37,8 +37,8 @@ def environment(request: pytest.FixtureRequest) -> Iterator[dict[str, str]]:
     elif "GIMMAL_URL" in variables:
         yield variables
     else:
-        with LocalCluster(nodes=3, partitions=16, keys=True) as cluster:
-            key = cluster.new_key("examples", admin=True)
+        with LocalCluster(nodes=3, partitions=16, auth=True) as cluster:
+            key = cluster.new_key_file("examples", admin=True)
             yield {**variables, "GIMMAL_URL": f"gimmal://{cluster.seeds}", "GIMMAL_KEY_FILE": str(key)}
 
 

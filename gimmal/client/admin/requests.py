@@ -3,7 +3,7 @@
 The status needs neither a cluster table nor another node, so health checks use it. The node forwards admin commands to
 the leader of the meta group.
 
-`key` is the key of the client, as in `gimmal.connect`.
+`key` is what `gimmal.connect` takes as `key_file`.
 
 `compare_replicas` asks all nodes for digests. A digest covers the whole state of a replica at one entry of its log. Two
 replicas can only be compared at the same entry. If clients are writing, they rarely are, so the comparison is repeated

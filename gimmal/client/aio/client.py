@@ -68,10 +68,10 @@ class AsyncClient(AsyncOperations, ProcessBound):
         timeout: Duration | None = None,
         network: str | None = None,
         serializer: Serializer | None = None,
-        key: KeySource = None,
+        key_file: KeySource = None,
     ) -> None:
-        self._seeds, self._timeout, self._network, self._key = options_of(seeds, timeout, network, key)
-        self._store = LocalStore.of(seeds, key)
+        self._seeds, self._timeout, self._network, self._key = options_of(seeds, timeout, network, key_file)
+        self._store = LocalStore.of(seeds, key_file)
         self._values = Values(serializer)
         self._commands_of_cluster: Commands
         self._cached_names = Names()
@@ -274,14 +274,14 @@ def connect_async(
     timeout: Duration | None = None,
     network: str | None = None,
     serializer: Serializer | None = None,
-    key: KeySource = None,
+    key_file: KeySource = None,
 ) -> AsyncClient:
     """Return a client for asyncio: `async with gimmal.connect_async("127.0.0.1:7700") as db`.
 
     The client connects when you enter the block, or when you `await` it. The arguments and errors are the same as for
     `gimmal.connect`.
     """
-    return AsyncClient(seeds, timeout=timeout, network=network, serializer=serializer, key=key)
+    return AsyncClient(seeds, timeout=timeout, network=network, serializer=serializer, key_file=key_file)
 
 
 def open_async(

@@ -30,7 +30,7 @@ _MECHANISM: Final = re.compile(rb"NULL|PLAIN|CURVE|GSSAPI")
 _SOCKET_TYPE: Final = re.compile(rb"Socket-Type")
 _ANYTHING: Final = re.compile(b"")
 _CURVE: Final = b"CURVE"
-_NEEDS_KEY: Final = 'it requires credentials: gimmal.connect(..., key="NAME.key"), or GIMMAL_KEY_FILE'
+_NEEDS_KEY: Final = 'it requires credentials: gimmal.connect(..., key_file="NAME.key"), or GIMMAL_KEY_FILE'
 _ATTEMPTS: Final = 2
 _VISIBLE_S: Final = 0.05
 _NO_REPLY: Final = "it accepts connections, but did not reply"

@@ -31,7 +31,7 @@ _NAMES_BY_REASON: Final = {
         "backend_health_check_interval client_name health_check_interval max_connections socket_keepalive "
         "socket_keepalive_options"
     ),
-    "a key file encrypts the connections and identifies the client: gimmal://host:7700/?key=app.key": (
+    "a key file encrypts the connections and identifies the client: gimmal://host:7700/?key_file=app.key": (
         "backend_credential_provider backend_use_ssl credential_provider password reauth_check_interval ssl userid "
         "username"
     ),

@@ -16,9 +16,9 @@ _OPTIONS: Final = ("namespace", "max_age", "serializer", "SERIALIZER", "IGNORE_E
 _DEFAULT_CLIENT: Final = "CLIENT_CLASS", "django_redis.client.DefaultClient"  # the cache behaves as this one
 _ADVICE_BY_WORD: Final = {
     "timeout": "add ?timeout=SECONDS to LOCATION",
-    "password": "add ?key=FILE to LOCATION",
-    "username": "add ?key=FILE to LOCATION",
-    "ssl": "add ?key=FILE to LOCATION, which encrypts the connections",
+    "password": "add ?key_file=FILE to LOCATION",
+    "username": "add ?key_file=FILE to LOCATION",
+    "ssl": "add ?key_file=FILE to LOCATION, which encrypts the connections",
     "db": "use namespace",
     "compressor": "use a serializer that compresses",
     "pickle": "use a serializer with this protocol",

@@ -361,9 +361,9 @@ def test_clients_without_the_password_can_do_nothing(cluster: LocalCluster, monk
 @pytest.mark.slow
 def test_clients_have_the_permissions_of_the_gateway(tmp_path: Path) -> None:
     (file := tmp_path / "password").write_text(f"{PASSWORD}\n", encoding="utf-8")
-    with LocalCluster(nodes=1, partitions=16, keys=True) as cluster:
-        key = cluster.new_key("gateway", read=["page:*", "redis-db:1:*"], write=["page:*", "redis-db:1:*"])
-        with gateway(f"gimmal://{cluster.seeds}/?key={key}", f"--password-file={file}") as port:
+    with LocalCluster(nodes=1, partitions=16, auth=True) as cluster:
+        key = cluster.new_key_file("gateway", read=["page:*", "redis-db:1:*"], write=["page:*", "redis-db:1:*"])
+        with gateway(f"gimmal://{cluster.seeds}/?key_file={key}", f"--password-file={file}") as port:
             replies = exchange(port, requests(f"AUTH {PASSWORD}; SET page:1 a; GET secret; FLUSHDB"))
             script = f"AUTH {PASSWORD}; SELECT 1; SET a 1; DBSIZE; FLUSHDB; KEYS *; FLUSHALL; SELECT 2; GET a"
             in_databases = re.sub(r" [^|]*", "", exchange(port, requests(script)))

@@ -180,8 +180,8 @@ def test_a_revocation_survives_a_rolling_restart(own_app: Any, db: gimmal.Client
 
 def test_permissions_for_the_prefix_are_enough() -> None:
     permissions = {permission: [f"{celery_app.PREFIX}*"] for permission in ("read", "write", "produce", "consume")}
-    with LocalCluster(nodes=1, partitions=16, keys=True) as cluster:
-        url = f"gimmal://{cluster.seeds}/?timeout=20&key={cluster.new_key('shop', **permissions)}"
+    with LocalCluster(nodes=1, partitions=16, auth=True) as cluster:
+        url = f"gimmal://{cluster.seeds}/?timeout=20&key_file={cluster.new_key_file('shop', **permissions)}"
         with gimmal.shared(url), celery_app.make_app(url, celery_app.PREFIXED_QUEUE) as app, worker(app, "-E"):
             assert celery.chord([app.tasks["add"].s(1, 2)], app.tasks["total"].s())().get(PATIENCE_S) == 3
             assert app.control.inspect(limit=1, timeout=PATIENCE_S).stats()

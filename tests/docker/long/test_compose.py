@@ -130,9 +130,9 @@ def test_a_stranger_is_refused(project: Project) -> None:
     assert admin is not None
     stranger = replace(admin, pair=KeyPair.create())
     with pytest.raises(gimmal.AuthenticationFailed, match="it requires credentials"):
-        gimmal.connect(project.seeds, key=NO_KEY)
+        gimmal.connect(project.seeds, key_file=NO_KEY)
     with pytest.raises(gimmal.AuthenticationFailed, match="does not accept the credentials"):
-        gimmal.connect(project.seeds, key=stranger)
+        gimmal.connect(project.seeds, key_file=stranger)
     wait_until(lambda: shown(encode(stranger.pair.public)) in project.run("logs"))
 
 
@@ -146,14 +146,14 @@ def test_a_client_is_added_and_removed_while_the_nodes_run(project: Project) -> 
     before = shutil.copy(file, file.with_suffix(".before"))
     project.run("run", "--rm", "-T", "auth", "new", "web", "--write", "page:*")
     wait_until(is_adopted)
-    with gimmal.connect(project.seeds, key=key) as web:
+    with gimmal.connect(project.seeds, key_file=key) as web:
         assert web.set("page:7", "x")
         with pytest.raises(gimmal.PermissionDenied):
             web.get("page:7")
     os.replace(before, file)
     wait_until(is_adopted)
     with pytest.raises(gimmal.AuthenticationFailed):
-        gimmal.connect(project.seeds, key=key)
+        gimmal.connect(project.seeds, key_file=key)
 
 
 def test_running_nodes_can_read_a_replaced_cluster_key(project: Project) -> None:

@@ -72,7 +72,7 @@ def test_a_client_finds_the_node_behind_a_name_again(names: Names, tmp_path: Pat
 def test_a_call_waits_for_the_connection_to_a_node_that_was_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """With a key, a call replaces a socket that has not connected for some seconds. The new one needs a search too."""
     monkeypatch.setattr(sockets, "numeric", lambda address: None)  # each address counts as a name
-    with LocalCluster(nodes=1, partitions=16, keys=True, data_dir=True) as cluster, cluster.connect() as db:
+    with LocalCluster(nodes=1, partitions=16, auth=True, data_dir=True) as cluster, cluster.connect() as db:
         cluster.kill("n1")
         with pytest.raises((NoRoute, OperationTimeout)):
             db.get("key", timeout=3)

@@ -226,8 +226,8 @@ def test_a_consumer_does_not_settle_a_message_that_a_transaction_has_acknowledge
 @pytest.mark.slow
 def test_a_forbidden_key_in_the_last_step_applies_nothing() -> None:
     with (
-        LocalCluster(1, keys=True, partitions=16) as cluster,
-        cluster.connect(key=cluster.new_key("web", read=["*"], write=["mine:*"]), timeout=CALL_S) as db,
+        LocalCluster(1, auth=True, partitions=16) as cluster,
+        cluster.connect(key_file=cluster.new_key_file("web", read=["*"], write=["mine:*"]), timeout=CALL_S) as db,
     ):
         mine = [f"mine:{number}" for number in range(8)]
 
@@ -250,8 +250,8 @@ def test_a_forbidden_key_in_the_last_step_applies_nothing() -> None:
 @pytest.mark.slow
 def test_a_transaction_with_a_message_names_the_key_that_it_may_not_lock() -> None:
     with (
-        LocalCluster(1, keys=True, partitions=16) as cluster,
-        cluster.connect(key=cluster.new_key("web", produce=["*"], write=["mine:*"]), timeout=CALL_S) as db,
+        LocalCluster(1, auth=True, partitions=16) as cluster,
+        cluster.connect(key_file=cluster.new_key_file("web", produce=["*"], write=["mine:*"]), timeout=CALL_S) as db,
     ):
 
         def count(key: str, tx: Transaction) -> None:

@@ -67,7 +67,7 @@ def test_a_store_keeps_its_data_without_a_process_and_can_be_moved(
         assert shell("status", "--seeds", f"{url_of(first)}?timeout=60", "--timeout=60")[0] == 0
         assert shell("health", "--node", url_of(first), "--timeout=60")[0] == 0
         with pytest.raises(gimmal.AuthenticationFailed):
-            gimmal.connect(url_of(first), key=NO_KEY, timeout=LONG_S)
+            gimmal.connect(url_of(first), key_file=NO_KEY, timeout=LONG_S)
     assert node_processes(first) == []
     assert os.environ["GIMMAL_KEY_FILE"] == "the key of another cluster"
     assert [stat.S_IMODE(path.stat().st_mode) for path in (first, first / "cluster.key")] == [0o700, 0o600]
@@ -238,7 +238,7 @@ def test_two_nodes_join_and_serve_all_data_after_the_last_close(
         doctor = "doctor", "--seeds", url_of(directory), "--timeout=30"
         wait_until(lambda: "each node may fail" in Shell(capsys)(*doctor)[1], "the cluster has grown", 200)
     assert node_processes(directory) == []
-    with gimmal.connect(seeds, key=key, timeout=LONG_S) as db:
+    with gimmal.connect(seeds, key_file=key, timeout=LONG_S) as db:
         assert db.get_many(values) == values
         assert db.incr("count") == 1
     with gimmal.open(directory, timeout=LONG_S) as db:

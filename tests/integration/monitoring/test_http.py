@@ -163,7 +163,7 @@ def test_other_sites_cannot_read(url: str) -> None:
 
 
 def test_a_node_with_a_key_needs_the_password() -> None:
-    with LocalCluster(1, partitions=16, http=True, keys=True) as cluster, cluster.connect(timeout=30) as db:
+    with LocalCluster(1, partitions=16, http=True, auth=True) as cluster, cluster.connect(timeout=30) as db:
         url, viewer = cluster.urls["n1"], login(HTTP_PASSWORD)
         add_dead_letter(db.queue("jobs"), "secret")
         wait_until(lambda: fetch(url, "/readyz") == (200, "serving\n"), "the node is ready")
@@ -239,10 +239,10 @@ def test_requests_for_queues_leave_no_reference_cycles() -> None:
 
 @pytest.mark.slow
 def test_the_page_uses_the_new_key_of_the_cluster(directories: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    with LocalCluster(1, partitions=16, http=True, keys=True) as cluster:
+    with LocalCluster(1, partitions=16, http=True, auth=True) as cluster:
         operator, url, viewer = Operator(cluster, directories, Shell(capsys)), cluster.urls["n1"], login(HTTP_PASSWORD)
         assert fetch(url, "/api/queues", viewer)[0] == 200
         *_, key = map(operator.rotate, ("add", "use", "drop"))
-        with cluster.connect(key=key.as_client(), timeout=30) as db:
+        with cluster.connect(key_file=key.as_client(), timeout=30) as db:
             db.queue("later").produce(1)
         wait_until(lambda: "later" in fetch(url, "/api/queues", viewer)[1], "the page has the queue")

@@ -102,7 +102,7 @@ def test_the_page_follows_a_killed_node_and_a_filling_queue(browser: Chrome) -> 
 
 def test_markup_stays_text(browser: Chrome) -> None:
     markup = '"><img class=injected src=x onerror=alert(1)>'
-    with LocalCluster(1, partitions=16, http=True, keys=True) as cluster, cluster.connect(timeout=30) as db:
+    with LocalCluster(1, partitions=16, http=True, auth=True) as cluster, cluster.connect(timeout=30) as db:
         add_dead_letter(db.queue(markup), markup, markup)
         db.queue("no groups", retention=0.5).create_group("default")
         db.queue("no groups").delete_group("default")

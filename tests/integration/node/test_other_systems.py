@@ -13,7 +13,7 @@ from gimmal.testing import LocalCluster
 
 assert not calls.IS_LINUX
 values = {f"key{number}": bytes(100_000) for number in range(100)}  # nodes grow, and check their connections
-with LocalCluster(nodes=3, partitions=16, data_dir=True, keys=True) as cluster, cluster.connect(timeout=60) as db:
+with LocalCluster(nodes=3, partitions=16, data_dir=True, auth=True) as cluster, cluster.connect(timeout=60) as db:
     db.set_many(values)
     with db.subscribe("news") as news:
         db.publish("news", bytes(2_000_000))

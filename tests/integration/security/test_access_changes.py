@@ -35,7 +35,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(keys=True, partitions=PARTITIONS) as three:
+    with LocalCluster(auth=True, partitions=PARTITIONS) as three:
         three.wait_balanced()
         yield three
 
@@ -84,7 +84,7 @@ def test_a_client_is_removed_under_load_and_added_again(cluster: LocalCluster, r
     assert keys is not None
     files = [keys.add(f"other{number}", {"write": ["name:*"], "publish": ["name:*"]}) for number in range(OTHERS)]
     without = keys.access_file.read_text()
-    files.append(cluster.new_key("leaving", read=["*"], write=["*"], subscribe=True))
+    files.append(cluster.new_key_file("leaving", read=["*"], write=["*"], subscribe=True))
     granted = keys.access_file.read_text()
 
     async def change_access(leaving: gimmal.AsyncClient) -> None:
@@ -111,7 +111,7 @@ def test_a_client_is_removed_under_load_and_added_again(cluster: LocalCluster, r
 
     async def run() -> None:
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
-            clients = [cluster.connect_async(key=file, timeout=LONG_S) for file in files]
+            clients = [cluster.connect_async(key_file=file, timeout=LONG_S) for file in files]
             *others, leaving = [await stack.enter_async_context(client) for client in clients]
             for client in others:
                 group.create_task(load.work(client))
@@ -127,7 +127,7 @@ def test_a_client_is_removed_under_load_and_added_again(cluster: LocalCluster, r
 
 
 def test_a_removed_client_cannot_begin_to_subscribe_on_an_open_connection(cluster: LocalCluster) -> None:
-    keys, key = cluster._keys, find_key(cluster.new_key("silent", subscribe=True))
+    keys, key = cluster._keys, find_key(cluster.new_key_file("silent", subscribe=True))
     assert keys is not None
     assert key is not None
     with zmq.Context() as context, context.socket(zmq.SUB) as silent:
@@ -150,12 +150,12 @@ def test_forbidden_commands_reach_no_log() -> None:
     forbidden = [command_of(spec) for spec in specs() if spec.permissions and spec.code not in without_names]
     operations = tuple((number, home(command), 0, 0, 0, command) for number, command in enumerate(forbidden, 1))
     with (
-        LocalCluster(nodes=1, keys=True, partitions=PARTITIONS) as cluster,
+        LocalCluster(nodes=1, auth=True, partitions=PARTITIONS) as cluster,
         zmq.Context() as context,
         context.socket(zmq.DEALER) as client,
     ):
         key = find_key(
-            cluster.new_key("near", **dict.fromkeys(permissions.FOR_NAMES, ("k:*", "prefix", "task", "tasks:*")))
+            cluster.new_key_file("near", **dict.fromkeys(permissions.FOR_NAMES, ("k:*", "prefix", "task", "tasks:*")))
         )
         assert key is not None
         before = ask_digests(cluster.seeds, LONG_S, cluster._key)

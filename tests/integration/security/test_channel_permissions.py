@@ -27,7 +27,7 @@ PATIENCE_MS = int(1_000 * PATIENCE_S)
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(nodes=1, keys=True, partitions=16) as cluster:
+    with LocalCluster(nodes=1, auth=True, partitions=16) as cluster:
         yield cluster
 
 
@@ -55,7 +55,7 @@ def test_a_connection_that_was_silent_at_the_withdrawal_ends_when_it_subscribes(
     with cluster.connect() as admin:
         address = admin.cluster().nodes[0].addresses["default"].pubsub
     events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
-    key = cluster.new_key("silent", subscribe=True)
+    key = cluster.new_key_file("silent", subscribe=True)
     with raw_socket(zmq.SUB, key) as socket, socket.get_monitor_socket(events) as monitor:
         socket.connect(f"tcp://{address}")
         assert monitor.poll(PATIENCE_MS)
@@ -68,8 +68,8 @@ def test_a_connection_that_was_silent_at_the_withdrawal_ends_when_it_subscribes(
 
 
 def test_a_client_receives_the_granted_channels_only(cluster: LocalCluster) -> None:
-    key = cluster.new_key("reader", subscribe=["news.*", "motd"])
-    with cluster.connect(timeout=PATIENCE_S) as admin, cluster.connect(key=key, timeout=PATIENCE_S) as reader:
+    key = cluster.new_key_file("reader", subscribe=["news.*", "motd"])
+    with cluster.connect(timeout=PATIENCE_S) as admin, cluster.connect(key_file=key, timeout=PATIENCE_S) as reader:
         with reader.subscribe("motd") as motd, reader.subscribe("news.*", pattern=True) as news:
             for name, is_pattern in (("secret", False), ("news*", True), ("motd*", True)):
                 with pytest.raises(PermissionDenied, match=r"client 'reader' may subscribe news\.\*, motd"):
@@ -99,18 +99,18 @@ def test_the_pubsub_address_gets_the_key_that_the_client_address_has(
         switch(receiver, address, link)
 
     monkeypatch.setattr(Receiver, "_use_pubsub", count)
-    key = find_key(cluster.new_key("rotating", subscribe=True))
+    key = find_key(cluster.new_key_file("rotating", subscribe=True))
     assert key is not None
     both = replace(key, cluster=(KeyPair.create().public, *key.cluster))
-    with cluster.connect(key=both, timeout=PATIENCE_S) as client, client.subscribe("rotating"):
+    with cluster.connect(key_file=both, timeout=PATIENCE_S) as client, client.subscribe("rotating"):
         assert len(switches) == 1
 
 
 def test_narrower_permissions_end_only_the_subscriptions_outside(cluster: LocalCluster) -> None:
-    key = cluster.new_key("narrowed", subscribe=["a", "b"], publish=["*"])
+    key = cluster.new_key_file("narrowed", subscribe=["a", "b"], publish=["*"])
 
     async def use() -> None:
-        async with cluster.connect_async(key=key, timeout=PATIENCE_S) as client:
+        async with cluster.connect_async(key_file=key, timeout=PATIENCE_S) as client:
             kept, lost = await client.subscribe("a"), await client.subscribe("b")
             await client.publish("b", "before")
             grant(cluster, "narrowed", '["a"]')
@@ -127,8 +127,8 @@ def test_narrower_permissions_end_only_the_subscriptions_outside(cluster: LocalC
 
 @pytest.mark.slow
 def test_a_client_that_loses_the_permission_to_all_channels_keeps_the_granted_ones(cluster: LocalCluster) -> None:
-    key = cluster.new_key("demoted", subscribe=True, publish=["*"])
-    with cluster.connect(key=key, timeout=PATIENCE_S) as client:
+    key = cluster.new_key_file("demoted", subscribe=True, publish=["*"])
+    with cluster.connect(key_file=key, timeout=PATIENCE_S) as client:
         kept, lost = client.subscribe("c"), client.subscribe("d")
         grant(cluster, "demoted", '["c"]')
         client.publish("c", "after")
@@ -142,10 +142,10 @@ def test_a_client_that_loses_the_permission_to_all_channels_keeps_the_granted_on
 
 def test_a_new_connection_gets_all_subscriptions(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gimmal.client.pubsub.subscriber.SILENT_S", float("inf"))
-    key = cluster.new_key("broken", subscribe=["e"])
+    key = cluster.new_key_file("broken", subscribe=["e"])
 
     async def use() -> None:
-        async with cluster.connect_async(key=key, timeout=PATIENCE_S) as client:
+        async with cluster.connect_async(key_file=key, timeout=PATIENCE_S) as client:
             subscription = await client.subscribe("e")
             (link,) = subscription._receiver._relays.by_address.values()
             link.socket.disconnect(f"tcp://{link.client_address}")
@@ -166,8 +166,8 @@ def test_a_new_connection_gets_all_subscriptions(cluster: LocalCluster, monkeypa
 
 @pytest.mark.slow
 def test_relayed_subscribers_that_do_not_read_are_disconnected() -> None:
-    with LocalCluster(nodes=1, keys=True, partitions=16) as cluster, ExitStack() as stack:
-        key = cluster.new_key("slow", subscribe=["f"])
+    with LocalCluster(nodes=1, auth=True, partitions=16) as cluster, ExitStack() as stack:
+        key = cluster.new_key_file("slow", subscribe=["f"])
         admin = stack.enter_context(cluster.connect(timeout=PATIENCE_S))
         for number in range(4):
             socket = stack.enter_context(raw_socket(zmq.DEALER, key))
@@ -188,10 +188,10 @@ def next_message(subscription: Subscription) -> ChannelMessage | None:
 
 @pytest.mark.slow
 def test_relayed_subscriptions_continue_at_the_next_leader() -> None:
-    with LocalCluster(keys=True, partitions=16) as cluster:
-        key = cluster.new_key("web", subscribe=["news.*"], publish=["*"], write=["*"])
+    with LocalCluster(auth=True, partitions=16) as cluster:
+        key = cluster.new_key_file("web", subscribe=["news.*"], publish=["*"], write=["*"])
         cluster.wait_balanced()
-        with cluster.connect(key=key, timeout=PATIENCE_S) as web:
+        with cluster.connect(key_file=key, timeout=PATIENCE_S) as web:
             channel, pattern = web.subscribe("news.eu"), web.subscribe("news.*", pattern=True)
             cluster.kill(cluster.leader_of("news.eu"))
             assert channel.get(PATIENCE_S) == Gap("news.eu", None)

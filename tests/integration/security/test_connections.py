@@ -120,7 +120,7 @@ class Stranger:
 def test_a_stranger_takes_little_memory_and_keeps_no_client_out(report: Callable[[str], None]) -> None:
     per_second, per_address = 1_000, NodeConfig().connections_per_address
     with (
-        LocalCluster(nodes=1, partitions=4, keys=True, max_memory="64mb") as one,
+        LocalCluster(nodes=1, partitions=4, auth=True, max_memory="64mb") as one,
         one.connect(timeout=60) as earlier,
         ExitStack() as stack,
     ):
@@ -153,7 +153,7 @@ def test_a_stranger_takes_little_memory_and_keeps_no_client_out(report: Callable
 
 @pytest.mark.parametrize("port", slow_after(1, ["client", "peer"]))
 def test_a_handshake_that_is_too_long_is_ended(port: str) -> None:
-    with LocalCluster(nodes=1, partitions=1, keys=True) as cluster:
+    with LocalCluster(nodes=1, partitions=1, auth=True) as cluster:
         host, _, number = getattr(cluster._places["n1"], port).rpartition(":")
         with socket.create_connection((host, int(number)), 60) as stranger, suppress(ConnectionError):
             stranger.sendall(ENDLESS_HANDSHAKE)
@@ -166,7 +166,7 @@ def test_a_handshake_that_is_too_long_is_ended(port: str) -> None:
 def test_the_first_bytes_of_a_long_handshake_take_no_huge_page(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")  # for kernels that use them only on request
     count, size_bytes = 100, MESSAGE_BYTES_MAX - 4_096  # with the header of glibc, a multiple of 2 MiB
-    with LocalCluster(nodes=1, partitions=1, keys=True) as cluster, ExitStack() as stack:
+    with LocalCluster(nodes=1, partitions=1, auth=True) as cluster, ExitStack() as stack:
         host, _, port = cluster.addresses["n1"].rpartition(":")
         before = memory_bytes(cluster, "VmHWM")
         for _ in range(count):
@@ -181,13 +181,13 @@ def test_the_first_bytes_of_a_long_handshake_take_no_huge_page(monkeypatch: pyte
 def test_5000_idle_connections_of_another_address(port: str, report: Callable[[str], None]) -> None:
     def measure() -> tuple[float, float]:
         began_at = time.monotonic()
-        gimmal.connect(cluster.addresses["n1"], key=cluster._key, timeout=60).close()
+        gimmal.connect(cluster.addresses["n1"], key_file=cluster._key, timeout=60).close()
         connected_at = time.monotonic()
         cluster.restart("n2")
         cluster.wait_healthy()
         return connected_at - began_at, time.monotonic() - connected_at
 
-    with LocalCluster(partitions=16, keys=True) as cluster, ExitStack() as stack:
+    with LocalCluster(partitions=16, auth=True) as cluster, ExitStack() as stack:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))

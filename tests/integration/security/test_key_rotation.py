@@ -53,7 +53,7 @@ class Counters:
     def __init__(self, cluster: LocalCluster, key: Path) -> None:
         self.times_s: list[list[float]] = [[] for _ in range(CLIENTS)]
         self.is_over = threading.Event()
-        self._url = f"gimmal://{cluster.seeds}?key={key}&timeout={CALL_S}"
+        self._url = f"gimmal://{cluster.seeds}?key_file={key}&timeout={CALL_S}"
 
     def run(self, number: int) -> None:
         if number % 2:
@@ -78,13 +78,13 @@ class Counters:
 def test_clients_continue_while_the_key_is_replaced(
     directories: Path, capsys: pytest.CaptureFixture[str], report: Callable[[str], None], full: bool
 ) -> None:
-    with LocalCluster(keys=True, partitions=16) as cluster, ThreadPoolExecutor(CLIENTS) as pool:
+    with LocalCluster(auth=True, partitions=16) as cluster, ThreadPoolExecutor(CLIENTS) as pool:
         operator, pids = Operator(cluster, directories, Shell(capsys)), cluster.pids
         assert cluster._keys is not None
         cluster._keys.cluster = operator.rotate("add")
-        key = cluster.new_key("web", admin=True)
+        key = cluster.new_key_file("web", admin=True)
         counters = Counters(cluster, key)
-        with cluster.connect(key=key, timeout=CALL_S) as db, db.subscribe("news") as news:
+        with cluster.connect(key_file=key, timeout=CALL_S) as db, db.subscribe("news") as news:
             queue = db.queue("jobs", lease=600)
             queue.produce("held")
             (held,) = queue.consume_many(1)
@@ -110,7 +110,7 @@ def test_clients_continue_while_the_key_is_replaced(
 
 
 def test_the_old_key_opens_nothing_after_it_was_dropped(directories: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    with LocalCluster(1, keys=True, partitions=16) as cluster:
+    with LocalCluster(1, auth=True, partitions=16) as cluster:
         operator = Operator(cluster, directories, Shell(capsys))
         old, new = operator.rotate("add").pairs
         operator.rotate("use")
@@ -124,5 +124,5 @@ def test_the_old_key_opens_nothing_after_it_was_dropped(directories: Path, capsy
             wait_until(lambda: not thief.poll(0, zmq.POLLOUT), "its connection has ended")
         for refused in (stolen, ClientKey("cluster", old, (old.public,)), ""):
             with pytest.raises(gimmal.AuthenticationFailed):
-                cluster.connect(key=refused)
+                cluster.connect(key_file=refused)
         assert ask_status(cluster.addresses["n1"], CALL_S, current)["state"] == "serving"

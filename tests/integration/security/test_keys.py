@@ -23,13 +23,13 @@ from tests.integration.waiting import wait_until
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(keys=True, partitions=16) as cluster:
+    with LocalCluster(auth=True, partitions=16) as cluster:
         yield cluster
 
 
 def test_a_client_has_the_permissions_of_the_access_file(cluster: LocalCluster) -> None:
-    key = cluster.new_key("web", read=["page:*"], produce=["emails"], subscribe=True)
-    with cluster.connect() as admin, cluster.connect(key=key) as web:
+    key = cluster.new_key_file("web", read=["page:*"], produce=["emails"], subscribe=True)
+    with cluster.connect() as admin, cluster.connect(key_file=key) as web:
         admin.set("page:7", "x")
         assert web.get("page:7") == "x"
         assert list(web.scan("page:")) == ["page:7"]
@@ -55,15 +55,15 @@ def test_a_client_has_the_permissions_of_the_access_file(cluster: LocalCluster) 
 
 
 def test_a_client_without_the_permission_cannot_subscribe(cluster: LocalCluster) -> None:
-    with cluster.connect(key=cluster.new_key("deaf", publish=["*"])) as client:
+    with cluster.connect(key_file=cluster.new_key_file("deaf", publish=["*"])) as client:
         with pytest.raises(PermissionDenied, match="'deaf' lacks the permission 'subscribe'"):
             client.subscribe("news", timeout=30.0)
         assert client.publish("news", "x") == 0
 
 
 def test_operations_beside_a_refused_one_are_carried_out(cluster: LocalCluster) -> None:
-    key = cluster.new_key("beside", write=["mine:*"])
-    with cluster.connect() as admin, cluster.connect(key=key) as client:
+    key = cluster.new_key_file("beside", write=["mine:*"])
+    with cluster.connect() as admin, cluster.connect(key_file=key) as client:
         pairs = {f"{owner}:{number}": number for number in range(50) for owner in ("mine", "other")}
         with pytest.raises(PermissionDenied) as caught:
             client.set_many(pairs)
@@ -77,7 +77,7 @@ def test_a_refused_client_is_told_why(cluster: LocalCluster, tmp_path: Path, rep
     def refusal(cluster: LocalCluster, key: object) -> str:
         began_at = time.monotonic()
         with pytest.raises(AuthenticationFailed) as caught:
-            cluster.connect(key=key)
+            cluster.connect(key_file=key)
         times_s.append(time.monotonic() - began_at)
         return str(caught.value)
 
@@ -99,9 +99,9 @@ def test_a_refused_client_is_told_why(cluster: LocalCluster, tmp_path: Path, rep
 def test_a_withdrawn_key_ends_its_connections_and_a_returned_one_is_used_again(cluster: LocalCluster) -> None:
     keys = cluster._keys
     assert keys is not None
-    key = cluster.new_key("leaving", read=["*"], write=["*"], subscribe=True)
+    key = cluster.new_key_file("leaving", read=["*"], write=["*"], subscribe=True)
     granted = keys.access_file.read_text()
-    with cluster.connect() as admin, cluster.connect(key=key, timeout=30.0) as leaving:
+    with cluster.connect() as admin, cluster.connect(key_file=key, timeout=30.0) as leaving:
         leaving.set("x", 1)
         news = leaving.subscribe("news")
         before = ask_status(cluster.addresses["n1"], 5.0, keys.cluster.as_client())["connections"]
@@ -125,7 +125,7 @@ def test_a_withdrawn_key_ends_its_connections_and_a_returned_one_is_used_again(c
 def test_an_asyncio_client_continues_when_its_key_is_accepted_again(cluster: LocalCluster) -> None:
     keys = cluster._keys
     assert keys is not None
-    key = cluster.new_key("async", read=["*"], write=["*"])
+    key = cluster.new_key_file("async", read=["*"], write=["*"])
     granted = keys.access_file.read_text()
 
     async def read_forever(client: gimmal.AsyncClient) -> None:
@@ -133,7 +133,7 @@ def test_an_asyncio_client_continues_when_its_key_is_accepted_again(cluster: Loc
             await client.get("x", timeout=1.0)
 
     async def use() -> None:
-        async with cluster.connect_async(key=key, timeout=30.0) as client:
+        async with cluster.connect_async(key_file=key, timeout=30.0) as client:
             await client.set("x", 1)
             keys.replace_access("")
             with pytest.raises(gimmal.GimmalError):
@@ -148,7 +148,7 @@ def test_an_asyncio_client_continues_when_its_key_is_accepted_again(cluster: Loc
 def test_an_invalid_access_file_changes_nothing(cluster: LocalCluster) -> None:
     keys = cluster._keys
     assert keys is not None
-    key = cluster.new_key("staying", read=["*"])
+    key = cluster.new_key_file("staying", read=["*"])
     text = keys.access_file.read_text()
     keys.replace_access("nonsense")
     address, admin = cluster.addresses["n1"], keys.cluster.as_client()
@@ -156,7 +156,7 @@ def test_an_invalid_access_file_changes_nothing(cluster: LocalCluster) -> None:
     while not ask_status(address, 5.0, admin)["access_problem"]:
         assert time.monotonic() < give_up_at
         time.sleep(0.1)
-    with cluster.connect(key=key) as staying:
+    with cluster.connect(key_file=key) as staying:
         assert staying.get("missing") is None
     keys.replace_access(text)
 
@@ -184,6 +184,6 @@ def test_status_shows_that_access_files_differ(cluster: LocalCluster, monkeypatc
 
 def test_the_commands_of_operators_use_the_key_of_a_url(cluster: LocalCluster) -> None:
     assert cluster._keys is not None
-    url = f"gimmal://{cluster.addresses['n1']}/?key={cluster._keys.access_file.parent / 'cluster.key'}"
+    url = f"gimmal://{cluster.addresses['n1']}/?key_file={cluster._keys.access_file.parent / 'cluster.key'}"
     assert main(["status", "--seeds", url]) == 0
     assert main(["health", "--node", url]) == 0

@@ -18,9 +18,9 @@ CALL_S = 30.0
 
 def test_a_producer_cannot_replace_settings_with_a_declaration() -> None:
     with (
-        LocalCluster(1, keys=True, partitions=1) as cluster,
+        LocalCluster(1, auth=True, partitions=1) as cluster,
         cluster.connect(timeout=CALL_S) as ops,
-        cluster.connect(key=cluster.new_key("web", produce=["jobs"]), timeout=CALL_S) as web,
+        cluster.connect(key_file=cluster.new_key_file("web", produce=["jobs"]), timeout=CALL_S) as web,
     ):
         web.queue("jobs", shards=2, max_retries=5).produce("kept")
         shards, before = (b"{jobs/0}", b"{jobs/1}"), ops.queues()[0].settings
@@ -35,8 +35,10 @@ def test_a_producer_cannot_replace_settings_with_a_declaration() -> None:
 @pytest.mark.slow
 def test_a_consume_that_waits_ends_when_its_permission_is_withdrawn() -> None:
     with (
-        LocalCluster(1, keys=True, partitions=1) as cluster,
-        cluster.connect(key=cluster.new_key("worker", consume=["jobs"], read=["motd"]), timeout=CALL_S) as worker,
+        LocalCluster(1, auth=True, partitions=1) as cluster,
+        cluster.connect(
+            key_file=cluster.new_key_file("worker", consume=["jobs"], read=["motd"]), timeout=CALL_S
+        ) as worker,
         ThreadPoolExecutor() as threads,
     ):
         assert cluster._keys is not None

@@ -68,7 +68,7 @@ def test_a_proxy_finds_keys_and_values_only_without_encryption(tmp_path: Path, *
             flags = [f"--{port}={address}" for port, address in place.by_setting().items()]
             flags += [f"--advertise-{port}={address}" for port, address in proxy.by_setting().items()]
             stack.enter_context(node(tmp_path, f"--name=n{number}", *shared, *flags, *(keys.flags if has_keys else ())))
-        with gimmal.connect(proxies[0].client, key=key, timeout=LONG_S) as db:
+        with gimmal.connect(proxies[0].client, key_file=key, timeout=LONG_S) as db:
             db.set_many(VALUES)
             assert db.get_many(VALUES) == VALUES
             with db.subscribe("news") as news:
@@ -92,22 +92,22 @@ def test_no_output_has_a_secret(
     capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level("DEBUG")
-    with LocalCluster(keys=True, partitions=16, log_level="debug") as cluster:
-        file = cluster.new_key("web", write=["page:*"], subscribe=True)
+    with LocalCluster(auth=True, partitions=16, log_level="debug") as cluster:
+        file = cluster.new_key_file("web", write=["page:*"], subscribe=True)
         keys, web = cluster._keys, find_key(file)
         assert keys is not None
         assert web is not None
         stranger = replace(web, pair=KeyPair.create())
-        with cluster.connect(key=file, timeout=LONG_S) as db, db.subscribe("news") as news:
+        with cluster.connect(key_file=file, timeout=LONG_S) as db, db.subscribe("news") as news:
             db.set("page:7", "x")
             texts = [repr((db, news, db.cluster(), web, keys.cluster, vars(cluster)))]
             for failing in (
                 lambda: db.get("page:7"),
-                lambda: cluster.connect(key=stranger),
-                lambda: cluster.connect(key=replace(web, cluster=(stranger.pair.public,))),
-                lambda: cluster.connect(key=file.read_text()),
-                lambda: gimmal.connect(f"gimmal://{cluster.seeds}?key={web.pair.encoded_secret()}"),
-                lambda: gimmal.connect(f"{cluster.seeds}?key={web.pair.encoded_secret()}"),
+                lambda: cluster.connect(key_file=stranger),
+                lambda: cluster.connect(key_file=replace(web, cluster=(stranger.pair.public,))),
+                lambda: cluster.connect(key_file=file.read_text()),
+                lambda: gimmal.connect(f"gimmal://{cluster.seeds}?key_file={web.pair.encoded_secret()}"),
+                lambda: gimmal.connect(f"{cluster.seeds}?key_file={web.pair.encoded_secret()}"),
             ):
                 with pytest.raises(gimmal.GimmalError) as caught:
                     failing()

@@ -38,7 +38,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
     """One node with keys. After the test it still runs, has the same data, and is the only member."""
-    with LocalCluster(nodes=1, partitions=PARTITIONS, keys=True) as one, one.connect(timeout=LONG_S) as db:
+    with LocalCluster(nodes=1, partitions=PARTITIONS, auth=True) as one, one.connect(timeout=LONG_S) as db:
         db.set("key", "value")
         before = one.pids, ask_digests(one.seeds, LONG_S, one._key)
         yield one
@@ -111,7 +111,7 @@ def test_the_log_has_the_address_of_a_connection_without_a_key(cluster: LocalClu
 def test_clients_are_refused(cluster: LocalCluster, port: str) -> None:
     def is_refusal_logged(key: ClientKey | str, reason: str) -> bool:
         with pytest.raises(gimmal.AuthenticationFailed):
-            gimmal.connect(address_of(cluster, port), key=key)
+            gimmal.connect(address_of(cluster, port), key_file=key)
         return is_logged(cluster, f"refused: 127.0.0.1, {reason}", port)
 
     key = unknown_key(cluster)

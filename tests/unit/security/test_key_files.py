@@ -118,7 +118,7 @@ def test_a_client_finds_its_key(directory: Path) -> None:
     main(["auth", "new", "cluster"])
     for name in ("web", "url", "file", "content"):
         main(["auth", "new", name])
-    seeds = "gimmal://n1:7700,n2:7700?key=url.key"
+    seeds = "gimmal://n1:7700,n2:7700?key_file=url.key"
     environment = {"GIMMAL_KEY_FILE": "file.key", "GIMMAL_KEY": (directory / "content.key").read_text()}
     node = {"GIMMAL_CLUSTER_KEY_FILE": "cluster.key"}
 
@@ -134,7 +134,7 @@ def test_a_client_finds_its_key(directory: Path) -> None:
     assert found(None, "n1:7700", node) == CLUSTER
     assert found(None, "n1:7700", {}) is None
     assert found("", seeds, environment) is None
-    for secret in (SECRET, f"gimmal://n1:7700?key={SECRET}"):
+    for secret in (SECRET, f"gimmal://n1:7700?key_file={SECRET}"):
         with pytest.raises(InvalidArgument, match="appears in logs") as caught:
             find_key(*((None, secret) if ":" in secret else (secret,)))
         assert SECRET not in str(caught.value)
