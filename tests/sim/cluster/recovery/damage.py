@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _STEP_EVERY_S: Final = 1.5
 _COPY_SHARE: Final = 0.4
 _OLDER_LOGS: Final = ("directories_older", "logs_older", "logs_cut")
-"""After a crash, these leave a log that looks intact: see "Cut or deleted files" in docs/explanation/durability.md."""
+"""After a crash, these leave a log that looks intact: see "Files are truncated" in docs/explanation/durability.md."""
 
 
 class DirectoryCopy(NamedTuple):
