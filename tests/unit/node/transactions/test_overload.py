@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from gimmal.client.core.calls import GatherCall
-from gimmal.errors import ClientClosed, OperationTimeout, PermissionDenied
+from gimmal.errors import ClientClosed, FeatureNotEnabled, OperationTimeout, PermissionDenied
 from gimmal.node.data.group_work import GroupWork
 from gimmal.store import keys as kv
 from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE
@@ -47,14 +47,16 @@ def waiting_count(world: QueueWorld) -> int:
     return sum(len(one) for core in world.cores.values() for one in core.serving.leadership.purgatory.waiting.values())
 
 
-@pytest.mark.parametrize("why", ["not sent", "refused"])
+@pytest.mark.parametrize("why", ["not sent", "refused", "not enabled"])
 def test_a_commit_that_is_known_not_to_be_applied_frees_its_keys(
     world: QueueWorld, client: QueueClient, why: str
 ) -> None:
     keys = keys_in(world, 0, 7)
-    if why == "refused":
+    error = {"not sent": OperationTimeout, "refused": PermissionDenied, "not enabled": FeatureNotEnabled}[why]
+    if why != "not sent":
+        refusal = Refusal.FORBIDDEN if why == "refused" else Refusal.NOT_ENABLED
         world.refuse = lambda number: (
-            Refusal.FORBIDDEN if number in [one[0] for _, one in client.sent_operations(COMMIT)] else None
+            refusal if number in [one[0] for _, one in client.sent_operations(COMMIT)] else None
         )
     running = Steps(client).incr(*keys).commit(timeout=0.5)
     if why == "not sent":  # the client gets no CPU time between the reply to its PREPARE and its timeout
@@ -62,7 +64,7 @@ def test_a_commit_that_is_known_not_to_be_applied_frees_its_keys(
         world.run(0.6)
         running.proceed()
     world.run(0.1)
-    assert isinstance(running.error(), PermissionDenied if why == "refused" else OperationTimeout)
+    assert isinstance(running.error(), error)
     assert (is_settled(world), [world.value(key) for key in keys]) == (True, [0, 0])
 
 
