@@ -63,6 +63,11 @@ def kind_in(record: bytes) -> int:
     return record[-1] if is_marked else 0
 
 
+def has_later_kind(record: bytes) -> bool:
+    """Return whether a record marks a kind of collection that only a later release has."""
+    return len(record) == _MARKED_RECORD_BYTES and record[-2] == _MARKER and record[-1] not in KIND_NAMES
+
+
 def pack_score(score: float) -> bytes:
     """Return bytes that have the order of the scores. -0.0 becomes 0.0."""
     data = _DOUBLE.pack(score or 0.0)

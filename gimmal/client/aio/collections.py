@@ -75,9 +75,10 @@ class AsyncCollections(AsyncKeys):
     async def type(self, key: Key, *, timeout: Duration | None = None) -> KeyType:
         """Return what a key holds, with Redis's names: "hash", "set", "zset", "list", "string" or "none".
 
-        Every plain value counts as a "string", even a number or a dict.
+        Every plain value counts as a "string", even a number or a dict. The result is "unknown" for a kind of key that
+        only a later release of gimmal has.
         """
-        return reads.TYPES[await self._run(reads.kind_of(self._commands, key), timeout)]
+        return reads.type_name(await self._run(reads.kind_of(self._commands, key), timeout))
 
     # -- hashes -----------------------------------------------------------------------------------------------
 

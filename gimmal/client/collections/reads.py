@@ -22,7 +22,7 @@ from gimmal.wire import limits
 
 T = TypeVar("T")
 
-KeyType: TypeAlias = Literal["none", "string", "hash", "set", "zset", "stream", "list"]
+KeyType: TypeAlias = Literal["none", "string", "hash", "set", "zset", "stream", "list", "unknown"]
 TYPES: Final[dict[int | None, KeyType]] = {
     None: "none",
     0: "string",
@@ -84,6 +84,11 @@ def by_score(low: object, high: object, start: object = None, num: object = None
 def kind_of(commands: Commands, key: object) -> Call[int | None]:
     """Return the call for the kind of a key (`KIND_NAMES`); None if there is no such key."""
     return commands.one((members.KIND, encode_key(key)))
+
+
+def type_name(kind: int | None) -> KeyType:
+    """Return the name for a result of `kind_of`. A later release may have further kinds."""
+    return TYPES.get(kind, "unknown")
 
 
 def header(commands: Commands, key: object) -> Call[Contents | None]:

@@ -187,9 +187,8 @@ def read_registration(tree: Any) -> Registration:
     Raises:
         ValueError, TypeError: the tree is not a valid registration.
     """
-    name, uuid, voter, zone, weight, peer, networks, stores_replicas, max_level = Registration(
-        *tree
-    )  # 0.1.0: without two
+    # A registration of 0.1.0 lacks the last two fields.
+    name, uuid, voter, zone, weight, peer, networks, stores_replicas, max_level = Registration(*tree)
     if not (BOOL.accepts(stores_replicas) and LEVEL.accepts(max_level)):
         raise ValueError("a node must say whether it stores its replicas, and which feature level it supports")
     if not all(map(TABLE_NAME.accepts, (name, voter, zone, peer))):
@@ -305,7 +304,7 @@ def answer_without_entry(state: MetaState, command: Command) -> Result | None:
         text = (
             f"the cluster has feature level {state.level}, and {member.name} supports levels up to {member.max_level}"
         )
-        return Result(Outcome.REFUSED, 0, f"{text}. Install a release that supports it")
+        return Result(Outcome.REFUSED, state.level, f"{text}. Install a release that supports it")
     refusal = registration_conflict(state.nodes, member, read_restored(command))
     return Result(Outcome.REFUSED, 0, refusal) if refusal else None
 
@@ -367,7 +366,7 @@ def _is_registration(arguments: tuple[Any, ...]) -> bool:
 REGISTER: Final = _define(2, "register", _register, Proposer.NODE, Check(_is_registration))
 """(registration), or (registration, restored) of a node that stores its replicas. Returns the incarnation.
 
-`restored` has the fields of `Restored`."""
+`restored` has the fields of `Restored`. A refusal has the value 0, or the feature level that the node lacks."""
 
 
 def _fence(state: MetaState, index: int, command: Command) -> Result:

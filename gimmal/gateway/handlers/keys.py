@@ -44,7 +44,7 @@ async def exists(work: Work, key: bytes, *more: bytes) -> int:
 
 async def type_(work: Work, key: bytes) -> str:
     """Return the type of a key."""
-    return reads.TYPES[await work.read(reads.kind_of(work.commands, key))]
+    return reads.type_name(await work.read(reads.kind_of(work.commands, key)))
 
 
 async def rename(work: Work, source: bytes, destination: bytes, *, nx: bool = False) -> Outcome:

@@ -355,10 +355,14 @@ class NodeLifecycle:
             return self._lose_registration(now, "the cluster has removed it after a long absence")
         return []
 
-    def _accept_level(self, level: int) -> None:
-        """Save the feature level of the cluster. A node that does not support it stops, so it cannot vote or lead."""
+    def _check_level(self, level: int) -> None:
+        """Stop this node if it does not support the cluster's feature level, so that it cannot vote or lead."""
         if level > self.me.max_level:
             raise ConfigError(f"node {self.me.name} stops: its cluster has {version.unsupported_level(level)}")
+
+    def _accept_level(self, level: int) -> None:
+        """Check the cluster's feature level, and save it."""
+        self._check_level(level)
         if level > self._meta.level:
             self._meta.level = level
             self._event_log.log("info", f"feature level {level} is enabled")
@@ -522,6 +526,8 @@ class NodeLifecycle:
             return [answer]
         if result.outcome == Outcome.DONE:
             return self._on_registered(result.value, now)
+        if result.outcome == Outcome.REFUSED:  # a node that is new or has moved gets no table that shows the level
+            self._check_level(result.value)
         if self.incarnation:  # a refusal means that another process is registered under this name
             return self._lose_registration(now, _REPLACED) if result.outcome == Outcome.REFUSED else []
         self._refusal, self._refused_since = result.text, min(self._refused_since, now)

@@ -14,13 +14,17 @@ import pytest
 from gimmal import version
 from gimmal.client.admin.backup import Backup, new_writer, now_ms
 from gimmal.client.admin.backup_files import BackupError
+from gimmal.client.collections import reads
+from gimmal.client.commands import Commands
+from gimmal.client.values import Values
 from gimmal.cluster.meta import commands as meta_commands
 from gimmal.cluster.meta.commands import ENABLE_LEVEL, SET_REPLICATION_FACTOR, Outcome
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.raft import JournalCorrupt, read_journal
-from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.errors import ConfigError, RemoteProtocolError, WrongType
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.leader.closed_store import ClosedStore
+from gimmal.store import collection
 from gimmal.store import keys as kv
 from gimmal.store.transactions.commands import COMMIT, PREPARE
 from gimmal.wire import codec
@@ -164,6 +168,17 @@ def test_a_voter_that_went_back_while_the_level_was_enabled_stops() -> None:
     assert not network.nodes["c"].core.control.incarnation
 
 
+@pytest.mark.parametrize("name", ["d", "new"])
+def test_a_node_of_the_earlier_release_stops_also_at_an_address_that_the_cluster_does_not_know(name: str) -> None:
+    network = upgraded_cluster("abcd")
+    network.stop("d")
+    network.run(3)
+    assert operate(network, ENABLE_LEVEL, 2).outcome == Outcome.DONE
+    network.start(name, "x", "abc")
+    with pytest.raises(ConfigError, match=f"node {name} stops: its cluster has feature level 2"):
+        network.run(3)
+
+
 def test_a_new_command_of_the_meta_group_is_not_logged_before_the_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(meta_commands.COMMANDS[SET_REPLICATION_FACTOR], "level", 2)
     network = upgraded_cluster("a")
@@ -274,6 +289,13 @@ def test_a_command_of_a_later_release_does_not_affect_the_others_in_its_request(
 def test_a_request_with_an_unknown_and_a_malformed_command_is_malformed() -> None:
     with pytest.raises(RemoteProtocolError, match="wrong type"):
         codec.decode(codec.encode(request_of((kv.INCR, 7), (UNKNOWN,))))
+
+
+def test_a_client_says_that_a_key_has_a_kind_of_a_later_release() -> None:
+    kind = max(collection.KIND_NAMES) + 1
+    assert reads.type_name(kind) == "unknown"
+    with pytest.raises(WrongType, match="needs a later release"):
+        reads.header(Commands(1, Values()), "k").decode([bytes(kv.VERSION_BYTES) + collection.marker(kind)])
 
 
 def test_a_backup_is_refused_by_a_release_that_lacks_its_level() -> None:
