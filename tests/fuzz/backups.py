@@ -20,6 +20,7 @@ from gimmal.store.engine import Engine, backup_chunks
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.snapshot import SnapshotReader
+from gimmal.version import FIRST_LEVEL
 from gimmal.wire import commands
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.segments import encode_frame, frames_behind
@@ -129,4 +130,5 @@ def _changed_backup(rng: Random, note: Callable[[str], None]) -> bytes:
             offsets.append(len(data))
             data, count = data + framed(chunk, is_changed=chunk is changed), count + 1
         listed.append((number, tuple(offsets)))
-    return data + framed((1_000, 2_000, tuple(listed)), is_changed=changed is None)
+    contents = 1_000, 2_000, tuple(listed), True, 0, FIRST_LEVEL
+    return data + framed(contents, is_changed=changed is None)

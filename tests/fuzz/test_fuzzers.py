@@ -1,6 +1,7 @@
 """A short run of each fuzzer, and faults that the fuzzer of commands has to detect."""
 
 from collections.abc import Callable
+from random import Random
 from typing import Any
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from gimmal.security.access import Patterns
 from gimmal.store.sessions import Sessions
 from tests.changes import Change
+from tests.fuzz import backups
 from tests.fuzz.registry import FUZZERS, cases_of
 
 
@@ -17,6 +19,11 @@ def test_a_fuzzer_finds_only_clear_errors(name: str) -> None:
     for seed in range(1, FUZZERS[name].quick_count + 1):
         outcome = cases.run_one(seed)
         assert not outcome.check, cases.report(outcome)
+
+
+def test_the_fuzzer_of_backups_reaches_the_restore() -> None:
+    """After a change of the format, the check could refuse all of its files at the first step."""
+    assert any("restored" in backups.case(Random(seed), lambda _: None) for seed in range(100))
 
 
 def _hide_duplicates(apply: Callable[..., Any]) -> Callable[..., Any]:
