@@ -5,17 +5,22 @@ if the load deletes it, because a call can fail during a restart. The data with 
 only its members change.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from random import Random
+from typing import Any
 
 import gimmal
+from gimmal.store.queues.group import FINISHED_MAX
 from gimmal.testing import LocalCluster
+from tests.integration.waiting import PATIENCE_S
 
 TTL_S = 5.0
 _LASTING = 4  # collections and queues of each kind, so that each node leads some
-_MEMBERS = 100  # in each of these collections
+_SHARDS = 2  # of each of these queues
+_MEMBERS = 100  # in each of those collections
 _LARGE_BYTES = 128 * 1024  # four in each round fill the log, so that nodes rewrite it every 90 s
 _BATCH = 20
+_FILL_BATCH = 500
 
 
 class Churn:
@@ -25,7 +30,8 @@ class Churn:
         self._cluster = cluster
         self._rng = Random(seed)
         self._db = db = cluster.connect()
-        self._jobs = [db.queue(f"jobs:{n}", shards=2, max_retries=1, backoff=0.1) for n in range(_LASTING)]
+        self._jobs = [db.queue(f"jobs:{n}", shards=_SHARDS, max_retries=1, backoff=0.1) for n in range(_LASTING)]
+        self._fill_redelivery_records()
         self._consumers = [queue.start_consumer(None, _handle) for queue in self._jobs]
         self._events = db.queue("events", retention=TTL_S, log_only=True)
         self._jobs[0].schedule("tick", "good", every=1)
@@ -40,6 +46,23 @@ class Churn:
             "channels": self._use_channels,
             "new clients": self._use_new_client,
         }
+
+    def _fill_redelivery_records(self) -> None:
+        """Let each shard deliver `FINISHED_MAX` messages twice.
+
+        A shard remembers that many redelivered messages, to refuse late acknowledgements. The load would need many
+        hours to reach this bound, and until then the memory would grow as if it leaked.
+        """
+        count = _SHARDS * FINISHED_MAX
+        with self._cluster.connect() as leaving:
+            for queue in self._jobs:
+                for _ in range(count // _FILL_BATCH):
+                    queue.produce_many(["good"] * _FILL_BATCH, timeout=PATIENCE_S)
+                for _ in _batches_of(leaving.queue(queue.name), count):
+                    pass  # not acknowledged, so they return when this client closes
+        for queue in self._jobs:
+            for batch in _batches_of(queue, count):
+                queue.ack_many(batch, timeout=PATIENCE_S)
 
     def _use_keys(self, number: int) -> None:
         db = self._db
@@ -121,6 +144,15 @@ class Churn:
 
     def close(self) -> None:
         self._db.close()
+
+
+def _batches_of(queue: gimmal.Queue[Any], count: int) -> Iterator[list[gimmal.Message[Any]]]:
+    """Consume `count` messages, and yield them in batches."""
+    while count > 0:
+        batch = queue.consume_many(_FILL_BATCH, timeout=PATIENCE_S)
+        assert batch, f"{count} messages of {queue.name} were not delivered"
+        count -= len(batch)
+        yield batch
 
 
 def _handle(payload: str) -> None:
