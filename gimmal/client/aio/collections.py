@@ -506,7 +506,8 @@ class AsyncCollections(AsyncKeys):
 
         The move is atomic: after any error, the item is in exactly one of the lists. It is fastest if both keys have
         the same `{tag}`, because it is then a single write. Otherwise it takes a read and a transaction, and callers
-        that use the same list have to take turns.
+        that use the same list have to take turns. An item that is not of your `type` is moved all the same, and then
+        the call raises `TypeMismatch`.
 
         Example:
             ```python
