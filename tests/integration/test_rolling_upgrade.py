@@ -33,7 +33,7 @@ _ROUNDS_PER_STEP = 20
 _UPGRADE_FROM = "HEAD"
 """The tag of the release before this one.
 
-0.1.0 does not run in one cluster with later versions. So until 0.2.0 is released, the cluster starts with the last
+0.1.0 does not run in one cluster with later versions. So up to and including 0.2.0, the cluster starts with the last
 commit. The test then shows that the steps of an upgrade lose nothing, but not that two releases work together.
 """
 
