@@ -5,7 +5,8 @@ if the load deletes it, because a call can fail during a restart. The data with 
 only its members change.
 """
 
-from collections.abc import Callable, Iterator
+import asyncio
+from collections.abc import Callable
 from random import Random
 from typing import Any
 
@@ -17,6 +18,7 @@ from tests.integration.waiting import PATIENCE_S
 TTL_S = 5.0
 _LASTING = 4  # collections and queues of each kind, so that each node leads some
 _SHARDS = 2  # of each of these queues
+_JOB_SETTINGS: dict[str, Any] = {"shards": _SHARDS, "max_retries": 1, "backoff": 0.1}
 _MEMBERS = 100  # in each of those collections
 _LARGE_BYTES = 128 * 1024  # four in each round fill the log, so that nodes rewrite it every 90 s
 _BATCH = 20
@@ -26,12 +28,13 @@ _FILL_BATCH = 500
 class Churn:
     """One client that stays connected. `activities` has what it does in each round, by name."""
 
-    def __init__(self, cluster: LocalCluster, seed: int) -> None:
+    def __init__(self, cluster: LocalCluster, seed: int, *, fills_records: bool) -> None:
         self._cluster = cluster
         self._rng = Random(seed)
         self._db = db = cluster.connect()
-        self._jobs = [db.queue(f"jobs:{n}", shards=_SHARDS, max_retries=1, backoff=0.1) for n in range(_LASTING)]
-        self._fill_redelivery_records()
+        self._jobs = [db.queue(f"jobs:{n}", **_JOB_SETTINGS) for n in range(_LASTING)]
+        if fills_records:
+            asyncio.run(_fill_redelivery_records(cluster, [queue.name for queue in self._jobs]))
         self._consumers = [queue.start_consumer(None, _handle) for queue in self._jobs]
         self._events = db.queue("events", retention=TTL_S, log_only=True)
         self._jobs[0].schedule("tick", "good", every=1)
@@ -46,23 +49,6 @@ class Churn:
             "channels": self._use_channels,
             "new clients": self._use_new_client,
         }
-
-    def _fill_redelivery_records(self) -> None:
-        """Let each shard deliver `FINISHED_MAX` messages twice.
-
-        A shard remembers that many redelivered messages, to refuse late acknowledgements. The load would need many
-        hours to reach this bound, and until then the memory would grow as if it leaked.
-        """
-        count = _SHARDS * FINISHED_MAX
-        with self._cluster.connect() as leaving:
-            for queue in self._jobs:
-                for _ in range(count // _FILL_BATCH):
-                    queue.produce_many(["good"] * _FILL_BATCH, timeout=PATIENCE_S)
-                for _ in _batches_of(leaving.queue(queue.name), count):
-                    pass  # not acknowledged, so they return when this client closes
-        for queue in self._jobs:
-            for batch in _batches_of(queue, count):
-                queue.ack_many(batch, timeout=PATIENCE_S)
 
     def _use_keys(self, number: int) -> None:
         db = self._db
@@ -146,13 +132,28 @@ class Churn:
         self._db.close()
 
 
-def _batches_of(queue: gimmal.Queue[Any], count: int) -> Iterator[list[gimmal.Message[Any]]]:
-    """Consume `count` messages, and yield them in batches."""
-    while count > 0:
-        batch = queue.consume_many(_FILL_BATCH, timeout=PATIENCE_S)
-        assert batch, f"{count} messages of {queue.name} were not delivered"
-        count -= len(batch)
-        yield batch
+async def _fill_redelivery_records(cluster: LocalCluster, names: list[str]) -> None:
+    """Let each shard of these queues deliver `FINISHED_MAX` messages twice.
+
+    A shard remembers that many redelivered messages, to refuse late acknowledgements. The load would need many hours to
+    reach this bound, and until then the memory would grow as if it leaked. The batches are small, because a leak could
+    hide in the memory that large ones leave free.
+    """
+    async with cluster.connect_async(timeout=PATIENCE_S) as db:
+        for queue in (db.queue(name, **_JOB_SETTINGS) for name in names):
+            for _ in range(_SHARDS * FINISHED_MAX // _FILL_BATCH):
+                await queue.produce_many(["good"] * _FILL_BATCH)
+                await asyncio.gather(*map(queue.release, await _consume_batch(queue)))
+                await queue.ack_many(await _consume_batch(queue))
+
+
+async def _consume_batch(queue: gimmal.AsyncQueue[Any]) -> list[gimmal.Message[Any]]:
+    batch: list[gimmal.Message[Any]] = []
+    while len(batch) < _FILL_BATCH:
+        messages = await queue.consume_many(_FILL_BATCH, timeout=PATIENCE_S)
+        assert messages, f"{_FILL_BATCH - len(batch)} messages of {queue.name} were not delivered"
+        batch += messages
+    return batch
 
 
 def _handle(payload: str) -> None:

@@ -30,6 +30,7 @@ from tests.integration.waiting import PATIENCE_S
 ROUND_S = 2.5
 RESTART_EVERY_MAX_S = 180.0
 DOWN_FOR_ROUNDS = 2
+FILLS_FROM_MINUTES = 10  # filling the records of redeliveries takes longer than a short run, in which they hardly grow
 FAILED_PART_MAX = 0.05
 _MIB = 1024 * 1024
 _REPORT_EVERY_ROUNDS = 24
@@ -57,7 +58,7 @@ def test_nothing_grows_under_a_steady_load(
         LocalCluster(3, partitions=8, data_dir=True, network_faults=False) as cluster,
         LocalCluster(1, partitions=8, data_dir=True, network_faults=False) as idle_node,
         idle_node.connect() as reference,
-        contextlib.closing(Churn(cluster, seed)) as churn,
+        contextlib.closing(Churn(cluster, seed, fills_records=minutes >= FILLS_FROM_MINUTES)) as churn,
     ):
         soak = Soak(cluster, churn, reference)
         soak.run(60 * minutes, report)
