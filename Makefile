@@ -166,7 +166,7 @@ clean: ## remove .venv, caches and build products
 $(BUILT)/.built: $(if $(filter wheel,$(MAKECMDGOALS)),README.md LICENSE)
 $(BUILT)/.built: $(VENV)/.created pyproject.toml tools/compile_wheel.py $(shell find gimmal -type f -not -name '*.pyc')
 	@$(needs_compiler)
-	@echo "Compiling gimmal into $(BUILT) (one or two minutes) ..."
+	@echo "Compiling gimmal into $(BUILT) (a few minutes) ..."
 	@rm -rf $(BUILT)
 	@HATCH_BUILD_HOOKS_ENABLE=true $(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir $(BUILT) .
 	@touch $@

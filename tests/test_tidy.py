@@ -5,8 +5,11 @@ A rule is a function from a tree of files (path -> text) to complaints. `RULES` 
 
 import ast
 import functools
+import importlib.metadata
 import re
 import subprocess
+import sys
+import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path, PurePosixPath
@@ -189,6 +192,41 @@ def sleeps(tree: Tree) -> list[str]:
     return found
 
 
+def benchmark_packages(tree: Tree) -> list[str]:
+    """`make bench` installs only the extra `bench`. The tests have more, so they would not notice a missing package."""
+    project = tomllib.loads(tree["pyproject.toml"])["project"]
+    requirements = [*project["dependencies"], *_requirements(project["optional-dependencies"], "bench")]
+    installed = {_package_name(requirement) for requirement in requirements}
+    packages_by_module = importlib.metadata.packages_distributions()
+    return [
+        f"{path}: imports {name}, which the extra bench does not install"
+        for path, module in _python(tree, "benchmarks/")
+        for name in sorted(_imported(module) - {"benchmarks", "gimmal", *sys.stdlib_module_names})
+        if installed.isdisjoint(map(_package_name, packages_by_module.get(name, [name])))
+    ]
+
+
+def _requirements(extras: dict[str, list[str]], extra: str) -> Iterator[str]:
+    for requirement in extras[extra]:
+        if others := re.fullmatch(r"gimmal\[(.*)\]", requirement):
+            for other in others[1].split(","):
+                yield from _requirements(extras, other)
+        else:
+            yield requirement
+
+
+def _package_name(requirement: str) -> str:
+    return re.split(r"[^\w.-]", requirement)[0].replace("_", "-").lower()
+
+
+def _imported(module: ast.Module) -> set[str]:
+    """Return the top-level packages that a module imports."""
+    nodes = list(ast.walk(module))
+    names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
+    names += [node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module]
+    return {name.partition(".")[0] for name in names}
+
+
 RULES: dict[str, Rule] = {
     rule.__name__: rule
     for rule in (
@@ -200,6 +238,7 @@ RULES: dict[str, Rule] = {
         module_docstring_size,
         machine_paths,
         sleeps,
+        benchmark_packages,
     )
 }
 
