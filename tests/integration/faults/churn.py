@@ -23,6 +23,7 @@ _MEMBERS = 100  # in each of those collections
 _LARGE_BYTES = 128 * 1024  # four in each round fill the log, so that nodes rewrite it every 90 s
 _BATCH = 20
 _FILL_BATCH = 500
+_FILL_COUNT = FINISHED_MAX * 12 // 10  # a full dict is resized once more, after a tenth of its entries were replaced
 
 
 class Churn:
@@ -133,7 +134,7 @@ class Churn:
 
 
 async def _fill_redelivery_records(cluster: LocalCluster, names: list[str]) -> None:
-    """Let each shard of these queues deliver `FINISHED_MAX` messages twice.
+    """Let each shard of these queues deliver more than `FINISHED_MAX` messages twice.
 
     A shard remembers that many redelivered messages, to refuse late acknowledgements. The load would need many hours to
     reach this bound, and until then the memory would grow as if it leaked. The batches are small, because a leak could
@@ -141,7 +142,7 @@ async def _fill_redelivery_records(cluster: LocalCluster, names: list[str]) -> N
     """
     async with cluster.connect_async(timeout=PATIENCE_S) as db:
         for queue in (db.queue(name, **_JOB_SETTINGS) for name in names):
-            for _ in range(_SHARDS * FINISHED_MAX // _FILL_BATCH):
+            for _ in range(_SHARDS * _FILL_COUNT // _FILL_BATCH):
                 await queue.produce_many(["good"] * _FILL_BATCH)
                 await asyncio.gather(*map(queue.release, await _consume_batch(queue)))
                 await queue.ack_many(await _consume_batch(queue))
