@@ -9,6 +9,8 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 NODE: Final = "gimmal-tests"
 SOURCE_NODE: Final = "gimmal-tests-source"
 TOOLS: Final = "gimmal-tests-tools"
+BUILD_S: Final = 900
+"""Add this to the timeout of a test that may be the first to need the images: compiling takes 7 minutes of slow CPU."""
 
 
 class Images(NamedTuple):

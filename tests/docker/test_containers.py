@@ -12,14 +12,14 @@ import pytest
 
 from tests.compiled import listed_modules
 from tests.docker.containers import ContainerCluster
-from tests.docker.images import Images
+from tests.docker.images import BUILD_S, Images
 from tests.docker.load import under_load
 from tests.integration.faults.plan import Kind
 
 KEY = "whose owner it is"
 PAUSE_S = 3.0
 
-pytestmark = pytest.mark.timeout(600)  # the first test may have to build the images
+pytestmark = pytest.mark.timeout(BUILD_S + 120)
 
 
 def test_no_write_is_lost_when_a_container_is_killed(cluster: ContainerCluster, report: Callable[[str], None]) -> None:

@@ -22,7 +22,7 @@ from gimmal.client.options import NO_KEY, find_key
 from gimmal.security.access import Access
 from gimmal.security.key_pairs import KeyPair, encode, shown
 from gimmal.system.ports import free_ports
-from tests.docker.images import ROOT, Images
+from tests.docker.images import BUILD_S, ROOT, Images
 from tests.integration.writes import Writes
 
 UP_WITHIN_S = 120.0
@@ -31,7 +31,7 @@ CALL_S = 60.0
 NODES = ("node1", "node2", "node3")
 EXTRA_NODES = ("extra-1", "extra-2")
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = pytest.mark.timeout(BUILD_S + 600)
 
 
 class Project:
