@@ -67,10 +67,6 @@ def kind_of_error(call: Any) -> str:
 def test_1000_tasks_wait_for_a_node_that_hangs(trio: LocalCluster, gimmal_prefix: str) -> None:
     hanging, well = keys_of(trio, "n1", 1_000, gimmal_prefix), keys_of(trio, "n2", 100, gimmal_prefix)
 
-    async def count(db: gimmal.AsyncClient) -> None:
-        for i in range(10):
-            assert await asyncio.gather(*map(db.incr, well)) == [i + 1] * 100
-
     async def use() -> None:
         async with trio.connect_async(timeout=LONG_S) as db:
             await asyncio.gather(db.set_many(dict.fromkeys(hanging, 0)), db.set_many(dict.fromkeys(well, 0)))
@@ -79,10 +75,10 @@ def test_1000_tasks_wait_for_a_node_that_hangs(trio: LocalCluster, gimmal_prefix
                 started_at_s = time.monotonic()
                 reads = [asyncio.create_task(db.get(key, timeout=TIMEOUT_S)) for key in hanging[:500]]
                 writes = [asyncio.create_task(db.incr(key, timeout=TIMEOUT_S)) for key in hanging[500:]]
-                counting = asyncio.create_task(count(db))  # not timed: it is as slow as the machine
+                for i in range(10):
+                    assert await asyncio.gather(*map(db.incr, well)) == [i + 1] * 100
                 errors = await asyncio.gather(*reads, *writes, return_exceptions=True)
                 assert time.monotonic() - started_at_s < TIMEOUT_S + SLACK_S
-                await counting
             finally:
                 trio.resume("n1")
             # The node may be declared dead meanwhile. What is on its way to it stays so; a read is not sent again then.
