@@ -310,12 +310,15 @@ def test_a_read_in_flight_is_sent_again_each_second(world: World) -> None:
     assert client.core.counters["resent_reads"] == 5 + 3
 
 
-def test_a_read_is_sent_at_most_ten_times(world: World) -> None:
+def test_a_read_with_a_long_timeout_outlasts_lost_replies_with_growing_pauses(world: World) -> None:
     client = world.connect()
     world.fate = only_towards(Reply, DROP)
-    client.get("key", timeout=60.0)
-    world.run(61.0)
-    assert len(client.sent(Request)) == ATTEMPTS_MAX
+    outcome = client.get("key", timeout=60.0)
+    world.run(45.0)
+    assert ATTEMPTS_MAX < len(client.sent(Request)) < 30
+    world.fate = lambda address, message: 0.001
+    world.run(8.1)
+    assert outcome.result() is None
 
 
 def test_a_read_goes_to_the_new_leader_if_its_node_hangs(world: World) -> None:

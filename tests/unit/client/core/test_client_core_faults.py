@@ -9,13 +9,15 @@ from typing import Any
 import pytest
 
 from gimmal.client.commands import Commands
-from gimmal.client.core.retry import ATTEMPTS_MAX
+from gimmal.client.core.retry import ATTEMPTS_MAX, Retries, RetryAction
 from gimmal.cluster.table import Addresses, Table
 from gimmal.errors import (
     ConfigError,
+    GimmalError,
     InvalidArgument,
     NoRoute,
     NotAnInteger,
+    NotEnoughReplicas,
     OperationTimeout,
     OutOfMemory,
     Overloaded,
@@ -147,6 +149,101 @@ def test_a_long_timeout_outlasts_a_long_overload(overload_s: float) -> None:
         world.refuse = lambda number: None
         world.run(2.0 + 2 * overload_s)
         assert outcome.result() == 1, f"seed {seed}"
+
+
+_PASSING_REFUSALS = [Refusal.NOT_ENOUGH_REPLICAS, Refusal.MOVED, Refusal.UNDECIDED, Refusal.OVERLOADED]
+
+
+@pytest.mark.parametrize("refusal", _PASSING_REFUSALS)
+@pytest.mark.parametrize("outage_s", [0.5, 1.0, 20.0])
+def test_a_long_timeout_does_not_delay_a_call_after_an_outage(refusal: Refusal, outage_s: float) -> None:
+    """The table stays the same, as when a leader gets its lease back after an election in the meta group."""
+    for seed in range(5):
+        world = World(seed)
+        client = world.writer()
+        world.refuse = lambda number: refusal
+        outcomes = [client.incr("key", timeout=60.0), client.get("other", timeout=60.0)]
+        world.run(outage_s)
+        world.refuse = lambda number: None
+        world.run(0.01 + max(1.0, outage_s if refusal is Refusal.OVERLOADED else 0.0))
+        assert [outcome.result() for outcome in outcomes] == [1, None], f"seed {seed}"
+
+
+@pytest.mark.parametrize(
+    ("refusal", "error_type", "attempts_max"),
+    [
+        (Refusal.NOT_ENOUGH_REPLICAS, NotEnoughReplicas, ATTEMPTS_MAX + 2 * 60),  # pauses of at least half a second
+        (Refusal.MOVED, NoRoute, ATTEMPTS_MAX + 2 * 60),
+        (Refusal.OVERLOADED, Overloaded, 2 * ATTEMPTS_MAX),  # growing pauses
+    ],
+)
+def test_a_write_that_is_refused_for_a_long_timeout_fails_as_not_applied(
+    refusal: Refusal, error_type: type[GimmalError], attempts_max: int, world: World
+) -> None:
+    client = world.writer()
+    requests_before = len(client.sent(Request))
+    world.refuse = lambda number: refusal
+    outcome = client.incr("key", timeout=60.0)
+    world.run(60.1)
+    assert type(outcome.error()) is error_type
+    assert outcome.ended_at[0] - outcome.started_at > 20.0
+    assert ATTEMPTS_MAX <= len(client.sent(Request)) - requests_before <= attempts_max
+
+
+@pytest.mark.parametrize("is_write", [True, False])
+def test_slow_refusals_do_not_use_up_the_attempts_of_a_long_timeout(*, is_write: bool) -> None:
+    """An attempt is in flight for much of the time, also when the call is late. That must not cause a resend."""
+    for seed in range(10):
+        world = World(seed)
+        client = world.writer()
+        world.fate = only_towards(Reply, 0.4)
+        world.refuse = lambda number: Refusal.NOT_ENOUGH_REPLICAS
+        outcome = client.incr("key", timeout=60.0) if is_write else client.get("key", timeout=60.0)
+        world.run(61.0)
+        assert type(outcome.error()) is NotEnoughReplicas, f"seed {seed}"
+        assert outcome.ended_at[0] - outcome.started_at > 55.0, f"seed {seed}"
+
+
+@pytest.mark.parametrize("is_write", [True, False])
+def test_an_extra_attempt_is_sent_again_at_once_if_its_connection_is_replaced(*, is_write: bool, world: World) -> None:
+    client = world.writer()
+    world.refuse = lambda number: Refusal.NOT_ENOUGH_REPLICAS
+    outcome = client.incr("key", timeout=60.0) if is_write else client.get("key", timeout=60.0)
+    world.run(15.0)
+    world.refuse, world.fate = lambda number: None, only_towards(Request, DROP)
+    sent = len(client.sent(Request))
+    while len(client.sent(Request)) == sent:
+        world.run(0.01)
+    world.fate = lambda address, message: 0.001
+    for address in client.core.links:
+        client.core.on_connection_replaced(address, world.now)
+    world.run(0.1)
+    assert outcome.result() == (1 if is_write else None)
+
+
+def test_a_read_is_sent_again_after_a_second_however_long_it_was_refused(world: World) -> None:
+    client = world.connect()
+    world.refuse = lambda number: Refusal.NOT_ENOUGH_REPLICAS
+    outcome = client.get("key", timeout=60.0)
+    world.run(30.0)
+    world.refuse, world.fate = lambda number: None, only_towards(Request, DROP)
+    world.run(3.0)
+    world.fate = lambda address, message: 0.001
+    world.run(1.1)
+    assert outcome.result() is None
+
+
+def test_a_renewed_operation_spreads_its_attempts_again() -> None:
+    """Otherwise a sequel uses them up before its next renewal, and the items of a failed pop are lost."""
+    retries = Retries(random.Random(0))
+    record = retries.record(1)
+    record.attempts = record.extra_attempts = 20
+    retries.on_partition_improved(1)
+    record.renew()
+    for _ in range(2 * ATTEMPTS_MAX):
+        retries.plan_pause_s(record, RetryAction.SHORT, 20.0, 40.0)
+        record.attempts += 1
+    assert record.attempts_left > 0
 
 
 def test_each_operation_of_a_call_has_ten_attempts(world: World) -> None:
