@@ -37,9 +37,11 @@ class Kind(Enum):
     PROCESSES = ("tests/test_docs.py", "tests/test_docstrings.py", "tests/integration", "tests/contrib")
     PACKAGES = ("tests/test_packages.py",)
     # No test runs beside these, because they hold only while the nodes get CPU time. One floods a node
-    # (docs/how-to/security.md). One has 30 processes of its own, which also starve the tests beside it. The others
-    # check that no node is taken for failed, as a node that stalls would be.
+    # (docs/how-to/security.md). One has 30 processes of its own, which also starve the tests beside it. The soak
+    # test compares the latencies of a few rounds, which change with the tests beside it. The others check that no node
+    # is taken for failed, as a node that stalls would be.
     ALONE = (
+        "tests/integration/faults/test_soak.py",
         "tests/integration/faults/test_queue_faults.py",
         "tests/integration/security/test_connections.py::test_a_stranger_takes_little_memory_and_keeps_no_client_out",
         "tests/integration/channels/test_channels_failover.py::test_a_node_that_stops_and_returns_causes_no_gap",
