@@ -83,6 +83,27 @@ def test_a_late_alignment_append_does_not_restart_a_snapshot() -> None:
     assert len(group.keys("n3")) == 40, "acknowledged chunks are not sent again"
 
 
+def test_a_late_chunk_of_an_installed_snapshot_does_not_discard_the_next_snapshot() -> None:
+    group = compacted()
+    group.deliver_until(Histories)
+    packets = group.take()
+    (late,) = (packet for packet in packets if isinstance(packet.message, SnapshotChunk))
+    for packet in packets:
+        group.deliver_packet(packet)
+    assert group.keys("n3") == ["a", "b"]
+    group.drop("n3->n1")
+    for number in range(40):
+        group.propose("n1", None, (kv.SET, b"k%d" % number, b"\xc4\x02" + bytes(60_000), 0, 0, None))
+    group.flush()
+    group.deliver("n1->n2")
+    group.deliver("n2->n1")
+    group.deliver_until(SnapshotChunk)
+    assert group.keys("n3") == ["a", "b"], "the next snapshot is not complete yet"
+    group.deliver_packet(late)
+    group.run(2)
+    assert len(group.keys("n3")) == 42, "acknowledged chunks are not sent again"
+
+
 def test_a_snapshot_transfer_ends_with_the_epoch_of_its_leader() -> None:
     group = compacted()
     group.deliver_until(SnapshotChunk)
