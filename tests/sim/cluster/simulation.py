@@ -142,6 +142,8 @@ class Simulation:
         self.second_clusters.dissolve()
         self.operator.begin_repairs()
         self._eventually("recovery", plan.settles_in_s, lambda: unmet_conditions(world))
+        if plan.batches:
+            self._await_client()
         if kinds.BROKEN_LINKS in plan.kinds and plan.batches:
             self._await_drains()
             with self.operator.postponing_loss():
@@ -210,6 +212,11 @@ class Simulation:
         self._check_placement()
         if kinds.OUTAGE in plan.kinds and plan.batches:
             check_outage(world, self.faults, self.workload, Random(f"outage {plan.seed} at the end"))
+
+    def _await_client(self) -> None:
+        """Run until the client that probes has a table, as `connect` does. The cluster may have formed just now."""
+        core = self.clients.machines[0].core
+        self._eventually("a client connects", _JOINS_IN_S, lambda: ["it has no table"] if core.table is None else [])
 
     def _await_drains(self) -> None:
         """Run until the drains that the operator still requests have taken effect, and the cluster is healthy again.
