@@ -105,11 +105,14 @@ def test_without_prefetch_a_consumer_takes_no_message_without_a_slot(
 def test_a_program_that_ends_without_close_sends_its_acks(
     gimmal_cluster: LocalCluster, db: gimmal.Client, name: str, tmp_path: Path
 ) -> None:
-    queue = db.queue(name)
+    queue, log = db.queue(name), tmp_path / "log"
     queue.produce_many([*range(900), "end"])
     with ExitStack() as stack:
-        assert start_worker(stack, gimmal_cluster, name, tmp_path / "log").wait(LONG_S) == 0
-    assert queue.stats()["completed"] == 900
+        assert start_worker(stack, gimmal_cluster, name, log).wait(LONG_S) == 0
+    # After a stall, the worker gives prefetched messages back, and "end" can overtake them.
+    *handled, last = log.read_text().split()[1::2]
+    assert last == "end"
+    assert queue.stats()["completed"] == len(handled) > 0
 
 
 @pytest.mark.slow
