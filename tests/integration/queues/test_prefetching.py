@@ -20,16 +20,17 @@ from tests.integration.waiting import PATIENCE_S, wait_until
 LONG_S = 60.0  # the longest timeout: for calls that are to succeed on a machine however slow
 
 WORKER = """
-import os, sys, threading, gimmal
+import itertools, os, sys, threading, gimmal
 
 seeds, name, path = sys.argv[1:]
 log, has_ended = os.open(path, os.O_WRONLY | os.O_APPEND), threading.Event()
+countdown = itertools.count(900, -1)
 
 def handle(payload):
     os.write(log, f"{os.getpid()} {payload}\\n".encode())
     if payload == "poison":
         os._exit(1)
-    if payload == "end":
+    if payload == "countdown" and next(countdown) == 0:  # counted, because a stall can reorder prefetched messages
         has_ended.set()
         threading.Event().wait()
 
@@ -105,14 +106,11 @@ def test_without_prefetch_a_consumer_takes_no_message_without_a_slot(
 def test_a_program_that_ends_without_close_sends_its_acks(
     gimmal_cluster: LocalCluster, db: gimmal.Client, name: str, tmp_path: Path
 ) -> None:
-    queue, log = db.queue(name), tmp_path / "log"
-    queue.produce_many([*range(900), "end"])
+    queue = db.queue(name)
+    queue.produce_many(["countdown"] * 901)
     with ExitStack() as stack:
-        assert start_worker(stack, gimmal_cluster, name, log).wait(LONG_S) == 0
-    # After a stall, the worker gives prefetched messages back, and "end" can overtake them.
-    *handled, last = log.read_text().split()[1::2]
-    assert last == "end"
-    assert queue.stats()["completed"] == len(handled) > 0
+        assert start_worker(stack, gimmal_cluster, name, tmp_path / "log").wait(LONG_S) == 0
+    assert queue.stats()["completed"] == 900
 
 
 @pytest.mark.slow
