@@ -2,12 +2,12 @@
 
 from typing import Final
 
-PROGRAM_VERSION: Final = "0.2.0"
+PROGRAM_VERSION: Final = "0.3.0.dev0"
 
 FIRST_LEVEL: Final = 1
 """The feature level of 0.2.0, and of all that 0.1.0 has written."""
 
-FEATURE_LEVEL = 1
+FEATURE_LEVEL = 2
 """The highest feature level that this code supports. A release that adds commands raises it by one.
 
 A cluster uses the commands of a level only after the operator has enabled it, because until then some nodes may run the

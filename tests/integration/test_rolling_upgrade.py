@@ -30,12 +30,8 @@ from tests.integration.earlier_code import export_package
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 _ROUNDS_PER_STEP = 20
-_UPGRADE_FROM = "HEAD"
-"""The tag of the release before this one.
-
-0.1.0 does not run in one cluster with later versions. So up to and including 0.2.0, the cluster starts with the last
-commit. The test then shows that the steps of an upgrade lose nothing, but not that two releases work together.
-"""
+_UPGRADE_FROM = "3e2fcb1a"
+"""The tag or the commit of the release before this one, 0.2.0."""
 
 
 class Code(NamedTuple):

@@ -232,7 +232,8 @@ class Stage:
         for address, message in io.messages:
             self.post(process, address, message)
         for level, text in io.log_lines:
-            yield self.line(process.label, text if level == "info" else f"{level.upper()}: {text}")
+            if not text.startswith("feature level"):  # each release would change all transcripts
+                yield self.line(process.label, text if level == "info" else f"{level.upper()}: {text}")
         self.push(max(core.next_deadline(), self.now), process, None)
 
     def post(self, sender: Process, address: str, message: PeerMessage) -> None:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from gimmal.cluster.table import ALIVE, Addresses, NodeRow, PartitionRow, Table
 from gimmal.hashing import Assignment, Member, plan
 from gimmal.types import Incarnation
+from gimmal.version import FEATURE_LEVEL
 
 DEFAULT_NETWORK = "default"
 
@@ -48,6 +49,7 @@ def static_table(cluster: bytes, nodes: Sequence[StaticNode], partitions: int = 
             peer=node.peer,
             networks=((DEFAULT_NETWORK, Addresses(node.client, node.pubsub)),),
             changed_at=1,
+            max_level=FEATURE_LEVEL,
         )
         for number, node in enumerate(nodes, start=1)
     )
@@ -55,6 +57,7 @@ def static_table(cluster: bytes, nodes: Sequence[StaticNode], partitions: int = 
     return Table(
         cluster=cluster,
         version=1,
+        level=FEATURE_LEVEL,
         voters=(rows[0].voter,),
         nodes=tuple(sorted(rows)),
         partitions=tuple(

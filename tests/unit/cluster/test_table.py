@@ -369,4 +369,6 @@ def test_a_node_cannot_vanish_without_a_removal() -> None:
 
 def test_a_journal_of_the_first_version_is_read() -> None:
     old = (*FIRST.to_wire()[:4], tuple(row[:10] for row in FIRST.nodes), FIRST.to_wire()[PARTITIONS])
-    assert Table.from_wire(old) == FIRST
+    assert Table.from_wire(old) == replace(
+        FIRST, level=1, nodes=tuple(row._replace(max_level=1) for row in FIRST.nodes)
+    )

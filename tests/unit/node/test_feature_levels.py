@@ -1,6 +1,6 @@
 """A cluster uses the commands of a feature level only when it is enabled, and then has only nodes that support it.
 
-All commands of this code have level 1. So the tests declare some as level 2, and start nodes that support either level.
+The tests declare some ordinary commands as level 2, and start nodes that support either level.
 """
 
 import io

@@ -1,6 +1,7 @@
 """The partitions that a node serves follow the cluster table. Replicas are bound to the incarnation of the node."""
 
 import random
+from dataclasses import replace
 from math import inf
 from typing import Any
 
@@ -116,7 +117,7 @@ def test_a_leader_row_for_an_older_incarnation_is_not_served() -> None:
 def test_a_client_gets_the_rows_changed_since_its_table() -> None:
     plane = new_core()
     nodes = tuple(row._replace(status=FENCED, changed_at=2) for row in TABLE.nodes)
-    plane.adopt(Table(TABLE.cluster, 2, TABLE.voters, nodes, TABLE.partitions), 1, START)
+    plane.adopt(replace(TABLE, version=2, nodes=nodes), 1, START)
     plane.receive(b"peer", FetchTable(TABLE.cluster, 0, 0, 1), later(0))
     ((_, rows),) = plane.drain()
     assert isinstance(rows, TableRows)
