@@ -58,15 +58,15 @@ def backup(
     """Back up all keys and queues to FILE.
 
     Clients may keep writing meanwhile. Each partition is consistent in itself, but partitions are read one after the
-    other. An earlier FILE is replaced only when the new backup is complete. To verify a backup without contacting a
-    cluster, use --check.
+    other. The command checks that each partition is complete, and only then replaces an earlier FILE. To verify a
+    backup later, without contacting a cluster, use --check.
 
     If a transaction that spans partitions commits during the backup, FILE may contain only part of it, and the output
     says so. --consistent prevents that by pausing such transactions. If the command is killed, they resume within 10 s.
 
     After a disaster, --from-data-dir reads the data directories of stopped nodes and leaves them unchanged. It needs
     neither a majority nor an intact journal. It exits with status 3 if it wrote FILE but cannot prove that FILE has
-    every acknowledged write up to one moment. The output says why.
+    every acknowledged write up to one moment. The output says why. Such a backup never replaces an earlier FILE.
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.backup_files import STANDARD_OUTPUT, is_standard_output  # noqa: PLC0415

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from gimmal import version
 from gimmal.cli.app import counted
 from gimmal.client.admin.backup import Contents, new_writer, now_ms
-from gimmal.client.admin.backup_files import destination
+from gimmal.client.admin.backup_files import BackupError, destination, is_replaced
 from gimmal.client.admin.progress import BYTES, Progress
 from gimmal.client.arguments import name_text
 from gimmal.node.data.scans import CHUNK_BYTES, CHUNK_ITEMS
@@ -120,12 +120,16 @@ def back_up_directories(directories: Sequence[Path], path: Path, progress: Progr
     Raises:
         ConfigError: a directory is missing or in use, none has a replica, or they belong to several clusters.
         LogError: a log cannot be read.
-        BackupError: the backup cannot be written.
+        BackupError: the backup cannot be written, or it may lack writes and would replace a file.
     """
     logging.getLogger("gimmal.node").addHandler(logging.NullHandler())  # its lines describe the start of a node
     with StoppedNodes(directories) as nodes, destination(path) as write:
         progress.begin("read the data directories", "")
         salvage = nodes.choose()
+        if not salvage.is_complete and is_replaced(path):
+            raise BackupError(
+                f"cannot write backup {path}: the file exists, and the new backup may lack writes. Choose another name"
+            )
         progress.begin("backup", BYTES)
         writer = new_writer(write, salvage.cluster)
         outcomes, done = Outcomes(salvage, nodes.decisions), 0

@@ -26,7 +26,7 @@ from gimmal.security.access import Access
 from gimmal.store import keys as kv
 from gimmal.store import lists, members, snapshot
 from gimmal.store.collection import HASH, SORTED_SET, kind_in, pack_score
-from gimmal.store.engine import READ_STATE, Engine
+from gimmal.store.engine import READ_CHUNK, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.memory import adds_nothing, growth
@@ -339,8 +339,9 @@ def test_snapshot_backup_and_restarts_keep_the_state(spec: Spec, way: str) -> No
 def check_backup(target: Target) -> None:
     """Read the state as `gimmal backup` does, and load it as `gimmal restore` does."""
     reader, now_ms = snapshot.SnapshotReader(), target.replica.log.now_ms
+    state_id = None
     for index in count():
-        highest, is_last, chunk = target.send((READ_STATE, 7, index))
+        state_id, highest, is_last, chunk = target.send((READ_CHUNK, 7, state_id, index))
         reader.take(unpack_tree(chunk))
         if is_last:
             break

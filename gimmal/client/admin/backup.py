@@ -20,13 +20,14 @@ import secrets
 import struct
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from gimmal import version
+from gimmal.client.admin.backup_check import Counts, StateCheck
 from gimmal.client.admin.backup_consistency import Pause, observed
 from gimmal.client.admin.backup_files import BackupError, destination
 from gimmal.client.admin.progress import BYTES, SILENT, Progress
@@ -34,18 +35,19 @@ from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow, intercepted
 from gimmal.client.sync.client import Client
+from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import check_partitions
-from gimmal.store.engine import READ_STATE
+from gimmal.store.engine import READ_CHUNK, READ_STATE
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import Queues
-from gimmal.store.queues.commands import queue_of
 from gimmal.store.queues.message import Message
-from gimmal.store.queues.snapshot import MESSAGE, SHARD
-from gimmal.store.snapshot import RECORD, Frozen, SnapshotReader
+from gimmal.store.queues.snapshot import MESSAGE
+from gimmal.store.snapshot import Frozen, SnapshotReader
 from gimmal.timing.calendar import OFFSET_MS
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
+from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Wire
 from gimmal.wire.schema import BOOL, LEVEL, NATURAL, Int, Many, Row
 from gimmal.wire.segments import MARK_BYTES, encode_frame, frame_at
@@ -82,23 +84,6 @@ class Contents(NamedTuple):
     is_consistent: bool
 
 
-@dataclass(slots=True)
-class Counts:
-    """The keys, the names of the queues and the messages in a part of a backup."""
-
-    keys: int = 0
-    queues: set[bytes] = field(default_factory=set)
-    messages: int = 0
-
-    def add_chunk(self, chunk: bytes) -> None:
-        """Count the items of a packed chunk."""
-        _, items = unpack_tree(chunk)
-        kinds = [item[0] for item in items]
-        self.keys += kinds.count(RECORD)
-        self.messages += kinds.count(MESSAGE)
-        self.queues.update(queue_of(item[1]) for item in items if item[0] == SHARD)
-
-
 def contents_of(
     cluster: bytes, times_ms: tuple[int, int], counts: Mapping[int, Counts], partitions: int, *, is_consistent: bool
 ) -> Contents:
@@ -117,8 +102,22 @@ class _State(NamedTuple):
     offsets: tuple[int, ...]
 
 
+@contextmanager
+def _checking(partition: int) -> Iterator[None]:
+    """Turn the errors that a malformed state causes into a `BackupError`."""
+    try:
+        yield
+    except (RemoteProtocolError, ValueError, TypeError, LookupError) as reason:
+        raise BackupError(f"the state of partition {partition} is malformed: {reason}") from reason
+
+
 class BackupWriter:
-    """Writes the chunks of all partitions with `write`, then the contents. `mark` has 4 random bytes."""
+    """Checks and writes the chunks of all partitions with `write`, then the contents. `mark` has 4 random bytes.
+
+    Raises:
+        BackupError: the chunks of a partition are not one complete state. The contents are not written then, so no
+            reader accepts what has already gone into a pipe.
+    """
 
     def __init__(self, write: Callable[[bytes], object], cluster: bytes, mark: bytes, started_ms: int) -> None:
         self._write = write
@@ -127,7 +126,7 @@ class BackupWriter:
         self._started_ms = started_ms
         self._size_bytes = self._frame_count = 0
         self._states: dict[int, _State] = {}
-        self._counts: dict[int, Counts] = {}
+        self._checks: dict[int, StateCheck] = {}
         header = _HEADER.pack(_MAGIC, _FORMAT, cluster, mark)
         self._append(header + _CRC.pack(crc32(header)))
 
@@ -151,8 +150,9 @@ class BackupWriter:
         self._states[partition] = _State(number, (*before, self._size_bytes))
         self._append_frame(chunk)
         if not index:
-            self._counts[partition] = Counts()
-        self._counts[partition].add_chunk(chunk)
+            self._checks[partition] = StateCheck()
+        with _checking(partition):
+            self._checks[partition].take(unpack_tree(chunk))
 
     def finish(
         self,
@@ -164,11 +164,15 @@ class BackupWriter:
         level: int = version.FIRST_LEVEL,
     ) -> Contents:
         """Write the contents, and return them. Of a number of `partitions`, those without chunks are missing."""
+        for partition, check in self._checks.items():
+            with _checking(partition):
+                check.finish()
         partitions = partitions or len(self._states)
         states = tuple(tuple(self._states.get(partition, _State(0, ()))) for partition in range(partitions))
         self._append_frame(pack_tree((self._started_ms, ended_ms, states, is_consistent, offset_ms, level)))
         times_ms = self._started_ms, ended_ms
-        return contents_of(self._cluster, times_ms, self._counts, partitions, is_consistent=is_consistent)
+        counts = {partition: check.counts for partition, check in self._checks.items()}
+        return contents_of(self._cluster, times_ms, counts, partitions, is_consistent=is_consistent)
 
 
 class PartitionState(NamedTuple):
@@ -284,13 +288,11 @@ class Backup:
 
     def _read_snapshot(self, partition: int, *, is_whole: bool) -> tuple[Frozen, Queues]:
         reader = SnapshotReader()
-        try:
+        with _checking(partition):
             for offset in self._states[partition].offsets:
                 chunk = self._chunk_at(offset)
                 reader.take(chunk if is_whole else _with_references(chunk, offset))
             return reader.finish(Footprint())
-        except (RemoteProtocolError, ValueError, TypeError, LookupError) as reason:
-            raise BackupError(f"the state of partition {partition} is malformed: {reason}") from reason
 
 
 def _with_references(chunk: Wire, offset: int) -> Wire:
@@ -306,28 +308,75 @@ def _with_references(chunk: Wire, offset: int) -> Wire:
     return first, tuple(changed)
 
 
+class _Cursor(NamedTuple):
+    """The chunk of a partition that a backup needs next. Chunk 0 may be of any state, and decides `state_id`."""
+
+    state_id: tuple[int, int] | None = None
+    chunk_index: int = 0
+
+
 def read_states(core: ClientCore, reader: int, writer: BackupWriter, progress: Progress = SILENT) -> Flow[None]:
     """Add all states to a backup. `reader` is a random number, see `gimmal.node.data.scans`.
 
-    If a leader does not have the state any more, for example because it is a new leader, the partition begins again.
+    All chunks of a partition are of one state. If the leader does not have that state any more, for example because it
+    is a new leader, the partition begins again.
+
+    Raises:
+        BackupError: a state is malformed, or the nodes have formed a new cluster meanwhile.
     """
-    assert core.table is not None, "a client has a table when it is connected"
-    partitions = len(core.table.partitions)
-    next_index = dict.fromkeys(range(partitions), 0)
+    table = _table_of(core)
+    read_chunks = _read_chunks if table.level >= COMMANDS[READ_CHUNK].level else _read_chunks_at_level_1
+    cursors = dict.fromkeys(range(len(table.partitions)), _Cursor())
     progress.begin("backup", BYTES)
-    while next_index:
-        asked = core.first_of_each_leader(next_index)
-        call = Call([(partition, (READ_STATE, reader, next_index[partition])) for partition in asked], list)
-        for partition, result in zip(asked, (yield call), strict=True):
+    while cursors:
+        results = yield from read_chunks(core, reader, cursors)
+        if _table_of(core).cluster != table.cluster:
+            raise BackupError("the backup is incomplete: the nodes have lost their data, and formed a new cluster")
+        for partition, result in results.items():
             if result is None:
-                next_index[partition] = 0
+                cursors[partition] = _Cursor()
                 continue
-            number, is_last, chunk = result
-            writer.add(partition, next_index[partition], number, chunk)
-            next_index[partition] += 1
+            state_id, number, is_last, chunk = result
+            index = cursors[partition].chunk_index
+            writer.add(partition, index, number, chunk)
+            cursors[partition] = _Cursor(state_id, index + 1)
             if is_last:
-                del next_index[partition]
-        progress.update(writer.size_bytes, 1 - len(next_index) / partitions)
+                del cursors[partition]
+        progress.update(writer.size_bytes, 1 - len(cursors) / len(table.partitions))
+
+
+def _read_chunks(core: ClientCore, reader: int, cursors: Mapping[int, _Cursor]) -> Flow[dict[int, Any]]:
+    """Ask each leader for the next chunk of one partition. Return the results of READ_CHUNK by partition."""
+    asked = core.first_of_each_leader(cursors)
+    results = yield Call([(partition, (READ_CHUNK, reader, *cursors[partition])) for partition in asked], list)
+    return dict(zip(asked, results, strict=True))
+
+
+def _read_chunks_at_level_1(core: ClientCore, reader: int, cursors: Mapping[int, _Cursor]) -> Flow[dict[int, Any]]:
+    """Do the same as `_read_chunks` in a cluster that may have nodes of 0.2.0, which do not name their states.
+
+    A second state is frozen if a request for chunk 0 goes to a second node, or is repeated after one for another
+    partition. Both take a change of leaders during that call, so its first chunks are dropped then. Later chunks have
+    to come from the same leader, and have the same highest number.
+    """
+    before = _table_of(core).partitions
+    asked = core.first_of_each_leader(cursors)
+    results = yield Call([(one, (READ_STATE, reader, cursors[one].chunk_index)) for one in asked], list)
+    after = _table_of(core).partitions
+    has_same_leaders = all(before[partition].epoch == after[partition].epoch for partition in asked)
+    accepted: dict[int, Any] = dict.fromkeys(asked)
+    for partition, result in zip(asked, results, strict=True):
+        if result is not None:
+            number, is_last, chunk = result
+            cursor, state_id = cursors[partition], (after[partition].epoch, number)
+            if state_id == cursor.state_id or (cursor.chunk_index == 0 and has_same_leaders):
+                accepted[partition] = state_id, number, is_last, chunk
+    return accepted
+
+
+def _table_of(core: ClientCore) -> Table:
+    assert core.table is not None, "a client has a table when it is connected"
+    return core.table
 
 
 _PAUSE: Final = 3.0
@@ -343,7 +392,7 @@ def back_up(
     With `consistent`, transactions over several partitions wait meanwhile. So the requests have no pauses between them.
 
     Raises:
-        BackupError: the file cannot be written, or would not be consistent.
+        BackupError: the file cannot be written, or would not be complete or consistent.
     """
     core = client._current_core()
     assert core.table is not None, "a client has a table when it is connected"

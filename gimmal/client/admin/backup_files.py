@@ -30,6 +30,11 @@ def is_standard_output(path: Path) -> bool:
         return False
 
 
+def is_replaced(path: Path) -> bool:
+    """Return whether a backup to this `destination` would replace a file that has any content."""
+    return not is_standard_output(path) and path.is_file() and path.stat().st_size > 0
+
+
 @contextmanager
 def destination(path: Path) -> Iterator[Callable[[bytes], object]]:
     """Return a context manager with the `write` of a backup. Links are followed.

@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from gimmal.client import prefixes
-from gimmal.client.admin.backup import Backup, Contents, Counts, PartitionState, contents_of, now_ms
+from gimmal.client.admin.backup import Backup, Contents, PartitionState, contents_of, now_ms
+from gimmal.client.admin.backup_check import Counts
 from gimmal.client.admin.backup_files import BackupError, source
 from gimmal.client.admin.progress import BYTES, SILENT, Progress
 from gimmal.client.admin.requests import ask_status

@@ -19,7 +19,7 @@ from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.refusals import TOO_MANY_SCANS
 from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
-from gimmal.store.engine import READ_STATE, Digest, backup_chunks, highest_number
+from gimmal.store.engine import READ_CHUNK, READ_STATE, Digest, backup_chunks, highest_number
 from gimmal.store.keys import Refused
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
@@ -134,6 +134,7 @@ class _FrozenState:
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
+        self.id = replica.epoch, replica.commit
         self.index = -1
         self.result: tuple[int, bool, bytes] | None = None
         self.read_at_s = 0.0
@@ -154,23 +155,27 @@ class _FrozenState:
 
 
 class StateReaders(Component):
-    """The states that clients read from this node with READ_STATE, by reader.
+    """The states that clients read from this node with READ_CHUNK, by reader.
 
     A reader is a number that the client chooses. Chunk 0 of a partition freezes its state, as for a follower, and the
     client then requests one chunk after the other. The reader can repeat its last request. The result is
 
+        state_id   the epoch and the log position at which the state was frozen
         number     highest number that the partition has used (`gimmal.store.engine`)
         is_last    whether this is the last chunk
         chunk      the packed chunk (`gimmal.store.engine`)
 
-    or None if the state is not kept any more: the client begins the partition again. That happens after a change of
-    the leader, and after a pause of `KEPT_S`. A node keeps one state for each reader, and at most `READERS_MAX`.
+    A request for chunk 0 that is sent twice can freeze two states, for example on an old and a new leader. So each
+    later request has the id of the state that it continues.
+
+    The result is None if the node does not have that state: the client begins the partition again. That happens after a
+    change of the leader, or a pause of `KEPT_S`. A node keeps one state for each reader, and at most `READERS_MAX`.
     Those that were read to their end make room for a new reader: their backup may have ended.
     """
 
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
-        self.executes = {READ_STATE: Runs.AS_READ}
+        self.executes = {READ_CHUNK: Runs.AS_READ, READ_STATE: Runs.AS_READ}
         self._states: dict[int, _FrozenState] = {}
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
@@ -178,8 +183,21 @@ class StateReaders(Component):
         self.leadership.reply(caller, number, self.read(replica, command, self.leadership.now.seconds))
 
     def read(self, replica: Replica, command: Command, now_s: float) -> Any:
-        """Return the result of a READ_STATE."""
-        _, reader, index = command
+        """Return the result of a READ_CHUNK or a READ_STATE."""
+        if command[0] == READ_STATE:
+            _, reader, index = command
+            return self._chunk(replica, reader, index, now_s)
+        _, reader, state_id, index = command
+        if index and not self._keeps(reader, state_id):
+            return None
+        result = self._chunk(replica, reader, index, now_s)
+        return (self._states[reader].id, *result) if type(result) is tuple else result
+
+    def _keeps(self, reader: int, state_id: object) -> bool:
+        return reader in self._states and self._states[reader].id == state_id
+
+    def _chunk(self, replica: Replica, reader: int, index: int, now_s: float) -> Any:
+        """Return (number, is_last, chunk) from whichever state the reader has, or None, or a refusal."""
         state = self._states.get(reader)
         if state is None and len(self._states) >= READERS_MAX:
             self._states = {other: kept for other, kept in self._states.items() if not kept.is_read}

@@ -19,6 +19,7 @@ from gimmal.node.storage.journal import JournalFile
 from gimmal.node.storage.salvage import Doubt, Salvage, Survey, choose_replicas
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.store import keys as kv
+from gimmal.store.engine import backup_chunks
 from gimmal.store.transactions.commands import COMMIT, PREPARE
 from gimmal.wire.codec import pack_integer
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
@@ -166,7 +167,7 @@ def test_transactions_whose_home_is_missing_are_named(
         assert f"a transaction on {key.decode()!r} has committed. Its home, partition {home}, is missing" in output
     assert "it may have only a part of a transaction" in output
     assert not keys_in_backup()
-    assert back_up("file", "prepared", "--json") == 3
+    assert back_up("other", "prepared", "--json") == 3
     undecided = json.loads(capsys.readouterr().out)["transactions"]["undecided"]
     assert {"home": home, "is_home_missing": True, "names": [keys[0].decode()]} in undecided
 
@@ -236,6 +237,24 @@ def test_a_named_pipe_is_written_and_read() -> None:
         assert back_up("pipe", "n1") == 0
         assert checked.result().keys == 20
     assert Path("pipe").is_fifo()
+
+
+def test_a_backup_that_may_lack_writes_replaces_no_file(capsys: pytest.CaptureFixture[str]) -> None:
+    assert back_up("file", "n1") == 0
+    Path("old/journal").unlink()
+    assert back_up("file", "old") == 1
+    assert "Choose another name" in capsys.readouterr().err
+    assert keys_in_backup() == set(KEYS)
+
+
+def test_a_backup_that_fails_its_check_replaces_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert back_up("file", "n1") == 0
+    monkeypatch.setattr(
+        "gimmal.cli.backup_from_directories.backup_chunks", lambda engine, *_: list(backup_chunks(engine, 1, 1))[:-1]
+    )
+    assert back_up("file", "n1") == 1
+    assert keys_in_backup() == set(KEYS)
+    assert sorted(os.listdir()) == ["file", "n1", "old"]
 
 
 def test_sigterm_leaves_no_hidden_file(monkeypatch: pytest.MonkeyPatch) -> None:

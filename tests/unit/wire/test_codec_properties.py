@@ -11,7 +11,7 @@ from hypothesis.strategies import SearchStrategy
 from gimmal.errors import RemoteProtocolError
 from gimmal.store import keys as kv
 from gimmal.store.channels import PUBLISH
-from gimmal.store.engine import READ_STATE
+from gimmal.store.engine import READ_CHUNK, READ_STATE
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import commands as queue
 from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_QUEUE
@@ -78,6 +78,9 @@ SHAPES: dict[int, SearchStrategy[Command]] = {
         st.sampled_from([0, kv.XX]),
     ),
     READ_STATE: st.tuples(st.just(READ_STATE), st.integers(1, limits.INTEGER_MAX), NATURALS),
+    READ_CHUNK: st.tuples(
+        st.just(READ_CHUNK), st.integers(1, limits.INTEGER_MAX), st.none() | st.tuples(NATURALS, NATURALS), NATURALS
+    ),
     kv.LOAD: st.tuples(
         st.just(kv.LOAD),
         st.lists(st.tuples(KEYS, VALUES.map(bytes(8).__add__), NATURALS), min_size=1, max_size=4).map(

@@ -239,7 +239,7 @@ def test_a_state_that_is_not_kept_any_more_is_read_again(
 
 def test_an_error_names_the_partition(source: FakeClient) -> None:
     source.world.refuse = lambda number: Refusal.DATA_LOST
-    with pytest.raises(DataLost, match=r"^read state \(partition \d+, .*: full; all replicas are lost"):
+    with pytest.raises(DataLost, match=r"^read chunk \(partition \d+, .*: full; all replicas are lost"):
         backup_of(source)
 
 

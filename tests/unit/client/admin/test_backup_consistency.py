@@ -11,7 +11,7 @@ from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.flows import Flow
 from gimmal.errors import Overloaded
-from gimmal.store.engine import READ_STATE
+from gimmal.store.engine import READ_CHUNK
 from gimmal.store.keys import VERSION_BYTES
 from gimmal.store.transactions.backups import PAUSE
 from gimmal.store.transactions.commands import COMMIT
@@ -43,7 +43,7 @@ class Scene:
 
     def back_up(self, *, consistent: bool, step_s: float = 0.001) -> RunningFlow:
         def reading() -> Flow[None]:
-            self.world.fate = delaying(READ_STATE, step_s)
+            self.world.fate = delaying(READ_CHUNK, step_s)
             yield from read_states(self.operator.core, 7, self._writer)
 
         flow = self.pause.around(reading(), 30.0) if consistent else observed(reading(), PARTITIONS)

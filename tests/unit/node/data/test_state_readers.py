@@ -8,7 +8,7 @@ from gimmal.node.data import scans
 from gimmal.node.data.scans import KEPT_S, READERS_MAX, StateReaders
 from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
-from gimmal.store.engine import READ_STATE, Engine
+from gimmal.store.engine import READ_CHUNK, READ_STATE, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.types import Incarnation, Instant
@@ -57,6 +57,18 @@ def test_a_client_begins_again_where_its_state_is_not_known() -> None:
     assert read(readers, other, 1) is None
     assert read(readers, other, 0), "a reader has one state at a time"
     assert read(readers, replica, 1) is None
+
+
+def test_a_late_request_for_the_first_chunk_does_not_change_the_state_that_is_read() -> None:
+    readers, replica = StateReaders(leadership_of({})), replica_of(3)
+    first = READ_CHUNK, 1, None, 0
+    state_id, *_ = readers.read(replica, first, 0.0)
+    second = READ_CHUNK, 1, state_id, 1
+    assert readers.read(replica, second, 0.0)
+    replica.engine.apply(4, (1, 5, 0, 0, 0, (kv.DELETE, b"1", None)))
+    replica.commit = 4
+    assert readers.read(replica, first, 0.0)
+    assert readers.read(replica, second, 0.0) is None
 
 
 def test_states_are_limited_and_expire() -> None:
