@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
+from gimmal import version
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Registration, Result
 from gimmal.cluster.meta.group import GENESIS_INDEX, genesis
@@ -20,7 +21,7 @@ def registration(name: str, process: int = 1, **changes: Any) -> Registration:
     node = Registration(
         name, name.encode().ljust(15, b"-") + bytes([process]), f"{name}/{process}", "", 1, f"{name}:7701", networks
     )
-    return node._replace(**changes)
+    return node._replace(max_level=version.FEATURE_LEVEL)._replace(**changes)
 
 
 def genesis_without_moves(configuration: Configuration, bootstrap: tuple[Any, ...]) -> Snapshot:

@@ -10,6 +10,7 @@ from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome, Registration
 from gimmal.cluster.table import Addresses
 from gimmal.errors import RemoteProtocolError
+from gimmal.version import FEATURE_LEVEL
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.peer_messages import FROM_NODES, MetaReply, MetaRequest
 
@@ -42,7 +43,9 @@ class Guest:
         It is accepted when its entry has been committed; the process before it must have been fenced for that.
         """
         networks = (("default", Addresses("guest:1", "guest:2")),)
-        me = Registration("guest", secrets.token_bytes(16), "guest/0", "", 1, self._peer, networks)
+        me = Registration(
+            "guest", secrets.token_bytes(16), "guest/0", "", 1, self._peer, networks, max_level=FEATURE_LEVEL
+        )
         began_at = time.monotonic()
         first_number = self._number + 1
         while time.monotonic() - began_at < patience_s:
