@@ -20,7 +20,7 @@ def directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def pair(directories: Path) -> Iterator[LocalCluster]:
     """Two nodes of this test's own."""
-    with LocalCluster(nodes=2) as cluster:
+    with LocalCluster(nodes=2, partitions=16) as cluster:
         yield cluster
 
 

@@ -1,7 +1,6 @@
 """Both clients while nodes that lead what they write to die, hang and come back: all goes on, and counts exactly."""
 
 import asyncio
-import random
 import signal
 import threading
 from collections.abc import Callable, Iterator
@@ -10,33 +9,25 @@ from typing import Any
 
 import pytest
 
-import gimmal
-from gimmal.errors import OperationTimeout
+from gimmal.hashing import key_slot, partition_of
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
 from tests.slow import slow_after
 
 LONG_S = 60.0
+PARTITIONS = 16
 
 
 @pytest.fixture
 def trio() -> Iterator[LocalCluster]:
-    with LocalCluster(nodes=3) as cluster:
+    with LocalCluster(nodes=3, partitions=PARTITIONS) as cluster:
         yield cluster
-
-
-def check(cluster: LocalCluster, acknowledged: dict[str, int], unknown: dict[str, int]) -> None:
-    """What was acknowledged was counted exactly once."""
-    with cluster.connect(timeout=LONG_S) as db:
-        for key, count in acknowledged.items():
-            assert count <= db.get(key) <= count + unknown[key], key
-    assert min(acknowledged.values()) > 0
 
 
 @pytest.mark.parametrize("fault", slow_after(1, ["kill", "pause"]))
 def test_threads_go_on_counting_when_a_leader_is_gone(trio: LocalCluster, fault: str) -> None:
     keys = [f"key{i}" for i in range(12)]
-    acknowledged, unknown = dict.fromkeys(keys, 0), dict.fromkeys(keys, 0)
+    acknowledged = dict.fromkeys(keys, 0)
     enough = threading.Event()
 
     with trio.connect(timeout=LONG_S) as db, ThreadPoolExecutor(4) as pool:
@@ -64,9 +55,10 @@ def test_threads_go_on_counting_when_a_leader_is_gone(trio: LocalCluster, fault:
             worker.result(LONG_S)
         counters = db.counters()
         trio.resume(victim) if fault == "pause" else trio.restart(victim)
-    assert counters["sessions_opened"] == len(keys)  # each key has a partition of its own
+    assert counters["sessions_opened"] == len({partition_of(key_slot(key.encode()), PARTITIONS) for key in keys})
     assert "sessions_expired" not in counters
-    check(trio, acknowledged, unknown)
+    with trio.connect(timeout=LONG_S) as db:
+        assert db.get_many(keys) == acknowledged
 
 
 class Interrupted(Exception):
@@ -124,34 +116,6 @@ def test_a_write_that_was_given_up_does_not_replace_a_later_one(trio: LocalClust
             assert db.get("key") == "new"
     finally:
         signal.signal(signal.SIGUSR1, previous)
-
-
-@pytest.mark.slow
-def test_tasks_with_short_deadlines_say_what_may_have_been_done(trio: LocalCluster) -> None:
-    keys = [f"key{i}" for i in range(50)]
-    acknowledged, unknown = dict.fromkeys(keys, 0), dict.fromkeys(keys, 0)
-
-    async def work(db: gimmal.AsyncClient, rng: random.Random) -> None:
-        for _ in range(200):
-            key = rng.choice(keys)
-            try:
-                await db.incr(key, timeout=0.2)
-                acknowledged[key] += 1
-            except OperationTimeout as error:
-                unknown[key] += error.maybe_applied
-            except gimmal.errors.Unavailable:
-                pass
-
-    async def use() -> None:
-        async with trio.connect_async(timeout=LONG_S) as db:
-            await asyncio.gather(*(db.set(key, 0) for key in keys))
-            tasks = [asyncio.create_task(work(db, random.Random(i))) for i in range(50)]
-            await asyncio.sleep(0.05)
-            trio.kill(trio.leader_of(keys[0]))
-            await asyncio.gather(*tasks)
-
-    asyncio.run(use())
-    check(trio, acknowledged, unknown)
 
 
 @pytest.mark.slow

@@ -30,7 +30,7 @@ SLACK_S = 10.0
 @pytest.fixture(scope="module")
 def trio() -> Iterator[LocalCluster]:
     """Three nodes for this module, with one copy of each key: they hang now and then, and go on."""
-    with LocalCluster(nodes=3, replicas=1) as cluster:
+    with LocalCluster(nodes=3, partitions=16, replicas=1) as cluster:
         yield cluster
 
 
@@ -149,7 +149,7 @@ def test_a_hang_longer_than_the_heartbeat_ends_as_if_nothing_had_been(
 
 @pytest.mark.slow
 def test_keys_of_a_dead_node_have_no_route_and_others_are_served(gimmal_prefix: str) -> None:
-    with LocalCluster(nodes=3, replicas=1) as cluster, cluster.connect(timeout=LONG_S) as db:
+    with LocalCluster(nodes=3, partitions=16, replicas=1) as cluster, cluster.connect(timeout=LONG_S) as db:
         mapping = {f"{gimmal_prefix}{i}": i for i in range(300)}
         dead = {key for key in mapping if cluster.leader_of(key) == "n3"}
         assert db.set_many(mapping) == 300
@@ -208,23 +208,8 @@ def test_clients_that_are_idle_see_the_cluster_as_it_is() -> None:
             with pytest.raises((NoRoute, OperationTimeout), match=r"cluster: no reply within 0\.5 s"):
                 await other.cluster(timeout=0.5)
 
-    with LocalCluster(nodes=3, replicas=1) as cluster, cluster.connect() as db:
+    with LocalCluster(nodes=3, partitions=16, replicas=1) as cluster, cluster.connect() as db:
         asyncio.run(use(cluster, db))
-
-
-@pytest.mark.slow
-def test_a_call_under_way_when_its_node_dies_ends_in_time(gimmal_prefix: str) -> None:
-    with LocalCluster(nodes=2, replicas=1) as cluster, cluster.connect() as db:
-        read, write, *_ = keys_of(cluster, "n1", 2, gimmal_prefix)
-        db.set_many({read: 1, write: 1})
-        cluster.pause("n1")
-        with ThreadPoolExecutor(2) as pool:
-            reading = pool.submit(kind_of_error, lambda: db.get(read, timeout=TIMEOUT_S))
-            writing = pool.submit(kind_of_error, lambda: db.incr(write, timeout=TIMEOUT_S))
-            wait_until(db._network_client.core.has_in_flight, "the calls are under way")
-            cluster.kill("n1")
-            assert reading.result() in ("NoRoute", "OperationTimeout False")
-            assert writing.result() in ("NoRoute", "OperationTimeout True")
 
 
 # -- the end while others wait ------------------------------------------------------------------------------

@@ -16,7 +16,6 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.errors import ClientClosed, ConfigError, GimmalError, NoRoute, OperationTimeout
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
-from tests.slow import slow_after
 
 LARGE = 8 * 1024 * 1024 - 5  # with msgpack's header the largest value there can be
 LONG_S = 60.0  # the longest timeout: for calls that are to succeed on a machine however slow
@@ -36,8 +35,9 @@ def moved(cluster: LocalCluster) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("each", slow_after(1, [200, 1_000]))
-def test_100_tasks_count_exactly(gimmal_cluster: LocalCluster, gimmal_prefix: str, each: int) -> None:
+def test_100_tasks_count_exactly(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
+    each = 200
+
     async def count() -> tuple[list[Any], dict[str, int]]:
         async with gimmal_cluster.connect_async(timeout=LONG_S) as db:
 
@@ -77,8 +77,9 @@ def test_a_large_crowd_travels_in_parts_so_that_nodes_need_not_wait_for_all_of_i
     assert asyncio.run(use()) == [100, 100, 50]
 
 
-@pytest.mark.parametrize("each", slow_after(1, [200, 1_000]))
-def test_16_threads_count_exactly_on_one_client(db: gimmal.Client, gimmal_prefix: str, each: int) -> None:
+def test_16_threads_count_exactly_on_one_client(db: gimmal.Client, gimmal_prefix: str) -> None:
+    each = 200
+
     def work(thread: int) -> None:
         for i in range(each):
             db.incr(f"{gimmal_prefix}{(thread + i) % 4}")

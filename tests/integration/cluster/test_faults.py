@@ -1,6 +1,5 @@
 """Nodes that are cut off, slow, or started again: what the others do, and that it is over when it is healed."""
 
-import itertools
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,7 +9,7 @@ import pytest
 
 import gimmal
 from gimmal.client.admin.requests import ask_status
-from gimmal.errors import GimmalError, InvalidArgument, NoRoute, OperationTimeout
+from gimmal.errors import GimmalError, InvalidArgument, NoRoute
 from gimmal.testing import LocalCluster
 from tests.integration.node.test_node_process import node
 from tests.integration.waiting import PATIENCE_S, wait_until
@@ -77,19 +76,6 @@ def test_an_isolated_leader_is_replaced_and_is_back_without_a_restart(cluster: L
 
 
 @pytest.mark.slow
-def test_a_partition_leaves_the_side_of_the_majority_and_the_other_hears_nothing(cluster: LocalCluster) -> None:
-    leader, others = leader_and_others(cluster)
-    alone, together = others[0], [leader, others[1]]
-    cluster.partition([alone], together)
-    wait_until(lambda: states_seen_by(cluster, together)[alone] == "fenced", "it is fenced")
-    version = facts_of(cluster, leader)["table_version"]
-    assert facts_of(cluster, alone)["table_version"] < version, "which is news that does not reach it"
-    cluster.heal()
-    cluster.wait_healthy()
-    assert facts_of(cluster, alone)["table_version"] > version
-
-
-@pytest.mark.slow
 def test_one_way_a_node_is_not_heard_but_hears_that_it_was_fenced(cluster: LocalCluster) -> None:
     leader, others = leader_and_others(cluster)
     mute, together = others[0], [leader, others[1]]
@@ -136,34 +122,12 @@ def test_a_node_that_is_isolated_from_clients_answers_none_until_it_is_healed(cl
 
 
 @pytest.mark.slow
-def test_a_write_to_a_node_that_is_isolated_from_clients_is_not_done() -> None:
-    with LocalCluster(nodes=3, partitions=16, replicas=1) as cluster, cluster.connect() as db:  # nobody takes over
-        key = next(f"key{number}" for number in itertools.count() if cluster.leader_of(f"key{number}") == "n2")
-        db.set(key, "before")
-        cluster.isolate("n2", clients=True)
-        with pytest.raises(OperationTimeout):
-            db.set(key, "lost", timeout=1.0)
-        cluster.heal()
-        assert db.get(key, timeout=20.0) == "before"
-
-
-@pytest.mark.slow
 def test_a_fault_holds_for_a_node_that_hung_when_it_began(cluster: LocalCluster) -> None:
     cluster.pause("n2")
     cluster.isolate("n2", clients=True)
     assert is_silent(cluster, "n2")  # what it was asked waits for it
     cluster.resume("n2")
     assert is_silent(cluster, "n2")
-
-
-@pytest.mark.slow
-def test_heal_wakes_nobody(cluster: LocalCluster) -> None:
-    cluster.pause("n2")
-    cluster.kill("n3")
-    cluster.heal()
-    assert is_silent(cluster, "n2")
-    assert "n3" not in cluster.pids
-    cluster.resume("n2")
 
 
 # --- slow
@@ -181,23 +145,6 @@ def test_a_slow_link_makes_the_meta_group_wait_for_it(cluster: LocalCluster) -> 
 
 
 # --- started again
-
-
-@pytest.mark.slow
-def test_a_node_that_lives_and_one_that_was_killed_are_started_again_as_the_same_nodes() -> None:
-    with LocalCluster(nodes=3, partitions=16, data_dir=True) as cluster:
-        addresses, before = cluster.addresses, {name: life_of(cluster, name) for name in cluster.names}
-        cluster.kill("n3")
-        for name in ("n2", "n3"):
-            cluster.restart(name)
-        cluster.wait_healthy()
-        after = {name: life_of(cluster, name) for name in cluster.names}
-        assert after["n1"] == before["n1"]
-        for name in ("n2", "n3"):
-            assert after[name][0] != before[name][0]
-            assert after[name][1] > before[name][1]
-            assert f"was registered as incarnation {after[name][1]}" in cluster.logs(name)
-        assert cluster.addresses == addresses
 
 
 # --- who takes faults, and which

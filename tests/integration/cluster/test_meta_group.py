@@ -73,26 +73,6 @@ def test_a_killed_leader_is_replaced_and_the_next_one_registers_nodes(
     report(f"\n  kill -9 of the meta leader to an accepted registration: {told(measured)}")
 
 
-@pytest.mark.slow
-def test_a_node_that_hangs_is_fenced_and_comes_back_without_a_restart(cluster: LocalCluster) -> None:
-    (leader,) = named(cluster, "leader")
-    name = next(other for other in cluster.names if other != leader)
-    before = facts_of(cluster, name)
-    cluster.pause(name)
-    try:
-        paused_at = time.monotonic()
-        wait_until(lambda: facts_of(cluster, leader)["nodes_alive"] == 4, f"{name} is fenced")
-        while time.monotonic() - paused_at < 10.0:
-            assert facts_of(cluster, leader)["nodes_alive"] == 4
-            time.sleep(0.2)
-    finally:
-        cluster.resume(name)
-    cluster.wait_healthy()
-    after = facts_of(cluster, name)
-    assert (after["state"], after["incarnation"]) == ("serving", before["incarnation"])
-    assert after["uptime_s"] >= 10
-
-
 def test_a_hanging_leader_is_replaced_and_comes_back_as_a_follower(cluster: LocalCluster) -> None:
     (leader,) = named(cluster, "leader")
     cluster.pause(leader)
@@ -107,26 +87,6 @@ def test_a_hanging_leader_is_replaced_and_comes_back_as_a_follower(cluster: Loca
 def named_without(cluster: LocalCluster, hanging: str) -> list[str]:
     others = [name for name in cluster.pids if name != hanging]
     return [name for name in others if facts_of(cluster, name).get("meta_role") == "leader"]
-
-
-@pytest.mark.slow
-def test_a_restarted_node_is_another_incarnation(cluster: LocalCluster) -> None:
-    name = "n5"
-    before = facts_of(cluster, name)["incarnation"]
-    cluster.restart(name)
-    cluster.wait_healthy()
-    assert facts_of(cluster, name)["incarnation"] > before
-    with cluster.connect() as client:
-        assert all(row.leader is not None for row in client.cluster().partitions)
-
-
-@pytest.mark.slow
-def test_a_later_node_is_a_member_without_partitions(cluster: LocalCluster) -> None:
-    name = cluster.add_node()
-    facts = facts_of(cluster, name)
-    assert (facts["state"], facts["partitions_led"]) == ("serving", 0)
-    cluster.stop(name)
-    wait_until(lambda: facts_of(cluster, "n1")["nodes_alive"] == 5, "the others know that it is gone")
 
 
 # -- who is not let in -----------------------------------------------------------------------

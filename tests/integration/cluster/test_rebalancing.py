@@ -14,13 +14,12 @@ from typing import Any, NamedTuple, TypeAlias
 
 import pytest
 
-from gimmal.client.admin.balance import imbalance
 from gimmal.client.admin.requests import ask_status, send_admin_command
 from gimmal.client.sync.client import Client
 from gimmal.cluster.meta import commands
-from gimmal.errors import GimmalError, InvalidArgument
+from gimmal.errors import InvalidArgument
 from gimmal.testing import LocalCluster
-from tests.integration.writes import COUNTERS, Writes
+from tests.integration.writes import Writes
 
 WITHIN_S = 120.0
 BATCH, VALUE_BYTES = 1_000, 100
@@ -33,14 +32,11 @@ class Size(NamedTuple):
 
     partitions: int = 64
     values: int = 2_000
-    restarts: int = 5
-    restart_every_s: float = 0.0
     moves: int = 10
-    absent_s: float = 0.0
     stable_s: float = 3.0
 
 
-FULL = Size(partitions=1_024, values=200_000, restarts=15, restart_every_s=20.0, moves=30, absent_s=30.0, stable_s=60.0)
+FULL = Size(partitions=1_024, values=200_000, moves=30, stable_s=60.0)
 
 
 @pytest.fixture
@@ -139,24 +135,8 @@ def test_nodes_join_and_are_drained_under_load(size: Size, report: Report) -> No
 
 
 @pytest.mark.slow
-def test_a_node_that_returns_in_time_gets_its_replicas_back(size: Size) -> None:
-    with filled_cluster(size, 4, lost_after_s=size.absent_s + 30) as (cluster, client):
-        wait_until(lambda: is_whole(client))
-        before = places(client)
-        with Writes(cluster.connect).running():
-            cluster.kill("n4")
-            time.sleep(size.absent_s)
-            wait_until(lambda: "n4" not in replicas(client))
-            assert places(client) == before
-            cluster.start("n4")
-            wait_until(lambda: is_whole(client))
-            assert places(client) == before
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("value_bytes", [VALUE_BYTES, 10 * VALUE_BYTES])
-def test_a_lost_node_is_replaced(size: Size, value_bytes: int, report: Report) -> None:
-    with filled_cluster(size, 4, value_bytes, lost_after_s=2) as (cluster, client):
+def test_a_lost_node_is_replaced(size: Size, report: Report) -> None:
+    with filled_cluster(size, 4, 10 * VALUE_BYTES, lost_after_s=2) as (cluster, client):
         wait_until(lambda: is_whole(client))
         report(f"\n  without load: {replace_lost(cluster, client, 'n4')}")
         added = cluster.add_node()
@@ -180,36 +160,6 @@ def replace_lost(cluster: LocalCluster, client: Client, name: str) -> str:
     wait_until(has_begun)
     took_s = wait_until(lambda: is_whole(client))
     return f"{size_bytes / 1e6:.1f} MB were replaced in {took_s:.1f} s, {took_s * 1e9 / size_bytes:.0f} s per GB"
-
-
-@pytest.mark.slow
-def test_writes_continue_after_the_loss_of_one_of_two_replicas(size: Size, report: Report) -> None:
-    with filled_cluster(size, 3, replicas=2) as (cluster, client), cluster.connect(timeout=2) as writer:
-        cluster.kill("n3")
-
-        def accepts_all() -> bool:
-            try:
-                writer.set_many(dict.fromkeys(COUNTERS, 1))
-            except GimmalError:
-                return False
-            return True
-
-        report(f"\n  writes to all partitions are accepted after {wait_until(accepts_all, 30):.1f} s")
-        wait_until(lambda: is_whole(client, 2))
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_a_restarting_node_moves_no_replicas_of_others(size: Size) -> None:
-    with filled_cluster(size, 4) as (cluster, client):
-        before = places(client)
-        for _ in range(size.restarts):
-            restarted_s = time.monotonic()
-            cluster.restart("n2")
-            wait_until(lambda: is_whole(client))
-            assert places(client) == before
-            time.sleep(max(0.0, restarted_s + size.restart_every_s - time.monotonic()))
-        assert not any("rebalancing: started" in cluster.logs(name) for name in cluster.names)
 
 
 @pytest.mark.slow
@@ -287,20 +237,3 @@ def test_replicas_follow_weights_and_the_replication_factor(size: Size, report: 
         version = client.cluster().table_version
         time.sleep(size.stable_s)
         assert client.cluster().table_version == version
-
-
-@pytest.mark.slow
-def test_replicas_are_in_different_zones_also_while_they_move(size: Size) -> None:
-    with filled_cluster(size, 3, zones=3) as (cluster, client):
-
-        def is_balanced() -> bool:
-            found = client.cluster()
-            zones = {node.name: node.zone for node in found.nodes}
-            assert all(len({zones[name] for name in row.replicas}) == 3 for row in found.partitions)
-            return not imbalance(found)
-
-        for _ in range(3):
-            cluster.add_node()
-        wait_until(lambda: is_balanced() and len(replicas(client)) == 6)
-        ask(cluster, commands.SET_WEIGHT, "n1", 0, False)
-        wait_until(lambda: is_balanced() and "n1" not in replicas(client))

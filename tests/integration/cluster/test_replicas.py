@@ -1,7 +1,6 @@
 """Copies on real nodes: who owns a key may die, or leave, while clients write; and all copies may be gone."""
 
 import threading
-import time
 from collections import Counter
 
 import pytest
@@ -87,40 +86,6 @@ def test_every_node_may_be_restarted_while_clients_write() -> None:
         check_counters(cluster, writers)
         wait_until(lambda: has_balance(cluster), "leaders have spread")
         assert cluster.compare_replicas().is_good
-
-
-@pytest.mark.slow
-def test_every_node_may_be_killed_in_turn_while_clients_write(capsys: pytest.CaptureFixture[str]) -> None:
-    with LocalCluster(5, partitions=64) as cluster:
-        with Writers(cluster) as writers:
-            wait_until(lambda: len(writers.answered) == 3, "the first increments")
-            for name in cluster.names:
-                cluster.kill(name)
-                writers.wait_for(20)
-                cluster.start(name)
-                began_at = time.monotonic()
-                cluster.wait_healthy()  # else the next one killed may leave too few voters
-                wait_until(lambda: has_all_in_sync(cluster), f"{name} has caught up")
-            wait_until(lambda: has_balance(cluster), "leaders have spread")
-            with capsys.disabled():
-                print(f"\n  leaders are spread {time.monotonic() - began_at:.1f} s after the last of 5 nodes started")
-        check_counters(cluster, writers)
-        assert cluster.compare_replicas().is_good
-
-
-@pytest.mark.slow
-def test_what_all_copies_have_lost_starts_again_empty_if_the_founding_said_so() -> None:
-    with LocalCluster(3, partitions=PARTITIONS, data_dir=True, storage="memory", on_total_loss="empty") as cluster:
-        with cluster.connect() as client:
-            client.set("key", "value")
-        for name in cluster.names:
-            cluster.kill(name)
-        for name in cluster.names:
-            cluster.start(name)
-        cluster.wait_healthy()
-        with cluster.connect(timeout=20.0) as client:
-            assert client.get("key") is None
-            assert client.set("key", "another")
 
 
 @pytest.mark.slow

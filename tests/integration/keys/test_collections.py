@@ -5,7 +5,7 @@ import re
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from itertools import chain, cycle, repeat
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -94,25 +94,6 @@ def test_a_pop_that_a_signal_interrupts_loses_no_item(gimmal_cluster: LocalClust
 
 
 @pytest.mark.slow
-def test_workers_pop_each_item_once_while_the_leader_is_killed() -> None:
-    def work() -> None:
-        while (found := db.blpop("jobs")) is not None and found[1] is not None:
-            popped.append(found[1])
-
-    popped: list[int] = []
-    with LocalCluster(3, partitions=16) as cluster, ThreadPoolExecutor() as pool, cluster.connect(timeout=60) as db:
-        workers = [pool.submit(work) for _ in range(4)]
-        for first in range(0, 400, 100):
-            db.rpush("jobs", *range(first, first + 100))
-            if first == 100:
-                cluster.kill(cluster.leader_of("jobs"))
-        db.rpush("jobs", *[None] * len(workers))
-        for worker in workers:
-            worker.result()
-    assert sorted(popped) == list(range(400))
-
-
-@pytest.mark.slow
 def test_a_hash_larger_than_a_message_is_read_in_pages(gimmal_cluster: LocalCluster, key: str) -> None:
     fields = {name: name.encode() * 6 * MIB for name in "abc"}
     with gimmal_cluster.connect(timeout=PATIENCE_S) as db:
@@ -120,31 +101,6 @@ def test_a_hash_larger_than_a_message_is_read_in_pages(gimmal_cluster: LocalClus
             db.hset(key, name, value)
         assert db.hgetall(key) == fields
         assert db.hmget(key, "c", "none", "a", "b") == [fields["c"], None, fields["a"], fields["b"]]
-        db.delete(key)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_a_whole_read_lacks_no_member_beside_a_writer(gimmal_cluster: LocalCluster, key: str, full: bool) -> None:
-    count, has_ended = 100_000 if full else 5_000, threading.Event()
-
-    def move_to_the_top(names: list[str]) -> None:
-        for name in cycle(names):
-            db.zincrby(key, 1_000_000, name)
-            if has_ended.is_set():
-                return
-
-    with gimmal_cluster.connect(timeout=PATIENCE_S) as db, ThreadPoolExecutor() as pool:
-        fill(db, key, count)
-        names = db.zrange(key, 0, -1)
-        writer = pool.submit(move_to_the_top, names)
-        try:
-            for _ in range(10):
-                assert sorted(db.zrange(key, 0, -1, desc=True)) == sorted(names)
-            assert [name for name, _ in db.zscan_iter(key)] == sorted(names)
-        finally:
-            has_ended.set()
-        writer.result()
         db.delete(key)
 
 

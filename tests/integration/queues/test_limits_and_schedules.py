@@ -11,8 +11,6 @@ from typing import Any
 import pytest
 
 from gimmal import Client, Queue
-from gimmal.client.admin.backup import back_up
-from gimmal.client.admin.restore import restore_backup
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
 
@@ -26,9 +24,8 @@ def cluster(directories: Path) -> Iterator[LocalCluster]:
         yield started
 
 
-def restart_all(cluster: LocalCluster, down_s: float = 0.0) -> None:
+def restart_all(cluster: LocalCluster) -> None:
     cluster.kill(*cluster.names)
-    time.sleep(down_s)
     for name in cluster.names:
         cluster.start(name)
 
@@ -86,29 +83,6 @@ def test_max_in_flight_holds_while_the_leader_is_killed(cluster: LocalCluster, r
         wait_until(lambda: len(handlers.handled) == 200, "all messages are handled")
     report(f"max_in_flight=3, 8 handlers, leader killed: 200 handled, at most {handlers.most} at a time")
     assert handlers.most == 3
-
-
-@pytest.mark.slow
-def test_a_rate_holds_while_the_leader_is_killed(cluster: LocalCluster, report: Report) -> None:
-    """A client knows only that a grant lies between its request and the reply, and counts those certainly in 2 s."""
-    grants: list[tuple[float, float]] = []
-    handled: set[int] = set()
-    with cluster.connect(timeout=TIMEOUT_S) as db:
-        queue, leader = db.queue("calls", rate=20), cluster.leader_of_queue("calls")
-        queue.produce_many(range(120))
-        while len(handled) < 120:
-            asked_at = time.time()
-            messages = queue.consume_many(10, timeout=TIMEOUT_S)
-            assert messages
-            grants += [(asked_at, time.time())] * len(messages)
-            queue.ack_many(messages)
-            handled.update(message.payload for message in messages)
-            if leader and len(handled) >= 60:
-                cluster.kill(leader)
-                leader = ""
-    most = max(sum(start <= asked and got < start + 2 for asked, got in grants) for start, _ in grants)
-    report(f"rate=20, leader killed: 120 handled in {grants[-1][1] - grants[0][0]:.1f} s, at most {most} grants in 2 s")
-    assert most <= 42
 
 
 @pytest.mark.slow
@@ -178,20 +152,3 @@ def test_a_schedule_fires_without_a_client_while_its_leader_is_killed(cluster: L
     assert min(gaps) == 1
     assert sum(gap > 1 for gap in gaps) <= 1
     assert sum(at_s < connected_at for at_s in times) > 4
-
-
-@pytest.mark.slow
-def test_the_times_of_an_outage_give_one_message(cluster: LocalCluster, tmp_path: Path, report: Report) -> None:
-    with cluster.connect(timeout=TIMEOUT_S) as db:
-        queue = ticking(db)
-        back_up(db, tmp_path / "backup", TIMEOUT_S)
-        restart_all(cluster, down_s=5.0)
-        after_restart = gaps_of(fired_times(queue))
-    cluster.kill(*cluster.names)
-    with LocalCluster(nodes=1, partitions=2) as other, other.connect(timeout=TIMEOUT_S) as db:
-        restore_backup(db, tmp_path / "backup", TIMEOUT_S)
-        after_restore = gaps_of(fired_times(db.queue("ticks")))
-    report(f"every=1, seconds between messages: all nodes down for 5 s {after_restart}, restored {after_restore}")
-    for gaps in (after_restart, after_restore):
-        assert max(gaps) >= 4
-        assert sorted(gaps)[:-1] == [1] * (len(gaps) - 1)

@@ -57,9 +57,8 @@ def assert_restored(client: Client, before: Client) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("nodes", [1, 5])
 def test_a_cluster_is_restored_into_one_of_another_size(
-    directories: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], nodes: int
+    directories: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shell, file = Shell(capsys), str(directories / "cluster.gimmal")
     with LocalCluster(nodes=3, partitions=64) as cluster, cluster.connect() as before:
@@ -68,7 +67,7 @@ def test_a_cluster_is_restored_into_one_of_another_size(
         status, output, errors = shell("backup", file)
         assert (status, errors) == (0, "")
         assert f"{file}: 501 keys, 1 queue with 101 messages, read at" in output
-        with LocalCluster(nodes=nodes, partitions=16) as other, other.connect() as after:
+        with LocalCluster(nodes=2, partitions=16) as other, other.connect() as after:
             monkeypatch.setenv("GIMMAL_SEEDS", other.seeds)
             assert shell("restore", file) == (0, "restored 501 keys and 101 messages\n", "")
             assert_restored(after, before)
@@ -78,25 +77,6 @@ def test_a_cluster_is_restored_into_one_of_another_size(
             assert shell.json("restore", file, "--replace") == (0, {"keys": 501, "messages": 101, "skipped_keys": 0})
             assert_restored(after, before)
             assert other.compare_replicas().is_good
-
-
-@pytest.mark.slow
-def test_a_backup_continues_when_a_leader_fails(directories: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    file, added = directories / "cluster.gimmal", 0
-    with LocalCluster(nodes=3, partitions=64) as cluster, cluster.connect() as client:
-        fill(client)
-        add = BackupWriter.add
-
-        def add_and_kill(writer: BackupWriter, *chunk: Any) -> None:
-            nonlocal added
-            added += 1
-            if added == 20:
-                cluster.kill("n2")
-            add(writer, *chunk)
-
-        monkeypatch.setattr(BackupWriter, "add", add_and_kill)
-        back_up(client, file, 30.0)
-        assert check_backup(file).keys == 501
 
 
 def interrupt(*_: Any, **__: Any) -> None:

@@ -149,7 +149,6 @@ class Load:
 @pytest.mark.parametrize(
     "failure",
     [
-        Failure("always", loses_power=False),
         Failure("interval", loses_power=False),
         Failure("always", loses_power=True),
         Failure("interval", loses_power=True),

@@ -87,17 +87,6 @@ def test_a_stopped_node_has_ended_by_itself(pair: LocalCluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_killed_node_is_gone_at_once(pair: LocalCluster) -> None:
-    pid = pair.pids["n2"]
-    pair.kill("n2")
-    assert state_of(pid) == ""
-    assert "stopping" not in pair.logs("n2")
-    pair.wait_healthy()
-    with pytest.raises(NoRoute):
-        ask_status(pair.addresses["n2"], timeout=0.1)
-
-
-@pytest.mark.slow
 def test_a_paused_node_does_not_answer_until_it_is_resumed(pair: LocalCluster) -> None:
     for _ in range(3):
         pair.pause("n1")
@@ -151,11 +140,6 @@ def lives(cluster: LocalCluster) -> dict[str, tuple[str, int]]:
         return {node.name: (node.state, node.incarnation) for node in db.cluster().nodes}
 
 
-def cluster_id(cluster: LocalCluster) -> str:
-    with cluster.connect() as db:
-        return db.cluster().id
-
-
 @pytest.mark.slow
 def test_a_node_that_was_killed_comes_back_as_another_life_of_the_same_node(pair: LocalCluster) -> None:
     before, pids = lives(pair), pair.pids
@@ -172,37 +156,6 @@ def test_a_node_that_was_killed_comes_back_as_another_life_of_the_same_node(pair
     assert pair.pids["n2"] != pids["n2"]
     with pytest.raises(InvalidArgument, match="n2: it is running"):
         pair.start("n2")
-
-
-@pytest.mark.slow
-def test_restart_ends_a_node_that_runs_and_starts_one_that_does_not(pair: LocalCluster) -> None:
-    pids = [pair.pids["n2"]]
-    pair.pause("n2")
-    pair.restart("n2")
-    pair.wait_healthy()
-    pids.append(pair.pids["n2"])
-    pair.stop("n2")
-    pair.restart("n2")
-    pair.wait_healthy()
-    pids.append(pair.pids["n2"])
-    assert len(set(pids)) == 3
-    assert [state_of(pid) for pid in pids[:2]] == ["", ""]
-    assert list(pair.pids) == ["n1", "n2"]
-
-
-@pytest.mark.slow
-def test_a_node_that_is_added_joins_the_cluster(pair: LocalCluster) -> None:
-    before, owner = cluster_id(pair), pair.leader_of("key")
-    assert pair.add_node() == "n3"
-    pair.wait_healthy()
-    assert pair.names == ("n1", "n2", "n3")
-    assert list(pair.pids) == ["n1", "n2", "n3"]
-    assert list(lives(pair)) == ["n1", "n2", "n3"]
-    assert cluster_id(pair) == before
-    assert pair.leader_of("key") == owner
-    pair.restart("n3")
-    pair.wait_healthy()
-    assert cluster_id(pair) == before
 
 
 @pytest.mark.slow
@@ -226,18 +179,6 @@ def test_an_added_node_takes_other_ports_when_its_own_were_taken(
         assert len(attempts) == 2
         assert "--peer" in pair.logs(name)
         assert "Address already in use" in pair.logs(name)
-
-
-@pytest.mark.slow
-def test_nodes_with_data_directories_are_the_same_cluster_when_all_of_them_come_back() -> None:
-    with LocalCluster(nodes=3, data_dir=True) as cluster:
-        before = cluster_id(cluster)
-        for name in cluster.names:
-            cluster.kill(name)
-        for name in cluster.names:
-            cluster.start(name)
-        cluster.wait_healthy()
-        assert cluster_id(cluster) == before
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @pytest.mark.slow
 def test_close_leaves_no_process_and_no_file(directories: Path) -> None:
-    with LocalCluster(nodes=2) as cluster:
+    with LocalCluster(nodes=2, partitions=4) as cluster:
         pids = cluster.pids
         cluster.pause("n1")
         assert len(list(directories.iterdir())) == 1
@@ -69,7 +69,7 @@ def interrupted_close(cluster: LocalCluster, line: int) -> bool:
 @pytest.mark.slow
 def test_a_close_that_was_interrupted_anywhere_goes_on_at_the_next_one(directories: Path) -> None:
     for line in itertools.count(1):
-        cluster = LocalCluster(nodes=1)
+        cluster = LocalCluster(nodes=1, partitions=4)
         (pid,) = cluster.pids.values()
         is_interrupted = interrupted_close(cluster, line)
         cluster.close()
@@ -87,7 +87,7 @@ def test_a_close_that_was_interrupted_comes_to_its_end_alone(
     def interrupted(*_arguments: object) -> None:
         raise KeyboardInterrupt
 
-    cluster = LocalCluster(nodes=1)
+    cluster = LocalCluster(nodes=1, partitions=4)
     (pid,) = cluster.pids.values()
     with monkeypatch.context() as patch:
         for module, name in ((os, "waitid"), (os, "killpg"), (shutil, "rmtree")):
@@ -100,7 +100,7 @@ def test_a_close_that_was_interrupted_comes_to_its_end_alone(
 
 
 def test_close_kills_nodes_that_have_lost_their_keeper(directories: Path) -> None:
-    cluster = LocalCluster(nodes=1)
+    cluster = LocalCluster(nodes=1, partitions=4)
     (pid,) = cluster.pids.values()
     os.kill(cluster._group._keeper.pid, signal.SIGKILL)
     cluster.close()
@@ -110,7 +110,7 @@ def test_close_kills_nodes_that_have_lost_their_keeper(directories: Path) -> Non
 
 def test_an_error_inside_the_with_block_comes_with_the_logs() -> None:
     def fail() -> None:
-        with LocalCluster(nodes=1):
+        with LocalCluster(nodes=1, partitions=4):
             raise RuntimeError("of the user")
 
     with pytest.raises(RuntimeError, match="of the user") as caught:
@@ -127,7 +127,7 @@ from gimmal.testing import LocalCluster
 def tell(**facts):
     print(json.dumps(facts), flush=True)
 
-cluster = LocalCluster(nodes=2)
+cluster = LocalCluster(nodes=2, partitions=4)
 cluster.pause("n2")
 tell(pids=list(cluster.pids.values()))
 """

@@ -82,6 +82,37 @@ def test_a_node_that_returns_in_time_keeps_its_replicas() -> None:
     assert cluster.wait(LOST + 10) == 0
 
 
+def test_the_absences_of_a_node_that_keeps_restarting_do_not_add_up() -> None:
+    cluster = RebalancedCluster("abcd", 16)
+    for process in range(2, 6):
+        cluster.fence("d")
+        cluster.wait(LOST / 2)
+        cluster.join("d", process=process)
+        cluster.wait(5)
+    assert cluster.moved == 0
+
+
+def test_replicas_are_in_different_zones_also_while_they_move() -> None:
+    cluster, zones = RebalancedCluster("abc", 16), dict(zip("abcdef", "xyzxyz", strict=True))
+
+    def wait_in_three_zones() -> None:
+        for _ in range(200):
+            cluster.wait(0.1)
+            assert all(len({zones[member.name] for member in row.in_sync}) == 3 for row in cluster.table.partitions)
+
+    for name in "abc":
+        cluster.fence(name)
+        cluster.join(name, process=2, zone=zones[name])
+        cluster.catch_up()
+    for name in "def":
+        cluster.join(name, zone=zones[name])
+    wait_in_three_zones()
+    assert cluster.held().keys() == zones.keys()
+    cluster.do(commands.SET_WEIGHT, "a", 0, False)
+    wait_in_three_zones()
+    assert "a" not in cluster.held()
+
+
 def test_replicas_that_commits_need_are_replaced_soon() -> None:
     cluster = RebalancedCluster("abc", 16, factor=2)
     cluster.fence("b")
