@@ -6,8 +6,6 @@ BIN := $(VENV)/bin
 PYTHON ?=
 ARGS ?=
 TESTS =
-# tests/tiers.py defines the tiers.
-TIER = quick
 
 # PART selects what `sim`, `faults` and `bench` run. $(call part,names) is that one of the names; by default the first.
 PART =
@@ -53,7 +51,7 @@ command -v redis-server >/dev/null || { \
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-all sim faults bench docs wheel up down clean .base-image
+.PHONY: help demo check test test-all sim faults bench docs wheel up down clean .base-image .test-wheel
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -82,25 +80,26 @@ up: $(VENV)/.runtime ## start a cluster of three containers (compose/README.md; 
 down: ## stop that cluster, and remove its containers, volumes and network
 	@$(COMPOSE) --profile redis down --volumes --remove-orphans
 
-test: ## run the tests for every change, in five minutes (ARGS="-k queue" selects tests)
-test-all: ## run all tests, in about 45 minutes (TESTS=tests/contrib runs only these, one by one; ARGS=--full at full size)
-test test-all: $(VENV)/.dev $(PACKAGE) $(if $(TESTS),,.base-image)
-
-test:
+# tests/tiers.py decides which tests these two targets run.
+test: $(VENV)/.dev $(PACKAGE) ## run the tests for each commit, in two minutes (ARGS="-k queue" selects tests)
 ifdef TESTS
-	@$(RUN) -m pytest $(TESTS) --tier $(TIER) --timeout 1800 -v $(ARGS)
+	@$(RUN) -m pytest $(TESTS) -m "not slow" -v $(ARGS)
 else
-	@$(RUN) -m tests.tiers $(TIER) $(ARGS)
+	@$(RUN) -m tests.tiers test $(ARGS)
 endif
 
-test-all:
+test-all: $(VENV)/.dev $(PACKAGE) $(if $(TESTS),,.base-image) ## run the other tests, in 25 minutes (TESTS=tests/contrib runs all of these, one by one; ARGS=--full at full size)
 ifdef TESTS
 	@$(RUN) -m pytest $(TESTS) --timeout 1800 -v $(ARGS)
 else
-	@$(RUN) -m tests.tiers all $(ARGS)
-	@# Some tests run only on the compiled wheel. ARGS may select none of them, so ARGS leaves this step out.
-	@$(if $(COMPILED)$(ARGS),,$(MAKE) --no-print-directory test TIER=wheel COMPILED=1)
+	@$(RUN) -m tests.tiers test-all $(ARGS)
+	@$(MAKE) --no-print-directory .test-wheel COMPILED=1
 endif
+
+# Each message, command and public call once more, on the compiled wheel. If ARGS selects no test, pytest exits with 5.
+.test-wheel: $(PACKAGE)
+	@$(RUN) -m pytest tests/integration/test_conformance.py tests/unit/test_conformance.py tests/unit/wire tests/transcripts \
+	    tests/test_compiled.py -k "not slow or integration" --hypothesis-profile=quick -n 2 --dist worksteal $(ARGS) || [ $$? -eq 5 ]
 
 # With a container engine, the tests need an image with Python.
 .base-image: $(VENV)/.created
@@ -111,7 +110,7 @@ check: $(VENV)/.dev ## check lint, format, types, architecture and house rules
 	@echo "ruff format --check" && $(BIN)/ruff format --check .
 	@echo "mypy --strict" && $(BIN)/mypy
 	@echo "lint-imports" && $(BIN)/lint-imports --no-logo
-	@$(BIN)/python -m tests.tiers rules
+	@$(BIN)/python -m tests.tiers check
 
 simulate.cluster = $(RUN) -m tests.sim $(call schedules,100)
 simulate.replication = $(RUN) -m tests.sim.replication $(call schedules,10000)
@@ -131,7 +130,8 @@ else
 	@: $(call part,processes soak docker)
 	@$(RUN) -m pytest tests/integration/faults --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
 	@# ARGS may select only tests of the first command; pytest then exits with 5.
-	@$(if $(SEED),,$(RUN) -m pytest tests/integration/cluster/test_meta_group.py --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS) \
+	@$(if $(SEED),,$(RUN) -m pytest tests/integration/cluster/test_meta_group.py tests/integration/cluster/test_rebalancing.py \
+	    --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS) \
 	    || [ $$? -eq 5 ])
 endif
 

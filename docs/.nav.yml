@@ -49,3 +49,4 @@ nav:
       - explanation/durability.md
       - explanation/*.md
       - Decisions: explanation/decisions
+  - Contributing: contributing

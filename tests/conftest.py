@@ -1,18 +1,19 @@
 """Options and fixtures of all tests.
 
-Hypothesis has three profiles (`--hypothesis-profile`): `quick` for `make test` and `.ci/run`, `default` for
-`make test-all`, and `thorough` with 5,000 examples. None has a deadline per example, because a shared machine can
+Hypothesis has three profiles (`--hypothesis-profile`): `quick` for `make test` and `make test-all`, `default` for
+pytest by itself, and `thorough` with 5,000 examples. None has a deadline per example, because a shared machine can
 stall. All print the code that reproduces a failure.
 """
 
 import gc
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from gimmal.testing import LocalCluster
 from tests.compiled import is_compiled, skip_replacements
-from tests.tiers import LONGEST, SHARDS, TIERS, Kind, is_within, kind_of
+from tests.tiers import ONE_NODE, STAGES_BY_TARGET, stage_of
 
 settings.register_profile(
     "default",
@@ -30,17 +31,16 @@ settings.load_profile("default")
 gc.set_threshold(20_000)
 
 _REPORTED = "reported"
+_STAGES = {stage.name: stage for stages in STAGES_BY_TARGET.values() for stage in stages}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options of this project's tests."""
-    parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier (tests/tiers.py)")
-    parser.addoption("--stage", help="run only this stage of the tier")
-    parser.addoption("--shard", type=int, choices=SHARDS, help="run only this part of the tests that the tier divides")
+    parser.addoption("--stage", choices=_STAGES, help="run only the tests of this stage (tests/tiers.py)")
     parser.addoption(
         "--require-programs", action="store_true", help="fail a test that needs a missing program, instead of a skip"
     )
-    parser.addoption("--tries", type=int, default=2, help="number of repetitions of measured tests")
+    parser.addoption("--tries", type=int, default=1, help="number of repetitions of measured tests")
     parser.addoption("--minutes", type=float, default=1.0, help="duration of random faults, in minutes")
     parser.addoption("--away", type=float, default=3.0, help="seconds for which a node is stopped before it catches up")
     parser.addoption(
@@ -57,15 +57,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Apply the settings of the tier, and refuse a stage or a shard that it does not have."""
-    options = config.option
-    tier = TIERS.get(options.tier)
-    if options.stage is not None and not (tier and any(stage.name == options.stage for stage in tier.stages)):
-        raise pytest.UsageError(f"--stage={options.stage} needs a --tier that has this stage")
-    if options.shard is not None and not (tier and tier.sharded):
-        raise pytest.UsageError("--shard needs a --tier that has shards")
-    if tier and tier.is_brief:
-        options.source_image = True
+    """Let a stage try few examples of each property, and leave the package in containers uncompiled."""
+    if config.option.stage:
+        config.option.source_image = True
         settings.load_profile(config.getoption("--hypothesis-profile") or "quick")
 
 
@@ -75,17 +69,15 @@ def pytest_report_header() -> str:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Select and order the tests of a tier, and skip those that cannot run on compiled modules."""
-    options = config.option
-    if options.tier:
+    """Select the tests of a stage, and skip those that cannot run on compiled modules."""
+    if stage := _STAGES.get(config.option.stage):
         selected: list[pytest.Item] = []
         others: list[pytest.Item] = []
         for item in items:
             is_slow = item.get_closest_marker("slow") is not None
-            runs = TIERS[options.tier].selects(item.nodeid, is_slow=is_slow, shard=options.shard, stage=options.stage)
-            (selected if runs else others).append(item)
+            (selected if stage_of(item.nodeid, is_slow=is_slow) is stage else others).append(item)
         config.hook.pytest_deselected(items=others)
-        items[:] = sorted(selected, key=lambda item: not is_within(item.nodeid, LONGEST))
+        items[:] = selected
     skip_replacements(items)
 
 
@@ -96,7 +88,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     A container engine stays optional. `tests/docker/conftest.py` fails if there is one, but no image.
     """
     report = yield
-    is_required = item.config.option.require_programs and kind_of(item.nodeid) is not Kind.CONTAINERS
+    is_required = item.config.option.require_programs and not item.nodeid.startswith("tests/docker/")
     if report.skipped and is_required and "apt-get install" in report.longreprtext:
         report.outcome, report.longrepr = "failed", report.longreprtext
     return report
@@ -106,6 +98,13 @@ def pytest_collection_finish() -> None:
     """Exclude the collected tests from garbage collections. To visit them again and again took a tenth of the time."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session")
+def gimmal_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
+    """The shared cluster of gimmal's plugin. In `make test` it has one node, so that a stall causes no failover."""
+    with LocalCluster(nodes=1 if pytestconfig.option.stage == ONE_NODE.name else 3) as cluster:
+        yield cluster
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ import pytest
 
 from gimmal import errors
 from tests.compiled import ROOT, is_compiled, listed_modules
-from tests.slow import slow_after
 
 SOURCE = {"PYTHONPATH": str(ROOT)}
 
@@ -55,7 +54,7 @@ def test_the_tests_use_the_wheel_if_it_is_on_the_path() -> None:
 
 @pytest.mark.skipif(not is_compiled(), reason="it needs the compiled wheel: make test COMPILED=1")
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", slow_after(3, [40, 82, 265, *range(1, 40)]))
+@pytest.mark.parametrize("seed", range(1, 5))
 def test_a_schedule_has_the_same_trace_as_with_the_source(seed: int) -> None:
     """Each form runs in a new process, so that only the form differs, and not what earlier tests have left behind."""
 

@@ -17,7 +17,6 @@ import gimmal
 import gimmal.testing
 from gimmal.node.config import load_config
 from tests import doc_pages, doc_reader
-from tests.slow import slow_after
 
 ROOT = doc_pages.ROOT
 
@@ -26,8 +25,6 @@ PAGES += sorted([*(ROOT / "docs").rglob("*.md"), *(ROOT / "compose").rglob("*.md
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
 """It shows shapes, which are Python, but no examples that run."""
 EXAMPLES = [path for path in PAGES if re.search(r"^ *(```|~~~)\s*(python|console)", path.read_text(), re.MULTILINE)]
-FIRST_PAGES = ("README.md", "docs/tutorial/first-worker.md")
-"""Only their examples run in `make test`."""
 EXPORTED = {
     "gimmal.testing",
     *(f"{package.__name__}.{name}" for package in (gimmal, gimmal.testing) for name in vars(package)["__all__"]),
@@ -53,12 +50,9 @@ def test_a_page_is_understood(path: Path) -> None:
     assert doc_pages.complaints_about(path.read_text(encoding="utf-8"), path.parent) == []
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)  # one page starts five nodes one after the other
-@pytest.mark.parametrize(
-    "path",
-    slow_after(len(FIRST_PAGES), sorted(EXAMPLES, key=lambda path: _name(path) not in FIRST_PAGES)),
-    ids=_name,
-)
+@pytest.mark.parametrize("path", EXAMPLES, ids=_name)
 def test_the_examples_of_a_page_run(path: Path, tmp_path: Path) -> None:
     page = path.read_text(encoding="utf-8")
     if doc_reader.starts_nodes(page) or doc_reader.has_files(page):

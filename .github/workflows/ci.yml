@@ -28,10 +28,6 @@ jobs:
   tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    strategy:
-      fail-fast: false
-      matrix:
-        shard: [0, 1, 2, 3, 4]
     steps:
       - uses: actions/checkout@v6
         with:
@@ -45,12 +41,9 @@ jobs:
       # One test builds a network of three machines in a user namespace, which Ubuntu forbids by default.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
-        env:
-          SHARD: ${{ matrix.shard }}
-      - if: matrix.shard == 0 && (github.ref_type == 'tag' || github.event_name == 'workflow_dispatch')
-        run: make test-all
-      - if: matrix.shard == 0
-        uses: actions/upload-artifact@v6
+      - if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
+        run: make sim PART=mutants
+      - uses: actions/upload-artifact@v6
         with:
           name: sdist-and-pure-wheel
           path: |

@@ -1,6 +1,6 @@
 """No acknowledged write is lost when one of three containers is killed, paused or disconnected under load.
 
-`make test` runs the first test if there is a container engine, on an image without compiled modules.
+`make test-all` runs these tests if there is a container engine, on an image without compiled modules.
 `make faults PART=docker` runs all of `tests/docker`.
 """
 

@@ -733,6 +733,7 @@ def restart_all(cluster: LocalCluster) -> None:
         cluster.start(name)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_each_call_outlives_two_restarts_a_join_and_a_restore(tmp_path: Path) -> None:
     cases = make_cases()

@@ -67,6 +67,7 @@ def write_and_restart(cluster: LocalCluster, release: Path, tmp_path: Path) -> N
     """Write, and restart the node after a kill; then write again, and restart it after an orderly stop."""
     with cluster.connect(timeout=PATIENCE_S) as db:
         check_stored_data(db, release, tmp_path / "backup 0")
+        assert db.queue(QUEUE).unschedule("yearly")  # it is overdue, and could fire into the new group
         db.queue(QUEUE).create_group("new")
     for number, is_killed in enumerate((True, False)):
         with cluster.connect(timeout=PATIENCE_S) as db:

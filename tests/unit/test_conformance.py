@@ -70,6 +70,7 @@ KEY_WRITES: tuple[Command, ...] = (
 
 _CANDIDATES = 200
 _EXAMPLES = 4
+_ALL = slice(None)
 _NO_LIMIT = 10**9
 
 OF_CLIENTS = [spec for spec in specs() if not spec.is_internal]
@@ -77,11 +78,18 @@ WRITES = [spec for spec in specs() if spec.is_write]
 OF_KEYS = [spec for spec in WRITES if spec.part is kv.PART or spec.has_steps]
 LOGGED_ON_KEYS = [spec for spec in specs() if spec.write and (spec.part is kv.PART or spec.has_steps)]
 IN_SESSIONS = [spec for spec in WRITES if spec.code != OPEN_SESSION]
-ARRIVALS = [
-    pytest.param(spec, way, id=f"{spec.name}, {way}")
-    for spec in specs()
-    for way in (("alone", "last of its session", "repeated") if spec in IN_SESSIONS else ("alone",))
-]
+
+
+def _arrivals(spec: Spec) -> Iterator[Any]:
+    """Yield (row, way of arrival, examples). `make test` has one example of each row, in the way that checks most."""
+    way, *other_ways = ("repeated", "last of its session", "alone") if spec in IN_SESSIONS else ("alone",)
+    yield pytest.param(spec, way, slice(1), id=f"{spec.name}, {way}")
+    yield pytest.param(spec, way, slice(1, None), id=f"{spec.name}, {way}, other examples", marks=pytest.mark.slow)
+    for other in other_ways:
+        yield pytest.param(spec, other, _ALL, id=f"{spec.name}, {other}", marks=pytest.mark.slow)
+
+
+ARRIVALS = [arrival for spec in specs() for arrival in _arrivals(spec)]
 
 
 # -- the nodes
@@ -303,8 +311,8 @@ def naming(spec: Spec, command: Command) -> Iterator[None]:
         raise
 
 
-def for_each_example(spec: Spec, check: Callable[[Command], None]) -> None:
-    for command in examples_of(spec):
+def for_each_example(spec: Spec, check: Callable[[Command], None], examples: slice = _ALL) -> None:
+    for command in examples_of(spec)[examples]:
         with naming(spec, command):
             check(command)
 
@@ -312,8 +320,8 @@ def for_each_example(spec: Spec, check: Callable[[Command], None]) -> None:
 # -- the events
 
 
-@pytest.mark.parametrize(("spec", "way"), ARRIVALS)
-def test_snapshot_backup_and_restarts_keep_the_state(spec: Spec, way: str) -> None:
+@pytest.mark.parametrize(("spec", "way", "examples"), ARRIVALS)
+def test_snapshot_backup_and_restarts_keep_the_state(spec: Spec, way: str, examples: slice) -> None:
     def check(command: Command) -> None:
         target = OnDisk()
         before = target.engine.digest()
@@ -333,7 +341,7 @@ def test_snapshot_backup_and_restarts_keep_the_state(spec: Spec, way: str) -> No
         if way != "alone":
             target.check_retry(command, reply)
 
-    for_each_example(spec, check)
+    for_each_example(spec, check, examples)
 
 
 def check_backup(target: Target) -> None:
@@ -363,8 +371,8 @@ def restored_from(frozen: snapshot.Frozen, queues: Queues, highest: int, now_ms:
     return restored
 
 
-@pytest.mark.parametrize(("spec", "way"), ARRIVALS)
-def test_followers_a_new_replica_and_a_new_leader_have_the_state(spec: Spec, way: str) -> None:
+@pytest.mark.parametrize(("spec", "way", "examples"), ARRIVALS)
+def test_followers_a_new_replica_and_a_new_leader_have_the_state(spec: Spec, way: str, examples: slice) -> None:
     def check(command: Command) -> None:
         target = Replicated()
         planes = target.planes
@@ -383,7 +391,7 @@ def test_followers_a_new_replica_and_a_new_leader_have_the_state(spec: Spec, way
         if way != "alone":
             target.check_retry(command, reply)
 
-    for_each_example(spec, check)
+    for_each_example(spec, check, examples)
 
 
 @pytest.mark.parametrize("spec", IN_SESSIONS, ids=name_of)

@@ -90,6 +90,7 @@ def test_a_lost_write_fails(load: KeyLoad) -> None:
         measure(replace(load, key_count=200), store(is_stale=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", QUEUE_LOADS, ids=repr)
 def test_a_correct_queue_passes_and_a_lost_or_repeated_message_fails(load: Load) -> None:
     assert measure(replace(load), queue(1)).operations > 0

@@ -102,6 +102,7 @@ def test_a_page_gets_the_measurements_of_a_report_without_its_targets() -> None:
     assert without_targets(f"{faults}\n\n{targets}") == "| fault | lost |\n| --- | ---: |\n| kill | 0 |"
 
 
+@pytest.mark.slow
 def test_a_single_write_takes_two_appends_and_two_acks_and_busy_processes_share_them() -> None:
     simulation = start_cluster(3)
     assert followers_per_leader(simulation) == 2

@@ -256,6 +256,7 @@ def answered_tokens(history: History) -> list[int]:
     return [token for token, row in enumerate(history) if row.ending == Ending.ENDED]
 
 
+@pytest.mark.slow
 @given(st.integers(0, 1 << 32))
 def test_the_checker_agrees_with_brute_force(seed: int) -> None:
     rng = random.Random(seed)

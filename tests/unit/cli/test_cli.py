@@ -113,6 +113,7 @@ def test_the_help_of_queue_lists_its_commands(capsys: pytest.CaptureFixture[str]
     assert list(sections_in(capsys.readouterr().out)["Commands"]) == QUEUE_COMMANDS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("redirection", "error"),
     [
@@ -127,6 +128,7 @@ def test_output_that_cannot_be_written_is_no_traceback(redirection: str, error: 
     assert found.stderr == error
 
 
+@pytest.mark.slow
 def test_help_does_not_import_heavy_modules() -> None:
     """This keeps `--help` fast: see the docstring of `gimmal.cli`."""
     program = f"""

@@ -87,6 +87,7 @@ def test_all_checks_name_a_lost_majority_first(nodes: Nodes, gimmal: Shell, faul
     assert gimmal("health", "--live")[0] == 0
 
 
+@pytest.mark.slow
 def test_the_checks_succeed_when_the_majority_is_back(nodes: Nodes, gimmal: Shell) -> None:
     nodes.start(3)
     nodes.do("cut n2", "cut n3", "run 10", "mend", "run 20")

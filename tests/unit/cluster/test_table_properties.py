@@ -49,7 +49,7 @@ def changes(draw: Any, before: Table) -> Table:
     removed = [name for name in sorted(row_by_name) if name not in needed and draw(st.booleans())]
     nodes = tuple(row_by_name[name] for name in sorted(row_by_name) if name not in removed)
     removed_at = version if any(before.node(name) for name in removed) else before.removed_at
-    return Table(before.cluster, version, voters, nodes, tuple(partitions), removed_at=removed_at)
+    return Table(before.cluster, version, voters, nodes, tuple(partitions), level=before.level, removed_at=removed_at)
 
 
 @st.composite

@@ -143,6 +143,7 @@ def test_payloads_of_all_sizes_are_restored(source: FakeClient) -> None:
     assert [shard.messages[number].payload for number in numbers] == payloads
 
 
+@pytest.mark.slow
 def test_a_restore_does_not_hold_the_payloads_of_a_queue(source: FakeClient) -> None:
     for _ in range(20):
         one(source, SHARD, queue_commands.PRODUCE, (0, 0, 0), ((bytes(100_000), b"", b""),) * 10)

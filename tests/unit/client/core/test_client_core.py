@@ -62,6 +62,7 @@ def test_operations_of_one_turn_are_one_request_per_node_in_their_order(world: W
     assert all(outcome.is_done for outcome in outcomes)
 
 
+@pytest.mark.slow
 def test_a_request_has_at_most_8192_operations(world: World) -> None:
     client = world.connect()
     key = world.keys_of("h2:1", 1)[0]
@@ -173,6 +174,7 @@ def test_a_node_with_an_older_table_gets_the_operation_again_until_it_has_the_ne
     assert outcome.result() == 1
 
 
+@pytest.mark.slow
 def test_a_newer_version_in_a_header_causes_one_refresh_after_a_random_delay() -> None:
     waits = set()
     for seed in range(20):
@@ -275,6 +277,7 @@ def test_a_write_without_a_reply_may_have_been_applied(world: World) -> None:
     assert after.result() == 2
 
 
+@pytest.mark.slow
 def test_a_late_write_is_sent_again_with_growing_pauses(world: World) -> None:
     waits = []
     for seed in range(10):

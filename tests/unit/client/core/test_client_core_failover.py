@@ -390,6 +390,7 @@ def test_a_write_is_sent_at_most_ten_times(trio: Trio) -> None:
     assert trio.value("key") == 2
 
 
+@pytest.mark.slow
 def test_a_write_with_ever_new_leaders_is_sent_at_most_ten_times(trio: Trio) -> None:
     client = client_with_counters(trio, "key")
     trio.fate = only_towards(Reply, DROP)

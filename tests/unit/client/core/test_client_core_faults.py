@@ -109,6 +109,7 @@ def test_a_node_without_an_address_in_the_network_has_no_route(world: World) -> 
 # -- refusals -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_requests_to_an_overloaded_node_are_retried_with_growing_pauses(world: World) -> None:
     pauses = []
     for seed in range(15):
@@ -154,6 +155,7 @@ def test_a_long_timeout_outlasts_a_long_overload(overload_s: float) -> None:
 _PASSING_REFUSALS = [Refusal.NOT_ENOUGH_REPLICAS, Refusal.MOVED, Refusal.UNDECIDED, Refusal.OVERLOADED]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refusal", _PASSING_REFUSALS)
 @pytest.mark.parametrize("outage_s", [0.5, 1.0, 20.0])
 def test_a_long_timeout_does_not_delay_a_call_after_an_outage(refusal: Refusal, outage_s: float) -> None:
@@ -190,6 +192,7 @@ def test_a_write_that_is_refused_for_a_long_timeout_fails_as_not_applied(
     assert ATTEMPTS_MAX <= len(client.sent(Request)) - requests_before <= attempts_max
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_write", [True, False])
 def test_slow_refusals_do_not_use_up_the_attempts_of_a_long_timeout(*, is_write: bool) -> None:
     """An attempt is in flight for much of the time, also when the call is late. That must not cause a resend."""
