@@ -172,7 +172,7 @@ def main() -> None:
         sys.exit("usage: python -m tests.formats")
     formats = current()
     if changed := changed_without_a_version(released(), formats):
-        sys.exit(f"changed since a release: {', '.join(changed)}. Raise the version, as CONTRIBUTING.md describes")
+        sys.exit(f"changed since a release: {', '.join(changed)}. Read docs/contributing/formats.md")
     if changed := changed_commands(released(), formats):
         sys.exit("\n".join(["the files of a release contain these commands. Keep them, and add new codes:", *changed]))
     if added := added_without_a_level(released(), formats):

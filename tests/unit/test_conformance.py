@@ -394,6 +394,7 @@ def test_followers_a_new_replica_and_a_new_leader_have_the_state(spec: Spec, way
     for_each_example(spec, check, examples)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", IN_SESSIONS, ids=name_of)
 def test_a_number_of_another_command_gets_that_reply_and_has_no_effect(spec: Spec) -> None:
     for first in ((queue_commands.CREATE_GROUP, SHARD, b"new"), (kv.DELETE_PREFIX, b"none", 0, 0)):
@@ -402,6 +403,7 @@ def test_a_number_of_another_command_gets_that_reply_and_has_no_effect(spec: Spe
         for_each_example(spec, functools.partial(target.check_retry, reply=reply))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", WRITES, ids=name_of)
 def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
     def check(command: Command) -> None:
@@ -427,6 +429,7 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
     for_each_example(spec, check)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [spec for spec in OF_KEYS if spec.write], ids=name_of)
 def test_a_write_that_meets_the_largest_values_leaves_a_state_that_loads(spec: Spec) -> None:
     def check(command: Command) -> None:
@@ -449,6 +452,7 @@ def test_a_write_that_meets_the_largest_values_leaves_a_state_that_loads(spec: S
     for_each_example(spec, check)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inherits", [False, True])
 @pytest.mark.parametrize("spec", OF_KEYS, ids=name_of)
 def test_keys_expire_without_a_read(spec: Spec, inherits: bool) -> None:
@@ -464,6 +468,7 @@ def test_keys_expire_without_a_read(spec: Spec, inherits: bool) -> None:
     for_each_example(spec, check)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", OF_CLIENTS, ids=name_of)
 def test_a_client_needs_a_permission_for_all_that_it_changes(spec: Spec) -> None:
     def may(command: Command, granted: list[str], names: list[str]) -> bool:

@@ -42,6 +42,7 @@ def db(world: QueueWorld) -> SimulatedClient:
     return SimulatedClient(world.client())
 
 
+@pytest.mark.slow
 def test_each_item_is_moved_and_popped_once_although_replies_are_lost(world: QueueWorld, db: SimulatedClient) -> None:
     rng, (first, last), popped = Random(1), keys_in(world, 0, 3), []
     items = [f"{number}{LARGE if number % 4 == 0 else ''}" for number in range(16)]
@@ -308,6 +309,7 @@ def test_a_key_of_another_kind_wakes_all_workers(world: QueueWorld, db: Simulate
     assert [type(running.error()) for _, running in workers] == [WrongType] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [COMMIT, lists.TAKE], ids=["moves to another partition", "pops of large items"])
 def test_workers_that_read_before_they_take_seldom_meet(world: QueueWorld, db: SimulatedClient, code: int) -> None:
     source, destination = keys_in(world, 3, 0)

@@ -84,6 +84,7 @@ ORDERS = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(ORDERS)
 def test_an_object_returns_equal_with_its_type_and_as_a_map_without(order: Order) -> None:

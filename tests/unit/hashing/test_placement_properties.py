@@ -212,6 +212,7 @@ def assert_leaders_have_their_share(assignment: Assignment, members: Sequence[Me
 # --- Any small cluster ---
 
 
+@pytest.mark.slow
 @given(clusters, partition_counts, st.integers(1, 5))
 def test_new_plan(members: list[Member], partitions: int, copies: int) -> None:
     assignment = plan(members, partitions, copies)
@@ -222,6 +223,7 @@ def test_new_plan(members: list[Member], partitions: int, copies: int) -> None:
     assert plan(members[::-1], partitions, copies) == assignment
 
 
+@pytest.mark.slow
 @given(clusters, clusters, partition_counts, st.integers(1, 5), st.integers(1, 5))
 def test_plan_after_any_change(
     old: list[Member], new: list[Member], partitions: int, copies_before: int, copies: int

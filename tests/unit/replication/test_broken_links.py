@@ -87,6 +87,7 @@ class Cluster:
         return next((number, row) for number, row in enumerate(self.rows) if self.meta_leader not in row.replicas)
 
 
+@pytest.mark.slow
 def test_a_leader_that_reaches_only_the_meta_group_transfers_its_partitions_for_good() -> None:
     cluster = Cluster()
     number, row = cluster.without_meta_leader()
@@ -99,6 +100,7 @@ def test_a_leader_that_reaches_only_the_meta_group_transfers_its_partitions_for_
     assert cluster.rows == settled
 
 
+@pytest.mark.slow
 def test_with_four_replicas_a_node_that_reaches_one_other_gets_no_leadership_until_its_links_heal() -> None:
     cluster = Cluster(replicas=4)
     name = cluster.others[0]
@@ -112,6 +114,7 @@ def test_with_four_replicas_a_node_that_reaches_one_other_gets_no_leadership_unt
     assert name in [row.leader for row in cluster.rows]
 
 
+@pytest.mark.slow
 def test_with_four_replicas_the_follower_that_reaches_all_others_gets_its_turn() -> None:
     cluster = Cluster(replicas=4)
     number, row = cluster.without_meta_leader()

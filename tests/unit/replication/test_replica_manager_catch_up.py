@@ -200,6 +200,7 @@ def test_an_acknowledgement_from_before_a_follower_was_fenced_is_ignored() -> No
     assert leader_state_of(group, "n1").followers_by_member[group.incarnations["n3"]].match < 2
 
 
+@pytest.mark.slow
 def test_long_histories_of_many_partitions_are_sent_in_several_messages() -> None:
     group = ReplicaGroup("n1", "n2", partitions=200)
     group.settle()

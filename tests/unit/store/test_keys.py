@@ -358,6 +358,7 @@ def test_all_engines_of_a_node_share_a_footprint() -> None:
     assert each == 1 + 8 + 1 + RECORD_OVERHEAD_BYTES + EXPIRY_OVERHEAD_BYTES
 
 
+@pytest.mark.slow
 def test_the_footprint_is_close_to_the_allocated_memory() -> None:
     """Keys of 16 and values of 100 bytes: within 15 % of the memory that the interpreter allocates."""
     count = 50_000

@@ -116,6 +116,7 @@ def test_insertions_that_zigzag_keep_short_positions(db: Direct, before: int, af
     assert max(len(position) for position, _ in db.engine.keys.collections[b"k"].members.items()) <= 64
 
 
+@pytest.mark.slow
 def test_two_neighbours_that_converge_for_ever_leave_room(db: Direct, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only two positions are long, so renumbering many items would save nothing."""
     monkeypatch.setattr(limits, "MEMBER_BYTES_MAX", 512)

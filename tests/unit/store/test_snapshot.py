@@ -226,6 +226,7 @@ def test_the_digest_ignores_state_that_has_no_effect() -> None:
     assert restored.digest() == partition.engine.digest()
 
 
+@pytest.mark.slow
 def test_the_digest_is_the_same_in_every_process() -> None:
     program = "from tests.unit.store.test_snapshot import lived_in; print(lived_in().engine.digest().hex())"
     found = {

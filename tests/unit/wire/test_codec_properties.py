@@ -4,6 +4,7 @@ from contextlib import suppress
 from dataclasses import fields
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.strategies import SearchStrategy
@@ -310,6 +311,7 @@ def test_what_is_encoded_is_decoded(message: Message) -> None:
     check_well_formed(received)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_every_command_survives(data: st.DataObject) -> None:
     for shape in SHAPES.values():

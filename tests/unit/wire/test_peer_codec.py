@@ -490,6 +490,7 @@ def test_the_largest_table_can_be_encoded() -> None:
     assert Table.from_wire(unpack_tree(pack_tree(tree))) == table
 
 
+@pytest.mark.slow
 def test_the_largest_view_and_the_largest_changes_can_be_encoded() -> None:
     profile = ("host.example:7701", "zone", 1, (("default", ("host.example:7700", "host.example:7702")),))
     rumors = tuple((f"node-{number:04}", 2**40, 3, 0, "", 0, profile) for number in range(limits.NODES_MAX))

@@ -116,6 +116,7 @@ def test_a_missing_node_does_not_stop_keepalives_to_the_others(router: tuple[Any
     assert ends(thread)
 
 
+@pytest.mark.slow
 def test_a_client_without_free_sockets_sends_keepalives_later(
     router: tuple[Any, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,6 +141,7 @@ def test_a_client_without_free_sockets_sends_keepalives_later(
     assert ends(thread)
 
 
+@pytest.mark.slow
 def test_a_garbage_collected_client_sends_no_keepalive() -> None:
     keepalive, session = Keepalive(), FakeSession([])
     at = Deliveries(64, CLIENT, keepalive.start)

@@ -88,6 +88,7 @@ def test_an_interrupted_subscribe_does_not_block_other_threads() -> None:
     receiver.close()
 
 
+@pytest.mark.slow
 def test_a_signal_that_does_not_end_the_wait_is_still_handled() -> None:
     """A signal just before the wait does not end it; neither does a signal that another thread receives."""
     exchange: Any = StaticNetworkClient(UNUSED_ADDRESS)

@@ -210,6 +210,7 @@ def test_a_refused_ack_is_logged_and_the_consumer_continues(
     assert levels(caplog) == {level: 1}
 
 
+@pytest.mark.slow
 def test_an_undecodable_payload_does_not_stop_a_consumer(run: Any, caplog: pytest.LogCaptureFixture) -> None:
     seen: list[Any] = []
     run(Script([ValueError("not mine"), [message(1)]], [None]), seen.append)

@@ -168,6 +168,7 @@ def test_a_consume_never_requests_more_than_it_returns(world: QueueWorld, client
     assert queue.counts() == (0, 0, 300, 0)
 
 
+@pytest.mark.slow
 def test_an_unreachable_shard_does_not_block_the_others(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q", shards=8)
     queue.declare()

@@ -1,5 +1,7 @@
 """The membership trials, on a small scale: reproducible results, plausible measurements and the tables made of them."""
 
+import pytest
+
 from benchmarks.membership.__main__ import tables
 from benchmarks.membership.trials import detection, stalls, traffic
 
@@ -20,6 +22,7 @@ def test_idle_traffic_is_two_pings_and_two_acknowledgements_a_second() -> None:
     assert found["full exchange: messages"] > 0
 
 
+@pytest.mark.slow
 def test_false_failure_reports_are_counted() -> None:
     short, long = stalls(5, 1.0, 600.0, seed=1), stalls(5, 15.0, 600.0, seed=1)
     assert short["false positives"] == 0 < short["refutations"]

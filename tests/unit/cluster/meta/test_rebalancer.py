@@ -2,6 +2,8 @@
 
 from collections import Counter
 
+import pytest
+
 from gimmal.cluster.meta import commands
 from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS
 from tests.unit.cluster.meta.rebalanced_cluster import PARAMETERS, RebalancedCluster
@@ -276,6 +278,7 @@ def test_64_partitions_move_to_one_node_at_a_time() -> None:
     }
 
 
+@pytest.mark.slow
 def test_256_partitions_move_at_a_time() -> None:
     cluster = RebalancedCluster("abc", 512, factor=1)
     cluster.wait(2)
@@ -344,6 +347,7 @@ def test_rebalancing_can_be_limited_and_disabled() -> None:
 # -- progress ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_another_leader_of_the_meta_group_continues() -> None:
     cluster = RebalancedCluster("abc", 256)
     cluster.wait(2)

@@ -1,5 +1,6 @@
 """Whatever joins, fails and is drained: replicas end where the plan wants them, and nothing moves after that."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -50,6 +51,7 @@ def members(cluster: RebalancedCluster) -> list[Member]:
     return [Member(row.name, row.effective_weight, row.zone) for row in nodes]
 
 
+@pytest.mark.slow
 @examples
 @given(st.lists(actions, max_size=8), st.integers(1, 4))
 def test_replicas_end_as_planned_and_stay(steps: list[tuple[str, str, int, float, float]], factor: int) -> None:
@@ -72,6 +74,7 @@ def test_replicas_end_as_planned_and_stay(steps: list[tuple[str, str, int, float
     assert cluster.wait(5) == 0
 
 
+@pytest.mark.slow
 @examples
 @given(st.lists(st.tuples(st.sampled_from(["join", "drain", "weight"]), st.sampled_from(NAMES), st.integers(1, 4))))
 def test_only_the_planned_replicas_move_if_no_node_fails(steps: list[tuple[str, str, int]]) -> None:

@@ -60,6 +60,7 @@ def entry_of(term: int, command: tuple[Any, ...], configuration: Configuration |
     return Entry(term, COMMAND, command) if command else Entry(term, NOOP, ())
 
 
+@pytest.mark.slow
 @given(histories(), st.data())
 def test_a_crash_leaves_what_was_saved_before_it(
     history: tuple[list[bytes], list[Stored]], data: st.DataObject
@@ -77,6 +78,7 @@ def test_a_crash_leaves_what_was_saved_before_it(
     assert journal.identity == ME
 
 
+@pytest.mark.slow
 @given(histories(), st.data())
 def test_no_changed_byte_goes_unseen(history: tuple[list[bytes], list[Stored]], data: st.DataObject) -> None:
     parts, states = history

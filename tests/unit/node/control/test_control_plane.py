@@ -310,6 +310,7 @@ def test_a_command_of_a_later_version_is_refused_and_not_skipped() -> None:
     assert node.status()["protocol_errors"] == 1
 
 
+@pytest.mark.slow
 def test_a_registered_node_never_abandons_its_cluster() -> None:
     node = joined()
     cluster = node.status()["cluster"]

@@ -51,6 +51,7 @@ def test_a_collection_is_evicted_although_a_write_is_always_under_way() -> None:
         assert int(planes["n1"].status()["memory_bytes"]) < 150_000
 
 
+@pytest.mark.slow
 def test_a_collection_is_evicted_although_a_transaction_always_waits_for_it() -> None:
     world = QueueWorld(table=three_replicas(8), memory=dict.fromkeys(("n1", "n2", "n3"), LIMITED))
     client, (low, high), numbers = world.client(), keys_in(world, 0, 7), count()
@@ -73,6 +74,7 @@ def with_a_large_sorted_set() -> DataPlanes:
     return planes
 
 
+@pytest.mark.slow
 def test_a_turn_tries_a_limited_number_of_transactions_on_a_large_collection() -> None:
     planes, steps = with_a_large_sorted_set(), (writes.zincrby("k", 1, "0", None),)
     numbers = planes.send("n1", *[(COMMIT, number.to_bytes(ID_BYTES), 0, (), steps) for number in range(2_000)])

@@ -200,6 +200,7 @@ def test_a_turn_sends_one_reply_to_each_client(core: DataPlane) -> None:
     assert core.drain() == []
 
 
+@pytest.mark.slow
 def test_a_long_reply_with_results_and_refusals_is_split(core: DataPlane) -> None:
     wanted = [get(b"x%d" % number) for number in range(limits.OPERATIONS_MAX)]
     for _ in range(8):

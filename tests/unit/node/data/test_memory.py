@@ -355,6 +355,7 @@ def test_a_new_leader_evicts_by_the_last_writes_and_by_its_own_uses(monkeypatch:
     assert leader.evicted == [b"b", b"d", b"a", b"c", b"f", b"e"]
 
 
+@pytest.mark.slow
 def test_a_deleted_key_leaves_the_order_of_use() -> None:
     leader = lru(entries=5)
     leader.set(b"first")

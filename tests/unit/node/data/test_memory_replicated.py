@@ -62,6 +62,7 @@ def test_refuse_admits_no_more_than_the_limit_from_many_writers(seed: int) -> No
     assert trio.most == 300
 
 
+@pytest.mark.slow
 def test_refuse_fills_a_cluster_to_its_limit_and_reuses_freed_memory() -> None:
     trio = LimitedTrio(MemoryLimits(max_entries=20))
     client = trio.connect(SEEDS)
@@ -128,6 +129,7 @@ def test_lru_evicts_exactly_the_excess_when_leaders_change_during_evictions(*, h
     assert set(trio.stored()) == {1_000}
 
 
+@pytest.mark.slow
 def test_lru_keeps_keys_that_are_read_while_others_are_written() -> None:
     trio = LimitedTrio(MemoryLimits(max_entries=300, policy="lru"))
     client = trio.connect(SEEDS)

@@ -72,6 +72,7 @@ def test_each_message_is_read_and_written_as_before(release: Path) -> None:
             assert encode_stored(decode_stored(frame))[1:] == frame[1:], name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(_PARTS))
 @ALL
 def test_each_command_has_the_same_reply_and_effect(release: Path, part: int) -> None:

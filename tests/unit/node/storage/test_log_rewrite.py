@@ -67,6 +67,7 @@ class Stored:
         return stored.replicas[3]
 
 
+@pytest.mark.slow
 def test_a_replica_is_restored_at_each_moment_of_a_rewrite(monkeypatch: pytest.MonkeyPatch) -> None:
     log = Stored(monkeypatch)
     for _ in range(400):

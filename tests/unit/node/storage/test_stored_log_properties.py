@@ -76,6 +76,7 @@ def test_a_power_loss_loses_only_frames_that_were_not_synced(writes: list[list[b
     assert reader.next == len(found) + 1
 
 
+@pytest.mark.slow
 def test_each_flipped_bit_in_a_synced_frame_is_found_and_costs_only_that_frame() -> None:
     seed = Random().randrange(10**9)
     print(f"seed {seed}")

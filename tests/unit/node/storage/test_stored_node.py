@@ -54,6 +54,7 @@ def consume(request: int) -> tuple[object, ...]:
     return (queue_commands.CONSUME, QUEUE, GROUP, (CLIENT, b"Ada"), request, (1, 0, 0, 0))
 
 
+@pytest.mark.slow
 def test_keys_their_times_to_live_and_counters_outlive_the_process() -> None:
     node = StoredNode()
     assert node.ask(set_(b"a")) is True
@@ -133,6 +134,7 @@ def test_no_confirmed_increment_is_lost_whenever_the_process_ends(
         confirmed, sent = found + 1, found + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize(
     ("syncs_writes", "loses_power", "lost_s"), [(True, True, 0.0), (False, False, 0.0), (False, True, 1.0)]
@@ -209,6 +211,7 @@ def test_a_partition_that_starts_anew_replaces_the_stored_one() -> None:
     assert all(replica.last > 2**40 and not replica.engine.keys.records for replica in stored.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_a_single_node_with_a_damaged_log_waits_for_an_operator(seed: int) -> None:
     node = StoredNode(seed)

@@ -166,6 +166,7 @@ def test_reads_fetch_only_the_items_that_they_need(db: SimulatedClient, world: Q
     assert sum(reply_bytes) < 2_000, "all items take 20,000"
 
 
+@pytest.mark.slow
 def test_reads_of_a_list_see_many_own_writes(
     db: SimulatedClient, world: QueueWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
