@@ -193,6 +193,18 @@ class Upgrade:
         return len(rounds)
 
 
+def check_backups(cluster: LocalCluster, old: Code, file: Path) -> None:
+    """Check that each release backs up a cluster with nodes of both, and that the other one accepts the file."""
+
+    def backup(code: Code, *options: str) -> None:
+        command = sys.executable, "-P", "-m", "gimmal", "backup", str(file), *options
+        subprocess.run(command, env=os.environ | {"PYTHONPATH": str(code.root)}, check=True)
+
+    for writer, reader in ((PRESENT, old), (old, PRESENT)):
+        backup(writer, "--seeds", cluster.seeds)
+        backup(reader, "--check")
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, report: Callable[[str], None]) -> None:
@@ -200,6 +212,8 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
         upgrade = Upgrade(stack, old, PRESENT, tmp_path)
         for name, code in (("n1", PRESENT), ("n2", PRESENT), ("n2", old), ("n2", PRESENT), ("n3", PRESENT)):
             upgrade.install(name, code)
+            if name == "n1":
+                check_backups(upgrade.cluster, old, tmp_path / "backup")
         assert cli.main(["features", "--enable", str(version.FEATURE_LEVEL), "--seeds", upgrade.cluster.seeds]) == 0
         upgrade.run_load()
         rounds = upgrade.finish()

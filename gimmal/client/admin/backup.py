@@ -121,7 +121,7 @@ class BackupWriter:
 
     def __init__(self, write: Callable[[bytes], object], cluster: bytes, mark: bytes, started_ms: int) -> None:
         self._write = write
-        self._cluster = cluster
+        self.cluster = cluster
         self._mark = mark
         self._started_ms = started_ms
         self._size_bytes = self._frame_count = 0
@@ -172,7 +172,7 @@ class BackupWriter:
         self._append_frame(pack_tree((self._started_ms, ended_ms, states, is_consistent, offset_ms, level)))
         times_ms = self._started_ms, ended_ms
         counts = {partition: check.counts for partition, check in self._checks.items()}
-        return contents_of(self._cluster, times_ms, counts, partitions, is_consistent=is_consistent)
+        return contents_of(self.cluster, times_ms, counts, partitions, is_consistent=is_consistent)
 
 
 class PartitionState(NamedTuple):
@@ -330,8 +330,7 @@ def read_states(core: ClientCore, reader: int, writer: BackupWriter, progress: P
     progress.begin("backup", BYTES)
     while cursors:
         results = yield from read_chunks(core, reader, cursors)
-        if _table_of(core).cluster != table.cluster:
-            raise BackupError("the backup is incomplete: the nodes have lost their data, and formed a new cluster")
+        _check_cluster(_table_of(core), writer)
         for partition, result in results.items():
             if result is None:
                 cursors[partition] = _Cursor()
@@ -358,6 +357,9 @@ def _read_chunks_at_level_1(core: ClientCore, reader: int, cursors: Mapping[int,
     A second state is frozen if a request for chunk 0 goes to a second node, or is repeated after one for another
     partition. Both take a change of leaders during that call, so its first chunks are dropped then. Later chunks have
     to come from the same leader, and have the same highest number.
+
+    That relies on the order of a connection, and on replies that take less than the 30 s for which a state is kept.
+    Otherwise only the number and the writer's check can tell two states apart. READ_CHUNK assumes neither.
     """
     before = _table_of(core).partitions
     asked = core.first_of_each_leader(cursors)
@@ -372,6 +374,12 @@ def _read_chunks_at_level_1(core: ClientCore, reader: int, cursors: Mapping[int,
             if state_id == cursor.state_id or (cursor.chunk_index == 0 and has_same_leaders):
                 accepted[partition] = state_id, number, is_last, chunk
     return accepted
+
+
+def _check_cluster(table: Table, writer: BackupWriter) -> None:
+    """A client continues in the empty cluster that replaces its own, but a backup must not."""
+    if table.cluster != writer.cluster:
+        raise BackupError("the backup is incomplete: the nodes have lost their data, and formed a new cluster")
 
 
 def _table_of(core: ClientCore) -> Table:
@@ -408,7 +416,9 @@ def back_up(
                 client._run_flow(pause.around(reading, timeout), timeout, extra_s=math.inf)
             finally:
                 client._run_flow(pause.end(), timeout)
-        offset_ms, level = core.table.calendar.offset_ms, core.table.level
+        table = _table_of(core)
+        _check_cluster(table, writer)
+        offset_ms, level = table.calendar.offset_ms, table.level
         return writer.finish(now_ms(), is_consistent=is_consistent, offset_ms=offset_ms, level=level)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from gimmal import version
 from gimmal.client.admin.backup import Backup, BackupWriter, read_states
+from gimmal.client.admin.backup_consistency import observed
 from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.arguments import QueueName
 from gimmal.client.core.calls import Call
@@ -126,13 +127,14 @@ def test_a_leader_that_returns_does_not_continue_with_the_state_that_it_has_kept
     assert scene.missing_keys() == set()
 
 
-@pytest.mark.parametrize("level", LEVELS)
-def test_a_backup_does_not_continue_in_a_new_cluster(level: int) -> None:
-    world = World(table=replace(three_nodes(), level=level))
+@pytest.mark.parametrize("after_s", [0.0, 0.05], ids=["before the first state", "between two states"])
+def test_a_backup_does_not_continue_in_a_new_cluster(after_s: float) -> None:
+    world = World()
     client = world.connect()
-    world.post(0.05, lambda: world.become(replace(three_nodes(cluster=bytes(16)), level=level)))
+    world.post(after_s, lambda: world.become(three_nodes(cluster=bytes(16))))
+    reading = read_states(client.core, READER, BackupWriter(len, CLUSTER, MARK, 0))
     with pytest.raises(BackupError, match="formed a new cluster"):
-        run_flow(client, read_states(client.core, READER, BackupWriter(len, CLUSTER, MARK, 0)))
+        run_flow(client, observed(reading, len(world.table.partitions)))
 
 
 # -- the check of the writer --------------------------------------------------------------------------------------
