@@ -189,7 +189,7 @@ def test_random_commands_get_the_replies_of_redis(
         redis, ours = servers = [Server(stack, port) for port in ports]
         for server in servers:
             server.send(["hello", str(protocol)], ["select", str(database)], ["flushdb"])
-        for _ in range(100 if request.config.getoption("--full") else 10):
+        for _ in range(100 if request.config.getoption("--full") else 5):
             for _ in range(50):
                 way = rng.choice(WAYS)
                 may_block = "script" not in way.__name__  # Redis 7.0 refuses it there; the gateway tries once

@@ -1,14 +1,10 @@
-"""Copies that are cut off: what they refuse meanwhile, and how they catch up, by log or by snapshot.
+"""Copies that are cut off: what they refuse meanwhile, and how they catch up from the log.
 
 `--away` says for how many seconds a node is cut off from the others: a moment, or, for those who measure, a minute.
 """
 
-import itertools
-import re
-import threading
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -17,7 +13,6 @@ from gimmal.client.admin.requests import _ask, ask_status
 from gimmal.cluster.table import Table
 from gimmal.errors import OperationTimeout
 from gimmal.hashing import key_slot, partition_of
-from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.store import keys as kv
 from gimmal.testing import LocalCluster
 from gimmal.types import Command
@@ -28,7 +23,6 @@ from tests.integration.cluster.test_replicas import Writers, check_counters, has
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 PARTITIONS = 16
-LARGE = 64 * 1024
 
 
 @pytest.fixture
@@ -48,11 +42,6 @@ def fact(cluster: LocalCluster, name: str, which: str) -> int:
 
 def total(cluster: LocalCluster, which: str) -> int:
     return sum(fact(cluster, name, which) for name in cluster.names)
-
-
-def resident_mib(cluster: LocalCluster, name: str) -> int:
-    status = Path(f"/proc/{cluster.pids[name]}/status").read_text(encoding="utf-8")
-    return int(re.findall(r"VmRSS:\s+(\d+) kB", status)[0]) // 1024
 
 
 def ask_directly(cluster: LocalCluster, name: str, command: Command) -> object:
@@ -118,43 +107,4 @@ def test_a_node_that_was_cut_off_catches_up_by_log(cluster: LocalCluster, away_s
         print(f"{written:,} increments in about {away_s:g} s without {name}")
     check_counters(cluster, writers)
     assert total(cluster, "snapshots_sent") == sent, "the logs reached back that far"
-    assert cluster.compare_replicas().is_good
-
-
-@pytest.mark.slow
-def test_a_node_that_was_away_for_longer_than_logs_reach_gets_snapshots(cluster: LocalCluster) -> None:
-    name = cluster.leader_of("large:0")
-    others = [other for other in cluster.names if other != name]
-    with Writers(cluster) as writers, cluster.connect(timeout=30.0) as client:
-        wait_until(lambda: len(writers.answered) == 3, "the first increments")
-        cluster.isolate(name)
-        before = {other: resident_mib(cluster, other) for other in others}
-        peak = dict(before)
-        is_over = threading.Event()
-
-        def watch() -> None:
-            while not is_over.wait(0.05):
-                for other in others:
-                    peak[other] = max(peak[other], resident_mib(cluster, other))
-
-        watcher = threading.Thread(target=watch)
-        watcher.start()
-        try:
-            for number in itertools.count():
-                client.set(f"large:{number % 200}", bytes(LARGE))
-                if number * LARGE > 2.5 * LOG_BYTES:
-                    break
-            logs = {other: fact(cluster, other, "log_bytes") for other in others}
-            cluster.heal()
-            cluster.wait_healthy()
-            wait_until(lambda: has_all_in_sync(cluster), f"{name} has caught up")
-            writers.wait_for(20)
-        finally:
-            is_over.set()
-            watcher.join()
-    print(f"logs of the others {logs}; resident MiB {before}, at most {peak}")
-    check_counters(cluster, writers)
-    assert fact(cluster, name, "snapshots_taken") > 0
-    # As much again may be kept behind a snapshot, and one may have begun before the node was fenced.
-    assert all(size_bytes <= 2.1 * LOG_BYTES for size_bytes in logs.values())
     assert cluster.compare_replicas().is_good

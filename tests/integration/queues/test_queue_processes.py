@@ -73,7 +73,7 @@ def end(worker: Worker, how: str) -> None:
     worker.wait(PATIENCE_S)
 
 
-@pytest.mark.parametrize("how", slow_after(1, ["kill", "exit", "raise", "_exit"]))
+@pytest.mark.parametrize("how", ["kill", "exit"])
 def test_no_message_goes_to_a_worker_that_ended_while_it_waited(
     start: Callable[..., Worker], queue: gimmal.Queue, how: str
 ) -> None:

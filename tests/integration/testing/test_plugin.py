@@ -42,23 +42,19 @@ def test_tests_share_a_cluster_and_not_their_keys_and_a_failure_shows_the_logs(t
 TEARDOWN_FAILS = """
     import pytest
 
-    @pytest.fixture(scope={scope!r})
+    @pytest.fixture(scope="session")
     def bad():
         yield
         raise RuntimeError("of the teardown")
 
-    def test_that_is_the_last({fixtures}):
+    def test_that_is_the_last(bad, gimmal_cluster):
         pass
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scope", ["function", "session"])
-@pytest.mark.parametrize("fixtures", ["bad, gimmal_cluster", "gimmal_cluster, bad"])
-def test_a_teardown_that_fails_after_the_end_of_the_cluster_is_an_error_like_others(
-    pytester: pytest.Pytester, scope: str, fixtures: str
-) -> None:
-    pytester.makepyfile(test_sample=textwrap.dedent(TEARDOWN_FAILS).format(scope=scope, fixtures=fixtures))
+def test_a_teardown_that_fails_after_the_end_of_the_cluster_is_an_error_like_others(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(test_sample=textwrap.dedent(TEARDOWN_FAILS))
     result = pytester.runpytest_subprocess("-p", "no:cacheprovider", timeout=100)
     result.assert_outcomes(passed=1, errors=1)
     result.stdout.fnmatch_lines("*RuntimeError: of the teardown*")

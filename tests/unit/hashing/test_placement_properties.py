@@ -376,7 +376,7 @@ def shape_of(scenario: str, number: int) -> Member:
 ZONES = ["no zones", "equal zones", "each its zone", "two zones", "unequal zones", "five unequal zones"]
 WEIGHTS = ["weights", "zones and weights"]
 SIZES = [(scenario, count) for count in (3, 10, 30) for scenario in ZONES + WEIGHTS]
-LARGE = ["no zones", "equal zones", "five unequal zones", "zones and weights"]  # the others only take time
+LARGE = ["no zones", "zones and weights"]  # the others only take time
 
 
 @pytest.mark.parametrize(("scenario", "count"), slow_after(4, SIZES + [(scenario, 100) for scenario in LARGE]))

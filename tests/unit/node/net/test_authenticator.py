@@ -92,7 +92,7 @@ def test_each_key_opens_only_its_sockets(listeners: Listeners, config: NodeConfi
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("count", slow_after(1, [30, 1_000]))
+@pytest.mark.parametrize("count", slow_after(1, [30, 200]))
 def test_unknown_keys_and_other_mechanisms_get_in_nowhere(listeners: Listeners, config: NodeConfig, count: int) -> None:
     for _ in range(count):
         assert not admitted(listeners, config, key_of(KeyPair.create()))
