@@ -5,7 +5,7 @@ from typing import Final
 PROGRAM_VERSION: Final = "0.3.0.dev0"
 
 FIRST_LEVEL: Final = 1
-"""The feature level of 0.2.0, and of all that 0.1.0 has written."""
+"""The feature level of 0.2.0."""
 
 FEATURE_LEVEL = 2
 """The highest feature level that this code supports. A release that adds commands raises it by one.
@@ -29,3 +29,13 @@ def not_enabled(command: str, level: int, enabled: int) -> str:
         f"{command} needs feature level {level}, and the cluster has level {enabled}. "
         f"When all nodes are upgraded, run: gimmal features --enable {level}"
     )
+
+
+def unreadable_format(found: int, supported: int, *, retired: int) -> str:
+    """Return the end of an error about a file of another format. `retired` is the format that it had in 0.1.0."""
+    if found == retired:
+        return (
+            "the format of gimmal 0.1.0, which this version does not read. Load the data with gimmal 0.2.0, make a "
+            "backup with that version, and restore the backup into a new cluster or store"
+        )
+    return f"format {found}, and this version of gimmal reads format {supported}. Use the version that has written it"

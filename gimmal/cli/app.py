@@ -44,9 +44,6 @@ _PROBE_TIMEOUT_S: Final = 0.2
 # The base class of all usage errors, which typer does not export.
 _UsageError: Final[Any] = typer.BadParameter.__base__
 
-_AUTH_COMMANDS: Final = ("new", "rotate", "check")
-"""In 0.1.0 these were subcommands of `gimmal keys`, which now lists keys."""
-
 _NEED_A_STORE: Final = ("backup", "export", "verify", "status", "doctor", "health")
 """After a wrong path, these commands would succeed with a new, empty store: a backup would replace a good one."""
 
@@ -196,9 +193,6 @@ def _run(arguments: Sequence[str] | None) -> int:
     words = list(sys.argv[1:] if arguments is None else arguments) or ["--help"]
     options = words[: words.index("--")] if "--" in words else words
     as_json = "--json" in options
-    if words[0] == "keys" and len(words) > 2 and words[1] in _AUTH_COMMANDS:
-        _print_error("UsageError", f"this command is now called `gimmal auth {words[1]}`", as_json=as_json)
-        return MISUSED
     narrowed = _narrowed_to(words[0])
     if "--help" in options and (text := help_for(narrowed, options)) is not None:
         print_lines(text)

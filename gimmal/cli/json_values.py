@@ -5,8 +5,8 @@ What JSON lacks is an object with one key, its tag:
     {"base64": "/wA="}    {"float": "inf"}    {"$date": "2026-07-01"}    {"$dict": [[1, "one"]]}
 
 A bytes key of a dict is the text `base64:...`. A dict is written as `$dict` if it has keys of other types, or if it
-could be mistaken for one of these forms. The newer tags begin with `$`, because exports of 0.1.0 have plain dicts such
-as `{"date": "2026-07-01"}`.
+could be mistaken for one of these forms. Most tags begin with `$`, so that common dicts such as
+`{"date": "2026-07-01"}` stay as they are.
 """
 
 import base64

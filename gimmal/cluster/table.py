@@ -57,7 +57,7 @@ class NodeRow(NamedTuple):
     - `peer`: the address for other nodes.
     - `networks`: (name, addresses) pairs, the default first. Clients inside and outside of a container network use
       different addresses of the same node.
-    - `stores_replicas`: whether its replicas are on a disk. False in rows that 0.1.0 has written.
+    - `stores_replicas`: whether its replicas are on a disk. False if its registration did not say so.
     - `max_level`: the highest feature level that its release supports.
     """
 
@@ -168,7 +168,7 @@ class Table:
     number of replicas that each partition should have; it has fewer if there are fewer nodes. `removed_at` is the last
     version that removed the row of a node. `calendar` converts the times in the logs to dates.
 
-    Versions, message numbers and tokens are above `first_number`. It is 0 in a cluster that 0.1.0 has created.
+    Versions, message numbers and tokens are above `first_number`. It is 0 in a cluster with a converted journal.
 
     `level` is the enabled feature level. It never decreases, and each node in the table supports it.
     """
@@ -390,7 +390,7 @@ def _node_row(tree: tuple[Any, ...], span: range) -> NodeRow:
 
 def _partition_row(tree: tuple[Any, ...], span: range) -> PartitionRow:
     """Return the row of a partition, which must have changed in one of the versions in `span`."""
-    if not len(PartitionRow._fields) - 1 <= len(tree) <= len(PartitionRow._fields):  # version 0.1: without `returned`
+    if not len(PartitionRow._fields) - 1 <= len(tree) <= len(PartitionRow._fields):  # `returned` is optional
         raise ValueError(f"the row of a partition has {len(PartitionRow._fields)} fields, not {len(tree)}")
     row = PartitionRow(*tree)
     if not (_is_natural(row.epoch) and _is_natural(row.version) and row.epoch and row.version):

@@ -19,7 +19,8 @@ from gimmal.wire.schema import Extended, Int, Maybe
 RATE_PERIOD_S: Final = 1_000 * 24 * 3600
 """A rate is stored as the number of messages in this time. Usual rates per second, minute, hour or day are exact."""
 
-_FIELDS_0_1: Final = 14
+_SHORT_LENGTH: Final = 14
+"""The short form of the settings ends before `log_only`."""
 
 Given: TypeAlias = tuple[int | None, ...]
 """The settings of a DECLARE or UPDATE, in the order of the fields. None, or a missing one: as the queue has it."""
@@ -190,8 +191,8 @@ class Settings(NamedTuple):
     ] = 0
 
     def to_wire(self) -> tuple[int, ...]:
-        """Return the tuple for snapshots and replies. Those of 0.1.0 end before `log_only`, and must not change."""
-        return tuple(self) if self.log_only else tuple(self)[:_FIELDS_0_1]
+        """Return the tuple for snapshots and replies. It is short if possible, as on the replicas that run 0.2.0."""
+        return tuple(self) if self.log_only else tuple(self)[:_SHORT_LENGTH]
 
     @property
     def shard_length_max(self) -> int:
@@ -246,9 +247,9 @@ STORED: Final = Extended(*[Int(row.low, row.high) for row in TABLE], required=VE
 GIVEN: Final = Extended(*[Maybe(shape) for shape in STORED.shapes], required=VERSION + 1)
 """The shapes of all settings of a queue, and of `Given`."""
 
-STORED_0_1: Final = Extended(*STORED.shapes[:_FIELDS_0_1], required=VERSION + 1)
-GIVEN_0_1: Final = Extended(*GIVEN.shapes[:_FIELDS_0_1], required=VERSION + 1)
-"""The same in the commands of 0.1.0."""
+STORED_SHORT: Final = Extended(*STORED.shapes[:_SHORT_LENGTH], required=VERSION + 1)
+GIVEN_SHORT: Final = Extended(*GIVEN.shapes[:_SHORT_LENGTH], required=VERSION + 1)
+"""The same for commands that take only the short form."""
 
 
 def given_of(**stored: int) -> Given:

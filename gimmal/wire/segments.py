@@ -26,13 +26,12 @@ from typing import Final, NamedTuple, Protocol
 from zlib import crc32
 
 from gimmal.errors import ConfigError
+from gimmal.version import unreadable_format
 
 MARK_BYTES: Final = 4
 
 FORMAT: Final = 2
-"""The format of new segments. A log may begin with segments of earlier formats."""
 
-_OLDEST_FORMAT: Final = 1  # of gimmal 0.1.0
 _MAGIC: Final = b"GIMMALOG"
 _HEADER: Final = struct.Struct(">8sH16sQQQ4s")
 _CRC: Final = struct.Struct(">I")
@@ -99,11 +98,9 @@ def read_header(segment: bytes) -> Header | None:
     magic, number, cluster, first, synced, oldest, mark = _HEADER.unpack_from(segment)
     if magic != _MAGIC:
         return None
-    if not _OLDEST_FORMAT <= number <= FORMAT:
-        raise ConfigError(
-            f"cannot read the stored replicas: they have format {number}, and this version of gimmal reads formats "
-            f"{_OLDEST_FORMAT} to {FORMAT}. Start the version that has written them"
-        )
+    if number != FORMAT:
+        reason = unreadable_format(number, FORMAT, retired=1)
+        raise ConfigError(f"cannot read the stored replicas: their log has {reason}")
     return Header(cluster, first, synced, oldest, mark, number) if max(first, synced, oldest) <= _NUMBER_MAX else None
 
 

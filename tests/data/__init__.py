@@ -7,6 +7,8 @@
     commands.txt    each command at a node with that data directory: its msgpack, that of its reply, the next digest
     formats.txt     `tests/formats.txt` of the release
 
+0.2.0 has also written `converted.journal` and `converted.backup`, from a data directory of its predecessor.
+
 `python -m tests.data` adds the folder of a release. This module reads the folders, and `writer` writes them.
 """
 

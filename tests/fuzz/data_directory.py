@@ -118,7 +118,7 @@ def _start(journal: bytes, segments: dict[int, bytes]) -> Counter[str]:
             node.boot()
             node.restore()
         except ConfigError as error:
-            is_other_version = "Start the version" in str(error)
+            is_other_version = "Use the version" in str(error)
             require(is_other_version or "data" in str(error), "clear errors", f"the error names no file: {error}")
             return Counter([type(error).__name__])
     node.wait(3.0)

@@ -1,27 +1,26 @@
 """Real nodes load the data directory and the backup of each release in `tests/data`, take writes, and restart."""
 
-import os
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from gimmal import Client, cli
+import gimmal
+from gimmal import Client
 from gimmal.client.admin.backup import Backup, PartitionState, back_up
 from gimmal.client.admin.restore import restore_backup
+from gimmal.client.local.directory import StoreDirectory
+from gimmal.errors import ConfigError
 from gimmal.testing import LocalCluster
 from gimmal.wire.codec import unpack_value
 from tests import data
 from tests.data.writer import TRANSFER
 from tests.examples import KEYS, SHARD
 from tests.harness.cluster.stored_node import PARTITIONS
-from tests.integration.earlier_code import export_package
 from tests.integration.waiting import PATIENCE_S
-from tests.integration.writes import Writes
+from tests.unit.node.storage.test_formats import RETIRED, content_of, directory_with
 
 ALL = pytest.mark.parametrize("release", data.releases(), ids=lambda release: release.name)
 COUNTER, QUEUE = KEYS[0], "tasks"
@@ -104,42 +103,10 @@ def test_a_backup_loads_takes_writes_and_survives_two_restarts(release: Path, tm
         write_and_restart(cluster, release, tmp_path)
 
 
-_COMMIT_OF_0_1_0 = "c2a8f77c"
-_VALUES = {f"value:{number}": number for number in range(5_000)}
-_FILL_SIX_NODES = f"""
-import sys
-from gimmal import cli
-from gimmal.testing import LocalCluster
-
-with LocalCluster(6, data_dir=sys.argv[1]) as cluster, cluster.connect(timeout={PATIENCE_S}) as db:
-    db.set_many({{f"value:{{number}}": number for number in range({len(_VALUES)})}})
-    assert cli.main(["rebalance", "--pause", "--seeds", cluster.seeds]) == 0
-"""
-"""A program for 0.1.0. It pauses the rebalancing, so that the test can start its load before any replica moves."""
-
-
-def followers_of_leaders(db: Client) -> set[int]:
-    """Return the numbers of followers that the leaders have."""
-    followers: dict[str | None, set[str]] = {}
-    for row in db.cluster().partitions:
-        followers.setdefault(row.leader, set()).update({*row.replicas} - {row.leader})
-    return set(map(len, followers.values()))
-
-
 @pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_six_nodes_of_0_1_0_move_into_copysets_under_load(tmp_path: Path) -> None:
-    code, directory = tmp_path / "code", tmp_path / "data"
-    export_package(_COMMIT_OF_0_1_0, code)
-    subprocess.run(
-        [sys.executable, "-P", "-c", _FILL_SIX_NODES, directory], env=os.environ | {"PYTHONPATH": str(code)}, check=True
-    )
-    with LocalCluster(6, data_dir=directory) as cluster, cluster.connect(timeout=PATIENCE_S) as db:
-        assert min(followers_of_leaders(db)) > 2
-        with Writes(cluster.connect).running() as writes:
-            writes.wait_for_progress()
-            assert cli.main(["rebalance", "--resume", "--seeds", cluster.seeds]) == 0
-            cluster.wait_balanced()
-            writes.wait_for_progress()
-        assert followers_of_leaders(db) == {2}
-        assert db.get_many(list(_VALUES)) == _VALUES
+def test_a_local_store_of_a_retired_format_names_the_way_and_stays_as_it_is(tmp_path: Path) -> None:
+    directory = directory_with(StoreDirectory(tmp_path).data_dir, journal=2, segment=1)
+    before = content_of(directory)
+    with pytest.raises(ConfigError, match=RETIRED):
+        gimmal.open(tmp_path)
+    assert content_of(directory) == before

@@ -12,7 +12,7 @@ The contents have (number, offsets of its frames) for each partition: the highes
 version for example. A partition without frames is missing: no data directory had a replica of it. Frames that the
 contents do not name belong to a state that was read again. A file without contents is incomplete.
 
-The states have the time of the cluster. `offset_ms` is how far its date was ahead of that; version 0.1 has none.
+The states have the time of the cluster. `offset_ms` is how far its date was ahead of that.
 """
 
 import math
@@ -53,7 +53,6 @@ from gimmal.wire.schema import BOOL, LEVEL, NATURAL, Int, Many, Row
 from gimmal.wire.segments import MARK_BYTES, encode_frame, frame_at
 
 _MAGIC: Final = b"GIMMALBK"
-_OLDEST_FORMAT: Final = 1  # of gimmal 0.1.0
 _FORMAT: Final = 2
 _HEADER: Final = struct.Struct(f">8sH16s{MARK_BYTES}s")
 _CRC: Final = struct.Struct(">I")
@@ -203,18 +202,14 @@ class Backup:
         if len(header) < _HEADER_BYTES or crc32(header[: _HEADER.size]) != _CRC.unpack_from(header, _HEADER.size)[0]:
             raise BackupError("it is incomplete or damaged: its header is not valid")
         _, number, self.cluster, self._mark = _HEADER.unpack_from(header)
-        if not _OLDEST_FORMAT <= number <= _FORMAT:
-            raise BackupError(
-                f"it has format {number}, and this version of gimmal reads formats {_OLDEST_FORMAT} to {_FORMAT}. "
-                "Use the version that has written it"
-            )
+        if number != _FORMAT:
+            raise BackupError(f"it has {version.unreadable_format(number, _FORMAT, retired=1)}")
         self._data = data
         self._last_read: tuple[int, Wire] = -1, ()  # for `payload_of`: the offset of a frame, and its items
         try:
             contents = unpack_tree(self._last_payload())
             if type(contents) is not tuple or len(contents) < 3:
                 raise BackupError("it is incomplete: its end is missing")
-            contents = (*contents, 0, version.FIRST_LEVEL) if len(contents) == 4 else contents  # of 0.1.0
             if not _CONTENTS.accepts(contents):
                 raise ValueError("a time, a number or an offset has the wrong type or range")
             self.started_ms, self.ended_ms, states, self.is_consistent, self.offset_ms, self.level = contents

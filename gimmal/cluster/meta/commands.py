@@ -187,7 +187,7 @@ def read_registration(tree: Any) -> Registration:
     Raises:
         ValueError, TypeError: the tree is not a valid registration.
     """
-    # A registration of 0.1.0 lacks the last two fields.
+    # The last two fields may be missing in a converted journal: see `gimmal.cluster.raft.journal`.
     name, uuid, voter, zone, weight, peer, networks, stores_replicas, max_level = Registration(*tree)
     if not (BOOL.accepts(stores_replicas) and LEVEL.accepts(max_level)):
         raise ValueError("a node must say whether it stores its replicas, and which feature level it supports")
@@ -329,7 +329,7 @@ def _replace_replicas(state: MetaState, index: int, known: NodeRow, restored: Re
     """Replace the replicas of an earlier incarnation by those that the node has restored, if they continue them."""
     older = Incarnation(known.name, known.incarnation)
     restored_state = dict(restored.starts).get(known.uuid)
-    # A row of 0.1.0 does not say whether its node had a disk. So the disk of the new process counts too.
+    # A row from a converted journal may not say that its node had a disk. So the disk of the new process counts too.
     may_return = restored_state is None and (known.stores_replicas or state.nodes[known.name].stores_replicas)
     end_by_partition = {partition: (epoch, last) for partition, epoch, last in restored.ends}
     for partition, row in enumerate(state.partitions):

@@ -122,11 +122,11 @@ class MetaState:
             if not (NAME.accepts(name) and checks.are_numbers((incarnation, number, result))):
                 raise ValueError("a node's last request must be a name and three numbers")
             state.last_request_by_leader[name] = (incarnation, number, result)
-        for partition, names in rest[0] if rest else ():  # journals of version 0.1 have none
+        for partition, names in rest[0] if rest else ():  # a converted journal may have none
             if not (NATURAL.accepts(partition) and all(map(NAME.accepts, names)) and len(names) <= _DEPARTED_MAX):
                 raise ValueError("the departed nodes of a partition must be names")
             state.departed[partition] = frozenset(names)
-        for partition, trees in rest[1] if len(rest) > 1 else ():  # journals of 0.1.0 have none
+        for partition, trees in rest[1] if len(rest) > 1 else ():  # a converted journal may have none
             if not NATURAL.accepts(partition):
                 raise ValueError("displaced replicas must belong to a partition")
             state.displaced[partition] = read_displaced(trees)

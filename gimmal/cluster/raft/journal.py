@@ -6,10 +6,14 @@ A record is `length u32, CRC-32 u32, payload`, big-endian. The payload is a msgp
     SYNCED      length                          follows the sync of an append: the length of the file before it
     IDENTITY    cluster id, voter id, starts, feature level     for the starts, see `gimmal.node.control.meta_member`
     HARD_STATE  term, vote
-    SNAPSHOT    index, term, configuration, state, mark (not in 0.1.0)
+    SNAPSHOT    index, term, configuration, state, mark
     ENTRY       index, term, kind, payload      replaces the entry at this index and all later ones
 
 FORMAT and SYNCED distinguish an incomplete write from damage: `docs/explanation/consensus.md`.
+
+When 0.2.0 converted a journal to this format, it copied the payloads of entries and the state of the snapshot
+unchanged, and it sends them to other voters as they are. So their readers accept the shorter tuples of such a
+*converted journal*.
 """
 
 import re
@@ -35,7 +39,6 @@ SNAPSHOT: Final = 4
 FORMAT: Final = 5
 SYNCED: Final = 6
 
-_OLDEST_FORMAT: Final = 2  # of gimmal 0.1.0
 _NEWEST_FORMAT: Final = 3
 _HEADER: Final = struct.Struct(">II")
 _PAYLOAD_STARTS: Final = re.compile(rb"[\x92-\x95][\x01-\x06]")
@@ -141,7 +144,7 @@ def read_journal(data: bytes) -> Journal:
 
     Raises:
         JournalCorrupt: synced data is damaged, or a record contradicts an earlier one.
-        ConfigError: the journal has a format or a feature level of a later version.
+        ConfigError: the journal has another format, or the feature level of a later version.
     """
     reader = _Reader()
     length = 0
@@ -231,11 +234,9 @@ class _Reader:
     def _take_format(self, number: Any, *fields: Any) -> None:
         if self._start or not NATURAL.accepts(number):
             raise ValueError("a format must be a number at the start of the file")
-        if not _OLDEST_FORMAT <= number <= _NEWEST_FORMAT:
-            raise ConfigError(
-                f"cannot read the journal: it has format {number}, and this version of gimmal reads formats "
-                f"{_OLDEST_FORMAT} to {_NEWEST_FORMAT}. Start the version that has written it"
-            )
+        if number != _NEWEST_FORMAT:
+            reason = version.unreadable_format(number, _NEWEST_FORMAT, retired=2)
+            raise ConfigError(f"cannot read the journal: it has {reason}")
         (length,) = fields
         if not NATURAL.accepts(length):
             raise ValueError("a format must have a length")
@@ -245,7 +246,7 @@ class _Reader:
         if length != self._start:
             raise ValueError(f"the sync of a file of {length} bytes")
 
-    def _take_identity(self, cluster: Any, voter: Any, starts: Any = (), level: Any = version.FIRST_LEVEL) -> None:
+    def _take_identity(self, cluster: Any, voter: Any, starts: Any, level: Any) -> None:
         if not (UUID.accepts(cluster) and NAME.accepts(voter) and TUPLE.accepts(starts)):
             raise ValueError("an identity must be a cluster id of 16 bytes, a voter id, and the starts of the process")
         if not LEVEL.accepts(level):
@@ -275,7 +276,7 @@ class _Reader:
             self._log.truncate_from(index)
         self._log.append(entry)
 
-    def _take_snapshot(self, index: Any, term: Any, configuration: Any, state: Any, mark: Any = 0) -> None:
+    def _take_snapshot(self, index: Any, term: Any, configuration: Any, state: Any, mark: Any) -> None:
         if not (NATURAL.accepts(index) and NATURAL.accepts(term)):
             raise ValueError("a snapshot must have an index and a term")
         if type(mark) is not int or not 0 <= mark <= MARK_MAX:

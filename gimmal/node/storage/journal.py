@@ -10,8 +10,7 @@ The lock on the directory is a kernel lock: it ends with the process.
 
 A process reads the page cache, which may have data that is not on the disk: a process was killed before its sync, or a
 sync has failed. In the second case the pages count as written, and another sync of the same file does nothing. So
-`recover_journal` first writes and syncs a new file with everything that it has read. That file has the newest format,
-so records are never appended to a journal of an earlier one.
+`recover_journal` first writes and syncs a new file with everything that it has read.
 """
 
 import contextlib
@@ -175,7 +174,7 @@ class JournalStorage(Protocol):
 
 
 def check_formats(directory: Path) -> None:
-    """Raise ConfigError if a later version has written a file of a data directory. Changes nothing in it.
+    """Raise ConfigError if a data directory has a file of an unsupported version. Changes nothing in it.
 
     A start rewrites the journal before it reads the log, so it has to check both first. Other faults of the files are
     left to their readers, which hold the lock.

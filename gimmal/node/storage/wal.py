@@ -8,10 +8,7 @@ ones when a later header says that those are not needed any more. Until then, a 
 earlier ones valid, and the next start deletes its incomplete copy. Segments that the node could not read are never
 deleted: it sets them aside. So it does with the whole log before it replaces a replica that has become void.
 
-After an upgrade, the node starts a new segment instead of continuing one of an earlier format. So a segment never has
-messages that its format does not allow. The next rewrite deletes the earlier segments, like any others.
-
-    `scrub` reads the log of a running node once a day, to find damage while the memory still has all data.
+`scrub` reads the log of a running node once a day, to find damage while the memory still has all data.
 """
 
 import asyncio
@@ -31,7 +28,7 @@ from gimmal.node.storage.files import UNREADABLE, VOID, DiskFull, FileContent, L
 from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
 from gimmal.replication.stored_replicas import NEXT_PROCESS, StoredReplica, StoredReplicas
 from gimmal.system.calls import bypass_cache
-from gimmal.wire.segments import FORMAT, HEADER_BYTES, MARK_BYTES, Content, LogReader, LogWriter, Tail, read_header
+from gimmal.wire.segments import HEADER_BYTES, MARK_BYTES, Content, LogReader, LogWriter, Tail, read_header
 
 logger = logging.getLogger("gimmal.node")
 
@@ -277,11 +274,6 @@ class WriteAheadLog:
         self._writer = LogWriter(reader.next, reader.next - 1, reader.oldest)
         self._writer.continue_segment(tail)
         self._first_frames = [append_frame([], NEXT_PROCESS)]
-        if tail.header.format != FORMAT:
-            if tail.valid_bytes == HEADER_BYTES:  # without a frame, it would have the name of the next segment
-                self._write(tail.header.cluster, [b""])
-                self.sync()
-            self._writer.end_segment()
 
     def _drop_earlier(self, cluster: bytes) -> None:
         """Write a header which says that the segments before `_rewritten_from` are not needed, and delete them."""

@@ -30,7 +30,7 @@ from gimmal.wire import limits
 from gimmal.wire.commands import ENTRY_BYTES, VALUE
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import ADMIN
-from gimmal.wire.queue_settings import STORED, STORED_0_1, Settings
+from gimmal.wire.queue_settings import STORED, STORED_SHORT, Settings
 from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row
 
 _COMMAND_BYTES: Final = 1024 * 1024
@@ -154,7 +154,7 @@ def _load_queue(queues: Queues, seq: int, now_ms: int, command: Command) -> bool
     return result
 
 
-def _load_queue_0_1(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
+def _load_queue_short(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
     _, key, given, base, groups = command
     return _create_shard(queues, seq, key, Settings(*given), base, groups)
 
@@ -197,18 +197,19 @@ LOAD_QUEUE: Final = PART.write(
     growth=_queue_growth,
     rule=_groups_differ,
 )
-LOAD_QUEUE_0_1: Final = PART.write(
+LOAD_QUEUE_SHORT: Final = PART.write(
     53,
     "load queue",
-    _load_queue_0_1,
+    _load_queue_short,
     SHARD,
-    STORED_0_1,
+    STORED_SHORT,
     NATURAL,
     _GROUPS,
     permission=ADMIN,
     growth=_queue_growth,
     rule=_groups_differ,
 )
+"""A LOAD_QUEUE without `log_only`. No client sends it, but 0.2.0 accepts, stores and replicates it."""
 
 
 def _load_cursor(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:

@@ -232,7 +232,7 @@ def _list_steps(queues: Queues, command: Command) -> int:
 LIST_SCHEDULES: Final = PART.scan(144, "list schedules", _list, SHARD, permission=QUEUE_USER, steps=_list_steps)
 
 
-# -- in the logs of version 0.1, where times and dates are the same -----------------------------------------------
+# -- without dates: nothing proposes these, but 0.2.0 stores and replicates them ----------------------------------
 
 
 def _load_without_dates(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:

@@ -53,7 +53,7 @@ class Shard:
 
     Deleted groups are freed later. Until then, `messages` may have some that no group needs. `unfreed` counts them.
 
-    `expects_workers`: it was created with a retention and without `log_only`, and not by 0.1.0. While it has a
+    `expects_workers`: DECLARE has created it with a retention and without `log_only`. While it has a
     retention, its default group receives messages before its first use also beside other groups.
 
     `used_until_ms` is the time from which a new leader counts the `idle_ttl`; 0 if it is unknown. No command depends on

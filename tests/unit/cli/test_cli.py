@@ -67,12 +67,6 @@ def test_every_command_has_help_and_json(command: str, capsys: pytest.CaptureFix
     assert errors == ""
 
 
-@pytest.mark.parametrize("words", ["new cluster", "new --help", "rotate add", "check web read page:7"])
-def test_the_former_subcommands_of_keys_name_their_new_place(words: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["keys", *words.split()]) == 2
-    assert f"now called `gimmal auth {words.split(maxsplit=1)[0]}`" in capsys.readouterr().err
-
-
 @pytest.mark.parametrize("words", [[], ["--help"]])
 def test_the_help_of_gimmal_lists_the_commands(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(words) == 0

@@ -21,7 +21,7 @@ def followers(assignment: Assignment) -> dict[str, set[str]]:
 
 
 def scattered(members: list[Member]) -> Assignment:
-    """Return a balanced assignment in which each partition follows its own order of the ring, as in 0.1.0."""
+    """Return a balanced assignment in which each partition follows its own order of the ring."""
     ring = Ring(members)
     walks = Assignment(tuple(ring.preference(partition)[:3] for partition in range(PARTITIONS)))
     return run(planning(members, PARTITIONS, 3, walks)).nearest

@@ -56,7 +56,7 @@ def test_a_key_that_is_created_and_removed_fails_a_check(removal: Command) -> No
     partition.apply(*removal)
     assert partition.apply(TRACK_CHANGES) is False
     assert (partition.passes(check), partition.prepare(check)[0]) == (False, Refusal.CONFLICT)
-    assert partition.passes((kv.CHECK, b"k", 0)), "the check of a version is that of 0.1.0"
+    assert partition.passes((kv.CHECK, b"k", 0)), "the check of a version ignores stamps"
     assert partition.passes(partition.check_of())
 
 

@@ -3,10 +3,8 @@
 import os
 import tracemalloc
 from collections.abc import Callable
-from contextlib import suppress
-from itertools import count, islice
+from itertools import islice
 from pathlib import Path
-from random import Random
 
 import pytest
 
@@ -19,10 +17,9 @@ from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.wire.messages import Refusal
-from gimmal.wire.segments import FORMAT, HEADER_BYTES, encode_header, read_header
-from tests.data import messages_in
+from gimmal.wire.segments import HEADER_BYTES, encode_header, read_header
 from tests.harness.cluster.stored_node import StoredNode, read_log, restore_log
-from tests.sim.cluster.disk import NEVER, Killed, SegmentDisk
+from tests.sim.cluster.disk import NEVER, Killed
 from tests.unit.node.storage.test_stored_node import incr, set_large
 
 CLUSTER = bytes(16)
@@ -138,62 +135,6 @@ def test_a_segment_whose_header_has_another_number_than_its_name_is_copied(first
         log = restore_log(LogFiles(tmp_path), CLUSTER)
         log.close()
         assert list(log.replicas[0].engine.keys.records) == [b"0"]
-
-
-def log_of_format_1(seed: int, *, ends_with_header: bool) -> SegmentDisk:
-    """Return a log of gimmal 0.1.0 with one replica. After a rewrite, its last segment has no frame."""
-    new, old = SegmentDisk(Random(seed)), SegmentDisk(Random(seed))
-    log = restore_log(new, CLUSTER)
-    write = DiskWrite(1, frames_of(replica_with(1)), begins_rewrite=ends_with_header, ends_rewrite=ends_with_header)
-    log.append(CLUSTER, write)
-    for first in new.segments():
-        header = read_header(new.read(first))
-        assert header is not None
-        old.create(first, encode_header(header._replace(format=1)) + new.read(first)[HEADER_BYTES:])
-    assert (len(old.read(max(old.segments()))) == HEADER_BYTES) is ends_with_header
-    return old
-
-
-def start_and_increment(segments: SegmentDisk) -> None:
-    log = restore_log(segments, CLUSTER)
-    last = log.replicas[0].last
-    log.append(CLUSTER, DiskWrite(1, [append_frame([(0, 1, last, 1, last + 1, ((1, 0, 0, 0, 0, incr()),))])]))
-    log.sync()
-
-
-@pytest.mark.parametrize("ends_with_header", [False, True])
-def test_new_messages_are_not_appended_to_a_segment_of_an_earlier_format(ends_with_header: bool) -> None:
-    segments = log_of_format_1(0, ends_with_header=ends_with_header)
-    earlier, messages = segments.segments(), list(messages_in(segments))
-    for _ in range(2):
-        start_and_increment(segments)
-    assert read_log(segments, CLUSTER).replicas[0].commit == 3
-    (added,) = set(segments.segments()) - set(earlier)  # no copy, and the second start continues it
-    header = read_header(segments.read(added))
-    assert header is not None
-    assert header.format == FORMAT
-    segments.delete([added])
-    assert list(messages_in(segments)) == messages
-
-
-@pytest.mark.parametrize("loses_power", [False, True])
-@pytest.mark.parametrize("ends_with_header", [False, True])
-def test_a_crash_during_the_change_of_the_format_loses_nothing(ends_with_header: bool, loses_power: bool) -> None:
-    for seed in range(10):
-        for calls in count():
-            segments = log_of_format_1(seed, ends_with_header=ends_with_header)
-            segments.calls_left = calls
-            with suppress(Killed):
-                start_and_increment(segments)
-                break
-            segments.calls_left = NEVER
-            if loses_power:
-                segments.lose_power()
-            start_and_increment(segments)
-            log = read_log(segments, CLUSTER)
-            assert not log.is_damaged
-            assert log.replicas[0].commit in (2, 3)  # the interrupted increment may have reached the disk
-            assert b"0" in log.replicas[0].engine.keys.records
 
 
 def test_a_start_has_only_a_part_of_a_segment_in_memory(tmp_path: Path) -> None:

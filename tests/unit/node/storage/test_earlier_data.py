@@ -1,4 +1,4 @@
-"""This version reads the data and the backups of all releases, and from 0.2.0 on speaks the previous protocol.
+"""This version reads the data and the backups of all releases from 0.2.0 on, and speaks the previous protocol.
 
 The files in `tests/data` never change. If a test fails, the code has broken the rule of `docs/how-to/upgrades.md`.
 """
@@ -10,6 +10,9 @@ import pytest
 import gimmal
 from gimmal.client.admin.backup import Backup
 from gimmal.client.admin.restore import check_backup
+from gimmal.cluster.meta.group import replayed
+from gimmal.cluster.raft import read_journal
+from gimmal.node.storage.journal import recover_journal
 from gimmal.store import keys as kv
 from gimmal.store import snapshot
 from gimmal.wire.codec import decode, decode_stored, encode, encode_stored
@@ -17,10 +20,11 @@ from gimmal.wire.peer_messages import Append, SnapshotChunk
 from tests import data, formats
 from tests.data import __main__ as command_line
 from tests.data.writer import TRANSFER, write_data, write_release
+from tests.sim.cluster.disk import Disk
 from tests.unit.test_conformance import contents_of, restored_from
 
 ALL = pytest.mark.parametrize("release", data.releases(), ids=lambda release: release.name)
-IN_ONE_CLUSTER = [release for release in data.releases()[-2:] if release.name != "0.1.0"]
+IN_ONE_CLUSTER = data.releases()[-2:]
 """The releases whose nodes and clients work with this version. The newest folder may be that of this version.
 
 Of the other releases, only the messages and commands that a log may contain have to stay as they are.
@@ -54,6 +58,26 @@ def test_a_restore_of_the_backup_gives_the_same_contents(release: Path) -> None:
         for state in backup.states()
     }
     assert restored == {partition: contents_of(engine, now_ms) for partition, (_, engine) in states.items()}
+
+
+def test_a_backup_of_converted_data_is_restored() -> None:
+    """The error about a retired format recommends such a backup."""
+    file = data.DIRECTORY / "converted.backup"
+    check_backup(file)
+    backup = Backup(file.read_bytes())
+    states = list(backup.states())
+    assert any(state.queues.shards for state in states)
+    for state in states:
+        engine = restored_from(state.frozen, state.queues, state.number, backup.ended_ms)
+        for key in state.frozen.records.keys() - state.frozen.expires_at_ms.keys():
+            assert engine.keys.records[key] == state.frozen.records[key]
+        for key, shard in state.queues.shards.items():
+            assert engine.queues.shards[key].messages.keys() == shard.messages.keys()
+
+
+def test_a_converted_journal_gives_its_table() -> None:
+    journal = recover_journal(Disk((data.DIRECTORY / "converted.journal").read_bytes()), "n1")
+    assert list(replayed(read_journal(journal).stored).nodes) == ["n1"]
 
 
 def declared(shapes: formats.Formats, name: str, what: str) -> set[int]:
@@ -116,7 +140,7 @@ def test_the_files_of_the_next_release_are_complete(tmp_path: Path) -> None:
     check_complete(tmp_path, formats.current())
 
 
-@pytest.mark.parametrize(("version", "reason"), [("0.1.0", "never change"), ("0.2.0.dev0", "three numbers")])
+@pytest.mark.parametrize(("version", "reason"), [("0.2.0", "never change"), ("0.2.0.dev0", "three numbers")])
 def test_only_a_new_release_is_written(version: str, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gimmal, "__version__", version)
     with pytest.raises(SystemExit, match=reason):

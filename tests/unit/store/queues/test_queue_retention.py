@@ -117,7 +117,7 @@ def test_a_work_queue_keeps_its_jobs_if_another_group_comes_before_its_first_con
 def test_a_retention_that_is_added_later_gives_an_unused_group_no_messages_beside_others(*, is_restored: bool) -> None:
     queue = QueuePartition()
     queue.group.is_claimed = False
-    queue.apply(codes.UPDATE_0_1, QUEUE, given_of(retention=500)[:14])
+    queue.apply(codes.UPDATE_SHORT, QUEUE, given_of(retention=500)[:14])
     queue.apply(codes.CREATE_GROUP, QUEUE, AUDIT)
     if is_restored:
         queue, commands = restoring(queue)
@@ -162,7 +162,7 @@ def test_a_log_ends_only_together_with_its_retention(given: Given) -> None:
 def test_a_declaration_in_a_log_of_the_first_release_keeps_its_effect() -> None:
     queue = QueuePartition()
     queue.apply(codes.DELETE_QUEUE, QUEUE)
-    queue.apply(codes.DECLARE_0_1, QUEUE, given_of(retention=500, retention_length=2)[:14])
+    queue.apply(codes.DECLARE_AS_LOG, QUEUE, given_of(retention=500, retention_length=2)[:14])
     fill(queue, 5)
     assert (queue.stats()["pending"], queue.stats()["expired"]) == (2, 3)
 
