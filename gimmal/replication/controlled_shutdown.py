@@ -1,13 +1,16 @@
 """Chooses the nodes that take over the leaderships of a node that is about to stop."""
 
 from collections import Counter
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterator
+from typing import NamedTuple, TypeAlias
 
 from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.types import Incarnation
+
+MayLead: TypeAlias = Callable[[int, Incarnation], bool]
+"""Says whether an in-sync replica may take over a partition now."""
 
 
 class LeadershipTransfer(NamedTuple):
@@ -19,12 +22,13 @@ class LeadershipTransfer(NamedTuple):
     target: str
 
 
-def successors(replica_manager: ReplicaManager) -> Iterator[tuple[Replica, list[str]]]:
+def successors(replica_manager: ReplicaManager, may_lead: MayLead) -> Iterator[tuple[Replica, list[str]]]:
     """Yield (replica, names of the nodes that can take over) for each replica that leads here and has any."""
     for replica in replica_manager.replicas.values():
         state = replica.view
         if replica.leader_state is not None and state is not None:
-            names = [member.name for member in _others_in_sync(state, replica_manager.me)]
+            others = _others_in_sync(state, replica_manager.me)
+            names = [member.name for member in others if may_lead(replica.partition, member)]
             if names:
                 yield replica, names
 
@@ -60,11 +64,11 @@ def has_left(replica_manager: ReplicaManager) -> bool:
     return True
 
 
-def leadership_transfers(replica_manager: ReplicaManager) -> list[LeadershipTransfer]:
+def leadership_transfers(replica_manager: ReplicaManager, may_lead: MayLead) -> list[LeadershipTransfer]:
     """Return a transfer for each leadership that another node can take, spread evenly over those nodes."""
     count_by_target: Counter[str] = Counter()
     found: list[LeadershipTransfer] = []
-    for replica, names in successors(replica_manager):
+    for replica, names in successors(replica_manager, may_lead):
         state = replica.view
         if state is not None:
             target = min(names, key=lambda name: (count_by_target[name], name))

@@ -62,7 +62,7 @@ class Components:
         self.add(WindowReaders(leadership, self.scanner, self.memory))
         self.add(StateReaders(leadership))
         self.digest_responder = self.add(DigestResponder(leadership))
-        self.add(Publisher(leadership, broadcaster))
+        self.publisher = self.add(Publisher(leadership, broadcaster))
         self._check_that_complete()
 
     def add(self, component: _C) -> _C:

@@ -374,7 +374,7 @@ class DataPlane:
     def leave(self, now: Instant) -> None:
         """Begin to transfer all leaderships that another node can take."""
         self._begin_work(now)
-        self.serving.is_leaving = True
+        self.serving.leave()
 
     @property
     def has_left(self) -> bool:

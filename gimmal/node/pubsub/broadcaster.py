@@ -296,6 +296,10 @@ class Broadcaster:
         self._led.pop(partition, None)
         self._newly_led.pop(partition, None)
 
+    def has_receivers(self, partition: int) -> bool:
+        """Return whether a client subscribes to a channel of a partition, or to a pattern, which may match one."""
+        return any(stream.receivers for stream in (*self._patterns, *self._streams_of(partition)))
+
     def last_sent(self, partition: int, version: int) -> ChannelsLastSent:
         """Return for the next leader of a partition the last number of each channel and pattern.
 

@@ -1,6 +1,9 @@
 """Connects the `Broadcaster`, which outlives incarnations, to the partitions that one incarnation serves.
 
 A PUBLISH is executed in this turn if the broadcaster has time left, and else in a later one. Messages keep their order.
+
+Subscribers need time to find a new replica, and would miss what it publishes until then. So each planned transfer of a
+leadership asks `Publisher.may_lead` first.
 """
 
 import math
@@ -14,8 +17,12 @@ from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.replication.replica import Replica
 from gimmal.store.channels import PUBLISH
-from gimmal.types import Operation
+from gimmal.types import Incarnation, Operation
 from gimmal.wire.peer_messages import ChannelsLastSent, PeerMessage
+
+SUBSCRIBED_WITHIN_S: Final = 3.0
+"""How long clients get to subscribe at a new replica: a second until a heartbeat announces the table, another one if
+they fetch it from a node that lags, and one to connect."""
 
 _TOO_MANY: Final = "too many messages wait to be compared with patterns; retry"
 
@@ -29,6 +36,21 @@ class Publisher(Component):
         self.receives = [ChannelsLastSent]
         self._broadcaster = broadcaster
         self._purgatory = leadership.purgatory
+        self._assigned_at: dict[int, dict[Incarnation, float]] = {}  # by partition, also if this node only follows
+
+    # -- new replicas ---------------------------------------------------------------------------------------------
+
+    def on_assigned(self, partition: int, members: tuple[Incarnation, ...]) -> None:
+        """Record the live replicas of a partition; none if this node has lost its own."""
+        before = self._assigned_at.get(partition, {})
+        # The first ones are at least as old as this node's replica, for which the previous leader waits.
+        new_at = self.leadership.now.seconds if before else -math.inf
+        self._assigned_at[partition] = {member: before.get(member, new_at) for member in members}
+
+    def may_lead(self, partition: int, member: Incarnation) -> bool:
+        """Return whether the subscribers of a partition, if it has any, have had the time to find a replica."""
+        is_known = self.leadership.now.seconds >= self._assigned_at[partition][member] + SUBSCRIBED_WITHIN_S
+        return is_known or not self._broadcaster.has_receivers(partition)
 
     # -- partitions -----------------------------------------------------------------------------------------------
 

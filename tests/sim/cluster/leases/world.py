@@ -370,7 +370,7 @@ class World:
         """Transfer the leadership of a partition. Then sometimes cut off the old or the new leader."""
         for host in self.hosts:
             serving = host.core.data.serving
-            for replica, names in list(successors(serving.replica_manager)):
+            for replica, names in list(successors(serving.replica_manager, serving.components.publisher.may_lead)):
                 view = replica.view
                 if replica.partition in serving.served and view is not None and not host.hangs:
                     target = self.rng.choice(names)

@@ -279,6 +279,15 @@ def test_64_partitions_move_to_one_node_at_a_time() -> None:
 
 
 @pytest.mark.slow
+def test_leaders_that_delay_their_transfers_do_not_delay_other_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = RebalancedCluster("a", 256, factor=1)
+    monkeypatch.setattr(cluster, "transfer_leadership", lambda *_, **__: None)
+    cluster.join("b")
+    cluster.wait(6)
+    assert receiving(cluster) == {"b": 128}
+
+
+@pytest.mark.slow
 def test_256_partitions_move_at_a_time() -> None:
     cluster = RebalancedCluster("abc", 512, factor=1)
     cluster.wait(2)

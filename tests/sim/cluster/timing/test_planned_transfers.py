@@ -1,0 +1,85 @@
+"""Subscribers miss no message when a leadership moves on purpose, also to a replica that has only just been added."""
+
+from collections.abc import Callable
+
+import pytest
+
+from gimmal.client.commands import Commands
+from gimmal.client.pubsub.inbox import Gap, Inbox
+from gimmal.client.values import Values
+from gimmal.cluster.table import PartitionRow
+from gimmal.wire import topics
+from tests.sim.cluster.host import HOME
+from tests.sim.cluster.network import NetworkConditions
+from tests.sim.cluster.node_subject import PARTITIONS, start_node
+from tests.sim.cluster.plan import Machine, Plan, address_of
+from tests.sim.cluster.simulation import Simulation
+from tests.sim.cluster.subscribers import Subscribers
+from tests.sim.cluster.workload import partition_of
+
+pytestmark = pytest.mark.slow
+
+_CHANNEL = "news"
+_STEP_S = 0.05
+
+
+class Cluster:
+    """Nodes without faults, a publisher, and a subscriber whose client makes no other calls."""
+
+    def __init__(self, nodes: int, replicas: int) -> None:
+        names = [f"n{number}" for number in range(1, nodes + 1)]
+        machines = tuple(Machine(name, 0.0, expect=nodes, is_durable=True, zone="") for name in names)
+        plan = Plan(1, (), machines, tuple(map(address_of, names)), NetworkConditions(), clients=2, batches=1)
+        self._simulation = simulation = Simulation(plan, start_node)
+        self._world = world = simulation.world
+        self._published = 0
+        simulation.workload.begin()
+        simulation.operator.set_replication_factor(replicas)
+        world.run(8.0)
+        assert len(self.row.assigned) == replicas
+
+        self._publisher, client = simulation.clients.machines
+        self._inbox = Inbox(_CHANNEL, 10_000, "drop_oldest")
+        subscribers = Subscribers(world, simulation.clients, plan.seed)
+        world.on_publications = subscribers.on_publications
+        reader = subscribers.add(client, lambda _: None)
+        subscription = subscribers.listen(reader, topics.topic_of(topics.CHANNEL, _CHANNEL.encode()), self._inbox)
+        world.run(world.now + 2.6)  # the subscriber has just checked for a new table, so it learns late
+        assert subscription.is_confirmed
+
+    @property
+    def row(self) -> PartitionRow:
+        table = self._world.checks.tables.newest(HOME)
+        assert table is not None
+        return table.partitions[partition_of(_CHANNEL)]
+
+    def drain(self, name: str) -> None:
+        self._simulation.operator._set_weight(name, 0)
+
+    def publish_until(self, condition: Callable[[], bool]) -> None:
+        give_up_at = self._world.now + 20.0
+        while not condition():
+            assert self._world.now < give_up_at, self.row
+            call = Commands(PARTITIONS, Values()).publish(_CHANNEL.encode(), [self._published])
+            call.waiter = lambda call, now: None
+            self._simulation.clients.start(self._publisher, [call], 5.0)
+            self._published += 1
+            self._world.run(self._world.now + _STEP_S)
+
+    def check_that_all_messages_arrive(self) -> None:
+        count = self._published + 10
+        self.publish_until(lambda: self._published == count)
+        self._world.run(self._world.now + 1.5)
+        events = list(iter(self._inbox.take, None))
+        assert [event for event in events if isinstance(event, Gap)] == []
+        assert len(events) == count
+
+
+@pytest.mark.parametrize(("nodes", "replicas"), [(3, 1), (4, 2)])
+def test_a_drain_of_all_replicas_causes_no_gap(nodes: int, replicas: int) -> None:
+    cluster = Cluster(nodes, replicas)
+    drained = cluster.row.replicas
+    for name in drained:
+        cluster.drain(name)
+    cluster.publish_until(lambda: {*cluster.row.assigned}.isdisjoint(drained))
+    cluster.check_that_all_messages_arrive()
