@@ -5,6 +5,7 @@ publish a b                          publish messages on `news` at its leader
 lose | deliver                       lose what nodes send to the subscriber from now on | deliver it again
 begin n2 [lose]                      the leader begins a leadership transfer to n2, and may lose its report
 accept | refuse                      the meta group decides about the transfer; all nodes apply the new table
+overtake n2                          a whole transfer, in which n2 gets the new table before the report
 skip                                 n2 applies the new table together with a later one
 fail-over n2                         n2 leads after a failure of the leader
 run 2                                time passes
@@ -60,6 +61,7 @@ class Stage:
             "begin": self.begin,
             "accept": lambda: self.decide(leader=self.target),
             "refuse": self.decide,
+            "overtake": self.overtake,
             "skip": self.skip,
             "fail-over": lambda name: self.decide(leader=name),
             "run": self.run,
@@ -109,6 +111,10 @@ class Stage:
     def decide(self, **fields: str) -> None:
         self.planes.change(**fields)
         self.planes.adopt()
+
+    def overtake(self, target: str) -> None:
+        self.begin(target)
+        self.decide(leader=target)
 
     def skip(self) -> None:
         self.planes.change(leader=self.target)

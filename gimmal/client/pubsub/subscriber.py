@@ -91,7 +91,7 @@ class Subscriber:
         self._subscription_by_token: dict[bytes, SubscriptionState] = {}  # by token
         self._unconfirmed: dict[SubscriptionState, None] = {}
         self._waiting: dict[SequenceCheck, float] = {}  # since when each waits for messages of a previous leader
-        self._leaving: dict[bytes, float] = {}  # since when a topic has had addresses of removed replicas
+        self._leaving: dict[bytes, float] = {}  # topics with addresses of removed replicas: the last removal
         self._addresses: dict[bytes, tuple[str, ...]] = {}  # by topic
         self._nodes: dict[int | None, tuple[str, ...]] = {}  # by partition (None: all nodes), filled on demand
         self._links: dict[str, float] = {}  # time of the last message or connection, by address
@@ -166,6 +166,7 @@ class Subscriber:
             self._newest_version, self._is_cluster_replaced = table.version, False
             for check in self._checks.values():
                 check.on_new_cluster()
+        before = {topic: self._nodes_for(topic) for topic in self._leaving}
         self.table = table
         self._nodes = {}
         wanted = {}
@@ -173,7 +174,8 @@ class Subscriber:
             nodes = wanted[topic] = self._nodes_for(topic)
             removed = [address for address in self._addresses[topic] if address not in nodes]
             if removed and not is_new_cluster:
-                self._leaving.setdefault(topic, self._now)
+                if topic not in before or not {*before[topic]} <= {*nodes}:
+                    self._leaving[topic] = self._now
                 wanted[topic] = (*nodes, *removed)
         self._move(wanted)
 

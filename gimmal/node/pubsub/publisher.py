@@ -65,8 +65,11 @@ class Publisher(Component):
         return last_sent if last_sent.streams else None
 
     def receive(self, message: Any) -> None:
-        """Store the last numbers that the leader of a partition reports to the next one. Ignore other senders."""
-        if self.leadership.is_from_leader(message, message.partition, message.epoch):
+        """Store the last numbers that the leader of a partition reports to the next one. Ignore outdated ones."""
+        replica = self.leadership.replica_manager.replicas.get(message.partition)
+        # The table comes over another connection, so a busy node may read it first.
+        is_overtaken = replica is not None and replica.leader_state is not None and replica.epoch == message.epoch + 1
+        if is_overtaken or self.leadership.is_from_leader(message, message.partition, message.epoch):
             self._broadcaster.on_last_sent(message)
 
     def on_not_led(self, partition: int) -> None:

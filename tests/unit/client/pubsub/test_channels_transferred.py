@@ -132,3 +132,24 @@ def test_messages_of_a_removed_replica_are_received_late(wire: Wire) -> None:
     assert events_of(inbox) == [b"1"]
     wire.wait(LATE_S + 1.0)
     assert set(wire.wanted) == {"b:3"}
+
+
+def test_an_earlier_removal_does_not_shorten_the_wait_for_messages_of_a_removed_replica() -> None:
+    table = table_of("a", "b", "c")
+    wire = Wire(table)
+    wire.node("a").broadcaster.lead(PARTITION, 1)
+    _, inbox = wire.listen(NEWS)
+
+    def keep(*names: str) -> None:
+        rows = tuple(row._replace(replicas=names) for row in table.partitions)
+        wire.subscriber.adopt(replace(table, partitions=rows))
+
+    keep("a", "b")
+    wire.wait(LATE_S - 0.1)
+    wire.node("a").publish(NEWS, b"1")
+    in_flight = delay(wire, "a")
+    transfer(wire)
+    keep("b")
+    wire.wait(LATE_S - 0.5)
+    deliver(wire, "a", in_flight)
+    assert events_of(inbox) == [b"1"]
