@@ -4,6 +4,7 @@
 """
 
 import random
+import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -96,6 +97,11 @@ def is_whole(client: Client, count: int = 3) -> bool:
     return {(len(row.replicas), len(row.in_sync)) for row in client.cluster().partitions} == {(count, count)}
 
 
+def fenced_nodes(cluster: LocalCluster) -> set[str]:
+    """Return the nodes that have been fenced at any time."""
+    return set(re.findall(r"node (\S+) \(.*\) was fenced", "\n".join(map(cluster.logs, cluster.names))))
+
+
 def is_even(numbers: Sequence[int]) -> bool:
     """Return whether numbers differ by 1 at most."""
     return max(numbers) - min(numbers) <= 1
@@ -123,11 +129,12 @@ def test_nodes_join_and_are_drained_under_load(size: Size, report: Report) -> No
         with ThreadPoolExecutor() as pool:
             list(pool.map(cluster.drain, drained))
         report(f"  two nodes were drained in {time.monotonic() - started_s:.1f} s, with the leader of the meta group")
-        has_failed = any("was fenced" in cluster.logs(name) for name in cluster.names)
+        has_failed = bool(fenced_nodes(cluster))
         cluster.kill(*drained)
         for name in drained:
             cluster.forget(name)
         assert is_whole(client)
+        has_failed |= not fenced_nodes(cluster) <= {*drained}
     if not has_failed:  # as a node that gets no time on a busy machine
         assert writes.unpublished == []
         assert writes.missed() == 0
