@@ -58,6 +58,8 @@ _EVENTS_BY_FEATURE: Final = {
     _MAY_LOSE: ("partitions_lost",),
     _DAMAGED_LOGS: ("logs_flipped", "logs_cut", "logs_older", "logs_deleted", "losses_accepted"),
     _SINGLE_REPLICAS: ("partitions_awaited",),
+    kinds.SMALL_CHUNKS: ("later_snapshot_chunks",),
+    kinds.REWRITES: ("log_rewrites", "log_rewrites_in_parts", "log_repairs"),
     kinds.LOSS: ("messages_lost",),
     kinds.DUPLICATION: ("messages_duplicated",),
     kinds.REORDER: ("messages_reordered",),

@@ -143,6 +143,7 @@ class Network:
             link.last_arrival = arrival
         if type(message) is SnapshotChunk:
             message = copy.copy(message)  # the sender may send it again, with another header
+            self._counts["later_snapshot_chunks"] += message.index > 0
         if self.conditions.uses_codec:
             message = decode(encode(message), FROM_NODES)  # type: ignore[assignment]
         self._post(arrival, target, message, source)  # type: ignore[arg-type] # nodes send to nodes alone

@@ -34,6 +34,7 @@ FULL_NODES: Final = "full_nodes"
 WRONG_CLOCK, STEPPED_CLOCKS, STOPPED_CLOCK = "wrong_clock", "stepped_clocks", "stopped_clock"
 ONLY_SENDS, OUTAGE = "only_sends", "outage"
 DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER = "disks_lost", "journals_damaged", "old_voter"
+SMALL_CHUNKS, REWRITES = "small_chunks", "rewrites"
 
 NETWORK: Final = (LOSS, DELAY, DUPLICATION, REORDER)
 """Conditions of the network for the whole schedule."""
@@ -60,6 +61,9 @@ _CLOCK_SHARES: Final = {WRONG_CLOCK: 0.12, STEPPED_CLOCKS: 0.1, STOPPED_CLOCK: 0
 """The same for the faults in `tests/sim/cluster/timing/clock_faults.py`."""
 
 _OUTAGE_SHARES: Final = {ONLY_SENDS: 0.2, OUTAGE: 0.4}
+
+_ROUTINE_SHARES: Final = {SMALL_CHUNKS: 0.6, REWRITES: 0.5}
+"""The same for what also happens in a cluster without faults: `tests/sim/cluster/routine`."""
 
 DISASTERS: Final = (DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER)
 """Faults that the meta group does not survive. A schedule has one at most, and ends with the way out."""
@@ -120,6 +124,8 @@ class Plan:
     has_work_set: bool = False  # which is often empty, because transactions take its members
     has_lists: bool = False
     log_bytes: int = LOG_BYTES
+    chunk_bytes: int | None = None  # of snapshots and backups; None keeps the value of the product
+    rewrite_bytes: int | None = None  # from which the log on a disk is rewritten; likewise
     lost_after_s: float = LOST_AFTER_S
     may_lose: bool = False
     sync_s: float = 0.0005
@@ -162,7 +168,20 @@ def draw_plan(seed: int) -> Plan:
     has_transactions = Random(f"with transactions {seed}").random() < _TRANSACTIONS_SHARE
     plan = replace(plan, has_transactions=has_transactions, has_collections=has_transactions)
     plan = replace(plan, has_lists=Random(f"lists {_LISTS_STREAM} {seed}").random() < _LISTS_SHARE)
+    routine = [kind for kind, share in _ROUTINE_SHARES.items() if Random(f"with {kind} {seed}").random() < share]
+    plan = with_routine(plan, routine)
     return with_workers(plan) if Random(f"workers {_WORKERS_STREAM} {seed}").random() < _WORKERS_SHARE else plan
+
+
+def with_routine(plan: Plan, drawn: list[str]) -> Plan:
+    """Add kinds of routine operation to a plan, and the sizes that they need."""
+    rng = Random(f"routine {plan.seed}")
+    return replace(
+        plan,
+        kinds=(*plan.kinds, *drawn),
+        chunk_bytes=rng.choice((200, 500, 1_500)) if SMALL_CHUNKS in drawn else None,
+        rewrite_bytes=rng.choice((2_000, 20_000)) if REWRITES in drawn else None,
+    )
 
 
 def with_workers(plan: Plan) -> Plan:
@@ -172,7 +191,7 @@ def with_workers(plan: Plan) -> Plan:
 
 
 def draw_common_plan(seed: int) -> Plan:
-    """Draw the plan of a seed without its rare faults and transactions."""
+    """Draw the plan of a seed without its rare faults, routine operation and transactions."""
     rng, data_rng = Random(f"plan {seed}"), Random(f"data {seed}")
     kinds = [kind for kind in KINDS if rng.random() < 0.45]
     while len(kinds) < FAULTS_MIN:

@@ -24,6 +24,8 @@ from tests.sim.cluster.recovery.damage import Damage
 from tests.sim.cluster.recovery.disasters import Disasters
 from tests.sim.cluster.recovery.outages import check_outage
 from tests.sim.cluster.recovery.second_clusters import SecondClusters
+from tests.sim.cluster.routine.constants import constants_of
+from tests.sim.cluster.routine.rewrites import Rewrites
 from tests.sim.cluster.timing.clock_faults import ClockFaults
 from tests.sim.cluster.timing.time_checks import AGREED, TimeChecks
 from tests.sim.cluster.transactions.full_nodes import ROOMY_BYTES, FullNodes
@@ -72,6 +74,7 @@ class Simulation:
         self.transactions = TransactionWorkload(self.world, plan, self.clients)
         self.lists = ListWorkload(self.world, plan, self.clients)
         self.full_nodes = FullNodes(self.world, plan)
+        self.rewrites = Rewrites(self.world, plan)
         self.disasters = Disasters(
             self.world, plan, self.budget, faults=self.faults, workload=self.workload, allow_loss=self._allow_loss
         )
@@ -131,11 +134,16 @@ class Simulation:
         Raises:
             Violation: a check failed.
         """
-        world, plan = self.world, self.plan
         self.run_faults()
+        with constants_of(self.plan):
+            self._run_recovery()
+        return self._finish()
+
+    def _run_recovery(self) -> None:
+        world, plan = self.world, self.plan
         if self.disasters.kind:
             self.disasters.end(self.transactions.check_state, self.damage.destroyed)
-            return self._finish()
+            return
         if plan.half_heal_s:
             self._half_heal()
         self.faults.heal()
@@ -152,7 +160,6 @@ class Simulation:
         world.run(max(plan.ends_at, world.now))
         with self.operator.postponing_loss():
             self._check_end()
-        return self._finish()
 
     def run_faults(self) -> None:
         """Run the phase with faults, in which only safety is checked.
@@ -174,8 +181,10 @@ class Simulation:
         self.transactions.begin()
         self.lists.begin()
         self.full_nodes.begin()
+        self.rewrites.begin()
         self._audit()
-        self.world.run(self.plan.heal_at)
+        with constants_of(self.plan):
+            self.world.run(self.plan.heal_at)
         self.world.checks.check_all_logs(self.world.hosts)
 
     # -- liveness ---------------------------------------------------------------------------------------------

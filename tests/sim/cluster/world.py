@@ -18,10 +18,11 @@ from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from gimmal.cluster.bootstrap import SecondCluster
 from gimmal.cluster.raft import Save
+from gimmal.node.core import NodeCore
 from gimmal.node.event_log import Level
 from gimmal.replication.disk_stream import DiskWrite
 from gimmal.types import Instant
@@ -48,6 +49,12 @@ BEFORE_SYNC: Final = "between write and sync"
 BEFORE_SEND: Final = "between sync and sending"
 WHILE_SENDING: Final = "while sending"
 CRASH_POINTS: Final = (BEFORE_WRITE, BEFORE_SYNC, BEFORE_SEND, WHILE_SENDING)
+
+
+class _Callback(NamedTuple):
+    """An event in the inbox of a process that is no message, such as a signal."""
+
+    run: Callable[[NodeCore, Instant], None]
 
 
 class World:
@@ -182,6 +189,12 @@ class World:
             host.deadline, host.deadline_s = self.now, host.clock.seconds(self.now)
             self._arm(host, self.now)
 
+    def call_in_turn(self, host: Host, run: Callable[[NodeCore, Instant], None]) -> None:
+        """Have a process call a function in its next turn: now, or when it is no longer stopped."""
+        assert host.core is not None
+        host.inbox.append(_Callback(run))
+        self._arm(host, self.now)
+
     def rearm(self, host: Host) -> None:
         """Recompute the timer of a host after its clock's rate has changed."""
         if host.core is not None and host.deadline_s < NEVER:
@@ -288,6 +301,8 @@ class World:
                     core.on_unreachable(item.address, now)
                 elif type(item) is FromClient:
                     core.receive(item.connection.peer, item.message, now)
+                elif type(item) is _Callback:
+                    item.run(core, now)
                 else:
                     core.receive_from_node(item, now)  # type: ignore[arg-type]
         io = _TurnIo(self, host, inbox, time)
@@ -367,6 +382,8 @@ class _TurnIo:
         log = self._host.stored_log
         assert log is not None
         assert self._host.core is not None
+        if write.ends_rewrite:
+            self._world.counts["log_rewrites" if write.begins_rewrite else "log_rewrites_in_parts"] += 1
         log.write(self._host.core.control.cluster, write)
         self._reach(BEFORE_SYNC)
         return log.confirm(), now

@@ -1,0 +1,23 @@
+"""The constants of the product that a plan replaces.
+
+A schedule has a few kilobytes of data. With the product's sizes, each state would fit into one chunk, and no log would
+be rewritten. None of these constants is `Final`, so the compiled modules see the replacement too.
+"""
+
+from contextlib import AbstractContextManager
+
+from gimmal.node.data import scans
+from gimmal.replication import disk_stream, snapshot_transfer
+from tests.changes import changed
+from tests.sim.cluster.plan import Plan
+
+
+def constants_of(plan: Plan) -> AbstractContextManager[None]:
+    """Return a context manager within which the product has the constants of a plan."""
+    values = (
+        (snapshot_transfer, "CHUNK_BYTES", plan.chunk_bytes),
+        (disk_stream, "_CHUNK_BYTES", plan.chunk_bytes),
+        (scans, "CHUNK_BYTES", plan.chunk_bytes),
+        (disk_stream, "REWRITE_BYTES", plan.rewrite_bytes),
+    )
+    return changed(tuple((module, name, lambda _, new=new: new) for module, name, new in values if new is not None))
