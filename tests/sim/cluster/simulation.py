@@ -25,6 +25,7 @@ from tests.sim.cluster.recovery.disasters import Disasters
 from tests.sim.cluster.recovery.outages import check_outage
 from tests.sim.cluster.recovery.second_clusters import SecondClusters
 from tests.sim.cluster.routine.constants import constants_of
+from tests.sim.cluster.routine.late_writes import LateWrites
 from tests.sim.cluster.routine.rewrites import Rewrites
 from tests.sim.cluster.timing.clock_faults import ClockFaults
 from tests.sim.cluster.timing.time_checks import AGREED, TimeChecks
@@ -75,6 +76,7 @@ class Simulation:
         self.lists = ListWorkload(self.world, plan, self.clients)
         self.full_nodes = FullNodes(self.world, plan)
         self.rewrites = Rewrites(self.world, plan)
+        self.late_writes = LateWrites(self.world, plan)
         self.disasters = Disasters(
             self.world, plan, self.budget, faults=self.faults, workload=self.workload, allow_loss=self._allow_loss
         )
@@ -127,6 +129,7 @@ class Simulation:
         self.budget.record_crash(host)
         self.clients.on_crash(host)
         self.channels.on_crash(host)
+        self.late_writes.on_crash(host)
 
     def run(self) -> Counter[str]:
         """Run the whole schedule.
@@ -182,6 +185,7 @@ class Simulation:
         self.lists.begin()
         self.full_nodes.begin()
         self.rewrites.begin()
+        self.late_writes.begin()
         self._audit()
         with constants_of(self.plan):
             self.world.run(self.plan.heal_at)

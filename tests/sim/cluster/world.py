@@ -76,6 +76,7 @@ class World:
         self.may_crash: Callable[[Host], bool] = lambda host: True
         self.on_crash: Callable[[Host], None] = lambda host: None
         self.on_stopped: Callable[[Host], None] = lambda host: None
+        self.defer_write: Callable[[Host, DiskWrite], bool] = lambda host, write: False  # True: it is stored later
         self.before_send: Callable[[Host, list[tuple[str, PeerMessage]]], None] | None = None
         self.on_replies: Callable[[Host, list[tuple[bytes, Message]], float], None] = lambda host, replies, at: None
         self.on_publications: Callable[[Host, list[tuple[bytes, Message]], float], None] | None = None
@@ -384,6 +385,9 @@ class _TurnIo:
         assert self._host.core is not None
         if write.ends_rewrite:
             self._world.counts["log_rewrites" if write.begins_rewrite else "log_rewrites_in_parts"] += 1
+        if self._world.defer_write(self._host, write):
+            self._reach(BEFORE_SYNC)
+            return 0, now
         log.write(self._host.core.control.cluster, write)
         self._reach(BEFORE_SYNC)
         return log.confirm(), now
