@@ -9,6 +9,7 @@
   That also holds for each in-sync set that a leader has requested, and that the meta group may still accept.
 - If all machines store their replicas, any processes may crash, but not while a machine that was lost for good has a
   complete replica: the others would wait for it.
+- A process that has got SIGTERM counts as down for all other faults, because nothing can take the signal back.
 - Before the bootstrap has finished, one member may lose its memory, if the meta group will have three voters or more.
 - Before the bootstrap, no machine may be lost for good if fewer than `--expect` would remain.
 - A node that may coordinate a bootstrap is not lost for good before it has joined: its locks would last a minute.
@@ -191,7 +192,8 @@ class Budget:
         With a `victim`, it counts as outside, because it loses its memory; otherwise one more node joins.
         """
         hosts = [host for host in self._world.hosts if host.group == HOME and not host.retired]
-        outside = sum(1 for host in hosts if host is victim or not host.identity.incarnation) + (victim is None)
+        inside = [host for host in hosts if host.identity.incarnation and (host.has_journal or _stays_up(host, victim))]
+        outside = sum(1 for host in hosts if host is victim or host not in inside) + (victim is None)
         return all(outside < host.settings.expect for host in hosts if host.settings.expect > 1)
 
     def _stores_replicas(self) -> bool:
@@ -219,7 +221,7 @@ class Budget:
         host_by_incarnation = {}
         for host in self._world.hosts:
             row = table.node(host.name)  # a node may be in the table before it knows that
-            is_member = host.group == HOME and host.is_up and row is not None and row.uuid == host.uuid
+            is_member = host.group == HOME and _stays_up(host, victim) and row is not None and row.uuid == host.uuid
             if row is not None and is_member and names.count(host.name) == 1:
                 host_by_incarnation[host.name, row.incarnation] = host
         running = {host.name: host for host in host_by_incarnation.values()}
@@ -256,7 +258,7 @@ class Budget:
         checks = self._world.checks
         history = checks.raft.history(checks.tables.cluster_by_group[HOME])
         left = [host for host in self._world.hosts if host.group == HOME and host is not victim and host.can_return]
-        left = [host for host in left if host not in others]
+        left = [host for host in left if host not in others and (host.has_journal or _stays_up(host, victim))]
         table = checks.tables.newest(HOME)
         return any(_can_lead(host, left, victim, history, table) for host in left)
 
@@ -264,6 +266,11 @@ class Budget:
 def complete_names(row: PartitionRow) -> list[str]:
     """Return the nodes whose replicas may have all acknowledged writes."""
     return [member.name for member in (*row.in_sync, *row.eligible)] + [replica.name for replica in row.returned]
+
+
+def _stays_up(host: Host, victim: Host | None) -> bool:
+    """Return whether a process runs and is not about to exit. Of two that are, either one may be the first."""
+    return host.is_up and (not host.is_exiting or (victim is not None and victim.is_exiting))
 
 
 def _can_lead(candidate: Host, left: list[Host], victim: Host, history: "GroupHistory", newest: Table | None) -> bool:

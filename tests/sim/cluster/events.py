@@ -61,6 +61,7 @@ _EVENTS_BY_FEATURE: Final = {
     kinds.SMALL_CHUNKS: ("later_snapshot_chunks",),
     kinds.REWRITES: ("log_rewrites", "log_rewrites_in_parts", "log_repairs"),
     kinds.LATE_WRITES: ("late_writes", "late_writes_dropped", "disk_stalls"),
+    kinds.SIGTERM: ("shutdowns", "shutdowns_timed_out"),
     kinds.LOSS: ("messages_lost",),
     kinds.DUPLICATION: ("messages_duplicated",),
     kinds.REORDER: ("messages_reordered",),

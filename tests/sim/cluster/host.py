@@ -84,6 +84,7 @@ class Host:
     uuid: bytes = b""
     inbox: list[object] = field(default_factory=list)
     stopped_until: float = 0.0
+    is_exiting: bool = False  # it has got SIGTERM
     deadline: float = NEVER
     deadline_s: float = NEVER
     armed_at: float = NEVER

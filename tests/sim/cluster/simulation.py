@@ -27,6 +27,7 @@ from tests.sim.cluster.recovery.second_clusters import SecondClusters
 from tests.sim.cluster.routine.constants import constants_of
 from tests.sim.cluster.routine.late_writes import LateWrites
 from tests.sim.cluster.routine.rewrites import Rewrites
+from tests.sim.cluster.routine.shutdowns import Shutdowns
 from tests.sim.cluster.timing.clock_faults import ClockFaults
 from tests.sim.cluster.timing.time_checks import AGREED, TimeChecks
 from tests.sim.cluster.transactions.full_nodes import ROOMY_BYTES, FullNodes
@@ -77,6 +78,7 @@ class Simulation:
         self.full_nodes = FullNodes(self.world, plan)
         self.rewrites = Rewrites(self.world, plan)
         self.late_writes = LateWrites(self.world, plan)
+        self.shutdowns = Shutdowns(self.world, plan, self.budget, self.faults)
         self.disasters = Disasters(
             self.world, plan, self.budget, faults=self.faults, workload=self.workload, allow_loss=self._allow_loss
         )
@@ -152,7 +154,7 @@ class Simulation:
         self.faults.heal()
         self.second_clusters.dissolve()
         self.operator.begin_repairs()
-        self._eventually("recovery", plan.settles_in_s, lambda: unmet_conditions(world))
+        self._eventually("recovery", plan.settles_in_s, lambda: self.shutdowns.unfinished() + unmet_conditions(world))
         if plan.batches:
             self._await_client()
         if kinds.BROKEN_LINKS in plan.kinds and plan.batches:
@@ -186,6 +188,7 @@ class Simulation:
         self.full_nodes.begin()
         self.rewrites.begin()
         self.late_writes.begin()
+        self.shutdowns.begin()
         self._audit()
         with constants_of(self.plan):
             self.world.run(self.plan.heal_at)
@@ -341,6 +344,8 @@ class Simulation:
         hosts = members(world)
         if len({host.name for host in hosts}) < len(hosts):
             return  # an impostor and its original: the resolution may change the voters
+        if self.shutdowns.unfinished():
+            return  # a second node would be missing, and it may be the leader
         candidates = [host for host in hosts if self.budget.may_retire(host)]
         if not candidates or HOME not in world.checks.tables.cluster_by_group:
             return  # no machine can be isolated without losing the majority, or there is no cluster yet

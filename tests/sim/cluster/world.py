@@ -24,6 +24,7 @@ from gimmal.cluster.bootstrap import SecondCluster
 from gimmal.cluster.raft import Save
 from gimmal.node.core import NodeCore
 from gimmal.node.event_log import Level
+from gimmal.node.storage.journal import confirm_sync
 from gimmal.replication.disk_stream import DiskWrite
 from gimmal.types import Instant
 from gimmal.wire.messages import Message
@@ -140,8 +141,21 @@ class World:
         if host.stored_log is not None:
             host.stored_log.end_process()
         self.note(f"{host.name} is killed")
+        self._end_process(host)
+
+    def exit(self, host: Host) -> None:
+        """Let a process close its files and exit, as at the end of `gimmal.node.run`. Its memory is lost."""
+        assert host.core is not None
+        if host.disk is not None and host.stored_log is not None:
+            with self._no_error_in(host):
+                confirm_sync(host.disk, host.uuid, host.stored_log.close())
+        self.note(f"{host.name} exits")
+        self._end_process(host)
+
+    def _end_process(self, host: Host) -> None:
         self.checks.collect_counters(host)
         self.on_crash(host)
+        host.is_exiting = False
         host.inbox = []
         self.inspect(host)
 

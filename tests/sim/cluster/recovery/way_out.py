@@ -35,7 +35,7 @@ class _Directory:
         assert host.disk is not None
         assert host.stored_log is not None
         self.name = host.name
-        cluster, log = host.stored_log.read()
+        cluster, log = host.stored_log.read(host.disk.read())
         self.replicas: dict[int, StoredReplica] = log.replicas
         self.survey = survey(host.name, cluster, host.disk.read(), log.replicas, is_damaged=log.is_damaged)
 
