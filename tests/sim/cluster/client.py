@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
-from gimmal.errors import RemoteProtocolError
+from gimmal.client.flows import Flow
+from gimmal.errors import GimmalError, RemoteProtocolError
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import FROM_CLIENTS, TO_CLIENTS, Message
 from tests.sim.cluster.host import NEVER, Host
@@ -63,10 +64,20 @@ class ClientMachine:
     connections: dict[str, Connection | None] = field(default_factory=dict)
     known_links: object = None
     armed_at: float = NEVER
+    on_received: Callable[[], None] | None = None  # called after each message, before the client sends its next ones
 
     @property
     def address(self) -> str:
         return f"{self.name}.sim"
+
+
+def resume(flow: Flow[None], done: Call[Any] | None) -> object:
+    """Give a flow the outcome of the call that is `done`, or start it. Return its next step."""
+    try:
+        outcome = None if done is None else done.outcome()
+    except GimmalError as error:
+        return flow.throw(error)
+    return flow.send(outcome)
 
 
 class Clients:
@@ -243,6 +254,8 @@ class Clients:
             self._done(machine, machine.core.receive(connection.address, message, world.now))
         except RemoteProtocolError:
             self._counts["invalid_messages_to_clients"] += 1
+        if machine.on_received is not None:
+            machine.on_received()
         self._flush(machine)
 
     def collect_counters(self) -> None:

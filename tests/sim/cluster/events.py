@@ -62,6 +62,10 @@ _EVENTS_BY_FEATURE: Final = {
     kinds.REWRITES: ("log_rewrites", "log_rewrites_in_parts", "log_repairs"),
     kinds.LATE_WRITES: ("late_writes", "late_writes_dropped", "disk_stalls"),
     kinds.SIGTERM: ("shutdowns", "shutdowns_timed_out"),
+    kinds.BACKUPS: (
+        *("backups_with_pause", "backups_without_pause", "backups_failed", "backup_states_compared"),
+        *("backup_calls_to_two_leaders", "transactions_in_backups"),
+    ),
     kinds.LOSS: ("messages_lost",),
     kinds.DUPLICATION: ("messages_duplicated",),
     kinds.REORDER: ("messages_reordered",),

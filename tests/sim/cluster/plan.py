@@ -35,7 +35,7 @@ WRONG_CLOCK, STEPPED_CLOCKS, STOPPED_CLOCK = "wrong_clock", "stepped_clocks", "s
 ONLY_SENDS, OUTAGE = "only_sends", "outage"
 DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER = "disks_lost", "journals_damaged", "old_voter"
 SMALL_CHUNKS, REWRITES, LATE_WRITES = "small_chunks", "rewrites", "late_writes"
-SIGTERM: Final = "sigterm"
+SIGTERM, BACKUPS = "sigterm", "backups"
 
 NETWORK: Final = (LOSS, DELAY, DUPLICATION, REORDER)
 """Conditions of the network for the whole schedule."""
@@ -63,7 +63,7 @@ _CLOCK_SHARES: Final = {WRONG_CLOCK: 0.12, STEPPED_CLOCKS: 0.1, STOPPED_CLOCK: 0
 
 _OUTAGE_SHARES: Final = {ONLY_SENDS: 0.2, OUTAGE: 0.4}
 
-_ROUTINE_SHARES: Final = {SMALL_CHUNKS: 0.6, REWRITES: 0.5, LATE_WRITES: 0.5, SIGTERM: 0.3}
+_ROUTINE_SHARES: Final = {SMALL_CHUNKS: 0.7, REWRITES: 0.5, LATE_WRITES: 0.5, SIGTERM: 0.3, BACKUPS: 0.5}
 """The same for what also happens in a cluster without faults: `tests/sim/cluster/routine`."""
 
 DISASTERS: Final = (DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER)
@@ -180,7 +180,7 @@ def with_routine(plan: Plan, drawn: list[str]) -> Plan:
     return replace(
         plan,
         kinds=(*plan.kinds, *drawn),
-        chunk_bytes=rng.choice((200, 500, 1_500)) if SMALL_CHUNKS in drawn else None,
+        chunk_bytes=rng.choice((150, 300, 1_000)) if SMALL_CHUNKS in drawn else None,
         rewrite_bytes=rng.choice((2_000, 20_000)) if REWRITES in drawn else None,
     )
 

@@ -24,6 +24,7 @@ from tests.sim.cluster.recovery.damage import Damage
 from tests.sim.cluster.recovery.disasters import Disasters
 from tests.sim.cluster.recovery.outages import check_outage
 from tests.sim.cluster.recovery.second_clusters import SecondClusters
+from tests.sim.cluster.routine.backups import SUCCEEDS, Backups
 from tests.sim.cluster.routine.constants import constants_of
 from tests.sim.cluster.routine.late_writes import LateWrites
 from tests.sim.cluster.routine.rewrites import Rewrites
@@ -46,6 +47,7 @@ _PLANNED_IN_S: Final = 4.0  # the meta group waits 3 s for more nodes to join
 _ENDS_IN_S: Final = 12.0
 _AUDIT_EVERY_S: Final = 1.0
 _DRAINED_IN_S: Final = 20.0
+_BACKED_UP_IN_S: Final = 120.0  # with small chunks, it may make a thousand calls
 _REPORTED_IN_S: Final = 15.0
 _DELIVERED_IN_S: Final = 8.0
 _HALF_HEALED_SETTLES_IN_S: Final = 8.0
@@ -79,6 +81,14 @@ class Simulation:
         self.rewrites = Rewrites(self.world, plan)
         self.late_writes = LateWrites(self.world, plan)
         self.shutdowns = Shutdowns(self.world, plan, self.budget, self.faults)
+        self.backups = Backups(
+            self.world,
+            plan,
+            self.clients,
+            self.faults,
+            terminate=self.shutdowns.terminate,
+            check_atomic=self.transactions.check_backup,
+        )
         self.disasters = Disasters(
             self.world, plan, self.budget, faults=self.faults, workload=self.workload, allow_loss=self._allow_loss
         )
@@ -189,6 +199,7 @@ class Simulation:
         self.rewrites.begin()
         self.late_writes.begin()
         self.shutdowns.begin()
+        self.backups.begin()
         self._audit()
         with constants_of(self.plan):
             self.world.run(self.plan.heal_at)
@@ -290,6 +301,7 @@ class Simulation:
     def _check_partitions(self) -> None:
         """Check that calls end, that partitions accept writes and reads, and that all keys have valid values."""
         workload = self.workload
+        self._eventually("calls end", _BACKED_UP_IN_S, self.backups.unfinished)  # it may pause the transactions
         self.queues.drain()
         self._eventually("calls end", _ENDS_IN_S, lambda: [] if workload.is_done else ["calls are pending"])
         for _ in range(2):  # the first write may be undecided: the new leader's clock may have expired its session
@@ -314,12 +326,21 @@ class Simulation:
         if self.plan.has_lists:
             self._eventually("calls on lists end", _ENDS_IN_S, self.lists.unfinished)
             self.lists.check_state()
+        if kinds.BACKUPS in self.plan.kinds:
+            self._check_backup()
         if self.plan.has_queues:
             self._check_queues()
         if self.plan.has_channels:
             self._eventually("loss of the last message is reported", _REPORTED_IN_S, self.channels.unreported)
             self.channels.subscribe_again()
             self._eventually("messages reach all subscribers", _DELIVERED_IN_S, self.channels.undelivered)
+
+    def _check_backup(self) -> None:
+        """Check that a backup succeeds, unless a partition is lost."""
+        table = self.world.checks.tables.newest(HOME)
+        if table is not None and not any(row.is_lost for row in table.partitions):
+            self.backups.begin_last()
+            self._eventually(SUCCEEDS, _BACKED_UP_IN_S, self.backups.unfinished)
 
     def _check_queues(self) -> None:
         """Check that all queues can be consumed until they are empty, and that no message was lost or duplicated."""

@@ -10,6 +10,7 @@ If it has a work set, transactions take the members of a set that is often empty
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
@@ -33,6 +34,7 @@ from gimmal.wire.codec import integer_of
 from gimmal.wire.queue_settings import given_of
 from tests.sim.cluster.checks.history import DONE, REFUSED, UNKNOWN
 from tests.sim.cluster.checks.liveness import members
+from tests.sim.cluster.client import resume
 from tests.sim.cluster.host import HOME
 from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.workload import partition_of
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster.world import World
 
 ATOMIC: Final = "transactions are all or nothing"
+CONSISTENT: Final = "a consistent backup has whole transactions"
 SERIALIZABLE: Final = "transactions are strictly serializable"
 IN_PLACE: Final = "a commit returns when all its steps are in place"
 UNLOCKED: Final = "transactions leave nothing behind"
@@ -113,7 +116,7 @@ class TransactionWorkload:
     def _proceed(self, machine: "ClientMachine", flow: Flow[None], deadline: Deadline, done: Call[Any] | None) -> None:
         """Run a flow from the call that is `done` to its next one."""
         try:
-            step = _resume(flow, done)
+            step = resume(flow, done)
             while isinstance(step, BackgroundStep):
                 if step.ended is not None:
                     machine.core.forget(step.ended)
@@ -325,10 +328,24 @@ class TransactionWorkload:
 
     def check_state(self, stopped: Mapping[int, Engine] | None = None) -> None:
         """Check the final states of the leaders, or those of a backup from `stopped` nodes. Raises Violation."""
-        if self.is_suspended:
-            return
-        engines = stopped or dict(self._engines())
+        if not self.is_suspended:
+            self._require(ATOMIC, self._compare(stopped or dict(self._engines())))
 
+    def check_backup(self, engines: Mapping[int, Engine]) -> None:
+        """Check that a backup of the running cluster has all of each transaction or nothing. Raises Violation.
+
+        The clients have continued meanwhile. So it may lack whole transactions, and have any of the plain increments.
+        """
+        result = self._compare(engines)
+        wrong_values = tuple(
+            (key, value, least, most)
+            for key, value, least, most in result.wrong_values
+            if key not in (*_ACCOUNTS, *_MEMBER_ACCOUNTS) or value // _UNIT != least // _UNIT
+        )
+        self._world.counts["transactions_in_backups"] += result.applied
+        self._require(CONSISTENT, replace(result, lost=(), wrong_values=wrong_values))
+
+    def _compare(self, engines: Mapping[int, Engine]) -> TransactionResult:
         def value_of(key: str) -> int:
             call = self._balance(key)
             ((partition, command),) = call.parts
@@ -341,7 +358,7 @@ class TransactionWorkload:
         (_, _, acknowledged, *_), (receipts, *_) = counts_of(_ORDERS), counts_of(_RECEIPTS)
         values = {key: value_of(key) for key in self._ledger.keys if type(key) is str}
         marks = [mark for mark in self._marks for _ in range(value_of(mark))]
-        self._require(ATOMIC, self._ledger.check({**values, _ORDERS: acknowledged, _RECEIPTS: receipts}, marks))
+        return self._ledger.check({**values, _ORDERS: acknowledged, _RECEIPTS: receipts}, marks)
 
     def _require(self, check: str, result: TransactionResult) -> None:
         try:
@@ -349,14 +366,6 @@ class TransactionWorkload:
         except ConsistencyViolation as violation:
             if not self.is_suspended:
                 raise Violation(check, str(violation)) from None
-
-
-def _resume(flow: Flow[None], done: Call[Any] | None) -> object:
-    try:
-        outcome = None if done is None else done.outcome()
-    except GimmalError as error:
-        return flow.throw(error)
-    return flow.send(outcome)
 
 
 def _outcome_of(error: GimmalError) -> str:
