@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANTING, LEASE_EXPIRED
+from gimmal.version import FEATURE_LEVEL, FIRST_LEVEL
 from gimmal.wire.commands import COMMANDS
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.runner import SCHEDULES
@@ -64,8 +65,9 @@ _EVENTS_BY_FEATURE: Final = {
     kinds.SIGTERM: ("shutdowns", "shutdowns_timed_out"),
     kinds.BACKUPS: (
         *("backups_with_pause", "backups_without_pause", "backups_failed", "backup_states_compared"),
-        *("backup_calls_to_two_leaders", "transactions_in_backups"),
+        *("backup_calls_to_two_leaders", "transactions_in_backups", f"backups_at_level_{FEATURE_LEVEL}"),
     ),
+    kinds.EARLIER_LEVEL: (f"backups_at_level_{FIRST_LEVEL}",),
     kinds.LOSS: ("messages_lost",),
     kinds.DUPLICATION: ("messages_duplicated",),
     kinds.REORDER: ("messages_reordered",),
@@ -145,6 +147,9 @@ def _likely_events(seed: int) -> frozenset[str]:
         _TRANSACTIONS: plan.has_transactions,
         _WORK_SET: plan.has_work_set,
         _LISTS: plan.has_lists,
+        kinds.REWRITES: kinds.REWRITES in plan.kinds and plan.has_logs,
+        kinds.LATE_WRITES: kinds.LATE_WRITES in plan.kinds and plan.has_logs,
+        kinds.EARLIER_LEVEL: kinds.EARLIER_LEVEL in plan.kinds and kinds.BACKUPS in plan.kinds,
         _HALF_HEAL: plan.half_heal_s > 0,
         _MAY_LOSE: plan.may_lose and kinds.CRASH in plan.kinds,
         _SINGLE_REPLICAS: kinds.IMPOSTOR in plan.kinds and kinds.grows_from_one_disk(plan) and not plan.may_lose,

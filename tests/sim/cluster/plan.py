@@ -18,6 +18,7 @@ from typing import Final
 
 from gimmal.cluster.meta.parameters import LOST_AFTER_S
 from gimmal.replication.replica_manager import LOG_BYTES
+from gimmal.version import FIRST_LEVEL
 from tests.sim.cluster.network import NetworkConditions
 
 NODES_MIN, NODES_MAX = 3, 7
@@ -35,7 +36,7 @@ WRONG_CLOCK, STEPPED_CLOCKS, STOPPED_CLOCK = "wrong_clock", "stepped_clocks", "s
 ONLY_SENDS, OUTAGE = "only_sends", "outage"
 DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER = "disks_lost", "journals_damaged", "old_voter"
 SMALL_CHUNKS, REWRITES, LATE_WRITES = "small_chunks", "rewrites", "late_writes"
-SIGTERM, BACKUPS = "sigterm", "backups"
+SIGTERM, BACKUPS, EARLIER_LEVEL = "sigterm", "backups", "earlier_level"
 
 NETWORK: Final = (LOSS, DELAY, DUPLICATION, REORDER)
 """Conditions of the network for the whole schedule."""
@@ -63,7 +64,14 @@ _CLOCK_SHARES: Final = {WRONG_CLOCK: 0.12, STEPPED_CLOCKS: 0.1, STOPPED_CLOCK: 0
 
 _OUTAGE_SHARES: Final = {ONLY_SENDS: 0.2, OUTAGE: 0.4}
 
-_ROUTINE_SHARES: Final = {SMALL_CHUNKS: 0.7, REWRITES: 0.5, LATE_WRITES: 0.5, SIGTERM: 0.3, BACKUPS: 0.5}
+_ROUTINE_SHARES: Final = {
+    SMALL_CHUNKS: 0.7,
+    REWRITES: 0.5,
+    LATE_WRITES: 0.5,
+    SIGTERM: 0.3,
+    BACKUPS: 0.5,
+    EARLIER_LEVEL: 0.3,
+}
 """The same for what also happens in a cluster without faults: `tests/sim/cluster/routine`."""
 
 DISASTERS: Final = (DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER)
@@ -127,6 +135,7 @@ class Plan:
     log_bytes: int = LOG_BYTES
     chunk_bytes: int | None = None  # of snapshots and backups; None keeps the value of the product
     rewrite_bytes: int | None = None  # from which the log on a disk is rewritten; likewise
+    feature_level: int | None = None  # that the nodes support; likewise
     lost_after_s: float = LOST_AFTER_S
     may_lose: bool = False
     sync_s: float = 0.0005
@@ -139,6 +148,11 @@ class Plan:
     half_heal_flaps: bool = False
     settles_in_s: float = 25.0
     ends_at: float = 60.0
+
+    @property
+    def has_logs(self) -> bool:
+        """Whether any machine stores its replicas."""
+        return any(machine.stores_replicas for machine in self.machines)
 
     @property
     def has_receipts(self) -> bool:
@@ -175,13 +189,14 @@ def draw_plan(seed: int) -> Plan:
 
 
 def with_routine(plan: Plan, drawn: list[str]) -> Plan:
-    """Add kinds of routine operation to a plan, and the sizes that they need."""
+    """Add kinds of routine operation to a plan, and the constants that they need."""
     rng = Random(f"routine {plan.seed}")
     return replace(
         plan,
         kinds=(*plan.kinds, *drawn),
         chunk_bytes=rng.choice((150, 300, 1_000)) if SMALL_CHUNKS in drawn else None,
         rewrite_bytes=rng.choice((2_000, 20_000)) if REWRITES in drawn else None,
+        feature_level=FIRST_LEVEL if EARLIER_LEVEL in drawn else None,
     )
 
 
