@@ -9,6 +9,7 @@ from tests.sim.cluster.leases import runner as leases
 from tests.sim.cluster.node_subject import start_node
 from tests.sim.cluster.plan import draw_common_plan
 from tests.sim.cluster.simulation import Simulation
+from tests.sim.mutants.backups import BACKUPS
 from tests.sim.mutants.channels import CHANNELS
 from tests.sim.mutants.cluster import CLUSTER
 from tests.sim.mutants.leases import LEASES
@@ -79,6 +80,7 @@ GROUPS: Final = (
     Group("Channels", CHANNELS, run_cluster),
     Group("Reads", READS, run_cluster),
     Group("Transactions", TRANSACTIONS, run_cluster),
+    Group("Backups", BACKUPS, run_cluster),
 )
 MUTANTS: Final = {mutant.name: mutant for group in GROUPS for mutant in group.mutants}
 GROUP_OF: Final = {mutant.name: group for group in GROUPS for mutant in group.mutants}
