@@ -49,7 +49,9 @@ class Publisher(Component):
 
     def may_lead(self, partition: int, member: Incarnation) -> bool:
         """Return whether the subscribers of a partition, if it has any, have had the time to find a replica."""
-        is_known = self.leadership.now.seconds >= self._assigned_at[partition][member] + SUBSCRIBED_WITHIN_S
+        # A replica ignores a row that is older than its own. So it may have members that the table has not.
+        assigned_at = self._assigned_at[partition].get(member, -math.inf)
+        is_known = self.leadership.now.seconds >= assigned_at + SUBSCRIBED_WITHIN_S
         return is_known or not self._broadcaster.has_receivers(partition)
 
     # -- partitions -----------------------------------------------------------------------------------------------

@@ -1,5 +1,7 @@
 """A leader with subscribers transfers its leadership only to a replica that they have had the time to find."""
 
+from dataclasses import replace
+
 import pytest
 
 from gimmal.node.pubsub.publisher import SUBSCRIBED_WITHIN_S
@@ -83,3 +85,15 @@ def test_a_node_that_stops_waits_for_its_subscribers_but_transfers_before_it_exi
     assert not transferee(planes)
     planes.run(_LEAVES_WITHIN_S - 1.5)
     assert transferee(planes) == "n2"
+
+
+def test_a_node_leaves_although_the_table_has_an_older_row_than_its_replica() -> None:
+    planes = subscribed(CHANNEL, "n1", "n2", "n3")
+    planes.change()
+    planes.adopt()
+    planes.fence("n2")
+    planes.table = replace(planes.table, partitions=tuple(row._replace(version=1) for row in planes.table.partitions))
+    planes.adopt()
+    planes["n1"].leave(planes.instant())
+    planes.settle()
+    assert transferee(planes)
