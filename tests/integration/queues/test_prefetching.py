@@ -20,22 +20,50 @@ from tests.integration.waiting import PATIENCE_S, wait_until
 LONG_S = 60.0  # the longest timeout: for calls that are to succeed on a machine however slow
 
 WORKER = """
-import itertools, os, sys, threading, gimmal
+import os, sys, threading, gimmal
 
 seeds, name, path = sys.argv[1:]
-log, has_ended = os.open(path, os.O_WRONLY | os.O_APPEND), threading.Event()
-countdown = itertools.count(900, -1)
+log = os.open(path, os.O_WRONLY | os.O_APPEND)
 
 def handle(payload):
     os.write(log, f"{os.getpid()} {payload}\\n".encode())
     if payload == "poison":
         os._exit(1)
-    if payload == "countdown" and next(countdown) == 0:  # counted, because a stall can reorder prefetched messages
-        has_ended.set()
-        threading.Event().wait()
 
 gimmal.connect(seeds, timeout=60).queue(name).start_consumer(None, handle)
-has_ended.wait()
+threading.Event().wait()
+"""
+
+# Acks usually leave within a millisecond, and would win the race against the exit. So this worker holds them back until
+# something waits for them. It exits during its second message, when the ack of the first one is due.
+EXITING_WORKER = """
+import sys, threading, gimmal
+from gimmal.client.queues.feed import Feed
+from gimmal.client.sync import feed
+
+seeds, name = sys.argv[1:]
+handled, may_exit = [], threading.Event()
+next_deadline, flush = Feed.next_deadline, feed.ThreadFeed.flush
+
+def release_and_flush(self, timeout_s):
+    assert timeout_s > 0
+    with self._lock:
+        Feed.next_deadline = next_deadline
+        self._wake()
+    return flush(self, timeout_s)
+
+Feed.next_deadline = lambda self: float("inf")
+feed.ThreadFeed.flush = release_and_flush
+feed.LAST_FLUSH_S *= 100  # for a slow machine
+
+def handle(payload):
+    if handled:
+        may_exit.set()
+        threading.Event().wait()
+    handled.append(payload)
+
+gimmal.connect(seeds, timeout=60).queue(name).start_consumer(None, handle)
+may_exit.wait()
 """
 
 
@@ -104,13 +132,12 @@ def test_without_prefetch_a_consumer_takes_no_message_without_a_slot(
 
 @pytest.mark.slow
 def test_a_program_that_ends_without_close_sends_its_acks(
-    gimmal_cluster: LocalCluster, db: gimmal.Client, name: str, tmp_path: Path
+    gimmal_cluster: LocalCluster, db: gimmal.Client, name: str
 ) -> None:
     queue = db.queue(name)
-    queue.produce_many(["countdown"] * 901)
-    with ExitStack() as stack:
-        assert start_worker(stack, gimmal_cluster, name, tmp_path / "log").wait(LONG_S) == 0
-    assert queue.stats()["completed"] == 900
+    queue.produce_many(range(2))
+    subprocess.run([sys.executable, "-c", EXITING_WORKER, gimmal_cluster.seeds, name], check=True, timeout=LONG_S)
+    assert queue.stats()["completed"] == 1
 
 
 @pytest.mark.slow
