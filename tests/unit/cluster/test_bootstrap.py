@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.cluster.bootstrap import Bootstrapper, ClusterFound, Event, GenesisReceived, Ready
+from gimmal.cluster.bootstrap import Bootstrapper, ClusterFound, Event, GenesisReceived, Ready, bootstrap_configuration
 from gimmal.errors import RemoteProtocolError
 from gimmal.wire.peer_messages import BLANK, ClusterInfo, Genesis, Hello, Lock, Locked, PeerMessage, Release
 from tests.harness.cluster.meta_states import registration
@@ -109,6 +109,12 @@ def test_three_expected_nodes_bootstrap_once(founders: str) -> None:
     nodes.run(2)
     (ready,) = nodes.ready()
     assert ready == (founders[0], founders[0] + "".join(sorted({*"abc"} - {founders[0]})))
+
+
+def test_the_first_of_two_nodes_is_no_majority_by_itself() -> None:
+    """Else it could lead a cluster while the other node, which has not heard of that, bootstraps a second one."""
+    first, second = registration("a"), registration("b")
+    assert bootstrap_configuration([first, second]).voters == (first.voter, second.voter)
 
 
 def test_nodes_find_each_other_through_a_common_seed() -> None:

@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from random import Random
 
 import pytest
 
@@ -437,7 +438,7 @@ def change_in_sync(trio: Trio, client: FakeClient, in_sync: tuple[Incarnation, .
 @pytest.mark.parametrize("is_in_flight", [False, True])
 @pytest.mark.parametrize("has_new_leader", [False, True])
 def test_a_leader_that_learns_of_a_change_after_the_client_gets_an_early_attempt(
-    *, has_new_leader: bool, is_in_flight: bool, trio: Trio
+    *, has_new_leader: bool, is_in_flight: bool, trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = client_with_counters(trio, "key")
     row = trio.table.partitions[trio.partition("key")]
@@ -450,6 +451,8 @@ def test_a_leader_that_learns_of_a_change_after_the_client_gets_an_early_attempt
     while is_in_flight and len(client.operations(kv.INCR)) == attempts and not outcome.ended_at:
         trio.run(0.0005)
 
+    # By chance, an early pause can be as long as a late one. They differ at the low end of their ranges.
+    monkeypatch.setattr(Random, "uniform", lambda _, low, high: low + 0.05 * (high - low))
     if has_new_leader:
         trio.become(trio.with_leaders(other_leader(trio, "key")))
         client.core.receive("h1:1", TableRows(CLUSTER, 1, 0, trio.table.version, trio.table.to_wire()), trio.now)
@@ -458,7 +461,7 @@ def test_a_leader_that_learns_of_a_change_after_the_client_gets_an_early_attempt
     trio.run(0.003)  # the leader refuses one more attempt
 
     trio.refuse = lambda number: None
-    trio.run(1.1)
+    trio.run(0.2)
     assert outcome.result() == 2
 
 

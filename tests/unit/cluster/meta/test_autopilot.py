@@ -381,6 +381,14 @@ def test_a_voter_is_not_removed_if_the_others_do_not_reply() -> None:
     assert group.steps(later) == ["a/1 c/1 b/2+d/1", "a/1 b/2+d/1", "a/1 b/2 d/1"]
 
 
+def test_a_surplus_voter_stays_while_the_others_have_no_majority_without_it() -> None:
+    group = Group("abcd", "abcd")
+    group.silent = {"b/1", "c/1"}
+    assert group.steps(0.0) == ["a/1 b/1 c/1 d/1"]
+    group.silent = {"c/1"}
+    assert group.steps(0.0) == ["a/1 b/1 c/1"]
+
+
 def test_a_voter_without_a_reply_in_this_term_counts_as_failed() -> None:
     group = Group("abcd", "abc")
     group.lagging = {"c/1"}  # its last reply is set to the election, as for all voters

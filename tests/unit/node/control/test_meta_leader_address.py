@@ -31,7 +31,8 @@ def test_an_announced_address_overrides_a_newer_table() -> None:
     assert [address for address, message in sent if type(message) is messages.AppendReply] == ["b-old:7701"]
 
 
-def test_an_address_in_the_log_of_an_earlier_incarnation_is_not_used() -> None:
+def restarted_leader() -> Node:
+    """Return node d, which b has elected. Its log has the address of its earlier incarnation."""
     node = Node("d", join=("b:7701",), is_durable=True)
     node.take(messages.ClusterInfo(*messages.BLANK, "b:7701", ()), cluster=CLUSTER)
     voter = node.core.control.meta.voter
@@ -47,4 +48,18 @@ def test_an_address_in_the_log_of_an_earlier_incarnation_is_not_used() -> None:
         if type(message) is messages.VoteRequest and not restarted.core.control.meta.is_leader:
             restarted.take(messages.Vote(*messages.RAFT_BLANK, "b/1", voter, message.term, message.is_pre_vote, True))
     assert restarted.core.control.meta.is_leader
-    assert restarted.core.control.addresses.of_meta_leader(restarted.now) == "d:7701"
+    return restarted
+
+
+def test_an_address_in_the_log_of_an_earlier_incarnation_is_not_used() -> None:
+    node = restarted_leader()
+    assert node.core.control.addresses.of_meta_leader(node.now) == "d:7701"
+
+
+def test_a_deposed_leader_does_not_name_itself() -> None:
+    node = restarted_leader()
+    control = node.core.control
+    later_term = control.meta.group.raft.term + 1
+    node.take(messages.AppendReply(*messages.RAFT_BLANK, "b/1", control.meta.voter, later_term, False, 0, 0, 1))
+    assert not control.meta.is_leader
+    assert control.addresses.of_meta_leader(node.now) == ""
