@@ -1,5 +1,7 @@
 """Transactions of real clients and nodes, with a simulated network. The highest of eight partitions is 7."""
 
+from contextlib import AbstractContextManager
+
 import pytest
 
 from gimmal.client.commands import Commands
@@ -51,6 +53,17 @@ def abandon_after_prepare(world: QueueWorld, steps: Steps) -> None:
     steps.client.running_flows.clear()
     world.fate = lambda address, message: 0.001
     assert not is_settled(world)
+
+
+def without_commits(world: QueueWorld, partition: int) -> AbstractContextManager[None]:
+    """Drop the acknowledgements for the leader of a partition, so that it logs entries and cannot commit them."""
+    deliver, leader = world._send_to_node, leader_of(world, partition)
+
+    def without_acks(address: str, member: Incarnation, frame: bytes) -> None:
+        if member.name != leader or not isinstance(decode(frame), AppendAck):
+            deliver(address, member, frame)
+
+    return changed(((world, "_send_to_node", lambda _: without_acks),))
 
 
 def test_keys_and_messages_are_in_place_when_the_commit_returns(world: QueueWorld, client: QueueClient) -> None:
@@ -169,6 +182,13 @@ def test_the_keys_of_a_lost_client_are_unchanged_and_free_within_3_s(world: Queu
     assert is_settled(world)
 
 
+def test_a_new_leader_frees_the_keys_of_a_lost_client(world: QueueWorld, client: QueueClient) -> None:
+    abandon_after_prepare(world, Steps(client).incr(*keys_in(world, 0, 7)))
+    world.kill(leader_of(world, 0))
+    world.run(4.0)
+    assert is_settled(world)
+
+
 def test_a_commit_after_the_deadline_fails_and_a_later_attempt_has_more_time(
     world: QueueWorld, client: QueueClient
 ) -> None:
@@ -236,6 +256,32 @@ def test_a_new_leader_continues_a_transaction(
     world.run(4.0)
     assert (running.result(), values(world, *keys)) == (None, [1, 1, 1])
     assert is_settled(world)
+
+
+def test_a_participant_has_finished_only_when_its_finish_has_committed(world: QueueWorld, client: QueueClient) -> None:
+    keys = keys_in(world, 0, 7)
+    world.fate = delaying(COMMIT, 0.1)
+    running = Steps(client).incr(*keys).commit()
+    world.run(0.05)
+    with without_commits(world, 0):
+        world.run(0.5)
+        assert (running.is_done, values(world, *keys)) == (False, [0, 1])
+    world.run(3.0)
+    assert (running.result(), values(world, *keys)) == (None, [1, 1])
+
+
+def test_a_commit_that_is_logged_in_time_and_commits_late_is_not_aborted(
+    world: QueueWorld, client: QueueClient
+) -> None:
+    keys = keys_in(world, 0, 7)
+    world.fate = delaying(COMMIT, 1.8)
+    running = Steps(client).incr(*keys).commit(timeout=30.0)
+    world.run(1.7)
+    with without_commits(world, 7):
+        world.run(0.7)  # the participant asks for the outcome after its deadline of 2 s
+        assert values(world, *keys) == [0, 0]
+    world.run(3.0)
+    assert (running.result(), values(world, *keys)) == (None, [1, 1])
 
 
 def test_a_commit_and_reads_wait_for_a_slow_participant(world: QueueWorld, client: QueueClient) -> None:
@@ -445,16 +491,10 @@ def test_a_slow_participant_logs_a_finish_once(world: QueueWorld, client: QueueC
     Steps(client).incr(low, high).commit()
     world.run(0.05)
     replica = world.cores[world.leader_address(low)].serving.served[0]
-    slow, last, deliver = leader_of(world, 0), replica.log.last, world._send_to_node
-
-    def without_acks(address: str, member: Incarnation, frame: bytes) -> None:
-        if member.name != slow or not isinstance(decode(frame), AppendAck):
-            deliver(address, member, frame)
-
-    world._send_to_node = without_acks  # type: ignore[method-assign]
-    world.run(0.9)
-    assert (replica.commit, replica.log.last) == (last, last + 1)
-    del world._send_to_node
+    last = replica.log.last
+    with without_commits(world, 0):
+        world.run(0.9)
+        assert (replica.commit, replica.log.last) == (last, last + 1)
     world.run(3.0)
     assert (values(world, low, high), is_settled(world)) == ([1, 1], True)
 
