@@ -82,7 +82,7 @@ _TRANSACTIONS_SHARE: Final = 0.75
 
 _WORKERS_SHARE: Final = 0.2
 _WORKERS_STREAM: Final = 6707
-"""The share of `with_workers`. This stream has none of the seeds that were stored before it, so they stay valid."""
+"""The share of `with_workers`, and the name of its random numbers."""
 
 _LISTS_SHARE: Final = 0.18
 _LISTS_STREAM: Final = 147_736
@@ -168,6 +168,14 @@ def address_of(name: str) -> str:
 def grows_from_one_disk(plan: Plan) -> bool:
     """Return whether the cluster begins with a single node, and all machines store their replicas."""
     return any(one.expect == 1 for one in plan.machines) and all(one.stores_replicas for one in plan.machines)
+
+
+def short_plan(seed: int) -> Plan:
+    """Return a cheap plan for tests that need a working cluster: three nodes, whose crashes begin after a calm time."""
+    machines = tuple(Machine(f"n{number}", 0.1, expect=3, is_durable=True, zone="") for number in (1, 2, 3))
+    seeds = tuple(address_of(machine.name) for machine in machines)
+    plan = Plan(seed, (CRASH,), machines, seeds, NetworkConditions(), weights={CRASH: 1.0})
+    return replace(plan, faults_after_s=6.0, restart_after_s=0.5, batches=60, heal_at=10.0, ends_at=10.0)
 
 
 def draw_plan(seed: int) -> Plan:

@@ -85,12 +85,14 @@ MUTANTS: list[tuple[Change, tuple[type[Exception], ...]]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mutation", "error"), MUTANTS)
 def test_each_rule_is_necessary(mutation: Change, error: tuple[type[Exception], ...]) -> None:
     with changed((mutation,)), pytest.raises(error):
         run_simulated()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutation", "error"), [*MUTANTS, ((journal_recovery, "sync_path", lambda _: lambda _path: None), (Lost,))]
 )

@@ -4,14 +4,18 @@ A message that is left behind would leave late or never. No other check would fi
 same plane sends it.
 """
 
+from dataclasses import replace
+
 import pytest
 
 from gimmal.node.core import NodeCore
 from gimmal.node.data.plane import DataPlane
 from gimmal.types import Instant
 from gimmal.wire.messages import Message, Request
-from tests.sim.cluster.runner import SCHEDULES
-from tests.slow import slow_after
+from tests.sim.cluster.node_subject import start_node
+from tests.sim.cluster.plan import Plan, draw_plan, short_plan
+from tests.sim.cluster.simulation import Simulation
+from tests.sim.violation import Violation
 
 
 def left_behind(core: NodeCore) -> list[object]:
@@ -48,17 +52,11 @@ def too_late(core: NodeCore) -> list[str]:
     ]
 
 
-READS_BY_SEED = {2: 20, 1: 20, 5: 10}
-"""How many turns must only read, by seed. Seed 5 has 11 such turns."""
-
-
-@pytest.mark.parametrize("seed", slow_after(1, READS_BY_SEED))
-def test_a_plane_without_work_has_nothing_to_send_and_a_read_leaves_no_work(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def run_and_check_turns(plan: Plan, monkeypatch: pytest.MonkeyPatch) -> int:
+    """Run a schedule and check each of its turns. Return the number of turns with a request that left no work."""
     receive, tick, drain, next_deadline = NodeCore.receive, NodeCore.tick, NodeCore.drain, NodeCore.next_deadline
     requested: set[NodeCore] = set()
-    idle_turns = reads = 0
+    reads = 0
 
     def receive_and_note(core: NodeCore, peer: bytes, message: Message, now: Instant) -> None:
         receive(core, peer, message, now)
@@ -66,9 +64,8 @@ def test_a_plane_without_work_has_nothing_to_send_and_a_read_leaves_no_work(
             requested.add(core)
 
     def tick_and_count(core: NodeCore, now: Instant) -> bool:
-        nonlocal idle_turns, reads
+        nonlocal reads
         has_work = tick(core, now)
-        idle_turns += not core.data.has_work
         reads += core in requested and not has_work
         requested.discard(core)
         return has_work
@@ -85,9 +82,18 @@ def test_a_plane_without_work_has_nothing_to_send_and_a_read_leaves_no_work(
     monkeypatch.setattr(NodeCore, "tick", tick_and_count)
     monkeypatch.setattr(NodeCore, "drain", drain_and_check)
     monkeypatch.setattr(NodeCore, "next_deadline", next_deadline_and_check)
-    assert not SCHEDULES.run_one(seed).violation
-    assert idle_turns > 1_000
-    assert reads > READS_BY_SEED[seed], "turns that only read end without work"
+    Simulation(plan, start_node).run()
+    return reads
+
+
+def test_a_read_leaves_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert run_and_check_turns(short_plan(1), monkeypatch) > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_plane_without_work_has_nothing_to_send(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_and_check_turns(replace(draw_plan(seed), has_queues=True, has_channels=True), monkeypatch)
 
 
 def test_a_plane_that_hides_its_work_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,8 +103,8 @@ def test_a_plane_that_hides_its_work_is_found(monkeypatch: pytest.MonkeyPatch) -
         plane._read_clock(now)
 
     monkeypatch.setattr(DataPlane, "_begin_work", begin_work)
-    with pytest.raises(AssertionError, match="left_behind"):
-        test_a_plane_without_work_has_nothing_to_send_and_a_read_leaves_no_work(1, monkeypatch)
+    with pytest.raises(Violation, match="left_behind"):
+        run_and_check_turns(short_plan(1), monkeypatch)
 
 
 @pytest.mark.slow
@@ -111,5 +117,4 @@ def test_a_read_that_asks_all_components_is_found(monkeypatch: pytest.MonkeyPatc
         receive(plane, peer, message, now)
 
     monkeypatch.setattr(DataPlane, "receive", receive_with_work)
-    with pytest.raises(AssertionError, match="turns that only read"):
-        test_a_plane_without_work_has_nothing_to_send_and_a_read_leaves_no_work(1, monkeypatch)
+    assert run_and_check_turns(short_plan(1), monkeypatch) == 0

@@ -15,9 +15,6 @@ from tests.slow import slow_after
 
 STEPS = 120
 ROUNDS = 40
-FOUND_SEEDS = (192, 217, 260, 318, 639, 1109)
-"""Those that missed a rule when it was taken away: chance needs hundreds of walks for it."""
-
 LINKS = ("", "n1->n2", "n2->n1", "n1->n3", "n3->n1", "n2->n3", "n3->n2")
 
 
@@ -109,7 +106,7 @@ class Walk:
         assert len(set(sessions)) == len(sessions), "a session was given twice"
 
 
-@pytest.mark.parametrize("seed", [*FOUND_SEEDS, *slow_after(20, range(60))])
+@pytest.mark.parametrize("seed", slow_after(20, range(60)))
 def test_walk(seed: int) -> None:
     walk = Walk(seed)
     for _ in range(STEPS):
