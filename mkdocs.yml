@@ -38,6 +38,7 @@ plugins:
       render_by_default: false
       force_render_paths: |
         reference/
+        explanation/mutants.md
         how-to/containers.md
         tutorial/examples.md
       on_error_fail: true

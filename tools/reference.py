@@ -1,4 +1,4 @@
-"""The macros of the pages in `docs/reference`. Each returns Markdown that it derives from the code.
+"""The macros of the pages, mostly of `docs/reference`. Each returns Markdown that it derives from the code.
 
 A page places public names with `{{ api("Queue", "Keys.*") }}`, and commands of the command line with
 `{{ cli("status") }}`. What no page places appears at `other_api()` and `other_cli()`, so the reference is always
@@ -9,6 +9,7 @@ import ast
 import inspect
 import json
 import re
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from itertools import chain, repeat
@@ -337,6 +338,26 @@ def wire_commands() -> str:
     return "\n".join(f"## {part.capitalize()}\n\n{_table(header, rows)}" for part, rows in rows_by_part.items())
 
 
+# --- the tests
+
+
+def mutants() -> str:
+    """Return a table for each group of mutants, with the kinds of tests that detect them."""
+    sys.path.insert(0, str(PAGES.parents[1]))  # the tests are not installed with the package
+    from tests.sim.mutants.registry import GROUPS  # noqa: PLC0415
+
+    sections = []
+    for group in GROUPS:
+        rows = []
+        for mutant in group.mutants:
+            tests = ["directed test"] if mutant.test else []
+            tests += [f"`{mutant.transcript}`"] if mutant.transcript else []
+            tests += ["schedules"] if mutant.is_simulated else []
+            rows.append((mutant.name, ", ".join(tests)))
+        sections.append(f"## {group.title}\n\n{_table(('removed rule', 'detected by'), rows)}")
+    return "\n".join(sections)
+
+
 MACROS = (
     readme,
     api,
@@ -351,4 +372,5 @@ MACROS = (
     limit,
     all_limits,
     wire_commands,
+    mutants,
 )

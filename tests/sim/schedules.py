@@ -18,7 +18,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ProcessPoolExecutor
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Final, Generic, NoReturn, Protocol, TypeAlias, TypeVar
 
 from tests.changes import Change
@@ -189,7 +188,8 @@ class Schedules(Generic[T]):
         arguments = parser.parse_args()
         changes = mutants[arguments.without] if mutants and arguments.without else ()
         if changes and arguments.seed is None:
-            parser.error(f"--without needs --seed; to search one: python -m tests.sim.mutants {arguments.without!r}")
+            search = f"python -m tests.sim.mutants --schedules {arguments.without!r}"
+            parser.error(f"--without needs --seed; to search one: {search}")
         if arguments.seed is None:
             return self._run_range(arguments)
         violation, trace = self.replay(arguments.seed, changes, print if arguments.trace else None)
@@ -230,9 +230,3 @@ def _result(seed: int, violation: str, trace: Trace) -> str:
 
 def _raise_timeout(*_: object) -> NoReturn:
     raise TimeoutError(f"the schedule did not end within {_ENDS_WITHIN_S} s of CPU time")
-
-
-def read_seeds(path: Path) -> list[int]:
-    """Return the seeds in a file with one seed per line and comments after `#`."""
-    lines = path.read_text(encoding="utf-8").splitlines()
-    return [int(line.partition("#")[0]) for line in lines if line.partition("#")[0].strip()]

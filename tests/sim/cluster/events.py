@@ -1,13 +1,11 @@
-"""The events that schedules must produce, and a few seeds that produce all of them together.
+"""The events that schedules must produce, and the search for a few schedules that produce all of them together.
 
-A fault that is never injected, or a call that is never made, fails no check. So a test runs the stored seeds, and
-looks for each event in their counters. After a change of the product, a seed may no longer produce a rare event. The
-test then searches for one that does. `python -m tests.sim.cluster.events` does the same, and stores the seeds.
+A fault that is never injected, or a call that is never made, fails no check. So a test runs schedules until their
+counters have shown each event. It chooses them by their plans, because a plan costs far less than its schedule.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Final
 
 from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANTING, LEASE_EXPIRED
@@ -15,12 +13,12 @@ from gimmal.version import FEATURE_LEVEL, FIRST_LEVEL
 from gimmal.wire.commands import COMMANDS
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.runner import SCHEDULES
-from tests.sim.schedules import read_seeds
+from tests.sim.seed_cache import cache_seeds, cached_seeds
 
-COVERING_SEEDS: Final = Path(__file__).with_name("covering_seeds.txt")
-STORE_COMMAND: Final = "python -m tests.sim.cluster.events"
-_SEARCH_SCHEDULES: Final = 80
-_CANDIDATES: Final = range(1, 501)
+_SEARCH: Final = "all events"
+_SEARCH_SCHEDULES: Final = 200
+"""Several times what a search usually needs, so that it does not fail by chance."""
+_CANDIDATES: Final = range(1, 3_001)
 
 _ANY, _QUEUES, _CHANNELS, _TRANSACTIONS = "any", "queues", "channels", "transactions"
 _HALF_HEAL, _MAY_LOSE, _DAMAGED_LOGS = "half heal", "may lose", "damaged logs"
@@ -111,24 +109,29 @@ def missing_events(counts: Iterable[Counter[str]]) -> frozenset[str]:
     return MUST_HAPPEN.difference(+sum(counts, Counter[str]()))
 
 
-def cover_events(stored: Iterable[int]) -> dict[int, Counter[str]]:
-    """Run the stored seeds, and then others while events are missing. Return the counters of each schedule.
+def cover_events() -> dict[int, Counter[str]]:
+    """Run the cached seeds, and then others while events are missing. Return the counters of each schedule.
 
     Raises:
         AssertionError: a schedule has violated a check, or the search has ended with missing events.
     """
-    counts_by_seed = {seed: _run(seed) for seed in stored}
-    candidates = {seed: _likely_events(seed) for seed in _CANDIDATES if seed not in counts_by_seed}
-    for _ in range(_SEARCH_SCHEDULES):
-        missing = missing_events(counts_by_seed.values())
-        if not missing:
-            break
-        chances = {seed: len(likely & missing) for seed, likely in candidates.items()}
-        best = max(chances, key=chances.__getitem__)
+    counts_by_seed = {seed: _run(seed) for seed in cached_seeds(_SEARCH)}
+    plans = (kinds.draw_plan(seed) for seed in _CANDIDATES if seed not in counts_by_seed)
+    candidates = {plan.seed: (_likely_events(plan), _cost(plan)) for plan in plans}
+    missing, prefers_cheap = missing_events(counts_by_seed.values()), True
+    while missing and len(counts_by_seed) < _SEARCH_SCHEDULES:
+        scores = {
+            seed: len(likely & missing) / (cost if prefers_cheap else 1) for seed, (likely, cost) in candidates.items()
+        }
+        best = max(scores, key=scores.__getitem__)
         del candidates[best]
         counts_by_seed[best] = _run(best)
-    missing = missing_events(counts_by_seed.values())
+        found = missing.intersection(+counts_by_seed[best])
+        missing -= found
+        # An event may need what only expensive plans have. So without progress, each second choice ignores the cost.
+        prefers_cheap = bool(found) or not prefers_cheap
     assert not missing, f"never occurred in {len(counts_by_seed)} schedules: {', '.join(sorted(missing))}"
+    cache_seeds(_SEARCH, _necessary(counts_by_seed))
     return counts_by_seed
 
 
@@ -138,9 +141,14 @@ def _run(seed: int) -> Counter[str]:
     return outcome.counts
 
 
-def _likely_events(seed: int) -> frozenset[str]:
-    """Return the events for which the plan of a seed has the feature. A plan costs far less than its schedule."""
-    plan = kinds.draw_plan(seed)
+def _cost(plan: kinds.Plan) -> int:
+    """Return a rough measure of the CPU time that the schedule of a plan takes."""
+    extras = plan.has_queues, plan.has_channels, plan.has_transactions, plan.has_lists, plan.conditions.uses_codec
+    return len(plan.machines) + sum(extras)
+
+
+def _likely_events(plan: kinds.Plan) -> frozenset[str]:
+    """Return the events for which a plan has the feature."""
     has_feature = dict.fromkeys((_ANY, *plan.kinds), True) | {
         _QUEUES: plan.has_queues,
         _CHANNELS: plan.has_channels,
@@ -155,31 +163,18 @@ def _likely_events(seed: int) -> frozenset[str]:
         _SINGLE_REPLICAS: kinds.IMPOSTOR in plan.kinds and kinds.grows_from_one_disk(plan) and not plan.may_lose,
         _DAMAGED_LOGS: kinds.DAMAGE in plan.kinds and all(machine.stores_replicas for machine in plan.machines),
     }
+    if len(plan.machines) == kinds.NODES_MIN:  # no other node could take the replicas
+        has_feature |= dict.fromkeys((kinds.DRAIN, kinds.LOSE), False)
+    if any(kind in plan.kinds for kind in kinds.DISASTERS):  # the schedule ends early
+        late = _HALF_HEAL, kinds.BROKEN_LINKS, kinds.OUTAGE, kinds.DAMAGE, _DAMAGED_LOGS
+        has_feature |= dict.fromkeys(late, False)
     return frozenset(event for name, events in _EVENTS_BY_FEATURE.items() if has_feature.get(name) for event in events)
 
 
-def _necessary(counts_by_seed: Mapping[int, Counter[str]]) -> dict[int, frozenset[str]]:
-    """Drop the seeds that add no event, the longest schedules first. Return the events that only each other one has."""
-    kept = dict(counts_by_seed)
-
-    def only_in(seed: int) -> frozenset[str]:
-        return missing_events(counts for other, counts in kept.items() if other != seed)
-
-    for seed in sorted(kept, key=lambda seed: -kept[seed]["turns"]):
-        if not only_in(seed):
-            del kept[seed]
-    return {seed: only_in(seed) for seed in sorted(kept)}
-
-
-def main() -> None:
-    """Store seeds that produce all events."""
-    counts_by_seed = cover_events(read_seeds(COVERING_SEEDS))
-    events_by_seed = _necessary(counts_by_seed)
-    lines = [f"# Written by `{STORE_COMMAND}`. Each seed, and the events that no other one produces."]
-    lines += [f"{seed:<5} # {', '.join(sorted(events))}" for seed, events in events_by_seed.items()]
-    COVERING_SEEDS.write_text("\n".join(lines) + "\n", encoding="utf-8")
-    print(f"stored {len(events_by_seed)} of {len(counts_by_seed)} seeds; they produce all {len(MUST_HAPPEN)} events")
-
-
-if __name__ == "__main__":
-    main()
+def _necessary(counts_by_seed: Mapping[int, Counter[str]]) -> list[int]:
+    """Return the seeds without those that add no event. The longest schedules are dropped first."""
+    kept = list(counts_by_seed)
+    for seed in sorted(kept, key=lambda seed: -counts_by_seed[seed]["turns"]):
+        if not missing_events(counts_by_seed[other] for other in kept if other != seed):
+            kept.remove(seed)
+    return kept

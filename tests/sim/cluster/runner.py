@@ -1,7 +1,6 @@
-"""Schedules of the simulator, and the seeds that have found defects."""
+"""Schedules of the simulator."""
 
 from collections import Counter
-from pathlib import Path
 from typing import Final
 
 from tests.changes import Change, changed
@@ -9,8 +8,6 @@ from tests.sim.cluster.node_subject import start_node
 from tests.sim.cluster.simulation import run
 from tests.sim.schedules import Schedules
 from tests.sim.trace import Trace
-
-FOUND_SEEDS: Final = Path(__file__).with_name("found_seeds.txt")
 
 
 def run_schedule(seed: int, trace: Trace | None = None, changes: tuple[Change, ...] = ()) -> Counter[str]:

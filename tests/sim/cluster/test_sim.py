@@ -1,41 +1,33 @@
 """Schedules of whole clusters. Each one is determined by its seed."""
 
 import re
-from collections.abc import Callable
 
 import pytest
 
 from gimmal.node.core import NodeCore
 from tests.sim.cluster import world
-from tests.sim.cluster.events import COVERING_SEEDS, STORE_COMMAND, cover_events
-from tests.sim.cluster.runner import FOUND_SEEDS, SCHEDULES
-from tests.sim.schedules import read_seeds
-from tests.slow import slow_after
-
-SAMPLE = (82, 265, 1571)
-"""Short schedules. `.ci/run` runs new ones for each commit."""
+from tests.sim.cluster.events import cover_events
+from tests.sim.cluster.node_subject import start_node
+from tests.sim.cluster.plan import short_plan
+from tests.sim.cluster.runner import SCHEDULES
+from tests.sim.cluster.simulation import Simulation
 
 
-@pytest.mark.parametrize("seed", slow_after(len(SAMPLE), dict.fromkeys((*SAMPLE, *read_seeds(FOUND_SEEDS)))))
-def test_a_schedule_holds(seed: int) -> None:
-    outcome = SCHEDULES.run_one(seed)
-    assert not outcome.check, SCHEDULES.report(outcome)
+def test_a_short_schedule_holds() -> None:
+    """This shows that the simulator still fits the product. `.ci/run` runs new schedules for each commit."""
+    assert Simulation(short_plan(1), start_node).run()["operations_done"]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_a_few_schedules_hold_and_produce_all_events(report: Callable[[str], None]) -> None:
-    stored = read_seeds(COVERING_SEEDS)
-    counts_by_seed = cover_events(stored)
-    if len(counts_by_seed) > len(stored):
-        report(f"the seeds of {COVERING_SEEDS.name} no longer produce all events; store new ones: {STORE_COMMAND}")
-    for seed, counts in counts_by_seed.items():
+def test_a_few_schedules_hold_and_produce_all_events() -> None:
+    for seed, counts in cover_events().items():
         assert counts["batches"] >= 300 or counts["schedules_with_disasters"], f"the clients of seed {seed} stop early"
 
 
 @pytest.mark.slow
 def test_a_seed_gives_the_same_trace_for_any_hash_seed() -> None:
-    assert SCHEDULES.digest_elsewhere(265, "1") == SCHEDULES.digest_elsewhere(265, "2")
+    assert SCHEDULES.digest_elsewhere(1, "1") == SCHEDULES.digest_elsewhere(1, "2")
 
 
 @pytest.mark.source_only

@@ -8,7 +8,9 @@ from gimmal.client.pubsub.sequence_check import SequenceCheck
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.plan import Plan
+from tests.sim.mutants.directed import Fixtures, with_fixtures
 from tests.sim.mutants.mutant import Mutant
+from tests.unit.client.pubsub import test_channels
 
 if TYPE_CHECKING:
     from gimmal.node.pubsub.broadcaster import Stream
@@ -76,12 +78,16 @@ def _slow_subscribers(plan: Plan) -> Plan:
     return replace(_subscriber_faults(plan), kinds=(), weights={kinds.CLOG: 1.0}, conditions=conditions)
 
 
+_FIXTURES: Final[Fixtures] = {"wire": lambda _: test_channels.two_nodes()}
 _UNREPORTED_LOSS: Final = ("missing messages are reported as a gap", "loss of the last message is reported")
 
 CHANNELS: Final = (
     Mutant(
         "leader without a lease confirms subscriptions",
         ((Broadcaster, "tick", _without_lease),),
+        test=with_fixtures(
+            test_channels.test_a_leader_without_a_lease_does_not_confirm_subscriptions, fixtures=_FIXTURES
+        ),
         detected_by=("only the current leader confirms subscriptions",),
         workload=_subscriber_faults,
         has_recovery=False,
@@ -89,12 +95,16 @@ CHANNELS: Final = (
     Mutant(
         "last sequence number sent only once",
         ((Broadcaster, "_on_timer", _without_repetition),),
+        test=with_fixtures(
+            test_channels.test_the_loss_of_the_last_message_is_reported_after_a_second, fixtures=_FIXTURES
+        ),
         detected_by=_UNREPORTED_LOSS,
         workload=_slow_subscribers,
     ),
     Mutant(
         "leader change not reported as a gap",
         ((SequenceCheck, "receive", _without_gap),),
+        test=with_fixtures(test_channels.test_a_new_leader_continues_the_channel_with_a_gap, fixtures=_FIXTURES),
         detected_by=(*_UNREPORTED_LOSS, "gaps are exact"),
         workload=_subscriber_faults,
         has_recovery=False,

@@ -25,7 +25,13 @@ from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.recovery.outages import WRITABLE
 from tests.sim.mutants import aimed_faults
+from tests.sim.mutants.directed import with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
+from tests.unit.cluster import test_bootstrap
+from tests.unit.cluster.meta import test_autopilot_leases, test_meta_state
+from tests.unit.cluster.raft import test_raft_safety
+from tests.unit.node.control import test_one_way_links
+from tests.unit.replication import test_leader_state
 
 
 def _without_vote(original: Any) -> Any:
@@ -225,6 +231,7 @@ CLUSTER: Final = (
     Mutant(
         "vote not durable",
         ((journal, "encode_hard_state", _without_vote),),
+        "raft_vote",
         detected_by=("one vote per term", "election safety"),
         workload=_frequent_elections,
         aim=aimed_faults.restart_candidates,
@@ -233,13 +240,14 @@ CLUSTER: Final = (
     Mutant(
         "no log up-to-date check in votes",
         ((Raft, "_is_up_to_date", always(True)),),
+        "raft_vote",
         detected_by=_LOST_COMMITS,
         workload=_diverging_logs,
-        is_quick=True,
     ),
     Mutant(
         "entry of an older term committed by counting replicas",
         ((Leadership, "_may_commit", always(True)),),
+        test=test_raft_safety.test_an_entry_of_an_older_term_does_not_commit_by_its_replica_count,
         detected_by=_LOST_COMMITS,
         workload=_meta_leader_changes,
         aim=aimed_faults.isolate_new_meta_leaders,
@@ -249,18 +257,21 @@ CLUSTER: Final = (
     Mutant(
         "PreVote off under a one-way partition",
         ((Raft, "_needs_pre_vote", always(False)),),
+        "raft_trial",
         detected_by=("leader stability",),
         workload=_one_way_partition,
     ),
     Mutant(
         "incarnation not raised on re-registration",
         ((meta_commands.COMMANDS[meta_commands.REGISTER], "handler", _with_old_incarnation),),
+        test=test_meta_state.test_another_process_is_refused_until_the_first_is_fenced,
         detected_by=("one incarnation per name",),
         workload=_restarts_without_disk,
     ),
     Mutant(
         "bootstrap with fewer nodes than expected",
         ((Bootstrapper, "_has_enough", _with_half_the_nodes),),
+        test=test_bootstrap.test_two_of_three_expected_nodes_do_not_bootstrap,
         detected_by=("one cluster per bootstrap",),
         workload=_bootstrap,
         aim=aimed_faults.split_bootstrap,
@@ -268,6 +279,7 @@ CLUSTER: Final = (
     Mutant(
         "commit without the acks of a replica that is joining the in-sync set",
         ((LeaderState, "_update_required_acks", _without_pending_isr),),
+        "replication_max_isr",
         detected_by=_LOST_WRITES,
         workload=_late_decisions,
         aim=aimed_faults.pause_joining_replicas,
@@ -276,6 +288,7 @@ CLUSTER: Final = (
     Mutant(
         "commit with fewer in-sync replicas than required",
         ((LeaderState, "_update_required_acks", _without_min_in_sync),),
+        "replication_commit_below_least",
         detected_by=_LOST_WRITES,
         workload=_lone_leaders,
         has_recovery=False,
@@ -283,6 +296,13 @@ CLUSTER: Final = (
     Mutant(
         "replica joins the in-sync set without all committed entries",
         ((LeaderState, "may_join", _joins_isr_early),),
+        test=with_fixtures(
+            test_leader_state.test_a_replica_with_all_possibly_committed_entries_may_join_the_isr,
+            match=4,
+            commit=5,
+            epoch_start=3,
+            may_join=False,
+        ),
         detected_by=_LOST_WRITES,
         workload=_late_decisions,
         aim=aimed_faults.pause_joining_replicas,
@@ -291,24 +311,28 @@ CLUSTER: Final = (
     Mutant(
         "replicas stay eligible after they fall behind",
         ((rows, "settled", lambda original: lambda row: row),),
+        "replication_eligible_emptied",
         detected_by=_LOST_WRITES,
         workload=_replica_faults,
     ),
     Mutant(
         "restarted replica stays eligible",
         ((rows, "with_restarted", _unchanged),),
+        "replication_amnesia_eligible",
         detected_by=(*_LOST_WRITES, "recovery"),
         workload=_replica_faults,
     ),
     Mutant(
         "follower accepts entries of another epoch",
         ((Replica, "follows", _of_any_epoch),),
+        "replication_epoch_fence",
         detected_by=(*_LOST_WRITES, "partitions are available", "acknowledged writes last", "commit is final"),
         workload=_replica_faults,
     ),
     Mutant(
         "node fenced before its lease expires",
         ((Fencing, "_may_be_fenced", always(True)),),
+        test=test_autopilot_leases.test_a_failed_leader_is_fenced_when_its_lease_has_expired,
         detected_by=_LEASES,
         workload=_expiring_leases,
         setup=_EARLY_FENCING,
@@ -316,6 +340,9 @@ CLUSTER: Final = (
     Mutant(
         "heartbeats count although their sender gets no replies",
         ((Fencing, "on_heartbeat", _as_if_answered),),
+        test=with_fixtures(
+            test_one_way_links.test_a_node_that_only_sends_is_fenced_until_it_receives_again, role="voter"
+        ),
         detected_by=(WRITABLE,),
         workload=_timed_outage,
     ),

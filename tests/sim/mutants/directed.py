@@ -22,16 +22,19 @@ _OF_TRANSACTIONS: Final[Fixtures] = {
 }
 
 
-def of_test(
-    name: str,
-    change: Change,
+def of_test(name: str, change: Change, test: Callable[..., None], **options: Any) -> Mutant:
+    """Return a mutant that only `test` detects. The options are those of `with_fixtures`."""
+    return Mutant(name, (change,), test=with_fixtures(test, **options))
+
+
+def with_fixtures(
     test: Callable[..., None],
     *,
     fixtures: Fixtures = _OF_TRANSACTIONS,
     fails_with: tuple[type[Exception], ...] = (),
     **parameters: object,
-) -> Mutant:
-    """Return a mutant that `test` detects: by an assertion, an error of gimmal, or one of `fails_with`.
+) -> Callable[[], None]:
+    """Return a function that runs a test outside of pytest. The errors in `fails_with` count as its failure.
 
     The test gets `parameters`, and those of `fixtures` and `monkeypatch` that it names.
     """
@@ -47,10 +50,9 @@ def of_test(
         with pytest.MonkeyPatch.context() as patch:
             values["monkeypatch"] = patch
             arguments = {wanted: fixture(wanted) for wanted in signature(test).parameters}
-            failures: tuple[type[BaseException], ...] = pytest.fail.Exception, *fails_with
             try:
                 test(**arguments)
-            except failures as failure:
-                raise AssertionError(name) from failure
+            except fails_with as failure:
+                raise AssertionError(test.__name__) from failure
 
-    return Mutant(name, (change,), test=run)
+    return run

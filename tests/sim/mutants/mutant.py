@@ -24,9 +24,7 @@ class Mutant:
     detected_by: tuple[str, ...] = ()
     """The checks that must detect it. By default, any check of safety counts."""
     test: Callable[[], None] | None = None
-    """A directed test that fails without the rule. A mutant with such a test needs no schedule."""
-    is_quick: bool = False
-    """Whether `make test` runs its schedule. `make test-all` runs those of all mutants."""
+    """A directed test that fails without the rule."""
 
     # Only the cluster simulator reads the following fields.
     workload: Callable[[Plan], Plan] | None = None
@@ -39,9 +37,9 @@ class Mutant:
     """Whether the cluster also has to recover. If not, only the phase with faults runs, which takes less time."""
 
     @property
-    def needs_schedule(self) -> bool:
-        """Whether a schedule has to detect the mutant."""
-        return not self.is_rare and self.test is None
+    def is_simulated(self) -> bool:
+        """Whether schedules can detect the mutant. With a directed test, that is expected only if it has a workload."""
+        return not self.is_rare and (self.test is None or self.workload is not None)
 
     def is_detected_by(self, check: str) -> bool:
         return check in self.detected_by if self.detected_by else check not in ("", RECOVERY)

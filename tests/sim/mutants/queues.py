@@ -18,9 +18,10 @@ from tests.harness.cluster.replicated_queue import ReplicatedQueue
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster import queue_workload
 from tests.sim.cluster.plan import Plan
-from tests.sim.mutants.directed import of_test
+from tests.sim.mutants.directed import of_test, with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.client.queues import test_consumer as consumer
+from tests.unit.client.queues import test_queue_flows
 from tests.unit.node.queues import test_lost_before_failover as failover
 from tests.unit.node.queues import test_queue_dispatcher as dispatcher
 
@@ -97,6 +98,7 @@ QUEUES: Final = (
     Mutant(
         "ack with a stale token accepted",
         ((Group, "ack", _without_fencing),),
+        "queues_lease",
         detected_by=_LEDGER,
         workload=_consumer_faults,
         setup=(_MOSTLY_LATE,),
@@ -104,12 +106,14 @@ QUEUES: Final = (
     Mutant(
         "deliveries forgotten when the leader changes",
         ((Engine, "apply", _without_memory),),
+        "queues_failover",
         detected_by=("deliveries are exclusive",),
         workload=_consumer_faults,
     ),
     Mutant(
         "retried produce executed twice",
         ((Sessions, "apply", _without_dedup),),
+        test=with_fixtures(test_queue_flows.test_a_produce_whose_reply_is_lost_is_applied_once),
         detected_by=_LEDGER,
         workload=_consumer_faults,
     ),

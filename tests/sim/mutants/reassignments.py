@@ -80,19 +80,16 @@ REASSIGNMENTS: Final = (
         "reassignment completed without a quorum",
         ((rows, "_may_complete", _completes_with(lambda row, count: count > 0)),),
         "replication_move_quorum",
-        is_quick=True,
     ),
     Mutant(
         "reassignment completed with fewer in-sync replicas",
         ((rows, "_may_complete", _completes_with(_least_of_target)),),
         "replication_move_fewer",
-        is_quick=True,
     ),
     Mutant(
         "reassignment removes the leader",
         ((rows, "_may_complete", _whoever_leads),),
         "replication_move",
-        is_quick=True,
     ),
     Mutant(
         "replica returns in the same epoch",
@@ -104,7 +101,6 @@ REASSIGNMENTS: Final = (
         "replica deleted before it is replaced",
         ((node, "partition_states", _dropped_early), (replica_group_with_meta, "partition_states", _dropped_early)),
         "replication_move",
-        is_quick=True,
     ),
     Mutant(
         "needed replica dropped",

@@ -14,8 +14,12 @@ from gimmal.replication.replica_manager import ReplicaManager
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.plan import Machine, Plan, with_rare_faults
+from tests.sim.mutants.directed import with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
 from tests.sim.violation import RECOVERY
+from tests.unit.node.control import test_new_addresses, test_second_cluster
+from tests.unit.node.storage import test_salvage
+from tests.unit.replication import test_broken_links, test_divergence
 
 
 def _only(kind: str, *, nodes: int = 3) -> Callable[[Plan], Plan]:
@@ -52,36 +56,44 @@ RECOVERY_RULES: Final = (
     Mutant(
         "backup from the shortest replica",
         ((salvage, "_best", _shortest),),
+        test=test_salvage.test_uncommitted_entries_count_because_followers_learn_of_a_commit_late,
         detected_by=("the way out returns all writes", "a backup names what it lacks"),
         workload=_with_lagging_replicas,
     ),
     Mutant(
         "diverged logs not detected",
         ((replica_manager, "has_diverged", always(False)),),
+        test=with_fixtures(
+            test_divergence.test_entries_of_a_forgotten_epoch_are_kept_although_their_commit_is_not_known, elections=2
+        ),
         detected_by=("a loss is reported", "the way out returns all writes", "no error in a node"),
         workload=_only(kinds.OLD_VOTER),
     ),
     Mutant(
         "voters not sought through the seeds",
         ((VoterSearch, "drain", lambda original: lambda search: original(search)[:0]),),
+        test=with_fixtures(test_new_addresses.test_a_cluster_serves_at_new_addresses, case="all"),
         detected_by=(RECOVERY,),
         workload=_only(kinds.NEW_ADDRESS),
     ),
     Mutant(
         "second cluster continues after an invitation",
         ((NodeLifecycle, "_is_alone", always(False)),),
+        test=test_second_cluster.test_a_second_cluster_stops_at_a_late_invitation_and_does_not_serve_after_a_restart,
         detected_by=("one cluster, never two",),
         workload=_only(kinds.LONE_FIRST),
     ),
     Mutant(
         "cut-off leader keeps its partitions",
         ((CutOffLeaders, "take", always([])),),
+        test=test_broken_links.test_a_leader_that_reaches_only_the_meta_group_transfers_its_partitions_for_good,
         detected_by=("partitions survive broken links",),
         workload=_only(kinds.BROKEN_LINKS, nodes=5),
     ),
     Mutant(
         "overdue follower joins in-sync sets",
         ((ReplicaManager, "_expand_isr", _without_overdue),),
+        test=test_broken_links.test_a_silent_follower_stays_out_of_the_isr_of_an_idle_partition_until_it_replies,
         detected_by=("the table comes to rest",),
         workload=_only(kinds.BROKEN_LINKS),
     ),

@@ -293,19 +293,16 @@ REPLICATION: Final = (
         "commit below minISR",
         ((LeaderState, "_update_required_acks", _count_below_least),),
         "replication_commit_below_least",
-        is_quick=True,
     ),
     Mutant(
         "restarted replica kept in the ELR",
         _reborn_in("eligible"),
         "replication_amnesia_eligible",
-        is_quick=True,
     ),
     Mutant(
         "restarted replica kept in the ISR",
         _reborn_in("in_sync"),
         "replication_amnesia",
-        is_quick=True,
     ),
     Mutant(
         "read before the no-op has committed",
@@ -329,13 +326,11 @@ REPLICATION: Final = (
         "ELR never emptied",
         ((rows, "settled", _never_emptied),),
         "replication_eligible_emptied",
-        is_quick=True,
     ),
     Mutant(
         "no epoch fence on append",
         ((Replica, "follows", _follows_any_epoch),),
         "replication_epoch_fence",
-        is_quick=True,
     ),
     Mutant(
         "read without a lease not confirmed",
@@ -425,7 +420,12 @@ MISSING_ONCE: Final = (
         ((FollowerHandler, "_align", _chunks_lost_by_a_guess),),
         test=catch_up.test_a_late_alignment_append_does_not_restart_a_snapshot,
     ),
-    Mutant("lagging follower sends no reply", ((Replica, "align", _aligned_is_enough),), detected_by=(RECOVERY,)),
+    Mutant(
+        "lagging follower sends no reply",
+        ((Replica, "align", _aligned_is_enough),),
+        test=catch_up.test_a_follower_that_is_unfenced_while_it_catches_up_is_aligned_again,
+        detected_by=(RECOVERY,),
+    ),
     Mutant(
         "abandoned snapshot retried one turn later",
         ((SnapshotSender, "messages", _ended_when_sent), (SnapshotSender, "_cancel_useless", always(None))),

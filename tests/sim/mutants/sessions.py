@@ -117,7 +117,6 @@ SESSIONS: Final = (
         "deduplication only at receipt",
         (_NO_DEDUP, (request_hooks, "known_reply", _window_asked)),
         "replication_retry",
-        is_quick=True,
     ),
     Mutant(
         "deduplication only in the leader's memory",
@@ -128,7 +127,6 @@ SESSIONS: Final = (
         "snapshot without session replies",
         ((Engine, "freeze", _without_windows),),
         "replication_retry_after_snapshot",
-        is_quick=True,
     ),
     Mutant(
         "floor not enforced",

@@ -14,6 +14,7 @@ from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.plan import Machine, Plan, with_clock_faults
 from tests.sim.cluster.timing.time_checks import AGREED, NOT_EARLY
+from tests.sim.mutants.directed import with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.node import test_cluster_clock as clock_tests
 from tests.unit.node.queues import test_dates as date_tests
@@ -60,18 +61,23 @@ TIMES: Final = (
     Mutant(
         "first time from the leader's wall clock",
         ((ClusterClock, "_majority_dates", _own_clock), (ClusterClock, "_waits_for_more", always(False))),
+        test=clock_tests.test_the_first_time_is_the_median_of_all_wall_clocks,
         detected_by=(NOT_EARLY,),
         workload=_only(kinds.WRONG_CLOCK),
     ),
     Mutant(
         "paused clock does not catch up",
         ((ClusterClock, "_catch_up", always(None)),),
+        test=with_fixtures(clock_tests.test_clocks_that_have_stood_still_catch_up_at_once, paused=("n1",)),
         detected_by=(AGREED,),
         workload=_only(kinds.STOPPED_CLOCK),
     ),
     Mutant(
         "date does not follow the wall clocks",
         ((ClusterClock, "_keep_date", always(None)),),
+        test=with_fixtures(
+            clock_tests.test_the_date_follows_most_wall_clocks_and_the_time_does_not, step_ms=-172_800_000
+        ),
         detected_by=(AGREED,),
         workload=_only(kinds.STEPPED_CLOCKS),
     ),

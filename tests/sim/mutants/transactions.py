@@ -1,6 +1,7 @@
-"""Mutants of transactions. Schedules detect those that break safety; a directed test detects each of the others."""
+"""Mutants of transactions. A directed test detects each, and schedules also detect those that break safety."""
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 from typing import Any, Final
@@ -38,7 +39,7 @@ from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.transactions.workload import ATOMIC, IN_PLACE, SERIALIZABLE, UNLOCKED
-from tests.sim.mutants.directed import of_test
+from tests.sim.mutants.directed import of_test, with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.node.transactions import test_commit_order as order
 from tests.unit.node.transactions import test_draining as draining
@@ -48,6 +49,7 @@ from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_protocol as protocol
 from tests.unit.security import test_access as access
 from tests.unit.store import test_stamps as stamps
+from tests.unit.store import test_transactions
 
 _SAFETY: Final = (ATOMIC, SERIALIZABLE)
 _SKEW_MS: Final = 3_000
@@ -181,9 +183,9 @@ def _prepares_first(original: Any) -> Any:
     return next_queue
 
 
-def _of_schedules(name: str, change: Change, checks: tuple[str, ...] = _SAFETY) -> Mutant:
+def _of_schedules(name: str, change: Change, checks: tuple[str, ...] = _SAFETY, *, test: Callable[[], None]) -> Mutant:
     setup = _Skew().changes
-    return Mutant(name, (change,), detected_by=checks, workload=_transaction_faults, setup=setup)
+    return Mutant(name, (change,), test=test, detected_by=checks, workload=_transaction_faults, setup=setup)
 
 
 def _taking_any_result_for_a_vote(original: Any) -> Any:
@@ -220,16 +222,49 @@ def _with_any_steps(original: Any) -> Any:
 
 
 TRANSACTIONS: Final = (
-    _of_schedules("COMMIT ignores the deadline", (commands, "may_commit", always(True))),
-    _of_schedules("RESOLVE ignores the deadline", (commands, "may_abort", always(True))),
-    _of_schedules("deadline of the latest PREPARE", (commit, "deadline_of", _latest_deadline)),
     _of_schedules(
-        "FORGET without the log", (Coordinator, "on_command", _forgetting_at_once), (*_SAFETY, UNLOCKED, IN_PLACE)
+        "COMMIT ignores the deadline",
+        (commands, "may_commit", always(True)),
+        test=with_fixtures(protocol.test_a_commit_after_the_deadline_fails_and_a_later_attempt_has_more_time),
     ),
-    _of_schedules("ABORT without the log", (Coordinator, "on_command", _aborting_from_the_state)),
-    _of_schedules("reads ignore locks", (LockWaits, "delays_read", always(False))),
-    _of_schedules("new leader forgets transactions", (Coordinator, "on_led", always(None)), (UNLOCKED,)),
-    _of_schedules("COMMIT waits for no participant", (Coordinator, "delays_reply", always(False)), (IN_PLACE,)),
+    _of_schedules(
+        "RESOLVE ignores the deadline",
+        (commands, "may_abort", always(True)),
+        test=with_fixtures(test_transactions.test_at_each_time_either_commit_or_resolve_decides, late_ms=-1),
+    ),
+    _of_schedules(
+        "deadline of the latest PREPARE",
+        (commit, "deadline_of", _latest_deadline),
+        test=protocol.test_two_slow_transactions_on_ten_keys_both_commit,
+    ),
+    _of_schedules(
+        "FORGET without the log",
+        (Coordinator, "on_command", _forgetting_at_once),
+        (*_SAFETY, UNLOCKED, IN_PLACE),
+        test=with_fixtures(protocol.test_a_participant_has_finished_only_when_its_finish_has_committed),
+    ),
+    _of_schedules(
+        "ABORT without the log",
+        (Coordinator, "on_command", _aborting_from_the_state),
+        test=with_fixtures(protocol.test_a_commit_that_is_logged_in_time_and_commits_late_is_not_aborted),
+    ),
+    _of_schedules(
+        "reads ignore locks",
+        (LockWaits, "delays_read", always(False)),
+        test=with_fixtures(protocol.test_the_keys_of_a_lost_client_are_unchanged_and_free_within_3_s),
+    ),
+    _of_schedules(
+        "new leader forgets transactions",
+        (Coordinator, "on_led", always(None)),
+        (UNLOCKED,),
+        test=with_fixtures(protocol.test_a_new_leader_frees_the_keys_of_a_lost_client),
+    ),
+    _of_schedules(
+        "COMMIT waits for no participant",
+        (Coordinator, "delays_reply", always(False)),
+        (IN_PLACE,),
+        test=with_fixtures(protocol.test_keys_and_messages_are_in_place_when_the_commit_returns),
+    ),
     of_test(
         "abort after an error of COMMIT",
         (commit, "has_aborted", _aborting_on_errors),

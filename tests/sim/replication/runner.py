@@ -1,7 +1,6 @@
-"""Schedules of the replication simulator, and the seeds that have found defects."""
+"""Schedules of the replication simulator."""
 
 from collections import Counter
-from pathlib import Path
 from typing import Final
 
 from gimmal.replication import append_pipeline, disk_stream, replica, replica_manager, snapshot_transfer
@@ -13,8 +12,6 @@ from tests.sim.replication.recovery import recover
 from tests.sim.replication.trace import Trace
 from tests.sim.replication.world import World
 from tests.sim.schedules import Schedules
-
-FOUND_SEEDS: Final = Path(__file__).with_name("found_seeds.txt")
 
 
 def _sizes(plan: Plan) -> tuple[Change, ...]:

@@ -5,10 +5,9 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.sim.mutants.registry import MUTANTS
-from tests.sim.mutants.search import search
-from tests.sim.replication.runner import FOUND_SEEDS, SCHEDULES
-from tests.sim.schedules import Outcome, read_seeds
+from gimmal.replication.replica_manager import ReplicaManager
+from tests.sim.replication.runner import SCHEDULES
+from tests.sim.schedules import Outcome
 from tests.slow import slow_after
 
 FEW, MANY = 100, 500
@@ -21,7 +20,7 @@ MUST_HAPPEN = (
 )
 
 
-@pytest.mark.parametrize("seed", [*read_seeds(FOUND_SEEDS), *slow_after(30, range(1, FEW + 1))])
+@pytest.mark.parametrize("seed", slow_after(30, range(1, FEW + 1)))
 def test_a_schedule_holds(seed: int) -> None:
     outcome = SCHEDULES.run_one(seed)
     assert not outcome.check, SCHEDULES.report(outcome)
@@ -44,13 +43,10 @@ def test_a_seed_gives_the_same_trace_for_any_hash_seed() -> None:
 
 @pytest.mark.source_only
 def test_a_report_has_the_command_that_replays_the_schedule() -> None:
-    rule = "deduplication only at receipt"
-    mutant = MUTANTS[rule]
-    detected = search(mutant).detection
-    assert detected is not None
-    text = SCHEDULES.report(detected, mutant.changes, rule)
-    assert detected.violation in text
-    assert f"python -m tests.sim.replication --seed {detected.seed} --without {rule!r}" in text
+    changes = ((ReplicaManager, "drain", lambda _: lambda *_: 1 / 0),)
+    text = SCHEDULES.report(SCHEDULES.run_one(1, changes), changes, "a rule")
+    assert "seed 1 violates no error in a node" in text
+    assert "python -m tests.sim.replication --seed 1 --without 'a rule'" in text
 
 
 def test_a_report_says_that_a_violation_is_not_deterministic() -> None:

@@ -7,7 +7,6 @@ import pytest
 from tests.sim.cluster.leases.read_checks import CHECK
 from tests.sim.cluster.leases.runner import SCHEDULES
 from tests.sim.mutants.registry import MUTANTS
-from tests.sim.mutants.search import search
 from tests.slow import slow_after
 
 FEW, MANY = 20, 200
@@ -36,11 +35,6 @@ def test_a_seed_gives_the_same_trace_for_any_hash_seed() -> None:
 
 
 @pytest.mark.slow
-def test_a_report_has_the_command_that_replays_the_schedule() -> None:
-    rule = "fencing without waiting for the lease"
-    detected = search(MUTANTS[rule]).detection
-    assert detected is not None
-    text = SCHEDULES.report(detected, MUTANTS[rule].changes, rule)
-    assert CHECK in text
-    assert f"python -m tests.sim.cluster.leases --seed {detected.seed} --without {rule!r}" in text
-    assert "python -m tests.sim.cluster.leases --seed 9" in SCHEDULES.report(SCHEDULES.run_one(9))
+def test_schedules_detect_a_stale_read() -> None:
+    changes = MUTANTS["fencing without waiting for the lease"].changes
+    assert any(SCHEDULES.run_one(seed, changes).check == CHECK for seed in range(1, MANY + 1))

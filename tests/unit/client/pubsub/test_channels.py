@@ -17,7 +17,11 @@ NEWS = b"news"
 
 @pytest.fixture
 def wire() -> Wire:
-    """Two nodes; the first leads all partitions."""
+    return two_nodes()
+
+
+def two_nodes() -> Wire:
+    """Return two nodes; the first leads all partitions."""
     wire = Wire(table_of("a", "b"))
     for partition in range(4):
         wire.node("a").broadcaster.lead(partition, 1)

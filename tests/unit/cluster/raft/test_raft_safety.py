@@ -9,7 +9,6 @@ from collections.abc import Sequence
 import pytest
 
 from gimmal.cluster.raft import Committed, Configuration, Entry, Event, Raft, RaftParameters, SteppedDown
-from gimmal.cluster.raft.leadership import Leadership
 from gimmal.wire.peer_messages import AppendEntries
 from tests.harness.raft.raft_group import Group, Packet, Voter
 
@@ -70,10 +69,8 @@ def an_old_entry_on_a_majority() -> Witness:
     return group
 
 
-def test_an_entry_of_an_older_term_does_not_commit_by_its_replica_count(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_entry_of_an_older_term_does_not_commit_by_its_replica_count() -> None:
     assert [entry.term for entry in an_old_entry_on_a_majority().decided(2)] == [3]
-    monkeypatch.setattr(Leadership, "_may_commit", lambda self, index: True)
-    assert sorted(entry.term for entry in an_old_entry_on_a_majority().decided(2)) == [2, 3]
 
 
 def two_concurrent_configuration_changes() -> tuple[Witness, bool]:
