@@ -2,27 +2,32 @@
 
 A fault that is never injected, or a call that is never made, fails no check. So a test runs schedules until their
 counters have shown each event. It chooses them by their plans, because a plan costs far less than its schedule.
+Faults that seldom strike beside others get short schedules of their own. `test_loss.py` produces the events
+that need several rare faults at once.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from random import Random
 from typing import Final
 
 from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANTING, LEASE_EXPIRED
 from gimmal.version import FEATURE_LEVEL, FIRST_LEVEL
 from gimmal.wire.commands import COMMANDS
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.node_subject import start_node
 from tests.sim.cluster.runner import SCHEDULES
+from tests.sim.cluster.simulation import Simulation
 from tests.sim.seed_cache import cache_seeds, cached_seeds
 
-_SEARCH: Final = "all events"
+_SEARCH: Final = "common events"
 _SEARCH_SCHEDULES: Final = 200
 """Several times what a search usually needs, so that it does not fail by chance."""
-_CANDIDATES: Final = range(1, 3_001)
+_CANDIDATES: Final = range(1, 1_001)
 
 _ANY, _QUEUES, _CHANNELS, _TRANSACTIONS = "any", "queues", "channels", "transactions"
-_HALF_HEAL, _MAY_LOSE, _DAMAGED_LOGS = "half heal", "may lose", "damaged logs"
-_SINGLE_REPLICAS, _WORK_SET, _LISTS = "single replicas", "work set", "lists"
+_HALF_HEAL, _MAY_LOSE, _WORK_SET, _LISTS = "half heal", "may lose", "work set", "lists"
 
 _EVENTS_BY_FEATURE: Final = {
     _ANY: (
@@ -64,8 +69,6 @@ _EVENTS_BY_FEATURE: Final = {
     kinds.FULL_NODES: ("transactions_without_memory",),
     _HALF_HEAL: ("half_heals",),
     _MAY_LOSE: ("partitions_lost",),
-    _DAMAGED_LOGS: ("logs_flipped", "logs_cut", "logs_older", "logs_deleted", "losses_accepted"),
-    _SINGLE_REPLICAS: ("partitions_awaited",),
     kinds.LOSS: ("messages_lost",),
     kinds.DUPLICATION: ("messages_duplicated",),
     kinds.REORDER: ("messages_reordered",),
@@ -92,7 +95,7 @@ _EVENTS_BY_FEATURE: Final = {
     kinds.NEW_ADDRESS: ("some_addresses_changed", "all_addresses_changed"),
     kinds.DAMAGE: (
         *("journals_flipped", "journals_cut", "journals_older", "directories_older", "directories_emptied"),
-        "damaged_journals_refused",
+        *("damaged_journals_refused", "logs_flipped", "logs_cut", "logs_older", "logs_deleted"),
     ),
     kinds.LONE_FIRST: ("first_nodes_emptied", "second_clusters_stopped"),
     kinds.DISKS_LOST: (f"disasters_{kinds.DISKS_LOST}", "ways_out"),
@@ -101,15 +104,49 @@ _EVENTS_BY_FEATURE: Final = {
 }
 """The events, by the feature of a plan that makes them likely. A search prefers the plans that it needs."""
 
-MUST_HAPPEN: Final = frozenset(event for events in _EVENTS_BY_FEATURE.values() for event in events)
+_CLOCK_FAULTS: Final = kinds.WRONG_CLOCK, kinds.STEPPED_CLOCKS, kinds.STOPPED_CLOCK
+RARE_FAULTS: Final = (kinds.DAMAGE, kinds.OUTAGE, kinds.NEW_ADDRESS, kinds.LONE_FIRST, *kinds.DISASTERS, *_CLOCK_FAULTS)
+"""Faults that wait for a healthy cluster, or strike once in one of several ways. A search would take minutes."""
+
+_COMMON_EVENTS: Final = frozenset(
+    event for feature, events in _EVENTS_BY_FEATURE.items() if feature not in RARE_FAULTS for event in events
+)
+
+
+def cover_rare_fault(kind: str) -> None:
+    """Run short schedules with only one kind of fault, until they have produced its events.
+
+    Raises:
+        AssertionError: no plan draws this fault, or the search has ended with missing events.
+        Violation: a check failed.
+    """
+    assert any(kind in kinds.draw_plan(seed).kinds for seed in _CANDIDATES), f"no plan has {kind}"
+    missing, useful = set(_EVENTS_BY_FEATURE[kind]), []
+    for seed in dict.fromkeys([*cached_seeds(kind), *range(1, _SEARCH_SCHEDULES + 1)]):
+        found = missing.intersection(+Simulation(_plan_with_only(kind, seed), start_node).run())
+        if found:
+            useful.append(seed)
+            missing -= found
+        if not missing:
+            break
+    assert not missing, f"never occurred: {', '.join(sorted(missing))}"
+    cache_seeds(kind, useful)
+
+
+def _plan_with_only(kind: str, seed: int) -> kinds.Plan:
+    heal_at = 5.0 if kind == kinds.OUTAGE else 22.0  # an outage comes after the healing
+    plan = replace(kinds.short_plan(seed), kinds=(), weights={}, heal_at=heal_at)
+    if kind in _CLOCK_FAULTS:
+        return kinds.with_clock_faults(plan, [kind])
+    return kinds.with_rare_faults(plan, [kind], Random(seed))
 
 
 def missing_events(counts: Iterable[Counter[str]]) -> frozenset[str]:
-    """Return the events that none of some schedules has produced."""
-    return MUST_HAPPEN.difference(+sum(counts, Counter[str]()))
+    """Return the common events that none of some schedules has produced."""
+    return _COMMON_EVENTS.difference(+sum(counts, Counter[str]()))
 
 
-def cover_events() -> dict[int, Counter[str]]:
+def cover_common_events() -> dict[int, Counter[str]]:
     """Run the cached seeds, and then others while events are missing. Return the counters of each schedule.
 
     Raises:
@@ -160,14 +197,11 @@ def _likely_events(plan: kinds.Plan) -> frozenset[str]:
         kinds.EARLIER_LEVEL: kinds.EARLIER_LEVEL in plan.kinds and kinds.BACKUPS in plan.kinds,
         _HALF_HEAL: plan.half_heal_s > 0,
         _MAY_LOSE: plan.may_lose and kinds.CRASH in plan.kinds,
-        _SINGLE_REPLICAS: kinds.IMPOSTOR in plan.kinds and kinds.grows_from_one_disk(plan) and not plan.may_lose,
-        _DAMAGED_LOGS: kinds.DAMAGE in plan.kinds and all(machine.stores_replicas for machine in plan.machines),
     }
     if len(plan.machines) == kinds.NODES_MIN:  # no other node could take the replicas
         has_feature |= dict.fromkeys((kinds.DRAIN, kinds.LOSE), False)
     if any(kind in plan.kinds for kind in kinds.DISASTERS):  # the schedule ends early
-        late = _HALF_HEAL, kinds.BROKEN_LINKS, kinds.OUTAGE, kinds.DAMAGE, _DAMAGED_LOGS
-        has_feature |= dict.fromkeys(late, False)
+        has_feature |= dict.fromkeys((_HALF_HEAL, kinds.BROKEN_LINKS), False)
     return frozenset(event for name, events in _EVENTS_BY_FEATURE.items() if has_feature.get(name) for event in events)
 
 

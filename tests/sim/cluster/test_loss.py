@@ -84,9 +84,30 @@ def test_single_replicas_return_although_another_disk_was_damaged_meanwhile() ->
     seeds = (kinds.address_of("n1"),)
     plan = replace(_calm(0), kinds=(kinds.IMPOSTOR, kinds.DAMAGE), machines=machines, seeds=seeds, batches=60)
     # A change of the product changes which seeds have the case.
-    schedules = (Simulation(replace(plan, seed=seed), start_node).run() for seed in range(1, 11))
+    schedules = (Simulation(replace(plan, seed=seed), start_node).run() for seed in range(1, 101))
     counts = next(one for one in schedules if one["damages_while_awaited"])
     assert not counts["partitions_lost"]
+
+
+@pytest.mark.slow
+def test_the_operator_accepts_the_loss_if_all_logs_are_damaged() -> None:
+    def run(seed: int) -> Counter[str]:
+        plan = replace(_calm(seed), batches=30, may_lose=True, heal_at=8.0, ends_at=8.0)
+        machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in plan.machines)
+        simulation = Simulation(replace(plan, machines=machines), start_node)
+
+        def damage_all() -> None:
+            for host in simulation.world.hosts:
+                simulation.world.kill(host)
+                assert host.stored_log is not None
+                host.stored_log.segments.flip_bit()
+                simulation.budget.damaged = host
+                simulation.faults.restart_later(host)
+
+        simulation.world.plan(6.0, damage_all)
+        return simulation.run()
+
+    assert any(run(seed)["losses_accepted"] for seed in range(1, 101))
 
 
 def test_the_budget_keeps_a_replica_of_an_in_sync_set_that_is_not_decided_yet() -> None:

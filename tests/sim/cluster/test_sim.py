@@ -6,7 +6,7 @@ import pytest
 
 from gimmal.node.core import NodeCore
 from tests.sim.cluster import world
-from tests.sim.cluster.events import cover_events
+from tests.sim.cluster.events import RARE_FAULTS, cover_common_events, cover_rare_fault
 from tests.sim.cluster.node_subject import start_node
 from tests.sim.cluster.plan import short_plan
 from tests.sim.cluster.runner import SCHEDULES
@@ -20,9 +20,16 @@ def test_a_short_schedule_holds() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_a_few_schedules_hold_and_produce_all_events() -> None:
-    for seed, counts in cover_events().items():
+def test_a_few_schedules_hold_and_produce_all_common_events() -> None:
+    for seed, counts in cover_common_events().items():
         assert counts["batches"] >= 300 or counts["schedules_with_disasters"], f"the clients of seed {seed} stop early"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("kind", RARE_FAULTS)
+def test_a_rare_fault_produces_its_events(kind: str) -> None:
+    cover_rare_fault(kind)
 
 
 @pytest.mark.slow
