@@ -54,7 +54,6 @@ class Group(NamedTuple):
 GROUPS: Final = (
     Group(RULES, RULES, ("test_tidy.py", "test_architecture.py", "test_unasync.py", "test_tiers.py")),
     Group(PURE, SLOW, ("unit", "transcripts", "sim", "fuzz", "test_compiled.py")),
-    Group(PURE, ON_REQUEST, ("sim/mutants",)),
     Group(SLOW, SLOW, ("test_type_checkers.py",)),
     # These pass on a machine of any speed. They compare no durations, and use single nodes, which have no failover.
     # The only exception is the first, which waits for its failover as long as that takes.
