@@ -105,7 +105,11 @@ _EVENTS_BY_FEATURE: Final = {
 """The events, by the feature of a plan that makes them likely. A search prefers the plans that it needs."""
 
 _CLOCK_FAULTS: Final = kinds.WRONG_CLOCK, kinds.STEPPED_CLOCKS, kinds.STOPPED_CLOCK
-RARE_FAULTS: Final = (kinds.DAMAGE, kinds.OUTAGE, kinds.NEW_ADDRESS, kinds.LONE_FIRST, *kinds.DISASTERS, *_CLOCK_FAULTS)
+RARE_FAULTS: Final = (
+    *(kinds.CRASH_IN_WRITE, kinds.DAMAGE, kinds.OUTAGE, kinds.NEW_ADDRESS, kinds.LONE_FIRST),
+    *kinds.DISASTERS,
+    *_CLOCK_FAULTS,
+)
 """Faults that wait for a healthy cluster, or strike once in one of several ways. A search would take minutes."""
 
 _COMMON_EVENTS: Final = frozenset(
@@ -136,6 +140,8 @@ def cover_rare_fault(kind: str) -> None:
 def _plan_with_only(kind: str, seed: int) -> kinds.Plan:
     heal_at = 5.0 if kind == kinds.OUTAGE else 22.0  # an outage comes after the healing
     plan = replace(kinds.short_plan(seed), kinds=(), weights={}, heal_at=heal_at)
+    if kind == kinds.CRASH_IN_WRITE:  # other crashes make the voters write their journals
+        return replace(plan, kinds=(kind, kinds.CRASH), weights={kind: 3.0, kinds.CRASH: 1.0}, fault_every_s=0.7)
     if kind in _CLOCK_FAULTS:
         return kinds.with_clock_faults(plan, [kind])
     return kinds.with_rare_faults(plan, [kind], Random(seed))
