@@ -21,7 +21,7 @@ from tests.integration.faults.transfers import TIMEOUT_S, TOTAL, Transfers, chec
 
 NODES = 3
 PARTITIONS = 32
-BACKUPS = 10
+BACKUPS = 5
 _RECOVERY_S = 60.0
 _REPORT_EVERY_S = 60.0
 
