@@ -11,7 +11,7 @@ import pytest
 from gimmal.client.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.integration.cluster.test_replicas import has_all_in_sync
-from tests.integration.faults.test_soak import resident_mib
+from tests.integration.storage.resident_memory import resident_mib
 from tests.integration.waiting import wait_until
 
 VALUE = bytes(100)
@@ -81,7 +81,7 @@ def test_overwritten_data_takes_a_limited_part_of_the_disk(report: Callable[[str
             client.set(f"key:{number % keys}", value)
             if number % 100 == 0:
                 sizes.append(int(ask_status(cluster.addresses["n1"], 60.0)["disk_bytes"]))
-                resident.append(round(resident_mib(cluster.pids["n1"])))
+                resident.append(resident_mib(cluster, "n1"))
     rewrites = [at for at in range(1, len(sizes)) if sizes[at] < sizes[at - 1]]
     assert rewrites
     before_mib = max(resident[: rewrites[0] - 10])

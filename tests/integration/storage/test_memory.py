@@ -11,8 +11,8 @@ import pytest
 from gimmal.client.admin.requests import ask_status
 from gimmal.errors import OutOfMemory
 from gimmal.testing import LocalCluster
-from tests.integration.cluster.test_catching_up import resident_mib
 from tests.integration.cluster.test_replicas import has_all_in_sync
+from tests.integration.storage.resident_memory import resident_mib
 from tests.integration.waiting import wait_until
 
 MAX_MEMORY_MIB = 256
