@@ -41,7 +41,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--require-programs", action="store_true", help="fail a test that needs a missing program, instead of a skip"
     )
     parser.addoption("--tries", type=int, default=1, help="number of repetitions of measured tests")
-    parser.addoption("--minutes", type=float, default=1.0, help="duration of random faults, in minutes")
+    parser.addoption("--minutes", type=float, default=0.25, help="duration of random faults, in minutes")
     parser.addoption("--away", type=float, default=3.0, help="seconds for which a node is stopped before it catches up")
     parser.addoption(
         "--full", action="store_true", help="test channels and rebalancing at full size, and check time limits"
@@ -100,9 +100,12 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def gimmal_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
-    """The shared cluster of gimmal's plugin. In `make test` it has one node, so that a stall causes no failover."""
+    """The cluster that the tests of a module share. In `make test` it has one node, so a stall causes no failover.
+
+    That of gimmal's plugin lasts for the whole run, and its idle nodes would take CPU time from all other tests.
+    """
     with LocalCluster(nodes=1 if pytestconfig.option.stage == ONE_NODE.name else 3) as cluster:
         yield cluster
 

@@ -36,6 +36,6 @@ def test_ci_runs_the_stage_of_each_test_once(is_slow: bool) -> None:
 
 def test_each_path_of_a_group_exists() -> None:
     for path in GROUP_BY_PATH:
-        file, _, function = path.partition("::")
+        file, _, function = path.partition("[")[0].partition("::")
         assert (ROOT / file).exists()
         assert not function or f"def {function}(" in (ROOT / file).read_text(encoding="utf-8"), path

@@ -31,7 +31,7 @@ RULES: Final = Stage("rules")
 PURE: Final = Stage("pure", 2)
 ONE_NODE: Final = Stage("one-node", 3)
 SLOW: Final = Stage("slow", 2)
-PROCESSES: Final = Stage("processes", 3)  # more workers than cores, because these tests often wait
+PROCESSES: Final = Stage("processes", 4)  # more workers than cores, because these tests often wait
 ALONE: Final = Stage("alone")
 BUILDS: Final = Stage("builds", 2, "loadfile")  # each file builds once, in a fixture
 ON_REQUEST: Final = Stage("on-request")
@@ -77,17 +77,20 @@ GROUPS: Final = (
         ),
     ),
     Group(PROCESSES, PROCESSES, ("integration", "contrib")),
-    # These hold only while the nodes get CPU time. The first has 30 processes of its own, and the second floods a
-    # node. The others check that no node is taken for failed, as a node that stalls would be.
+    # These hold only while the nodes get CPU time. They send a load at a fixed rate, flood a node, count on quick
+    # messages, or check that no node is taken for failed, as a node that stalls would be.
     Group(
         ALONE,
         ALONE,
         (
             "integration/faults/test_queue_faults.py",
+            "integration/faults/test_transaction_faults.py",
             "integration/security/test_connections.py::test_a_stranger_takes_little_memory_and_keeps_no_client_out",
             "integration/channels/test_channels_failover.py::test_a_node_that_stops_and_returns_causes_no_gap",
             "integration/queues/test_queue_retention.py::test_many_retained_messages_fence_no_node_and_are_restored",
             "integration/storage/test_disks.py::test_slow_disks_of_all_nodes_delay_only_writes",
+            "integration/keys/test_memory_limits.py",
+            "test_docs.py::test_the_examples_of_a_page_run[docs/tutorial/demo.md]",
         ),
     ),
     Group(BUILDS, BUILDS, ("docker", "test_packages.py")),
@@ -100,6 +103,7 @@ GROUPS: Final = (
             "integration/faults/test_soak.py",
             "integration/cluster/test_rebalancing.py::test_nodes_fail_at_each_step_of_a_move",
             "integration/storage/test_backup.py::test_many_keys_are_backed_up_under_load",
+            "integration/storage/test_log_size.py",
             "integration/storage/test_restarts.py::test_many_keys_are_loaded",
             "contrib/gateway/test_gateway_packages.py",
             "contrib/test_applications.py",
@@ -117,8 +121,8 @@ GROUP_BY_PATH: Final = {f"tests/{path}": group for group in GROUPS for path in g
 
 def stage_of(test: str, *, is_slow: bool) -> Stage | None:
     """Return the stage of a test, given by its pytest id. The longest path that has it decides; None if none has."""
-    function = test.partition("[")[0]
-    path = function if function in GROUP_BY_PATH else function.partition("::")[0]
+    single = [name for name in (test, test.partition("[")[0]) if name in GROUP_BY_PATH]
+    path = single[0] if single else test.partition("::")[0]
     while path and path not in GROUP_BY_PATH:
         path = path.rpartition("/")[0]
     if not path:

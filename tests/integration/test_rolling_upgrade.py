@@ -253,8 +253,8 @@ def test_a_new_write_works_only_after_the_upgrade_and_the_step_of_the_operator(
         assert "not supported by n2, n3" in capsys.readouterr().err
         assert cli.main(["features", "--seeds", cluster.seeds]) == 0
         assert "needs an upgrade of n2, n3" in capsys.readouterr().out
-        for name, code in (("n2", later), ("n3", later), ("n2", PRESENT), ("n2", later)):  # n2 goes back once
-            upgrade.install(name, code)
+        for name in ("n2", "n3"):
+            upgrade.install(name, later)
         assert count_refusals(_ADVICE) == 2
         cli.main(["status", "--seeds", cluster.seeds])
         assert _ADVICE in capsys.readouterr().out

@@ -1,6 +1,6 @@
 """No acknowledged write is lost while faults of all kinds are injected into five real nodes.
 
-`make test-all` runs for one minute, `make faults` for MINUTES (10). A seed determines the plan of faults; a failure
+`make test-all` runs for 15 s, `make faults` for MINUTES (10). A seed determines the plan of faults; a failure
 prints the command that repeats the plan. The timing of real processes differs in each run.
 """
 

@@ -33,7 +33,6 @@ from tests.integration.faults.worker_processes import WorkerProcesses
 REDELIVERED_WITHIN_S = 6.0
 DELIVERS_WITHIN_S = 3.0
 DRAINED_WITHIN_S = 90.0
-SHORT_MINUTES = 0.25
 QUIET_S = 18.0
 QUIET_EVERY_EPISODES = 8
 SHORT_RATE = 0.4
@@ -44,21 +43,14 @@ _HISTORIES_SHOWN_MAX = 3
 _PLAN_LINES = 60
 
 
-@pytest.fixture
-def queue_minutes(request: pytest.FixtureRequest) -> float:
-    """Duration of node faults: a quarter of `--minutes`, if that is at most 1."""
-    asked = float(request.config.getoption("--minutes"))
-    return asked if asked > 1 else asked * SHORT_MINUTES
-
-
 @pytest.mark.slow
 def test_no_message_is_lost_or_delivered_after_its_ack(
-    queue_minutes: float, seed: int, report: Callable[[str], None]
+    minutes: float, seed: int, report: Callable[[str], None]
 ) -> None:
-    again = f'make faults SEED={seed} MINUTES={max(1.0, queue_minutes):g} ARGS="-k no_message_is_lost"'
+    again = f'make faults SEED={seed} MINUTES={minutes:g} ARGS="-k no_message_is_lost"'
     report(f"\nqueue faults of seed {seed}; to repeat this plan: {again}")
     with LocalCluster(NODES, partitions=PARTITIONS, data_dir=seed % 2 == 0) as cluster:
-        found, nemesis = run_faults(cluster, seed, queue_minutes, report)
+        found, nemesis = run_faults(cluster, seed, minutes, report)
         if found:
             shown = "\n\n".join(found)
             log = "\n".join(nemesis.log[-_PLAN_LINES:])

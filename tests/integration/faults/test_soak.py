@@ -61,7 +61,7 @@ def test_nothing_grows_under_a_steady_load(
         contextlib.closing(Churn(cluster, seed, fills_records=minutes >= FILLS_FROM_MINUTES)) as churn,
     ):
         soak = Soak(cluster, churn, reference)
-        soak.run(60 * minutes, report)
+        soak.run(60 * max(1.0, minutes), report)  # a shorter run has too few samples
         report(soak.text())
         assert not soak.grown(), f"these have grown: {', '.join(soak.grown())}"
         assert soak.failures.total() <= FAILED_PART_MAX * soak.rounds * len(churn.activities), soak.failures

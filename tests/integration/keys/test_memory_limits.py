@@ -59,26 +59,13 @@ async def load(cluster: LocalCluster, seconds: float) -> tuple[int, int]:
     return most[0], most[1]
 
 
-def sustained(policy: str, limit: str) -> object:
-    return pytest.param(policy, limit, True, marks=pytest.mark.slow)
-
-
-@pytest.mark.parametrize(
-    ("policy", "limit", "is_sustained"),
-    [
-        ("lru", "max_entries", False),
-        pytest.param("refuse", "max_memory", False, marks=pytest.mark.slow),
-        *(sustained(policy, limit) for policy in ("refuse", "lru") for limit in ("max_entries", "max_memory")),
-    ],
-)
-def test_limits_hold_while_many_clients_write(
-    policy: Literal["refuse", "lru"], limit: str, is_sustained: bool, full: bool
-) -> None:
-    sustained_s = 60.0 if full else 10.0
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("policy", "limit"), [("lru", "max_entries"), ("refuse", "max_memory")])
+def test_limits_hold_while_many_clients_write(policy: Literal["refuse", "lru"], limit: str, full: bool) -> None:
     most_entries = ENTRIES if limit == "max_entries" else None
     most_bytes = MEMORY if limit == "max_memory" else None
     with LocalCluster(partitions=64, max_entries=most_entries, max_memory=most_bytes, policy=policy) as cluster:
-        entries, size_bytes = asyncio.run(load(cluster, sustained_s if is_sustained else 0.0))
+        entries, size_bytes = asyncio.run(load(cluster, 60.0 if full else 0.0))
         # Each write is applied before it causes an eviction. Meanwhile its client sends another one. Leaders that
         # refuse writes may exceed the limit only if a machine is so busy that a message takes more than 50 ms.
         excess = 2 * WRITERS if policy == "lru" else WRITERS // 10

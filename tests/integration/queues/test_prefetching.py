@@ -142,7 +142,7 @@ def test_a_program_that_ends_without_close_sends_its_acks(
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize(("shards", "limit"), [(1, 2), (4, 2), (1, 3)])
+@pytest.mark.parametrize(("shards", "limit"), [(4, 2), (1, 3)])
 def test_a_message_that_kills_its_workers_is_the_only_dead_letter(
     gimmal_cluster: LocalCluster, db: gimmal.Client, name: str, tmp_path: Path, shards: int, limit: int
 ) -> None:

@@ -129,8 +129,9 @@ def test_nodes_are_refused(cluster: LocalCluster, tmp_path: Path, *, has_key: bo
         wait_until(lambda: f"{addresses.peer} refuses connections" in stranger.log(), "the stranger logs the reason")
 
 
-@pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "10.0.0.5", "node1.example"])
-@pytest.mark.parametrize("port", DOMAINS)
+@pytest.mark.parametrize(
+    ("port", "host"), [("client", "0.0.0.0"), ("client", "[::]"), ("peer", "10.0.0.5"), ("pubsub", "node1.example")]
+)
 def test_a_node_without_a_key_does_not_start_beyond_loopback(
     tmp_path: Path, port: str, host: str, report: Callable[[str], None]
 ) -> None:

@@ -125,6 +125,7 @@ def test_a_complete_replica_comes_back_also_if_a_damaged_one_was_faster() -> Non
 def test_the_registrations_of_the_first_release_have_the_effect_that_they_had() -> None:
     meta = Meta("ab", ("a",), START_SINGLE_EMPTY)
     meta.fence("a")
+    meta.state.level = 1  # such a registration supports no other
     member = registration("a", 2)
     meta.do(commands.REGISTER, tuple(member)[:-1], (((member.uuid, COMPLETE),), ()))
     assert (meta.row(0).leader, meta.row(0).reset_epoch) == ("a", 3)
