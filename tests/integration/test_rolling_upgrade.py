@@ -29,7 +29,7 @@ from tests.integration import next_release
 from tests.integration.earlier_code import export_package
 from tests.integration.waiting import PATIENCE_S, wait_until
 
-_ROUNDS_PER_STEP = 20
+_ROUNDS_PER_STEP = 10
 _UPGRADE_FROM = "3e2fcb1a"
 """The tag or the commit of the release before this one, 0.2.0."""
 

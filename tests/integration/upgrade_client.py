@@ -13,7 +13,7 @@ from typing import Any
 
 import gimmal
 
-_PAUSE_S = 0.03
+_PAUSE_S = 0.1
 _TIMEOUT_S = 30.0
 _ACCOUNTS = 8
 

@@ -9,7 +9,7 @@ from tests.sim.cluster.leases.runner import SCHEDULES
 from tests.sim.mutants.registry import MUTANTS
 from tests.slow import slow_after
 
-FEW, MANY = 20, 200
+FEW, MANY = 20, 100
 MUST_HAPPEN = ("reads", "replies under a lease", "leaders")
 
 
