@@ -56,7 +56,7 @@ GROUPS: Final = (
     Group(PURE, SLOW, ("unit", "transcripts", "sim", "fuzz", "test_compiled.py")),
     Group(SLOW, SLOW, ("test_type_checkers.py",)),
     # These pass on a machine of any speed. They compare no durations, and use single nodes, which have no failover.
-    # The only exception is the first, which waits for its failover as long as that takes.
+    # The only exception is the first, which kills one node of three, and gives the failover half a minute.
     Group(
         ONE_NODE,
         PROCESSES,
