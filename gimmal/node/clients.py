@@ -35,12 +35,14 @@ class Caller:
     """The sender of one request: its connection, and when it stops waiting for replies, by `Instant.seconds`.
 
     All operations of the request share it, and keep it while they wait in the log or in the purgatory.
+    `is_worker` says that they belong to the handling of a message, so that a full node accepts them.
     """
 
-    __slots__ = ("deadline_s", "peer")
+    __slots__ = ("deadline_s", "is_worker", "peer")
 
-    def __init__(self, peer: bytes, deadline_s: float) -> None:
+    def __init__(self, peer: bytes, deadline_s: float, *, is_worker: bool = False) -> None:
         self.peer = peer
+        self.is_worker = is_worker
         self.deadline_s = deadline_s
 
 

@@ -1,9 +1,9 @@
 """The state of one partition, and the pure functions that change and read it. No clock, no memory limit, no I/O.
 
-`members`, `lists` and each module with a `PART` define commands. Importing this package adds them to the table of
-`gimmal.wire.commands`.
+`cache`, `members`, `lists` and each module with a `PART` define commands. Importing this package adds them to the
+table of `gimmal.wire.commands`.
 """
 
-from gimmal.store import channels, engine, lists, members
+from gimmal.store import cache, channels, engine, lists, members
 
-__all__ = ["channels", "engine", "lists", "members"]
+__all__ = ["cache", "channels", "engine", "lists", "members"]

@@ -29,7 +29,7 @@ from gimmal.store.collection import HASH, SORTED_SET, kind_in, pack_score
 from gimmal.store.engine import READ_CHUNK, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
-from gimmal.store.memory import adds_nothing, growth
+from gimmal.store.memory.growth import adds_nothing, growth
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands

@@ -21,7 +21,7 @@ from gimmal.node.queues.dispatcher import QueueDispatcher
 from gimmal.node.queues.retention import Retention
 from gimmal.node.queues.scheduler import Scheduler
 from gimmal.node.transactions.leader import TransactionLeader
-from gimmal.store.memory import MemoryUsage
+from gimmal.store.memory.usage import MemoryUsage
 from gimmal.wire.commands import COMMANDS, Kind
 from gimmal.wire.peer_messages import PeerMessage
 

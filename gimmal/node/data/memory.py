@@ -27,7 +27,8 @@ from gimmal.node.leader.leadership import Leadership
 from gimmal.store import keys as kv
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Keys, version_of
-from gimmal.store.memory import MemoryUsage, growth, is_pinned
+from gimmal.store.memory.growth import growth, is_pinned
+from gimmal.store.memory.usage import MemoryUsage
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
 from gimmal.types import Command

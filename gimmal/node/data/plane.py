@@ -32,7 +32,7 @@ from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.replica_manager import LOG_BYTES, ReplicaManager
 from gimmal.replication.snapshot_transfer import COPY_RATE
 from gimmal.store import keys as kv
-from gimmal.store.memory import MemoryUsage
+from gimmal.store.memory.usage import MemoryUsage
 from gimmal.types import Incarnation, Instant
 from gimmal.version import PROGRAM_VERSION
 from gimmal.wire import commands, limits

@@ -16,7 +16,7 @@ from gimmal.replication.replica import Replica
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.lists import MOVE, PUT_BACK
-from gimmal.store.memory import adds_nothing, growth, growth_of_steps
+from gimmal.store.memory.growth import adds_nothing, growth, growth_of_steps
 from gimmal.store.queues.commands import DECLARE_FOR_ACK
 from gimmal.store.transactions.commands import ACK_MARK, COMMIT
 from gimmal.store.transactions.state import DECISION_BYTES

@@ -23,9 +23,10 @@ from gimmal.node.transactions.lock_waits import LockWaits
 from gimmal.node.transactions.reservations import Reservations
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.security.access import Client
-from gimmal.store import changes, engine, memory
+from gimmal.store import changes, engine
 from gimmal.store.changes import RecentKeys
 from gimmal.store.keys import Keys, Refused
+from gimmal.store.memory import growth
 from gimmal.store.queues.commands import DECLARE
 from gimmal.store.transactions import commands
 from gimmal.store.transactions.commands import ABORT, DECLINE, FINISH, FORGET, RESOLVE
@@ -560,12 +561,12 @@ TRANSACTIONS: Final = (
     ),
     of_test(
         "a second write to a key counts as new data",
-        (memory, "_keep_their_size", always(False)),
+        (growth, "_keep_their_size", always(False)),
         draining.test_several_writes_to_one_key_are_accepted_if_they_add_nothing,
     ),
     of_test(
         "writes to one key are estimated apart",
-        (memory, "_keep_their_size", always(True)),
+        (growth, "_keep_their_size", always(True)),
         draining.test_several_writes_to_one_key_are_refused_if_they_add_data_together,
     ),
     of_test(
@@ -638,7 +639,7 @@ TRANSACTIONS: Final = (
     ),
     of_test(
         "a full disk refuses to declare what exists",
-        (memory, "_DECLARING", lambda _: frozenset()),
+        (growth, "_DECLARING", lambda _: frozenset()),
         draining.test_a_new_worker_empties_its_queue_although_the_disk_is_full,
     ),
 )

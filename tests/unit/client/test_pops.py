@@ -16,7 +16,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.watches import WAKES_ALL_AFTER_S
 from gimmal.store import lists
 from gimmal.store.keys import WATCH_LIST
-from gimmal.store.memory import frees_or_keeps
+from gimmal.store.memory.growth import frees_or_keeps
 from gimmal.store.transactions.commands import COMMIT
 from gimmal.wire import limits
 from gimmal.wire.messages import Message, Reply

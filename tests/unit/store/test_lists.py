@@ -15,7 +15,7 @@ from gimmal.store import lists, positions, snapshot, sorted_map
 from gimmal.store.collection import LIST
 from gimmal.store.footprint import Footprint
 from gimmal.store.members import LOAD_COLLECTION
-from gimmal.store.memory import growth
+from gimmal.store.memory.growth import growth
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.commands import COMMIT, ID_BYTES
 from gimmal.wire import limits

@@ -5,7 +5,7 @@ import pytest
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.memory import MemoryUsage
+from gimmal.store.memory.usage import MemoryUsage
 from gimmal.types import Command
 
 REPLACE: Command = (kv.SET, b"old", b"w", 0, 0, None)

@@ -10,7 +10,7 @@ from gimmal.store import members, snapshot
 from gimmal.store.collection import SET
 from gimmal.store.engine import Engine, backup_chunks
 from gimmal.store.footprint import Footprint
-from gimmal.store.memory import growth
+from gimmal.store.memory.growth import growth
 from gimmal.store.queues import commands as queues
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.sessions import OPEN_SESSION

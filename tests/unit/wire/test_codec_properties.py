@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.strategies import SearchStrategy
 
 from gimmal.errors import RemoteProtocolError
+from gimmal.store import cache
 from gimmal.store import keys as kv
 from gimmal.store.channels import PUBLISH
 from gimmal.store.engine import READ_CHUNK, READ_STATE
@@ -69,6 +70,9 @@ SHAPES: dict[int, SearchStrategy[Command]] = {
     kv.DELETE: st.tuples(st.just(kv.DELETE), KEYS, st.none() | NATURALS),
     kv.DELETE_MANY: st.tuples(st.just(kv.DELETE_MANY), MANY_KEYS),
     kv.SET_TTL: st.tuples(st.just(kv.SET_TTL), KEYS, st.integers(1, limits.TTL_MS_MAX), st.none() | NATURALS),
+    cache.SET_CACHE: st.tuples(st.just(cache.SET_CACHE), KEYS, VALUES, TTLS, st.integers(0, 15), st.none() | NATURALS),
+    cache.SET_MANY_CACHE: st.tuples(st.just(cache.SET_MANY_CACHE), MANY_PAIRS, TTLS),
+    cache.MARK_AS_CACHE: st.tuples(st.just(cache.MARK_AS_CACHE), KEYS),
     kv.PERSIST: st.tuples(st.just(kv.PERSIST), KEYS),
     OPEN_SESSION: st.tuples(st.just(OPEN_SESSION)),
     kv.INCR: st.tuples(
@@ -262,14 +266,14 @@ def check_command(command: Command) -> None:
     code, *arguments = command
     assert code in SHAPES, "not for clients"
     assert all(0 < len(key) <= limits.KEY_BYTES_MAX for key in commands.keys_of(command))
-    if code == kv.SET:
+    if code in (kv.SET, cache.SET_CACHE):
         _, value, ttl_ms, flags, if_version = arguments
         assert 0 < len(value) <= limits.VALUE_BYTES_MAX
         assert type(ttl_ms) is type(flags) is int
         assert ttl_ms >= 0
         assert flags in range(16)
         assert if_version is None or (type(if_version) is int and if_version >= 0)
-    elif code == kv.SET_MANY:
+    elif code in (kv.SET_MANY, cache.SET_MANY_CACHE):
         assert len(arguments[0]) % 2 == 0
         assert type(arguments[1]) is int
         assert arguments[1] >= 0

@@ -15,7 +15,8 @@ from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Footprint
 from gimmal.store.keys import Refused, record_bytes
-from gimmal.store.memory import MemoryUsage, growth
+from gimmal.store.memory.growth import growth
+from gimmal.store.memory.usage import MemoryUsage
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, dedup_bytes, message_bytes
 from gimmal.wire import commands

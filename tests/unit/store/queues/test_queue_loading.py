@@ -8,7 +8,7 @@ from gimmal.store import keys as kv
 from gimmal.store.engine import Engine, backup_chunks, highest_number
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
-from gimmal.store.memory import growth
+from gimmal.store.memory.growth import growth
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import commands as codes
 from gimmal.store.queues import loading

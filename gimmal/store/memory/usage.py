@@ -6,87 +6,15 @@ add.
 """
 
 from collections import Counter, deque
-from typing import Final, Protocol
+from typing import Protocol
 
 from gimmal.store import keys as kv
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Keys
-from gimmal.store.lists import PUT_BACK
+from gimmal.store.memory.growth import growth, is_pinned
 from gimmal.store.queues import Queues
-from gimmal.store.queues.commands import CREATE_GROUP, DECLARE, DECLARE_FOR_ACK
-from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS
-
-_DECLARING: Final = frozenset([DECLARE, DECLARE_FOR_ACK, CREATE_GROUP, CREATE_GROUP_SINCE])
-"""What each new worker sends before it consumes."""
-
-
-def growth(keys: Keys, queues: Queues, command: Command) -> tuple[int, int]:
-    """Return the most keys and bytes that a write may add, by the estimate in its row."""
-    spec = COMMANDS[command[0]]
-    if spec.growth is None:
-        return 0, 0
-    if spec.part is kv.PART:
-        return spec.growth(keys, command)
-    _, size_bytes = spec.growth(queues, command)
-    entries, of_steps = growth_of_steps(keys, queues, command[-1]) if spec.has_steps else (0, 0)
-    return entries, size_bytes + of_steps  # only keys count as entries
-
-
-def growth_of_steps(keys: Keys, queues: Queues, steps: tuple[Command, ...]) -> tuple[int, int]:
-    """Return the most that the steps of a transaction add. A PREPARE answers for its FINISH, which has no limit."""
-    total_entries = total_bytes = 0
-    new: set[bytes] = set()
-    written: set[bytes] = set()
-    for step in steps:
-        entries, size_bytes = growth(keys, queues, step)
-        key, spec = step[1], COMMANDS[step[0]]
-        if spec.growth is not None and key in written:  # its estimate is for the key as it is before all steps
-            size_bytes = max(size_bytes, spec.size(step))
-        if spec.is_write:
-            written.add(key)
-        if entries > 0 and key not in new:
-            new.add(key)
-            total_entries += entries
-        total_bytes += max(0, size_bytes)
-    return total_entries, total_bytes
-
-
-def adds_nothing(keys: Keys, queues: Queues, now_ms: int, steps: tuple[Command, ...]) -> bool:
-    """Return whether the steps of a transaction add no data. This is more exact than `growth_of_steps`, and slower."""
-    if any(max(growth(keys, queues, step)) > 0 for step in steps):
-        return False
-    writes = [step for step in steps if COMMANDS[step[0]].is_write and COMMANDS[step[0]].part is kv.PART]
-    written = {step[1] for step in writes}
-    return len(written) == len(writes) or _keep_their_size(keys.excerpt(written), now_ms, writes)
-
-
-def _keep_their_size(scratch: Keys, now_ms: int, writes: list[Command]) -> bool:
-    """Try several writes to the same keys. Their estimates do not suffice: each is for the key before all of them."""
-    for step in writes:
-        write = COMMANDS[step[0]].write
-        assert write is not None, "a step is logged as it is"
-        write(scratch, 0, now_ms, step)
-    return scratch.footprint.entries <= 0 and scratch.footprint.size_bytes <= 0
-
-
-def frees_or_keeps(keys: Keys, queues: Queues, command: Command) -> bool:
-    """Return whether a full disk accepts a write: it deletes, settles, undoes a pop, or declares what exists.
-
-    A write that replaces a value does not count. It adds no memory, but its repetitions would fill the log.
-    """
-    spec = COMMANDS[command[0]]
-    if spec.has_steps:
-        return all(frees_or_keeps(keys, queues, step) for step in command[-1])
-    if spec.growth is None or command[0] == PUT_BACK:
-        return True
-    return command[0] in _DECLARING and growth(keys, queues, command) == (0, 0)
-
-
-def is_pinned(command: Command) -> bool:
-    """Return whether a command concerns data that eviction cannot free: everything but keys."""
-    return COMMANDS[command[0]].part is not kv.PART
 
 
 class State(Protocol):

@@ -1,0 +1,102 @@
+"""The commands that mark keys as cache, which a node may evict when its memory is full. All other data is kept.
+
+The mark behaves like an expiry time: a plain SET replaces the key and removes the mark, and a write that changes a
+counter or a collection leaves it. It is replicated state, so each replica knows what may be lost. Decision 0045 has the
+reasons, and `gimmal.node.data.eviction` chooses the keys to evict.
+"""
+
+from typing import Any, Final
+
+from gimmal.store import keys as kv
+from gimmal.store.footprint import CACHE_OVERHEAD_BYTES
+from gimmal.store.keys import PART, Keys
+from gimmal.types import Command
+from gimmal.wire.commands import COMMANDS, KEY, Write, as_step, keys_of, since
+from gimmal.wire.permissions import WRITE
+from gimmal.wire.schema import NATURAL
+
+
+def _apply_as(code: int, keys: Keys, seq: int, now_ms: int, command: Command) -> Any:
+    """Apply the command `code`, which has the same arguments."""
+    write = COMMANDS[code].write
+    assert write is not None, "the command is logged"
+    return write(keys, seq, now_ms, command)
+
+
+def _variant_of(plain_code: int, code: int, handler: Write) -> int:
+    """Add the row of a write that has the arguments of a plain one, and marks its keys."""
+    plain = COMMANDS[plain_code]
+
+    def growth(keys: Keys, command: Command) -> tuple[int, int]:
+        assert plain.growth is not None, "the write adds data"
+        entries, size_bytes = plain.growth(keys, command)
+        return entries, size_bytes + CACHE_OVERHEAD_BYTES * len(keys_of(command))
+
+    return PART.write(
+        code,
+        f"{plain.name} (cache)",
+        handler,
+        *plain.shapes,
+        permission=WRITE,
+        growth=growth,
+        rule=plain.rule,
+        check=plain.accepts,
+        size=plain.size,
+    )
+
+
+def _set_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> object:
+    """Return the result of SET. A key is marked only if it was set."""
+    _, key, _value, _ttl_ms, _flags, _if_version = command
+    result = _apply_as(kv.SET, keys, seq, now_ms, command)
+    if result is not False:
+        keys.mark_as_cache(key)
+    return result
+
+
+SET_CACHE: Final = _variant_of(kv.SET, 27, _set_cache)
+
+
+def _set_many_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> int:
+    """Return the number of keys."""
+    _, pairs, _ttl_ms = command
+    count: int = _apply_as(kv.SET_MANY, keys, seq, now_ms, command)
+    for key in pairs[::2]:
+        keys.mark_as_cache(key)
+    return count
+
+
+SET_MANY_CACHE: Final = _variant_of(kv.SET_MANY, 28, _set_many_cache)
+
+
+def _mark_as_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
+    """Return whether the key exists. It may be of any kind."""
+    _, key = command
+    if keys.live(key, now_ms) is None:
+        return False
+    if key not in keys.cache:
+        keys.mark_as_cache(key)
+        keys.on_amended(key)
+    return True
+
+
+def _mark_growth(keys: Keys, command: Command) -> tuple[int, int]:
+    _, key = command
+    return 0, CACHE_OVERHEAD_BYTES if key in keys.records and key not in keys.cache else 0
+
+
+MARK_AS_CACHE: Final = PART.write(29, "mark_as_cache", _mark_as_cache, KEY, permission=WRITE, growth=_mark_growth)
+
+MARKING: Final = frozenset([SET_CACHE, SET_MANY_CACHE, MARK_AS_CACHE])
+
+
+def _evict_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
+    """Return whether the key was removed. It is not if kept data has taken its name since the leader saw it."""
+    _, key, _version = command
+    return key in keys.cache and bool(_apply_as(kv.EVICT, keys, seq, now_ms, command))
+
+
+EVICT_CACHE: Final = PART.internal(74, "evict cache (timer)", _evict_cache, KEY, NATURAL)
+
+since(2, SET_CACHE, SET_MANY_CACHE, MARK_AS_CACHE, EVICT_CACHE)
+as_step(SET_CACHE, MARK_AS_CACHE, since=2)

@@ -1,0 +1,1 @@
+"""The memory of all replicas on a node, and what writes may add to it."""
