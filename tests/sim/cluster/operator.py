@@ -139,11 +139,17 @@ class Operator:
             self._give_up(name)
 
     def _elect_replicas(self) -> None:
-        """Elect a replica where the complete ones cannot return. Repeat this, because other machines may crash."""
+        """Elect a replica where the complete ones cannot return. Repeat this, because other machines may crash.
+
+        `gimmal recover` also names a node as awaited that has returned with its replica, and has stopped again.
+        """
         self._world.plan_in(_RETRY_AFTER_S, self._elect_replicas)
         table = self._world.checks.tables.newest(HOME)
         remaining = [host.name for host in self._world.hosts if not host.retired]
+        stopped = [host.name for host in self._world.hosts if not host.retired and not self._is_running(host)]
         for number, row in enumerate(table.partitions if table is not None else ()):
+            if any(replica.name in stopped for replica in row.returned):
+                continue
             names = [host.name for host in self._world.hosts if host.name in row.assigned and self._is_running(host)]
             returned = {replica.name: replica.end for replica in row.returned if replica.name in names}
             is_waiting = any(member.name in remaining for member in row.eligible) or (returned and not row.eligible)
