@@ -1,6 +1,6 @@
 """The way out of docs/how-to/recovery.md: a backup from the data directories of the stopped nodes.
 
-- It has each acknowledged write that one of the disks has. If replicas have diverged, a second backup has the rest.
+- It has each acknowledged write that one of the disks has. If replicas have diverged, further backups have the rest.
 - Each acknowledged write is on a disk, unless disks are lost, or damage has removed it from a single replica.
 - A partition that lacks an acknowledged write is named, unless the backup says that the table may be outdated.
 - It does not take the directories of stopped nodes for copies of different moments, unless one has gone back.
@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, TypeAlias
 
 from gimmal.client.commands import encode_key
-from gimmal.node.storage.salvage import Salvage, choose_replicas, final_state, survey
+from gimmal.node.storage.salvage import Doubt, Salvage, choose_replicas, final_state, survey
 from gimmal.node.storage.salvaged_transactions import Outcomes, decisions_of
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.store.engine import Engine
@@ -96,9 +96,7 @@ def check_way_out(
         if key not in returned and salvage.is_current and partition_of(key) not in salvage.doubts:
             raise Violation("a backup names what it lacks", f"{key} of partition {partition_of(key)}: {salvage}")
     if diverged:
-        groups = [[one] for one in directories if one.name in diverged]
-        for group in (*groups, [one for one in directories if one.name not in diverged]):
-            returned |= _backup(group, receipts)[1] if any(one.replicas for one in group) else set()
+        returned |= _further_backups(directories, receipts, diverged)
     for key in stored:
         if key not in returned:
             holders = [one.name for one in directories if one.has(key)]
@@ -128,6 +126,23 @@ def _backup(directories: list[_Directory], receipts: list[str]) -> tuple[Salvage
     salvage = choose_replicas([one.survey for one in directories])
     sources = {partition: directories[index] for partition, index in salvage.sources.items()}
     return salvage, {key for key in receipts if partition_of(key) in sources and sources[partition_of(key)].has(key)}
+
+
+def _further_backups(directories: list[_Directory], receipts: list[str], diverged: Collection[str]) -> set[str]:
+    """Return the receipts in a backup of each diverged node, and in one of the others.
+
+    Where that one reports replicas that contradict each other, their directories are backed up alone too.
+    """
+    others = [one for one in directories if one.name not in diverged]
+    returned: set[str] = set()
+    contradicted = []
+    if any(one.replicas for one in others):
+        salvage, returned = _backup(others, receipts)
+        contradicted = [key for key in receipts if salvage.doubts.get(partition_of(key)) is Doubt.DIVERGED]
+    for one in directories:
+        if one.replicas:
+            returned |= _backup([one], receipts if one.name in diverged else contradicted)[1]
+    return returned
 
 
 def _check_entries(world: "World", directories: list[_Directory], salvage: Salvage) -> None:
