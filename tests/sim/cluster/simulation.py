@@ -9,7 +9,7 @@ from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.budget import Budget
 from tests.sim.cluster.channel_workload import ChannelWorkload
 from tests.sim.cluster.checks.history import DONE
-from tests.sim.cluster.checks.liveness import members, unmet_conditions
+from tests.sim.cluster.checks.liveness import members, unmet_conditions, without_room
 from tests.sim.cluster.client import Clients
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.faults import Cut, Faults
@@ -168,6 +168,7 @@ class Simulation:
         if plan.batches:
             self._await_client()
         if kinds.BROKEN_LINKS in plan.kinds and plan.batches:
+            self._await_room()
             self._await_drains()
             with self.operator.postponing_loss():
                 check_broken_links(world, self.faults, self.workload, Random(f"links {plan.seed}"))
@@ -244,6 +245,14 @@ class Simulation:
         """Run until the client that probes has a table, as `connect` does. The cluster may have formed just now."""
         core = self.clients.machines[0].core
         self._eventually("a client connects", _JOINS_IN_S, lambda: ["it has no table"] if core.table is None else [])
+
+    def _await_room(self) -> None:
+        """Run until all nodes report room for replicas.
+
+        A node whose disk has stalled reports none for some seconds more. Then it rightly gets its leaderships back.
+        """
+        world = self.world
+        self._eventually("recovery", self.plan.settles_in_s, lambda: without_room(world) + unmet_conditions(world))
 
     def _await_drains(self) -> None:
         """Run until the drains that the operator still requests have taken effect, and the cluster is healthy again.

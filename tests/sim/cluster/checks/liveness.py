@@ -45,6 +45,12 @@ def unmet_conditions(world: "World") -> list[str]:
     return found
 
 
+def without_room(world: "World") -> list[str]:
+    """Return a condition for each node that tells the meta group that it has no room for replicas."""
+    full = [host for host in members(world) if host.core is not None and not host.core.data.replicas_max]
+    return [f"{host.name} has no room for replicas" for host in full]
+
+
 def _has_wanted_voters(table: Table) -> bool:
     """Return whether the voters are as many as wanted, and alive.
 
