@@ -98,6 +98,7 @@ class Simulation:
         self.clock_faults = ClockFaults(self.world, plan, self.budget, self.faults, self.times.on_stopped_clock)
         self.world.checks.replicas.on_lost = self._on_lost
         self.world.checks.replicas.may_return = self.budget.has_displaced_replica
+        self._data_bytes = 0  # the most that a node has held
         self._clock_rng = Random(f"clocks {plan.seed}")
         for machine in plan.machines:
             host = self._host(machine)
@@ -164,7 +165,7 @@ class Simulation:
         self.faults.heal()
         self.second_clusters.dissolve()
         self.operator.begin_repairs()
-        self._eventually("recovery", plan.settles_in_s, lambda: self.shutdowns.unfinished() + unmet_conditions(world))
+        self._await_health("recovery", plan.settles_in_s, self.shutdowns.unfinished)
         if plan.batches:
             self._await_client()
         if kinds.BROKEN_LINKS in plan.kinds and plan.batches:
@@ -221,20 +222,31 @@ class Simulation:
             if not found:
                 return
             lost_at = self.operator.lost_at
-            is_recovering = began_at <= lost_at and world.now < lost_at + self.plan.settles_in_s
+            is_recovering = began_at <= lost_at and world.now < lost_at + self.plan.settles_in_s + self._copy_s()
             if world.now >= began_at + within_s and not is_recovering:
                 raise Violation(check, f"not reached within {within_s:.0f} s: {'; '.join(found)}")
             world.run(world.now + _POLL_EVERY_S)
+
+    def _await_health(self, check: str, within_s: float, find_unmet: Callable[[], list[str]] = list) -> None:
+        """Run until the cluster is healthy, and `find_unmet` returns nothing. Copying replicas gets additional time."""
+        self._eventually(check, within_s + self._copy_s(), lambda: find_unmet() + unmet_conditions(self.world))
+
+    def _copy_s(self) -> float:
+        """Return how long a node may need to copy its replicas: each small chunk takes a round trip with syncs."""
+        plan = self.plan
+        if plan.chunk_bytes is None:
+            return 0.0
+        return self._data_bytes / plan.chunk_bytes * 2 * (plan.sync_s + plan.conditions.delay_mean_s)
 
     def _check_end(self) -> None:
         """Check that the cluster has all data and is at rest. Some schedules then time an outage."""
         world, plan = self.world, self.plan
         if self.operator.lost_at > plan.heal_at:
-            self._eventually("recovery", plan.settles_in_s, lambda: unmet_conditions(world))
+            self._await_health("recovery", plan.settles_in_s)
         if plan.batches:
             self._check_partitions()
         self._eventually(AGREED, _AGREED_IN_S, self.times.disagreements)
-        self._eventually("the cluster stays healthy", _JOINS_IN_S, lambda: unmet_conditions(world))
+        self._await_health("the cluster stays healthy", _JOINS_IN_S)
         if plan.batches:
             self._check_replicas()
         self._check_placement()
@@ -251,8 +263,7 @@ class Simulation:
 
         A node whose disk has stalled reports none for some seconds more. Then it rightly gets its leaderships back.
         """
-        world = self.world
-        self._eventually("recovery", self.plan.settles_in_s, lambda: without_room(world) + unmet_conditions(world))
+        self._await_health("recovery", self.plan.settles_in_s, lambda: without_room(self.world))
 
     def _await_drains(self) -> None:
         """Run until the drains that the operator still requests have taken effect, and the cluster is healthy again.
@@ -261,8 +272,7 @@ class Simulation:
         would rightly fence the nodes that it cannot reach, and replace their replicas.
         """
         if self.operator.pending_drains():
-            find_unmet = lambda: self.operator.pending_drains() + unmet_conditions(self.world)  # noqa: E731
-            self._eventually("recovery", self.plan.settles_in_s, find_unmet)
+            self._await_health("recovery", self.plan.settles_in_s, self.operator.pending_drains)
 
     def _check_join(self) -> None:
         """Check that a new node can join, and gets replicas."""
@@ -280,7 +290,7 @@ class Simulation:
         new_host = Host(settings, HostClock(0.0, 0, 1.0))
         world.attach(new_host)
         world.start(new_host)
-        self._eventually("a new node can join", _JOINS_IN_S, lambda: unmet_conditions(world))
+        self._await_health("a new node can join", _JOINS_IN_S)
         table = world.checks.tables.newest(HOME)
         if table is not None and not any(_NEW_NODE in row.replicas for row in table.partitions):
             # With lost partitions, a node may rightly get no replicas. So only time shows that its plan has begun.
@@ -301,8 +311,11 @@ class Simulation:
     # -- replicas and clients ---------------------------------------------------------------------------------
 
     def _audit(self) -> None:
-        """Check every second that in-sync and eligible replicas have all committed entries."""
+        """Check every second that in-sync and eligible replicas have all committed entries. Note their size."""
         checks = self.world.checks
+        for host in self.world.hosts:
+            if host.core is not None:
+                self._data_bytes = max(self._data_bytes, host.core.data.serving.replica_manager.footprint.size_bytes)
         if not checks.is_suspended:
             checks.replicas.audit(self.world.hosts, checks.tables.newest(HOME))
             self.world.plan_in(_AUDIT_EVERY_S, self._audit)
