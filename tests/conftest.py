@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
+from gimmal.client.core.workers import JOBS
 from gimmal.testing import LocalCluster
 from tests.compiled import is_compiled, skip_replacements
 from tests.tiers import ONE_NODE, STAGES_BY_TARGET, stage_of
@@ -137,3 +138,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
                 for name, text in report.user_properties:
                     if name == _REPORTED:
                         terminalreporter.write_line(str(text))
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_jobs() -> None:
+    """Keep a message that an earlier test has left unsettled from making this thread a worker."""
+    JOBS.set(())

@@ -63,6 +63,17 @@ def intercepted(flow: Flow[T], run_step: Callable[[Any], Flow[Any]]) -> Flow[T]:
             resume, outcome = flow.throw, error
 
 
+def with_role(flow: Flow[T], *, is_worker: bool) -> Flow[T]:
+    """Return a flow whose calls are those of a worker, or are not, whichever thread or task runs it."""
+
+    def run_step(step: Any) -> Flow[Any]:
+        if isinstance(step, Call):
+            step.is_of_worker = is_worker
+        return (yield step)
+
+    return intercepted(flow, run_step)
+
+
 class Deadline:
     """The one deadline of an operation of several calls: `timeout` plus `extra_s` seconds after `now`.
 

@@ -44,6 +44,7 @@ class Caller:
         self.peer = peer
         self.is_worker = is_worker
         self.deadline_s = deadline_s
+        self.is_worker = is_worker
 
 
 class Usage:

@@ -122,7 +122,7 @@ class NodeCore:
 
     def receive(self, peer: bytes, message: Message, now: Instant) -> None:
         """Process one message from a client."""
-        if self.meter is not None and type(message) is Request:
+        if self.meter is not None and isinstance(message, Request):
             self.meter.on_request(peer, message, now)
         kind = type(message)
         if kind is FetchStatus and message.cluster in (b"", self.control.cluster):
@@ -133,8 +133,12 @@ class NodeCore:
             text = self.control.lifecycle.reason_for_clients()[: limits.TEXT_BYTES_MAX]
             cluster = self.control.meta.cluster  # a client compares the clusters of its seeds, also without a table
             self.data.send(peer, ErrorReply(cluster, *self.data.header()[1:], int(ErrorCode.NOT_READY), text))
-        elif kind is Request and not self.data.leads_any and (reason := self.control.lifecycle.reason_for_clients()):
-            self.data.refuse(peer, message, reason, now)  # type: ignore[arg-type]
+        elif (
+            isinstance(message, Request)
+            and not self.data.leads_any
+            and (reason := self.control.lifecycle.reason_for_clients())
+        ):
+            self.data.refuse(peer, message, reason, now)
         elif kind is Mark:
             self.data.send(peer, message)
         else:

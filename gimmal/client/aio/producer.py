@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from gimmal.client.core.workers import is_worker
 from gimmal.client.flows import AsyncFlowRunner
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
@@ -46,7 +47,7 @@ class AsyncProducer:
             raise ClientClosed(CLOSED)
         outbox = self._outbox_by_queue.get(name) or self._outbox_by_queue.setdefault(name, Outbox(shards.name))
         future: Future[str] = loop.create_future()
-        outbox.add(Submitted(shards, options, message, future))
+        outbox.add(Submitted(shards, options, message, future, is_worker()))
         if name not in self._task_by_queue:
             self._task_by_queue[name] = loop.create_task(self._send(run, name, outbox))
             self._task_by_queue[name].add_done_callback(partial(self._on_ended, name, outbox))

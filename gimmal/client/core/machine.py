@@ -4,6 +4,7 @@ Every operation is in exactly one place: in the client (in the queue of a `Link`
 refused and waiting for a retry, or in flight. Operations collect in the queues until the network client calls `drain`,
 once per turn, and leave as one `Request` per node. Only PREPAREs that may wait for locks follow in requests of their
 own, because a request has one deadline for all its operations. A transaction may wait for `Permits` before it starts.
+The writes of workers leave in a `WorkerRequest`.
 
 `gimmal.client.core.pending` handles everything except first attempts and results. `gimmal.client.core.table_refresh`
 decides when to fetch a newer table. `docs/explanation/client.md` describes how operations end without a result. Times
@@ -28,7 +29,19 @@ from gimmal.compilation import mypyc_attr
 from gimmal.errors import ClientClosed, GimmalError, RemoteProtocolError
 from gimmal.types import Operation
 from gimmal.wire import limits
-from gimmal.wire.messages import Disconnect, ErrorCode, ErrorReply, FetchTable, Message, Reply, Request, TableRows
+from gimmal.wire.commands import COMMANDS
+from gimmal.wire.messages import (
+    WORKER_REQUEST_LEVEL,
+    Disconnect,
+    ErrorCode,
+    ErrorReply,
+    FetchTable,
+    Message,
+    Reply,
+    Request,
+    TableRows,
+    WorkerRequest,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -65,6 +78,7 @@ class ClientCore:
         self._refresh_waiters = RefreshWaiters()
         self._permits = Permits()
         self._lock_waits_until = -math.inf  # the last deadline of a call that may wait for locks
+        self._has_workers = False  # whether a worker has ever written through this client
         self._stuck_at = math.inf  # when to request a table because operations cannot be sent
         self._silent_since = math.inf  # the start of the first call after the last message or new connection
         self._forgets_silence_at = math.inf
@@ -120,6 +134,7 @@ class ClientCore:
         number = first
         routes, call_by_number, deadline = self._routes.by_partition, self._call_by_number, call.deadline
         if call.is_write:
+            self._has_workers = self._has_workers or call.is_of_worker
             write_sessions = self._write_sessions.by_partition
             for partition, command in call.parts:
                 call_by_number[number] = call
@@ -299,10 +314,36 @@ class ClientCore:
     ) -> None:
         milliseconds_left = max(0, int((deadline - self._now) * 1000))
         cluster, source, destination, version = self._header(link)
-        for start in range(0, len(operations), limits.OPERATIONS_MAX):
-            batch = tuple(operations[start : start + limits.OPERATIONS_MAX])
-            request = Request(cluster, source, destination, version, link.receipt, milliseconds_left, batch)
+        start = 0
+        while start < len(operations):
+            end, is_of_workers = self._next_batch(operations, start)
+            batch, start = tuple(operations[start:end]), end
+            request: Request
+            if is_of_workers:
+                request = WorkerRequest(cluster, source, destination, version, link.receipt, milliseconds_left, batch)
+            else:
+                request = Request(cluster, source, destination, version, link.receipt, milliseconds_left, batch)
             outbox.append((link.address, request))
+
+    def _next_batch(self, operations: list[Operation], start: int) -> tuple[int, bool]:
+        """Return where the request that begins at `start` ends, and whether it is one of workers.
+
+        Operations keep their order. Those that need no memory, such as reads and acks, join either kind of request.
+        """
+        end = min(len(operations), start + limits.OPERATIONS_MAX)
+        if not self._has_workers or self.table is None or self.table.level < WORKER_REQUEST_LEVEL:
+            return end, False
+        first: Call[Any] | None = None
+        for index in range(start, end):
+            number, _, _, _, _, command = operations[index]
+            call = self._call_by_number.get(number)
+            if call is None or not call.is_write or COMMANDS[command[0]].growth is None:
+                continue
+            if first is None:
+                first = call
+            elif call.is_of_worker != first.is_of_worker:
+                return index, first.is_of_worker
+        return end, first is not None and first.is_of_worker
 
     def _header(self, link: Link) -> tuple[bytes, int, int, int]:
         table = self.table

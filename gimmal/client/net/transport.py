@@ -178,7 +178,7 @@ class Transport:
             if socket is None:
                 continue  # a table request to a node that has left the cluster
             window = self._window_by_address[address]
-            if type(message) is Request:
+            if isinstance(message, Request):
                 self._unconfirmed_bytes[address] = 0
             for part, frame in frames(message):
                 count = len(part.operations) if isinstance(part, Request) else 0

@@ -9,10 +9,10 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from gimmal.client.flows import Flow
+from gimmal.client.flows import Flow, with_role
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, produce_many
 from gimmal.client.queues.shards import QueueShards
-from gimmal.errors import ClientClosed, GimmalError, OperationTimeout, Overloaded, Unavailable
+from gimmal.errors import ClientClosed, GimmalError, OperationTimeout, OutOfMemory, Overloaded, Unavailable
 from gimmal.wire import limits
 
 logger = logging.getLogger("gimmal.client")
@@ -25,12 +25,13 @@ CLOSED: Final = "this client was closed: connect a new one"
 
 
 class Submitted(NamedTuple, Generic[F]):
-    """A message, the handle that it was submitted to, and the future of its id."""
+    """A message, the handle that it was submitted to, the future of its id, and whether a worker has submitted it."""
 
     shards: QueueShards
     options: DeliveryOptions
     message: EncodedMessage
     future: F
+    is_of_worker: bool
 
 
 class Outbox(Generic[F]):
@@ -76,12 +77,12 @@ class Outbox(Generic[F]):
             self._batch += unsent
             unsent.clear()
             return _not_sent(self._outage)
-        shards, options, _, _ = unsent[0]
+        shards, options, _, _, _ = unsent[0]
         while unsent and len(self._batch) < limits.PRODUCE_MAX:
             if unsent[0].options != options or unsent[0].shards.given != shards.given:
                 break
             self._batch.append(unsent.popleft())
-        return produce_many(shards, options, [submitted.message for submitted in self._batch], fills_up=True)
+        return _produce(self._batch)
 
     def results(self, outcome: list[str] | Exception) -> Iterator[tuple[F, str | Exception]]:
         """Yield each future of the batch with its id or its error, for the outcome of its flow."""
@@ -89,13 +90,13 @@ class Outbox(Generic[F]):
         if isinstance(outcome, list):
             yield from zip(futures, outcome, strict=True)
             return
-        results: dict[int, str | Exception] = dict.fromkeys(range(len(futures)), outcome)
-        if isinstance(outcome, GimmalError) and isinstance(outcome.done, dict):
-            results |= {**outcome.done, **outcome.failed}
-            outcome.done, outcome.failed = (), {}  # their indexes mean nothing to the user
-        failed_count = sum(isinstance(result, Exception) for result in results.values())
+        results = _results_of(outcome, len(futures))
+        for error in results:
+            if isinstance(error, GimmalError):
+                error.done, error.failed = (), {}  # their indexes mean nothing to the user
+        failed_count = sum(isinstance(result, Exception) for result in results)
         logger.error("queue %r: submit failed for %s: %s", self._queue, _messages(failed_count), outcome)
-        yield from zip(futures, results.values(), strict=True)
+        yield from zip(futures, results, strict=True)
 
     def end_batch(self, outcome: list[str] | Exception) -> None:
         """End the batch, after its futures have their results."""
@@ -133,6 +134,46 @@ class Outbox(Generic[F]):
         """Log the messages that may be lost because the client or the program ends."""
         if self.open_count:
             logger.error("queue %r: giving up %s without a reply", self._queue, _messages(self.open_count))
+
+
+def _produce(batch: list[Submitted[F]]) -> Flow[list[str]]:
+    """Produce a batch as `produce_many` does.
+
+    Workers and producers share a batch, which would be tiny if it ended wherever they take turns. If a full node
+    refuses it, the messages of the workers are sent again by themselves.
+    """
+    is_of_workers = all(submitted.is_of_worker for submitted in batch)
+    flow = produce_many(batch[0].shards, batch[0].options, [submitted.message for submitted in batch], fills_up=True)
+    try:
+        return (yield from with_role(flow, is_worker=is_of_workers))
+    except GimmalError as error:
+        results = _results_of(error, len(batch))
+        again = [at for at, result in enumerate(results) if batch[at].is_of_worker and isinstance(result, OutOfMemory)]
+        if is_of_workers or not again:
+            raise
+    outcome: list[str] | Exception
+    try:
+        outcome = yield from _produce([batch[at] for at in again])
+    except GimmalError as error:
+        outcome = error
+    for at, result in zip(again, _results_of(outcome, len(again)), strict=True):
+        results[at] = result
+    ids = {at: result for at, result in enumerate(results) if isinstance(result, str)}
+    if failed := {at: result for at, result in enumerate(results) if isinstance(result, GimmalError)}:
+        first = failed[min(failed)]
+        first.done, first.failed = ids, failed
+        raise first
+    return list(ids.values())
+
+
+def _results_of(outcome: list[str] | Exception, count: int) -> list[str | Exception]:
+    """Return the id or the error of each of the `count` messages of a batch."""
+    if isinstance(outcome, list):
+        return [*outcome]
+    if isinstance(outcome, GimmalError) and isinstance(outcome.done, dict):
+        by_index = {**outcome.done, **outcome.failed}
+        return [by_index.get(index, outcome) for index in range(count)]
+    return [outcome] * count
 
 
 def _not_sent(outage: Exception) -> Flow[list[str]]:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from gimmal.client.arguments import DEFAULT_GROUP, QueueName, name_text
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.flows import Flow
+from gimmal.client.flows import Flow, with_role
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
 from gimmal.store.queues import commands as wire
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
@@ -337,10 +337,13 @@ class QueueShards:
         return (yield from self.ensure_declared())
 
     def ensure_group(self, group: bytes) -> Flow[QueueInfo]:
-        """Declare the queue and create a consumer group in all shards, if that has not been done."""
-        info = yield from self.ensure_declared()
+        """Declare the queue and create a consumer group in all shards, if that has not been done.
+
+        This is how a worker starts, so it also works on a full node.
+        """
+        info = yield from with_role(self.ensure_declared(), is_worker=True)
         if group not in info.groups:
-            info, _ = yield from self.create_group(group)
+            info, _ = yield from with_role(self.create_group(group), is_worker=True)
         return info
 
     def create_group(self, group: bytes, since_ms: int | None = None) -> Flow[tuple[QueueInfo, bool]]:

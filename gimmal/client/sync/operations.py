@@ -155,6 +155,7 @@ class Operations(Collections):
         sources = [(self._shards_of(queue), self._values.typed(type_of(queue))) for queue in queues]
         flow = consume_any(sources, consumer_id=consumer_id, group=group, timeout=timeout)
         messages = self._run_flow(flow, None, extra_s=wait_seconds(timeout))
+        self._queue_cache.deliveries.work_on(messages)
         return messages[0] if messages else None
 
     # -- transactions -----------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Final
 
+from gimmal.client.core.workers import is_worker
 from gimmal.client.flows import FlowRunner
 from gimmal.client.net.keepalive import call_at_exit
 from gimmal.client.net.transport import check_timeout
@@ -55,7 +56,7 @@ class Producer:
                 self._start_thread(run, shards, outbox)
             if not outbox.open_count:
                 self._has_messages.notify_all()
-            outbox.add(Submitted(shards, options, message, future))
+            outbox.add(Submitted(shards, options, message, future, is_worker()))
         return future
 
     def flush(self, shards: QueueShards, timeout: Duration | None) -> None:

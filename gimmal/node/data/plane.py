@@ -50,6 +50,7 @@ from gimmal.wire.messages import (
     Refusal,
     Request,
     TableRows,
+    WorkerRequest,
 )
 from gimmal.wire.peer_messages import LogsCompared, PeerMessage
 
@@ -190,7 +191,7 @@ class DataPlane:
         """Process one message from a client."""
         self._read_clock(now)
         is_for_other_cluster = self._is_for_other_cluster(message)
-        if type(message) is Request and not is_for_other_cluster:
+        if isinstance(message, Request) and not is_for_other_cluster:
             self._on_request(peer, message, now)
             return
         self.has_work = True
@@ -409,7 +410,8 @@ class DataPlane:
             self._refuse_all(peer, request, Refusal.MOVED, f"{self.name} is now incarnation {self.incarnation}")
             return
         serving = self.serving
-        caller = Caller(peer, now.seconds + min(request.milliseconds_left / 1000, limits.TIMEOUT_MAX_S))
+        deadline_s = now.seconds + min(request.milliseconds_left / 1000, limits.TIMEOUT_MAX_S)
+        caller = Caller(peer, deadline_s, is_worker=isinstance(request, WorkerRequest))
         for operation in request.operations:
             if client.is_overloaded:
                 text = f"{self.name}: too many replies to this client are unread; read them, then retry"

@@ -60,7 +60,7 @@ def run_and_check_turns(plan: Plan, monkeypatch: pytest.MonkeyPatch) -> int:
 
     def receive_and_note(core: NodeCore, peer: bytes, message: Message, now: Instant) -> None:
         receive(core, peer, message, now)
-        if type(message) is Request:
+        if isinstance(message, Request):
             requested.add(core)
 
     def tick_and_count(core: NodeCore, now: Instant) -> bool:

@@ -41,6 +41,7 @@ from gimmal.wire.messages import (
     Subscribe,
     SubscribeReply,
     TableRows,
+    WorkerRequest,
 )
 from gimmal.wire.peer_messages import FROM_NODES
 from tests.unit.wire.malformed_frames import JUNK, check_flips, check_truncations, peak_bytes_of_refusing, refusal_of
@@ -107,6 +108,10 @@ GOLDEN: dict[str, tuple[Message, str]] = {
         Digests(CLUSTER, 2, 0, 9, -1, ((3, 2, 40, b"12345678"),)),
         "040b97c410000102030405060708090a0b0c0d0e0f020009ff9194030228c4083132333435363738 c2",
     ),
+    "worker request": (
+        WorkerRequest(CLUSTER, 2, 0, 9, 1, 5, ()),
+        "041697c410000102030405060708090a0b0c0d0e0f020009010590",
+    ),
     "fetch log ends": (FetchLogEnds(CLUSTER, 2, 0, 9), "041494c410000102030405060708090a0b0c0d0e0f020009"),
     "log ends": (
         LogEnds(CLUSTER, 2, 0, 9, ((3, 2, 40),)),
@@ -149,12 +154,12 @@ def test_golden_bytes(name: str) -> None:
 
 def test_every_kind_has_golden_bytes() -> None:
     """Those between nodes have theirs in `test_peer_codec.py`."""
-    assert sorted(encode(message)[1] for message, _ in GOLDEN.values()) == [1, 2, 3, 4, 4, *range(5, 19), 20, 21]
+    assert sorted(encode(message)[1] for message, _ in GOLDEN.values()) == [1, 2, 3, 4, 4, *range(5, 19), 20, 21, 22]
     assert {encode(message)[1] for message, _ in GOLDEN.values()} == KINDS.keys() - FROM_NODES
 
 
 def test_clients_and_nodes_accept_only_their_kinds_of_messages() -> None:
-    assert sorted(FROM_CLIENTS) == [1, 3, 5, 8, 10, 12, 13, 15, 18, 20]
+    assert sorted(FROM_CLIENTS) == [1, 3, 5, 8, 10, 12, 13, 15, 18, 20, 22]
     assert sorted(TO_CLIENTS) == [2, 4, 6, 7, 9, 11, 18, 21]
     assert sorted(TO_SUBSCRIBERS) == [7, 14]
     for message, _ in GOLDEN.values():

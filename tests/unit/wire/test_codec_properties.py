@@ -43,6 +43,7 @@ from gimmal.wire.messages import (
     Request,
     Status,
     TableRows,
+    WorkerRequest,
 )
 from tests.unit.wire.broken_frames import check_cut_and_flipped, check_malformed_is_refused
 from tests.unit.wire.queue_examples import LOADED
@@ -204,6 +205,7 @@ GROUPS = st.lists(
 ).map(tuple)
 LAST_SENT = st.lists(st.tuples(NATURALS, NATURALS, NATURALS, NATURALS), max_size=3).map(tuple)
 MESSAGES: dict[type[Message], SearchStrategy[Message]] = {
+    WorkerRequest: st.builds(WorkerRequest, *HEADER, NATURALS, NATURALS, OPERATIONS),
     Request: st.builds(Request, *HEADER, NATURALS, NATURALS, OPERATIONS),
     Reply: REPLIES,
     FetchTable: st.builds(FetchTable, *HEADER),
