@@ -186,4 +186,5 @@ def restore(
         return
     print_text(f"restored {counted(loaded.keys, 'key')} and {counted(loaded.messages, 'message')}")
     if loaded.skipped_keys:
-        print_text(f"skipped {counted(loaded.skipped_keys, 'key')}: expired, or written by a client meanwhile")
+        reasons = "expired, written by a client meanwhile, or cache that does not fit"
+        print_text(f"skipped {counted(loaded.skipped_keys, 'key')}: {reasons}")

@@ -125,6 +125,7 @@ def set_(
     nx: Annotated[bool, typer.Option("--nx", help="Set only if the key does not exist.")] = False,
     xx: Annotated[bool, typer.Option("--xx", help="Set only if the key exists.")] = False,
     keep_ttl: Annotated[bool, typer.Option("--keep-ttl", help="Keep the current expiry.")] = False,
+    cache: Annotated[bool, typer.Option("--cache", help="Mark the key as cache, which a full node evicts.")] = False,
     if_version: Annotated[
         int | None,
         typer.Option(
@@ -142,7 +143,7 @@ def set_(
     """
     with connected(seeds, timeout) as client:
         is_set = client.set(
-            given(key), value_of(value), ttl=ttl, nx=nx, xx=xx, keep_ttl=keep_ttl, if_version=if_version
+            given(key), value_of(value), ttl=ttl, nx=nx, xx=xx, keep_ttl=keep_ttl, if_version=if_version, cache=cache
         )
     if as_json:
         print_json({"key": given(key), "set": is_set})

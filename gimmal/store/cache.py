@@ -8,11 +8,12 @@ reasons, and `gimmal.node.data.eviction` chooses the keys to evict.
 from typing import Any, Final
 
 from gimmal.store import keys as kv
+from gimmal.store import lists, members
 from gimmal.store.footprint import CACHE_OVERHEAD_BYTES
 from gimmal.store.keys import PART, Keys
 from gimmal.types import Command
-from gimmal.wire.commands import COMMANDS, KEY, Write, as_step, keys_of, since
-from gimmal.wire.permissions import WRITE
+from gimmal.wire.commands import COMMANDS, KEY, Write, as_step, keys_of, reveals, since
+from gimmal.wire.permissions import READ, WRITE
 from gimmal.wire.schema import NATURAL
 
 
@@ -37,7 +38,7 @@ def _variant_of(plain_code: int, code: int, handler: Write) -> int:
         f"{plain.name} (cache)",
         handler,
         *plain.shapes,
-        permission=WRITE,
+        permission=plain.permissions,
         growth=growth,
         rule=plain.rule,
         check=plain.accepts,
@@ -69,6 +70,46 @@ def _set_many_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> int:
 SET_MANY_CACHE: Final = _variant_of(kv.SET_MANY, 28, _set_many_cache)
 
 
+def _marking(plain_code: int) -> Write:
+    """Return a handler that applies a plain write, and marks the keys that it has created or given a new version."""
+
+    def write(keys: Keys, seq: int, now_ms: int, command: Command) -> object:
+        before = {key: keys.records.get(key) for key in keys_of(command) if not keys.has_expired(key, now_ms)}
+        result = _apply_as(plain_code, keys, seq, now_ms, command)
+        for key in keys_of(command):
+            if key in keys.records and not keys.has_expired(key, now_ms) and keys.records[key] != before.get(key):
+                keys.mark_as_cache(key)
+        return result
+
+    return write
+
+
+CACHE_VARIANTS: Final = {kv.SET: SET_CACHE, kv.SET_MANY: SET_MANY_CACHE} | {
+    plain_code: _variant_of(plain_code, code, _marking(plain_code))
+    for code, plain_code in (
+        (33, kv.INCR),
+        (34, kv.LOAD),
+        (35, members.PUT_MEMBERS),
+        (36, members.INCR_MEMBER),
+        (37, members.LOAD_COLLECTION),
+        (38, lists.PUSH),
+        (39, lists.MOVE),
+    )
+}
+"""The code of the variant of each write that creates keys. With it, a key is cache from its first moment on."""
+
+
+def as_cache(command: Command) -> Command:
+    """Return the variant of a command that marks its keys as cache, or the command itself if it has none."""
+    code, *arguments = command
+    return CACHE_VARIANTS.get(code, code), *arguments
+
+
+def with_variants(*plain_codes: int) -> frozenset[int]:
+    """Return these codes, and those of their variants for cache."""
+    return frozenset([*plain_codes, *(CACHE_VARIANTS.get(code, code) for code in plain_codes)])
+
+
 def _mark_as_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
     """Return whether the key exists. It may be of any kind."""
     _, key = command
@@ -87,7 +128,15 @@ def _mark_growth(keys: Keys, command: Command) -> tuple[int, int]:
 
 MARK_AS_CACHE: Final = PART.write(29, "mark_as_cache", _mark_as_cache, KEY, permission=WRITE, growth=_mark_growth)
 
-MARKING: Final = frozenset([SET_CACHE, SET_MANY_CACHE, MARK_AS_CACHE])
+MARKING: Final = frozenset([*CACHE_VARIANTS.values(), MARK_AS_CACHE])
+
+
+def _is_cache(keys: Keys, now_ms: int, command: Command) -> bool:
+    _, key = command
+    return key in keys.cache
+
+
+IS_CACHE: Final = PART.read(30, "is_cache", _is_cache, KEY, permission=READ)
 
 
 def _evict_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
@@ -98,5 +147,6 @@ def _evict_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
 
 EVICT_CACHE: Final = PART.internal(74, "evict cache (timer)", _evict_cache, KEY, NATURAL)
 
-since(2, SET_CACHE, SET_MANY_CACHE, MARK_AS_CACHE, EVICT_CACHE)
-as_step(SET_CACHE, MARK_AS_CACHE, since=2)
+since(2, *MARKING, IS_CACHE, EVICT_CACHE)
+as_step(MARK_AS_CACHE, *(code for plain, code in CACHE_VARIANTS.items() if COMMANDS[plain].is_step), since=2)
+reveals(*(code for plain, code in CACHE_VARIANTS.items() if COMMANDS[plain].is_revealing))

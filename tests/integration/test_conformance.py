@@ -44,6 +44,12 @@ class Expiring(NamedTuple):
     hours: int
 
 
+class Cache(NamedTuple):
+    """The value of a key that is marked as cache."""
+
+    value: object
+
+
 class Group(NamedTuple):
     """A consumer group. `open` has the payloads of waiting and delivered messages: a restart may end a delivery."""
 
@@ -149,6 +155,14 @@ def publish(caller: Caller) -> object:
 def publish_many(caller: Caller) -> object:
     with caller.db.subscribe(caller.prefix) as subscription:
         return caller.db.publish_many(caller.prefix, "pq"), [next(iter(subscription)).payload for _ in range(2)]
+
+
+def transaction_on_cache(caller: Caller) -> object:
+    with caller.db.transaction() as tx:
+        tx.set(caller.a, 5, cache=True)
+        tx.sadd(caller.c, "m")
+        tx.mark_as_cache(caller.c)
+        return tx.get(caller.a), tx.smembers(caller.c)
 
 
 def transaction_in_block(caller: Caller) -> None:
@@ -263,6 +277,18 @@ KEY_SCENARIOS = [
     Scenario("Client.decr", lambda c: c.db.decr(c.a, 5), -4, keys={"a": -4}),
     Scenario("Client.expire", lambda c: c.db.expire(c.a, DAY_S), True, keys={"a": Expiring(1, 24)}),
     Scenario("Client.persist", lambda c: c.db.persist(c.b), True, keys={"b": 2}),
+    Scenario(
+        "Client.mark_as_cache, Client.is_cache",
+        lambda c: (c.db.set(c.a, 5, cache=True), c.db.sadd(c.c, "m"), c.db.is_cache(c.c), c.db.mark_as_cache(c.c)),
+        (True, 1, False, True),
+        keys={"a": Cache(5), "c": Cache({"m"})},
+    ),
+    Scenario(
+        "Client.set_many: cache",
+        lambda c: c.db.set_many({c.a: 5, c.c: 6}, cache=True),
+        2,
+        keys={"a": Cache(5), "c": Cache(6)},
+    ),
     Scenario("Client.pop", lambda c: c.db.pop(c.a), 1, keys={"a": None}),
     Scenario("Client.delete", lambda c: c.db.delete(c.a), True, keys={"a": None}),
     Scenario("Client.delete_many", lambda c: c.db.delete_many([c.a, c.b, c.c]), 2, keys=NO_KEYS),
@@ -483,6 +509,7 @@ TRANSACTION_SCENARIOS = [
         (("d", ["c"], "f"), 4, "y", 3, ["g"]),
         keys={"c": list("gybf")},
     ),
+    Scenario("Transaction.mark_as_cache", transaction_on_cache, (5, {"m"}), keys={"a": Cache(5), "c": Cache({"m"})}),
     Scenario("Client.transact", transact, None, keys={"a": 2}),
 ]
 CHANNEL_SCENARIOS = [
@@ -684,6 +711,7 @@ def check_state(db: Client, cases: list[Case], event: str) -> dict[str, int]:
             value = contents_of(db, key) if value is None else value
             value = "held" if name == "lock" else value
             found[name] = value if ttl < 0 else Expiring(value, round(ttl / HOUR_S))
+            found[name] = Cache(found[name]) if db.is_cache(key) else found[name]
         assert found == keys
         summary = summaries.get(case.prefix)
         assert (summary and {name: summary.settings[name] for name in settings or ()}) == settings

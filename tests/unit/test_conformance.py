@@ -25,6 +25,7 @@ from gimmal.replication.replica import Replica
 from gimmal.security.access import Access
 from gimmal.store import keys as kv
 from gimmal.store import lists, members, snapshot
+from gimmal.store.cache import CACHE_VARIANTS, MARK_AS_CACHE, with_variants
 from gimmal.store.collection import HASH, SORTED_SET, kind_in, pack_score
 from gimmal.store.engine import READ_CHUNK, Engine
 from gimmal.store.footprint import Footprint
@@ -64,9 +65,11 @@ KEY_WRITES: tuple[Command, ...] = (
     (members.PUT_MEMBERS, _FIELDS, HASH, (CLIENT, pack_integer(7), b"\xa4text", b"\xa4text"), 0, 0, None),
     (members.PUT_MEMBERS, _BOARD, SORTED_SET, (CLIENT, pack_score(2.0)), 0, 0, None),
     (lists.PUSH, _ITEMS, (CLIENT, pack_integer(7), b"\xa4text", CLIENT), 0, True, False),
+    (MARK_AS_CACHE, _SHORT),
+    (MARK_AS_CACHE, _BOARD),
     (kv.SET, _TEXT, b"\xa4text", 0, kv.VERSION, None),
 )
-"""Create a key of each kind. The last one returns its version."""
+"""Create a key of each kind, two of them as cache. The last one returns its version."""
 
 _CANDIDATES = 200
 _EXAMPLES = 4
@@ -257,7 +260,7 @@ def contents_of(engine: Engine, now_ms: int) -> tuple[Any, ...]:
     """Return what a backup has to keep. Messages in flight are ready again, so it has no states of deliveries."""
     members_by_key = {key: list(found.members.items()) for key, found in engine.keys.collections.items()}
     keys = {
-        key: (record, engine.keys.expires_at_ms.get(key), members_by_key.get(key))
+        key: (record, engine.keys.expires_at_ms.get(key), members_by_key.get(key), key in engine.keys.cache)
         for key, record in engine.keys.records.items()
         if engine.keys.expires_at_ms.get(key, now_ms + 1) > now_ms
     }
@@ -559,15 +562,15 @@ def test_a_changed_value_gets_the_version_of_its_entry(spec: Spec) -> None:
 
     def values_of(engine: Engine) -> dict[bytes, Any]:
         keys, _ = contents_of(engine, _NOW_MS)
-        return {key: (record[kv.VERSION_BYTES :], found) for key, (record, _, found) in keys.items()}
+        return {key: (record[kv.VERSION_BYTES :], found) for key, (record, _, found, _) in keys.items()}
 
     def check(command: Command) -> None:
         engine = with_keys()
         before = values_of(engine)
         apply_to(engine, command)
         for key, value in values_of(engine).items():
-            is_restored = key not in before and spec.code in (kv.LOAD, members.LOAD_COLLECTION)  # with its version
-            if value != before.get(key) and not is_restored:
+            is_restored = key not in before and spec.code in with_variants(kv.LOAD, members.LOAD_COLLECTION)
+            if value != before.get(key) and not is_restored:  # a restored key has the version of its backup
                 assert kv.version_of(engine.keys.records[key]) == _SEQ, f"the record of {key!r} must start with `seq`"
 
     for_many_entries(spec, check)
@@ -585,6 +588,18 @@ def test_a_changed_key_fails_the_check_of_its_stamp(spec: Spec) -> None:
         for key in KEYS:
             is_noticed = not engine.read(_NOW_MS, checks[key])
             assert is_noticed or before.get(key) == after.get(key), f"call `Keys.on_amended` for {key!r}"
+
+    for_many_entries(spec, check)
+
+
+@pytest.mark.parametrize("spec", [COMMANDS[code] for code in CACHE_VARIANTS], ids=name_of)
+def test_the_variant_for_cache_has_the_same_effect_and_marks_what_it_writes(spec: Spec) -> None:
+    def check(command: Command) -> None:
+        before, plain, marking = with_keys().keys, with_keys(), with_keys()
+        assert apply_to(marking, (CACHE_VARIANTS[spec.code], *command[1:])) == apply_to(plain, command)
+        assert marking.keys.records == plain.keys.records
+        written = {key for key, record in plain.keys.records.items() if record != before.records.get(key)}
+        assert marking.keys.cache.keys() == plain.keys.cache.keys() | written
 
     for_many_entries(spec, check)
 

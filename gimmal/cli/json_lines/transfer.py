@@ -1,6 +1,7 @@
 """Prints keys as JSON lines, and sets the keys of such lines.
 
 A line is `{"key": "user:7", "value": {"name": "Ada"}, "ttl": 3599.2}`, without `ttl` for a key that does not expire.
+A key that is marked as cache also has `"cache": true`.
 Keys and values have the form of `gimmal.cli.json_values`, as everywhere in the command line.
 
 The line of a collection has a `type`, and a list as its value: `hash` with [field, value] pairs, `set` with members,
@@ -21,10 +22,12 @@ from gimmal.client.admin.progress import Progress
 from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.collections import reads, writes
 from gimmal.client.commands import Commands, encode_key, new_ttl_to_ms
+from gimmal.client.keys.cache_writes import has_cache_marks
 from gimmal.client.numbers import score
 from gimmal.client.values import Values
 from gimmal.errors import CommandError, GimmalError, InvalidArgument, RemoteProtocolError, TooLarge, WrongType
 from gimmal.store import keys as kv
+from gimmal.store.cache import as_cache
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, STREAM, pack_score
 from gimmal.store.lists import PUSH
 from gimmal.store.members import KEY_EXISTS, PUT_MEMBERS
@@ -62,6 +65,7 @@ async def _line_of(client: AsyncClient, key: str | bytes) -> str | GimmalError |
         found = await client._run_pages(reads.scanned_contents(client._commands, _VALUES, key), None)
     except (RemoteProtocolError, TooLarge, WrongType) as error:  # of this key; other errors concern the cluster
         return error
+    is_cache = has_cache_marks(client._current_core()) and await client.is_cache(key)
     ttl = await client.ttl(key)
     if found is None or not (ttl > 0 or ttl == -1):
         return None
@@ -72,7 +76,9 @@ async def _line_of(client: AsyncClient, key: str | bytes) -> str | GimmalError |
         items = sorted(found.value, key=writes.encode_member) if found.kind == SET else list(found.value.items())
         fields = {"type": reads.TYPES[found.kind], "value": items}
     try:
-        return to_json({"key": key} | fields | ({"ttl": ttl} if ttl > 0 else {}))
+        return to_json(
+            {"key": key} | fields | ({"ttl": ttl} if ttl > 0 else {}) | ({"cache": True} if is_cache else {})
+        )
     except (TypeError, RecursionError) as reason:
         return InvalidArgument(f"the value of key {key!r} has no JSON form: {reason}")
 
@@ -111,12 +117,17 @@ def writes_of(number: int, line: bytes) -> list[Command]:
     """Return the writes that set the key of a line. Raises InvalidArgument with its number if it is malformed."""
     try:
         fields = json.loads(line.decode(), object_hook=value_of_object)
-        if not (isinstance(fields, dict) and _FIELDS <= fields.keys() <= _FIELDS | {"ttl", "type"}):
-            raise ValueError('expected {"key": ..., "value": ...}, optionally with "ttl" and "type"')
+        if not (isinstance(fields, dict) and _FIELDS <= fields.keys() <= _FIELDS | {"ttl", "type", "cache"}):
+            raise ValueError('expected {"key": ..., "value": ...}, optionally with "ttl", "type" and "cache"')
         if not isinstance(fields["key"], str | bytes):
             raise TypeError("the key must be a string")
+        if type(is_cache := fields.get("cache", False)) is not bool:
+            raise TypeError("cache must be true or false")
         if "type" in fields:
-            return _collection_writes(fields["key"], fields["type"], fields["value"], fields.get("ttl"))
+            found = _collection_writes(
+                fields["key"], fields["type"], fields["value"], fields.get("ttl"), is_cache=is_cache
+            )
+            return list(map(as_cache, found)) if is_cache else found
         return [command for _, command in _COMMANDS.set(**fields).parts]
     except RecursionError:
         raise InvalidArgument(f"import: line {number}: it is nested too deeply") from None
@@ -124,7 +135,7 @@ def writes_of(number: int, line: bytes) -> list[Command]:
         raise InvalidArgument(f"import: line {number}: {reason}") from None
 
 
-def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any) -> list[Command]:
+def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any, *, is_cache: bool) -> list[Command]:
     """Return the writes that replace a key with a collection. If it expires in between, none creates it again."""
     if type_name not in _KINDS:
         raise ValueError(f"the type must be one of {', '.join(_KINDS)}")
@@ -133,7 +144,7 @@ def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any) -
     if not (isinstance(items, list) and items and (parts != "pairs" or all(map(is_pair, items)))):
         raise ValueError(f"the value of a {type_name} must be a list of one or more {parts}")
     if kind == LIST:
-        return _list_writes(encode_key(key), items, new_ttl_to_ms(ttl))
+        return _list_writes(encode_key(key), items, new_ttl_to_ms(ttl), is_cache=is_cache)
     if kind == SET:
         pairs = [(member, b"") for member in items]
     elif kind in (HASH, STREAM):
@@ -149,8 +160,8 @@ def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any) -
     ]
 
 
-def _list_writes(key: bytes, items: list[Any], ttl_ms: int) -> list[Command]:
-    """A list without a time to live is created again: workers may empty it in between."""
+def _list_writes(key: bytes, items: list[Any], ttl_ms: int, *, is_cache: bool) -> list[Command]:
+    """A kept list without a time to live is created again: workers may empty it in between."""
     first, *others = writes.item_batches(map(_VALUES.encode, items), _COMMAND_BYTES)
-    pushes = [(PUSH, key, more, 0, True, bool(ttl_ms)) for more in others]
+    pushes = [(PUSH, key, more, 0, True, bool(ttl_ms) or is_cache) for more in others]
     return [(kv.DELETE, key, None), (PUSH, key, first, ttl_ms, True, False), *pushes]

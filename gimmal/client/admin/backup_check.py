@@ -51,7 +51,7 @@ class StateCheck:
             case snapshot.HEAD:
                 _removals, _deleted_last, keys, _sessions, shards = fields
                 self._announced = keys, shards
-            case snapshot.RECORD:
+            case snapshot.RECORD | snapshot.CACHE_RECORD:
                 self.counts.keys += 1
             case snapshot.COLLECTION:
                 _key, _kind, self._missing_members, _checksum = fields

@@ -3,7 +3,8 @@
 A restore deletes nothing before it has made these checks:
 
 1. `inspect` reads the whole backup, makes all commands that load it, and checks them as the nodes will.
-2. `check_room` compares the replicas that each node will get with its limits.
+2. `check_room` compares the replicas that each node will get with its limits. A cache is normally full, so a backup
+   that fits only without its cache is loaded without it.
 3. Each partition has accepted a write, and the cluster is empty or may be replaced.
 
 Each key and queue shard goes to the partition that it belongs to now. The commands are writes like others, so all
@@ -14,6 +15,7 @@ import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterator, Mapping
+from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -37,9 +39,10 @@ from gimmal.errors import CommandError, FeatureNotEnabled, GimmalError, OutOfDis
 from gimmal.hashing import key_slot, partition_of
 from gimmal.store import keys as kv
 from gimmal.store import lists, members
+from gimmal.store.cache import CACHE_VARIANTS, as_cache
 from gimmal.store.collection import LIST
 from gimmal.store.engine import Engine
-from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, Footprint
+from gimmal.store.footprint import CACHE_OVERHEAD_BYTES, EXPIRY_OVERHEAD_BYTES, Footprint
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Shard
 from gimmal.store.queues import commands as queue_commands
@@ -77,7 +80,7 @@ class RestoreIncomplete(GimmalError):
 
 
 class Loaded(NamedTuple):
-    """What a restore has loaded. `skipped_keys` have expired since the backup, or clients have written them."""
+    """What a restore has loaded. `skipped_keys` have expired, were written by clients, or are cache without room."""
 
     keys: int
     messages: int
@@ -122,7 +125,7 @@ def restore_backup(
             raise FeatureNotEnabled(f"restore: {not_enabled('the backup', backup.level, core.table.level)}")
         needs = needs_by_node(footprints, core.table)
         before = _statuses(client, needs, timeout)
-        check_room(needs, before)
+        needs, with_cache = what_fits(needs, before)
         limited = {name: needs[name] for name, one in before.items() if one["max_entries"] or one["max_memory_bytes"]}
         client._run_flow(prepare(backup, core, deliveries, replace=replace), timeout, extra_s=math.inf)
         try:
@@ -131,7 +134,7 @@ def restore_backup(
                 client._run_flow(delete_all(core, deliveries), timeout, extra_s=math.inf)
                 _wait_until_freed(client, limited, timeout)
             ahead_ms = backup.offset_ms - core.table.calendar.offset_ms
-            loading = with_moved_times(load_states(backup, deliveries, progress), ahead_ms)
+            loading = with_moved_times(load_states(backup, deliveries, progress, with_cache=with_cache), ahead_ms)
             loaded = client._run_flow(loading, timeout, extra_s=math.inf)
             check_evictions(before, _statuses(client, limited, timeout))
         except GimmalError as error:
@@ -163,8 +166,8 @@ def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspecti
                 slot = key_slot(key)
                 if partition_of(slot, backup.partition_count) != state.partition:
                     raise ValueError(f"{name_text(key)!r} belongs to another partition")
-                footprints[slot].entries += entries
-                footprints[slot].size_bytes += size_bytes
+                is_cache = entries > 0 and key in state.frozen.cache  # a queue shard may have the name of a key
+                footprints[slot].count_key(key, entries, size_bytes, is_cache=is_cache)
         except ValueError as reason:
             raise BackupError(f"the state of partition {state.partition} is malformed: {reason}") from None
         shards = state.queues.shards
@@ -192,6 +195,7 @@ def _key_sizes(state: PartitionState, at_ms: int) -> Iterator[tuple[bytes, int, 
         else:
             found = state.frozen.collections.get(key)
             size_bytes = kv.record_bytes(key, record) + (0 if found is None else found.size_bytes)
+            size_bytes += CACHE_OVERHEAD_BYTES if key in state.frozen.cache else 0
             yield key, 1, size_bytes + (EXPIRY_OVERHEAD_BYTES if expires_at_ms else 0)
 
 
@@ -234,6 +238,23 @@ def needs_by_node(footprints: Mapping[int, Footprint], table: Table) -> dict[str
         for name in table.partitions[partition_of(slot, len(table.partitions))].assigned:
             needs.setdefault(name, Footprint()).add(footprint)
     return needs
+
+
+def what_fits(needs: Mapping[str, Footprint], statuses: Statuses) -> tuple[dict[str, Footprint], bool]:
+    """Return what each node will get, and whether that includes the cache.
+
+    Raises:
+        OutOfMemory, OutOfDisk: a node has too little room even for the kept data.
+    """
+    with suppress(OutOfMemory, OutOfDisk):
+        check_room(needs, statuses)
+        return dict(needs), True
+    kept = {
+        name: Footprint(one.entries - one.cache_entries, one.size_bytes - one.cache_bytes)
+        for name, one in needs.items()
+    }
+    check_room(kept, statuses)
+    return kept, False
 
 
 def check_room(needs: Mapping[str, Footprint], statuses: Statuses) -> None:
@@ -316,7 +337,9 @@ def delete_all(core: ClientCore, deliveries: Deliveries) -> Flow[None]:
         yield Call([(partition, (queue_commands.DELETE_QUEUE, key)) for partition, key in shards], list)
 
 
-def load_states(backup: Backup, deliveries: Deliveries, progress: Progress = SILENT) -> Flow[Loaded]:
+def load_states(
+    backup: Backup, deliveries: Deliveries, progress: Progress = SILENT, *, with_cache: bool = True
+) -> Flow[Loaded]:
     """Load a backup after `prepare`.
 
     Raises:
@@ -329,16 +352,17 @@ def load_states(backup: Backup, deliveries: Deliveries, progress: Progress = SIL
     progress.begin("restore", BYTES)
     for state in backup.states(progress, with_payloads=False):
         found += len(state.frozen.records)
-        for partition, command in key_commands(state.frozen, deliveries.partition_of):
+        frozen = state.frozen if with_cache else _without_cache(state.frozen)
+        for partition, command in key_commands(frozen, deliveries.partition_of):
             parts.append((partition, command))
             size_bytes += commands.size_of(command)
             if size_bytes >= _CALL_BYTES:
                 keys += yield Call(parts, sum)
                 parts, size_bytes = [], 0
-        keys += yield from _load_collections(state.frozen, deliveries.partition_of)
+        keys += yield from _load_collections(frozen, deliveries.partition_of)
         shards |= state.queues.shards
         share += state.share
-        del state  # before the next one is read
+        del state, frozen  # before the next one is read
         if share >= _SHARE_AT_ONCE or len(shards) >= _SHARDS_AT_ONCE or _message_count(shards) >= _MESSAGES_AT_ONCE:
             keys += yield Call(parts, sum)
             messages += yield from _load_queues(backup, shards, deliveries.partition_of)
@@ -346,6 +370,13 @@ def load_states(backup: Backup, deliveries: Deliveries, progress: Progress = SIL
     keys += yield Call(parts, sum)
     messages += yield from _load_queues(backup, shards, deliveries.partition_of)
     return Loaded(keys, messages, found - keys)
+
+
+def _without_cache(frozen: Frozen) -> Frozen:
+    return frozen._replace(
+        records={key: record for key, record in frozen.records.items() if key not in frozen.cache},
+        collections={key: found for key, found in frozen.collections.items() if key not in frozen.cache},
+    )
 
 
 def _message_count(shards: dict[bytes, Shard]) -> int:
@@ -373,38 +404,50 @@ def _check_empty(core: ClientCore, deliveries: Deliveries) -> Flow[None]:
 
 
 def key_commands(frozen: Frozen, partition_of: Callable[[bytes], int]) -> Iterator[tuple[int, Command]]:
-    """Yield (partition, LOAD) for all keys but those of collections."""
+    """Yield (partition, LOAD or its variant for cache) for all keys but those of collections."""
+    yield from _loads(kv.LOAD, (key for key in frozen.records if key not in frozen.cache), frozen, partition_of)
+    yield from _loads(
+        CACHE_VARIANTS[kv.LOAD], (key for key in frozen.records if key in frozen.cache), frozen, partition_of
+    )
+
+
+def _loads(
+    code: int, keys: Iterator[bytes], frozen: Frozen, partition_of: Callable[[bytes], int]
+) -> Iterator[tuple[int, Command]]:
     rows_by_partition: dict[int, list[Any]] = {}
     bytes_by_partition: dict[int, int] = {}
-    for key, record in frozen.records.items():
+    for key in keys:
         if key in frozen.collections:
             continue
-        partition = partition_of(key)
+        partition, record = partition_of(key), frozen.records[key]
         rows = rows_by_partition.setdefault(partition, [])
         size_bytes = bytes_by_partition.get(partition, 0) + len(key) + len(record)
         if rows and (len(rows) == 3 * limits.LOAD_MAX or size_bytes > _COMMAND_BYTES):
-            yield partition, (kv.LOAD, tuple(rows))
+            yield partition, (code, tuple(rows))
             rows.clear()
             size_bytes = len(key) + len(record)
         rows += key, record, frozen.expires_at_ms.get(key, 0)
         bytes_by_partition[partition] = size_bytes
     for partition, rows in rows_by_partition.items():
-        yield partition, (kv.LOAD, tuple(rows))
+        yield partition, (code, tuple(rows))
 
 
 def collection_commands(frozen: Frozen, key: bytes) -> Iterator[Command]:
     """Yield the command that creates a collection, then those that add its other members.
 
     The others keep what clients have written meanwhile, and do nothing if the key is deleted or has expired. Only a
-    list without an expiry time is created again: workers may have emptied it. Its commands have to be applied in order.
+    kept list without an expiry time is created again: workers may have emptied it. The commands of a list have to be
+    applied in order.
     """
     found = frozen.collections[key]
     pairs = batches(found.members.items(), _COMMAND_BYTES)
     version = kv.version_of(frozen.records[key])
     at_ms = frozen.expires_at_ms.get(key, 0)
-    yield members.LOAD_COLLECTION, key, found.kind, next(pairs), at_ms, version
+    is_cache = key in frozen.cache
+    creation = members.LOAD_COLLECTION, key, found.kind, next(pairs), at_ms, version
+    yield as_cache(creation) if is_cache else creation
     if found.kind == LIST:
-        yield from ((lists.PUSH, key, more[1::2], 0, True, bool(at_ms)) for more in pairs)
+        yield from ((lists.PUSH, key, more[1::2], 0, True, bool(at_ms) or is_cache) for more in pairs)
     else:
         yield from ((members.PUT_MEMBERS, key, found.kind, more, 0, kv.NX | members.KEY_EXISTS, None) for more in pairs)
 

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow, intercepted
+from gimmal.store.cache import with_variants
 from gimmal.store.keys import LOAD
 from gimmal.store.members import LOAD_COLLECTION
 from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_RETAINED
@@ -37,7 +38,7 @@ def moved(command: Command, ahead_ms: int) -> Command:
         return min(max(1, at_ms + ahead_ms), limits.INTEGER_MAX) if at_ms else 0
 
     code = command[0]
-    if code in (LOAD, LOAD_DEDUP_IDS):
+    if code in with_variants(LOAD, LOAD_DEDUP_IDS):
         *front, rows = command
         return *front, tuple(move(item) if place % 3 == 2 else item for place, item in enumerate(rows))
     if code in (LOAD_MESSAGES, LOAD_RETAINED):
@@ -49,7 +50,7 @@ def moved(command: Command, ahead_ms: int) -> Command:
     return command
 
 
-_TIME_PLACES: Final = {LOAD_COLLECTION: 4, LOAD_SCHEDULE: 5}
+_TIME_PLACES: Final = dict.fromkeys(with_variants(LOAD_COLLECTION), 4) | {LOAD_SCHEDULE: 5}
 """Where these commands have their only time. The other numbers of a schedule are dates."""
 
 

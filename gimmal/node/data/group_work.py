@@ -13,6 +13,7 @@ from typing import Final
 
 from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
+from gimmal.store.cache import with_variants
 from gimmal.store.lists import COSTLY, PUSH, PUT_BACK, costly_work
 from gimmal.store.members import PUT_MEMBERS, REMOVE_MEMBERS, change_work, trial_work
 from gimmal.store.queues.commands import PRODUCE
@@ -21,7 +22,9 @@ from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, keys_of
 
-BATCHED: Final = frozenset([PRODUCE, PUT_MEMBERS, REMOVE_MEMBERS, PUSH, PUT_BACK, *COSTLY, PREPARE, COMMIT])
+_NAMING_MEMBERS: Final = with_variants(PUT_MEMBERS, REMOVE_MEMBERS, PUSH, PUT_BACK)
+
+BATCHED: Final = frozenset([PRODUCE, *_NAMING_MEMBERS, *COSTLY, PREPARE, COMMIT])
 """The commands for `GroupWork.batch_of`."""
 
 
@@ -49,7 +52,7 @@ class GroupWork:
 
         Of a PRODUCE, that is as many of its first messages as fit into one turn. The client sends the others again.
         """
-        if command[0] in (PUT_MEMBERS, REMOVE_MEMBERS, PUSH, PUT_BACK):
+        if command[0] in _NAMING_MEMBERS:
             return command, change_work(COMMANDS[command[0]].step_count(command))
         if command[0] in COSTLY:
             return command, costly_work(replica.engine.keys, command)

@@ -96,6 +96,7 @@ def _has_state(engine: Engine, state: PartitionState) -> bool:
     return (
         engine.keys.records == state.frozen.records
         and engine.keys.expires_at_ms == state.frozen.expires_at_ms
+        and engine.keys.cache == state.frozen.cache
         and _members(engine.keys.collections) == _members(state.frozen.collections)
         and _queue_items(engine.queues) == _queue_items(state.queues)
     )
