@@ -18,9 +18,8 @@ import pytest
 
 from gimmal.client.admin.restore import collection_commands, key_commands
 from gimmal.hashing import key_slot, partition_of
-from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.memory import MemoryLimits, ceiling_percent
 from gimmal.node.data.plane import DataPlane
-from gimmal.node.data.reserve import may_use_reserve
 from gimmal.replication.replica import Replica
 from gimmal.security.access import Access
 from gimmal.store import keys as kv
@@ -413,7 +412,7 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
         target = Replicated()
         before = usage_of(target.engine)
         entries, size_bytes = growth(target.engine.keys, target.engine.queues, command)
-        excess_bytes = before.size_bytes // 10 if may_use_reserve(command) else 0
+        excess_bytes = before.size_bytes // 10 if ceiling_percent(command, is_worker=False) > 100 else 0
         if spec.has_steps and adds_nothing(target.engine.keys, target.engine.queues, 0, command[-1]):
             excess_bytes = size_bytes  # only until the transaction ends
         target.send(command)

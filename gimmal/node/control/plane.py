@@ -395,7 +395,7 @@ class ControlPlane:
         for_replicas = (
             *(messages.Append, messages.AppendAck, messages.Histories, messages.SnapshotChunk, messages.SnapshotAck),
             *(messages.VerifyLeader, messages.LeaderVerified, messages.ConsumersLastSeen, messages.ChannelsLastSent),
-            *(messages.LogsCompared, messages.TransactionCommands),
+            *(messages.LogsCompared, messages.TransactionCommands, messages.CacheShare),
         )
 
         def passes_to(method: Callable[[Any, float], Sequence[Event]]) -> tuple[_Handler, bool]:

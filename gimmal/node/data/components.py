@@ -6,6 +6,7 @@
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from gimmal.node.data.admission import Admission
+from gimmal.node.data.eviction import Eviction
 from gimmal.node.data.expiry import Expiry
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
 from gimmal.node.data.scans import DigestResponder, Scanner, StateReaders
@@ -49,7 +50,8 @@ class Components:
         memory_usage = leadership.replica_manager.memory_usage or MemoryUsage()
         expiry = self.add(Expiry(leadership))
         self.add(SessionKeeper(leadership, rng))
-        self.memory = self.add(MemoryLimiter(leadership, memory_limits, memory_usage))
+        self.memory = MemoryLimiter(leadership, memory_limits, memory_usage)
+        self.eviction = self.add(Eviction(leadership, self.memory, memory_usage))
         # Transactions come before the admission, so that one which cannot succeed does not count as work.
         self.transactions = self.add(TransactionLeader(leadership, expiry.on_unlocked))
         self.admission = self.add(Admission(leadership, self.memory))
@@ -59,7 +61,7 @@ class Components:
         self.queue_dispatcher = self.add(QueueDispatcher(leadership, self.admission.admits_work))
         self.add(Watches(leadership))
         self.scanner = self.add(Scanner(leadership))
-        self.add(WindowReaders(leadership, self.scanner, self.memory))
+        self.add(WindowReaders(leadership, self.scanner, self.eviction))
         self.add(StateReaders(leadership))
         self.digest_responder = self.add(DigestResponder(leadership))
         self.publisher = self.add(Publisher(leadership, broadcaster))

@@ -1,70 +1,55 @@
-"""Enforces the memory limits of a node.
+"""Decides which writes fit into the memory limits of a node.
 
-The limits apply to all replicas on the node (`MemoryUsage`), also to those of other leaders. Writes under way count.
+Data is either *cache*, which `gimmal.node.data.eviction` removes to make room, or *kept*. So only kept data can fill a
+node, and there is one rule: **a write is accepted if it fits beside the kept data, below its ceiling.** The more a
+write helps to empty the node, the higher its ceiling is, as a part of each limit:
 
-- Policy `refuse` refuses a write that would exceed a limit. If this depends on writes under way, the write waits.
-- Policy `lru` accepts it. Then each leader evicts its share of the excess (`share_of`): the least recently used keys of
-  its partitions, in exact order; reads count as use.
+                      adds messages    other writes
+    from a worker         105 %           110 %
+    from others            90 %           100 %
 
-Queue messages are never evicted. Policy `lru` refuses a write that would not fit beside them in a node without keys.
-`gimmal.node.data.reserve` has the exceptions for transactions.
+So a backlog stops its producers first, while logins still work. Workers can store results and follow-up jobs even when
+keys have taken the rest. A write that adds nothing, such as a delete or an ACK, is always accepted.
 
-Each leader evicts its own keys only, and at the same time as the others. So each node computes all shares from the
-replicas that it holds, and evicts down to its own. A leader that needs less than its share keeps all that it has, and
-the others share the rest. The result is the same before, during and after the evictions of the others, so they remove
-the excess exactly once.
+The limits apply to all replicas on the node, also to those of other leaders. Writes under way count too. If the
+decision depends on them, a write waits for their end. Decisions 0016 and 0045 have the reasons.
 """
 
-from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
-from gimmal.node.data.use_order import UseOrder
-from gimmal.node.leader import background
-from gimmal.node.leader.component import Component, codes_of
 from gimmal.node.leader.leadership import Leadership
-from gimmal.store import keys as kv
-from gimmal.store.footprint import Footprint
-from gimmal.store.keys import Keys, version_of
-from gimmal.store.memory.growth import growth, is_pinned
+from gimmal.store.cache import MARK_AS_CACHE
+from gimmal.store.engine import Engine
+from gimmal.store.footprint import Footprint, is_protected
+from gimmal.store.keys import Keys
+from gimmal.store.lists import MOVE, PUSH, PUT_BACK
+from gimmal.store.memory.growth import added_by, adds_nothing, growth_of_steps
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.store.queues import Queues
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.commands import DECLARE_FOR_ACK, PRODUCE
+from gimmal.store.queues.schedules import FIRE
+from gimmal.store.transactions.commands import ACK_MARK, COMMIT
+from gimmal.store.transactions.state import DECISION_BYTES
 from gimmal.types import Command
-from gimmal.wire import commands
+from gimmal.wire.commands import COMMANDS
 from gimmal.wire.limits import PARTITIONS_MAX
 
-_STEPS_PER_SHARE = 2  # weights are rounded to halves of the mean, so that small differences do not move keys
-
-
-def share_of(leader: str, limit: int, sizes: Mapping[str, int], partitions: Mapping[str, int]) -> int:
-    """Return how much of a limit a leader may use. `sizes` is what each uses now, `partitions` how many it leads.
-
-    The shares of all leaders add up to the limit, if they use more than that.
-    """
-    weights = _weights(sizes, partitions)
-    rest, weight = limit, sum(weights.values())
-    above = sorted(sizes, key=lambda name: (sizes[name] / weights[name], name))
-    while above and sizes[above[0]] * weight <= rest * weights[above[0]]:
-        name = above.pop(0)
-        rest -= sizes[name]
-        weight -= weights[name]
-    if leader not in above:
-        return sizes[leader]
-    rest = max(0, rest)
-    shares = {name: rest * weights[name] // weight for name in sorted(above)}
-    remainder = rest - sum(shares.values())
-    return shares[leader] + (list(shares).index(leader) < remainder)
-
-
-def _weights(sizes: Mapping[str, int], partitions: Mapping[str, int]) -> dict[str, int]:
-    total = sum(partitions[name] for name in sizes)
-    scale = _STEPS_PER_SHARE * len(sizes)
-    return {name: max(1, round(scale * partitions[name] / total)) for name in sizes}
-
-
 Policy: TypeAlias = Literal["refuse", "lru"]
+
+MESSAGES_PERCENT: Final = 90
+WORKER_MESSAGES_PERCENT: Final = 105
+WORKER_PERCENT: Final = 110
+
+_ADDING_MESSAGES: Final = frozenset([PRODUCE, FIRE, PUSH])
+"""Lists count, because they are the job queues of packages for Redis."""
+
+_DRAINING: Final = frozenset([DECLARE_FOR_ACK, MOVE, PUT_BACK, MARK_AS_CACHE])
+"""Writes that need a little memory on the way to freeing more. They count as a worker's, whoever sends them."""
+
+HELD_BYTES_MAX = 16 * 1024 * 1024
+"""Size of a leader's prepared transactions, and that of its decisions, from which on further ones count like data."""
 
 WAIT_S_MAX: Final = 0.5
 """Longest wait for writes that may free memory. Followers apply a committed write within 0.05 s."""
@@ -81,15 +66,15 @@ first half of a turn reaches the others before the next turn."""
 
 _EXCESS_ENTRIES_MAX: Final = 1_000
 _EXCESS_BYTES_MAX: Final = 8 * 1024 * 1024
-"""What policy `lru` accepts above the limits before keys have been evicted: about the writes of one turn."""
-
-_STEPS_PER_EVICTION: Final = 8
-"""An eviction is an entry of the log, so it takes much longer than the other steps of `background`."""
+"""How much cache may wait for its eviction before writes wait too: about the writes of one turn."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryLimits:
-    """The limits of a node: keys, bytes including overheads, and the policy when a limit is reached. None: no limit."""
+    """The limits of a node: keys, and bytes including overheads. None means no limit.
+
+    With the policy `refuse`, only marked keys are cache. With `lru`, all keys are, except gimmal's own.
+    """
 
     max_entries: int | None = None
     max_memory_bytes: int | None = None
@@ -100,6 +85,21 @@ class MemoryLimits:
         """Whether there is a limit."""
         return self.max_entries is not None or self.max_memory_bytes is not None
 
+    def is_cache(self, keys: Keys, key: bytes) -> bool:
+        """Return whether a key exists and may be evicted."""
+        return key in keys.cache or (self.policy == "lru" and key in keys.records and not is_protected(key))
+
+    def kept(self, footprint: Footprint) -> tuple[int, int]:
+        """Return the keys and bytes of a footprint that must not be evicted."""
+        if self.policy == "lru":
+            return footprint.protected_entries, footprint.protected_bytes + footprint.pinned_bytes
+        return footprint.entries - footprint.cache_entries, footprint.size_bytes - footprint.cache_bytes
+
+    def cache(self, footprint: Footprint) -> tuple[int, int]:
+        """Return the keys and bytes of a footprint that may be evicted."""
+        kept_entries, kept_bytes = self.kept(footprint)
+        return footprint.entries - kept_entries, footprint.size_bytes - kept_bytes
+
 
 class Objection(NamedTuple):
     """Why a write is not accepted now. With `may_wait`, writes under way may change that."""
@@ -108,90 +108,96 @@ class Objection(NamedTuple):
     may_wait: bool
 
 
-_NOTHING: Final = Footprint()
+def ceiling_percent(command: Command, *, is_worker: bool) -> int:
+    """Return the part of each limit that kept data may take with a write. A false worker gains only that much."""
+    if COMMANDS[command[0]].has_steps:
+        transaction: bytes = command[1]
+        is_worker = is_worker or transaction.startswith(ACK_MARK)
+        adds_messages = any(step[0] in _ADDING_MESSAGES for step in command[-1])
+    else:
+        is_worker = is_worker or command[0] in _DRAINING
+        adds_messages = command[0] in _ADDING_MESSAGES
+    if is_worker:
+        return WORKER_MESSAGES_PERCENT if adds_messages else WORKER_PERCENT
+    return MESSAGES_PERCENT if adds_messages else 100
 
 
-class MemoryLimiter(Component):
-    """Decides whether writes fit, and evicts keys. The order of use is tracked only with policy `lru` and a limit."""
+class MemoryLimiter:
+    """Applies the rule to the writes of one leader."""
 
     def __init__(self, leadership: Leadership, limits: MemoryLimits, memory_usage: MemoryUsage) -> None:
-        super().__init__(leadership)
+        self._leadership = leadership
         self._limits = limits
         self._memory_usage = memory_usage
-        self._led = leadership.keys
         self._me = leadership.me.name
         self.is_limited = limits.is_limited
-        self._evicts = limits.policy == "lru"
-        self.tracks_use = self.is_limited and self._evicts
-        self.follows = codes_of(kv.PART) if self.tracks_use else []
-        self._order = UseOrder(leadership.keys)
-        self._steps = 0  # the work of this turn for keys that it has evicted or skipped
-        self._has_stopped = False  # whether the last turn had too many of them
+
+    @property
+    def limits(self) -> MemoryLimits:
+        """The limits of the node."""
+        return self._limits
 
     @property
     def used(self) -> float:
-        """The part of its limits that the node uses. Keys that policy `lru` can evict do not count."""
-        limits, total = self._limits, self._memory_usage.total
-        entries, size_bytes = (0, total.pinned_bytes) if self._evicts else (total.entries, total.size_bytes)
-        return max(entries / (limits.max_entries or inf), size_bytes / (limits.max_memory_bytes or inf))
+        """The part of its limits that the kept data of the node takes."""
+        return self.used_by(self._memory_usage.total)
 
-    def part_of_limits(self, percent: int) -> Footprint:
-        """Return a part of each limit."""
+    def used_by(self, footprint: Footprint) -> float:
+        """Return the part of the limits that the kept data of a footprint takes."""
         limits = self._limits
-        return Footprint((limits.max_entries or 0) * percent // 100, (limits.max_memory_bytes or 0) * percent // 100)
+        entries, size_bytes = limits.kept(footprint)
+        return max(entries / (limits.max_entries or inf), size_bytes / (limits.max_memory_bytes or inf))
 
     def replicas_max(self, count: int) -> int:
         """Return how many replicas the node has room for. It has `count` now: others are expected to be as large."""
         used = self.used
         return min(PARTITIONS_MAX, int(count * _FULL / used)) if used else PARTITIONS_MAX
 
-    # -- writes ---------------------------------------------------------------------------------------------------
+    # -- the rule -------------------------------------------------------------------------------------------------
 
     def objection_to(
-        self,
-        keys: Keys,
-        queues: Queues,
-        command: Command,
-        now_ms: int,
-        waited_s: float = 0.0,
-        excess: Footprint = _NOTHING,
+        self, engine: Engine, command: Command, waited_s: float = 0.0, *, is_worker: bool = False
     ) -> Objection | None:
-        """Return why a write is not accepted, or None if it is.
-
-        `waited_s` is how long it has waited already, and `excess` by how much it may exceed the limits.
-        """
-        entries, size_bytes = growth(_NO_KEYS if self._evicts else keys, queues, command)
-        if entries <= 0 and size_bytes <= 0:
+        """Return why a write is not accepted, or None if it is. `waited_s` is how long it has waited already."""
+        # With `lru`, the keys that a write replaces may be evicted before it is applied.
+        added = added_by(_NO_KEYS if self._limits.policy == "lru" else engine.keys, engine.queues, command)
+        if added is None:
             return None
-        limits, memory_usage = self._limits, self._memory_usage
-        total, upcoming, own = memory_usage.total, memory_usage.upcoming, memory_usage.own_upcoming
-        if limits.max_entries is not None and entries > 0:
-            applied, under_way, reserved = total.entries, upcoming.entries, own.entries + entries
-            if self._evicts:
-                applied = under_way = reserved = 0  # all keys can be evicted
-            rest = limits.max_entries + excess.entries - applied - under_way - entries
-            if not self._fits(entries, rest=rest, reserved=reserved, now_ms=now_ms, waited_s=waited_s):
-                text = f"the node has reached max_entries: it holds {total.entries} of {limits.max_entries} keys"
-                return self._object(text, limits.max_entries + excess.entries, entries + applied, waited_s)
-        if limits.max_memory_bytes is not None and size_bytes > 0:
-            applied, under_way, reserved = total.size_bytes, upcoming.size_bytes, own.size_bytes + size_bytes
-            if self._evicts:
-                reserved = own.pinned_bytes + size_bytes if is_pinned(command) else 0
-                applied, under_way = total.pinned_bytes, upcoming.pinned_bytes
-            rest = limits.max_memory_bytes + excess.size_bytes - applied - under_way - size_bytes
-            if not self._fits(size_bytes, rest=rest, reserved=reserved, now_ms=now_ms, waited_s=waited_s):
-                used_by = " by queue messages" if self._evicts and applied else ""
-                text = (
-                    f"the node would exceed max_memory: {applied if used_by else total.size_bytes} of "
-                    f"{limits.max_memory_bytes} bytes are in use{used_by}, and {size_bytes} more are needed"
-                    f"{_backlog(queues, command)}"
-                )
-                return self._object(text, limits.max_memory_bytes + excess.size_bytes, size_bytes + applied, waited_s)
-        if self._evicts and waited_s < WAIT_S_MAX and self._is_flooded():
+        percent = ceiling_percent(command, is_worker=is_worker)
+        objection = self._compare(added, percent, waited_s, 0)
+        if objection is not None and COMMANDS[command[0]].has_steps and self._may_hold_more(command):
+            objection = self._compare_steps(engine, command, added, percent, waited_s)
+        if objection is not None:
+            return Objection(objection.reason + _backlog(engine.queues, command), objection.may_wait)
+        if waited_s < WAIT_S_MAX and self._is_eviction_behind():
             return Objection("", may_wait=True)
         return None
 
-    def _fits(self, needed: int, *, rest: int, reserved: int, now_ms: int, waited_s: float) -> bool:
+    def _compare(self, added: Footprint, percent: int, waited_s: float, excused_bytes: int) -> Objection | None:
+        """Return the objection to new data, if it does not fit beside the kept data below a ceiling."""
+        limits, usage = self._limits, self._memory_usage
+        kept_entries, kept_bytes = limits.kept(usage.total)
+        upcoming_entries, upcoming_bytes = limits.kept(usage.upcoming)
+        own_entries, own_bytes = limits.kept(usage.own_upcoming)
+        new_entries, new_bytes = limits.kept(added)
+        if limits.max_entries is not None and added.entries > 0:
+            room = _ceiling(limits.max_entries, percent) - kept_entries - added.entries
+            reserved = own_entries + new_entries if new_entries else 0
+            if not self._fits(added.entries, rest=room - upcoming_entries, reserved=reserved, waited_s=waited_s):
+                text = f"the node has reached max_entries: it holds {kept_entries} of {limits.max_entries} keys"
+                return self._object(text + " that it may not evict", percent, room, waited_s)
+        if limits.max_memory_bytes is not None and added.size_bytes > 0:
+            room = _ceiling(limits.max_memory_bytes, percent) + excused_bytes - kept_bytes - added.size_bytes
+            reserved = own_bytes + new_bytes if new_bytes else 0
+            if not self._fits(added.size_bytes, rest=room - upcoming_bytes, reserved=reserved, waited_s=waited_s):
+                text = (
+                    f"the node would exceed max_memory: {kept_bytes} of {limits.max_memory_bytes} bytes are in use by "
+                    f"queues and keys that it may not evict, and {added.size_bytes} more are needed"
+                )
+                return self._object(text, percent, room, waited_s)
+        return None
+
+    def _fits(self, needed: int, *, rest: int, reserved: int, waited_s: float) -> bool:
         """Return whether a write fits. `rest` is what it leaves of a limit, after the writes under way.
 
         The latest writes of the other leaders are not known here, nor those of this node there. So each leader assumes
@@ -203,124 +209,80 @@ class MemoryLimiter(Component):
         leaders = self._memory_usage.by_leader
         if rest >= reserved * (len(leaders) - 1):
             return True
-        turn, passed_ms = divmod(now_ms, _TURN_MS)
+        turn, passed_ms = divmod(self._leadership.now.unix_ms, _TURN_MS)
         has_turn = passed_ms < _TURN_MS // 2 and sorted(leaders)[turn % len(leaders)] == self._me
         return rest + reserved < needed * len(leaders) and (
             has_turn or (waited_s >= WAIT_S_MAX and reserved == needed)  # with many leaders, its turn may be far away
         )
 
-    def _object(self, text: str, limit: int, certain: int, waited_s: float) -> Objection:
-        """Return the objection to a write with which a node would hold at least `certain`, unless memory is freed."""
-        may_wait = waited_s < (_SHARE_WAIT_S_MAX if certain <= limit else WAIT_S_MAX * (self._memory_usage.freeing > 0))
-        return Objection(text, may_wait)
+    def _object(self, text: str, percent: int, room: int, waited_s: float) -> Objection:
+        """Return the objection to a write that would leave `room` if no other write were under way."""
+        if percent < 100:
+            text += f"; new messages and list items are refused from {percent} % on"
+        wait_s = _SHARE_WAIT_S_MAX if room >= 0 else WAIT_S_MAX * (self._memory_usage.freeing > 0)
+        return Objection(text, waited_s < wait_s)
 
-    def _is_flooded(self) -> bool:
-        """Return whether so much more than the limits is written that keys have to be evicted first."""
-        limits, total = self._limits, self._memory_usage.total
-        upcoming, leaving = self._memory_usage.upcoming, self._memory_usage.leaving
+    def _is_eviction_behind(self) -> bool:
+        """Return whether much cache is above the limits, because writes arrive faster than it is evicted."""
+        limits, usage = self._limits, self._memory_usage
+        total, upcoming, leaving = usage.total, usage.upcoming, usage.leaving
+        kept_entries, kept_bytes = limits.kept(total)  # workers may have taken these above the limits
         return (
             limits.max_entries is not None
-            and total.entries + upcoming.entries - leaving.entries > limits.max_entries + _EXCESS_ENTRIES_MAX
+            and total.entries + upcoming.entries - leaving.entries
+            > max(limits.max_entries, kept_entries) + _EXCESS_ENTRIES_MAX
         ) or (
             limits.max_memory_bytes is not None
             and total.size_bytes + upcoming.size_bytes - leaving.size_bytes
-            > limits.max_memory_bytes + _EXCESS_BYTES_MAX
+            > max(limits.max_memory_bytes, kept_bytes) + _EXCESS_BYTES_MAX
         )
 
-    # -- the order of use -----------------------------------------------------------------------------------------
+    # -- transactions ---------------------------------------------------------------------------------------------
 
-    def on_read(self, partition: int, command: Command) -> None:
-        """Mark the keys of a read as used."""
-        self._order.on_used(partition, _keys_of(command))
+    def _compare_steps(
+        self, engine: Engine, command: Command, added: Footprint, percent: int, waited_s: float
+    ) -> Objection | None:
+        """Apply the rule to only the data of transactions. This takes longer, so it follows an objection.
 
-    def on_led(self, partition: int) -> None:
-        """Add the keys of a partition that this node leads from now on, in the order of their last writes."""
-        if self.tracks_use:
-            self._order.on_led(partition)
-
-    def on_not_led(self, partition: int) -> None:
-        self._order.on_not_led(partition)
-
-    def on_committed(self, partition: int, command: Command, result: Any) -> None:
-        """Update the order of use after a committed write."""
-        self._order.on_used(partition, _keys_of(command))
-
-    # -- eviction -------------------------------------------------------------------------------------------------
-
-    def after_commits(self) -> None:
-        """Evict at once, before a transaction that has waited locks the least recently used keys again."""
-        self._evict()
-
-    def tick(self) -> None:
-        """Evict also without a commit here: the writes of other leaders fill this node too."""
-        self._evict()
-
-    def next_deadline(self) -> float:
-        return -inf if self._has_stopped else inf
-
-    def end_turn(self) -> None:
-        self._has_stopped, self._steps = self._steps >= background.STEPS_PER_TURN, 0
-
-    def _evict(self) -> None:
-        if self.tracks_use:
-            for partition, command in self.victims():
-                self.leadership.propose(partition, command)
-
-    def victims(self) -> Iterator[tuple[int, Command]]:
-        """Yield (partition, EVICT command) for the least recently used keys, while they exceed this leader's share.
-
-        The caller proposes each command before it takes the next. A key counts as evicted from then on. If there
-        are many keys, or the search for one takes long, the next turn continues.
+        Their *bookkeeping*, the locks and decisions, ends with them. If it counted, transactions that each have a part
+        prepared could fill the node and then all wait for each other.
         """
-        while self._steps < background.STEPS_PER_TURN and self._exceeds_share():
-            victim = self._next_victim()
-            if victim is None:
-                return
-            yield victim
+        steps = command[-1]
+        if adds_nothing(engine.keys, engine.queues, self._leadership.now.unix_ms, steps):
+            return None
+        _, data_bytes = growth_of_steps(engine.keys, engine.queues, steps)
+        return self._compare(added, percent, waited_s, self.bookkeeping_bytes() + added.size_bytes - data_bytes)
 
-    def _next_victim(self) -> tuple[int, Command] | None:
-        while self._steps < background.STEPS_PER_TURN and (taken := self._order.take()) is not None:
-            partition, key = taken
-            keys = self._led.get(partition)  # None if this node does not lead it any more
-            record = keys.records.get(key) if keys is not None else None
-            self._steps += 1 if record is None else _STEPS_PER_EVICTION
-            if record is not None:
-                return partition, (kv.EVICT, key, version_of(record))
-        return None
+    def _may_hold_more(self, command: Command) -> bool:
+        """Return whether the bookkeeping is within its own limit. A COMMIT ends PREPAREs, so they do not stop it."""
+        states = [replica.engine.transactions for replica in self._leadership.served.values()]
+        if command[0] == COMMIT:
+            return sum([len(state.decisions) for state in states]) * DECISION_BYTES < HELD_BYTES_MAX
+        return sum([state.held_bytes for state in states]) < HELD_BYTES_MAX
 
-    def _exceeds_share(self) -> bool:
-        """Return whether this leader has to evict another key."""
-        limits, total, leaving = self._limits, self._memory_usage.total, self._memory_usage.leaving
-        by_leader = self._memory_usage.by_leader
-        if limits.max_entries is not None and total.entries - leaving.entries > limits.max_entries:
-            sizes = {leader: part.entries for leader, part in by_leader.items()}
-            if self._is_above(sizes, limits.max_entries):
-                return True
-        if limits.max_memory_bytes is not None and total.size_bytes - leaving.size_bytes > limits.max_memory_bytes:
-            sizes = {leader: part.size_bytes - part.pinned_bytes for leader, part in by_leader.items()}
-            return self._is_above(sizes, limits.max_memory_bytes - total.pinned_bytes)
-        return False
-
-    def _is_above(self, sizes: dict[str, int], limit: int) -> bool:
-        """Return whether the keys of this leader exceed its share of a limit. Keys without a leader cannot leave."""
-        if self._me not in sizes:
-            return False  # it leads no partition any more
-        limit -= sizes.pop("", 0)
-        return sizes[self._me] > share_of(self._me, limit, sizes, self._memory_usage.partitions_by_leader)
+    def bookkeeping_bytes(self) -> int:
+        """Return the memory that transactions take on this node, and will not keep."""
+        size_bytes = 0
+        for replica in self._leadership.replica_manager.replicas.values():
+            engine, state = replica.engine, replica.engine.transactions
+            size_bytes += state.held_bytes + len(state.decisions) * DECISION_BYTES
+            for prepared in state.prepared.values():
+                size_bytes -= growth_of_steps(engine.keys, engine.queues, prepared.steps)[1]
+        return size_bytes
 
 
 _NO_KEYS = Keys(Footprint())  # an empty node's; never written to
 
 
+def _ceiling(limit: int, percent: int) -> int:
+    """Return a part of a limit, rounded towards the limit, which matters for a few keys."""
+    return limit + int(limit * (percent - 100) / 100)
+
+
 def _backlog(queues: Queues, command: Command) -> str:
     """Return the consumer group that keeps most messages of the queue that a command produces to, for an error text."""
-    shard = queues.shards.get(command[1]) if command[0] == queue_commands.PRODUCE else None
+    shard = queues.shards.get(command[1]) if command[0] == PRODUCE else None
     if shard is None or not shard.messages or not shard.groups:
         return ""
     count, name = max((group.unsettled_count, name) for name, group in shard.groups.items())
     return f"; consumer group {name.decode(errors='backslashreplace')!r} of this queue keeps {count} messages"
-
-
-def _keys_of(command: Command) -> tuple[bytes, ...]:
-    """Return the keys that a command uses. The first argument of queue commands is not a key of the store."""
-    return () if is_pinned(command) else commands.keys_of(command)

@@ -32,6 +32,7 @@ from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.replica_manager import LOG_BYTES, ReplicaManager
 from gimmal.replication.snapshot_transfer import COPY_RATE
 from gimmal.store import keys as kv
+from gimmal.store.cache import EVICT_CACHE
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.types import Incarnation, Instant
 from gimmal.version import PROGRAM_VERSION
@@ -527,7 +528,8 @@ class DataPlane:
             "subscriptions": self.broadcaster.receivers,
             "slow_subscribers": self.counters["slow_subscribers"],
             "expired": self.counters[commands.COMMANDS[kv.EXPIRE].name],
-            "evicted": self.counters[commands.COMMANDS[kv.EVICT].name],
+            "evicted": self.counters[commands.COMMANDS[kv.EVICT].name]
+            + self.counters[commands.COMMANDS[EVICT_CACHE].name],
             **replica_manager.status(),
             "stalled_partitions": named_partitions(replica_manager.stalled()),
             "unleased_partitions": named_partitions(self.serving.leadership.without_contact()),

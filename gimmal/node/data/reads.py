@@ -46,7 +46,7 @@ class Reads:
         self._leadership: Final = leadership
         self._executors: Final = components.executors
         self._lock_waits: Final = components.transactions.lock_waits
-        self._memory: Final = components.memory
+        self._eviction: Final = components.eviction
         self._scanner: Final = components.scanner
 
     def runs(self, spec: Spec) -> Runs:
@@ -136,8 +136,8 @@ class Reads:
             return True
         if command[0] in _STAMPED_READS and self._waits_for_tracking(replica, caller, operation):
             return True
-        if self._memory.tracks_use:
-            self._memory.on_read(replica.partition, command)
+        if self._eviction.tracks_use:
+            self._eviction.on_read(replica.partition, command)
         self._reply(replica, caller, number, command)
         return False
 

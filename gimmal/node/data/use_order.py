@@ -1,4 +1,4 @@
-"""The order in which the keys of a leader were last used, for the policy `lru`.
+"""The order in which the cache keys of a leader were last used, which is the order of their eviction.
 
 No step may take long, also with millions of keys:
 
@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 from zlib import crc32
 
+from gimmal.node.data.memory import MemoryLimits
 from gimmal.store.keys import Keys, version_of
 from gimmal.wire.limits import PARTITIONS_MAX
 
@@ -25,12 +26,13 @@ NO_KEY: Final = b""
 
 
 class UseOrder:
-    """The keys of the partitions in `led`, and some of partitions that have left it.
+    """The cache keys of the partitions in `led`, and some of partitions that have left it.
 
     A *use* is one integer: a number that increases, times `PARTITIONS_MAX`, plus the partition.
     """
 
-    def __init__(self, led: Mapping[int, Keys]) -> None:
+    def __init__(self, led: Mapping[int, Keys], limits: MemoryLimits) -> None:
+        self._limits = limits
         self._led = led
         self._next_use = 0
         self._tables: list[OrderedDict[bytes, int]] = [OrderedDict() for _ in range(_TABLES)]  # the oldest use first
@@ -42,19 +44,21 @@ class UseOrder:
     def on_led(self, partition: int) -> None:
         """Count all keys of a partition as used now."""
         self.on_not_led(partition)
-        if self._led[partition].records:
-            self._inherited[partition] = self._new_use(partition), _by_last_write(self._led[partition])
+        keys = self._led[partition]
+        candidates: Mapping[bytes, object] = keys.records if self._limits.policy == "lru" else keys.cache
+        if candidates:
+            self._inherited[partition] = self._new_use(partition), _by_last_write(keys, candidates)
 
     def on_not_led(self, partition: int) -> None:
         """Forget the keys that were not used under this leader. `take` drops the others."""
         self._inherited.pop(partition, None)
 
     def on_used(self, partition: int, keys: Iterable[bytes]) -> None:
-        """Make the keys that exist the most recently used ones, and forget the others."""
-        records = self._led[partition].records
+        """Make the keys that are cache the most recently used ones, and forget the others."""
+        state = self._led[partition]
         for key in keys:
             table = self._tables[crc32(key) % _TABLES]
-            if key in records:
+            if self._limits.is_cache(state, key):
                 table[key] = self._new_use(partition)
                 table.move_to_end(key)
             else:
@@ -97,9 +101,9 @@ class UseOrder:
             heapq.heapreplace(self._firsts, (first_use, position))
 
 
-def _by_last_write(keys: Keys) -> Iterator[bytes]:
-    """Yield the keys of a partition in the order of their versions. Before, yield `NO_KEY` for each that is sorted."""
-    names = list(keys.records)
+def _by_last_write(keys: Keys, candidates: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield keys of a partition in the order of their versions. Before, yield `NO_KEY` for each that is sorted."""
+    names = list(candidates)
     runs: list[Any] = []
     for first in range(0, len(names), SORTED_AT_ONCE):
         present = [name for name in names[first : first + SORTED_AT_ONCE] if name in keys.records]

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from gimmal.node.clients import Caller
-from gimmal.node.data.memory import MemoryLimiter
+from gimmal.node.data.eviction import Eviction
 from gimmal.node.data.scans import Scanner
 from gimmal.node.leader.component import Component, Runs
 from gimmal.node.leader.leadership import Leadership
@@ -127,17 +127,17 @@ class KeptWindows:
 class WindowReaders(Component):
     """The reads of windows on one incarnation."""
 
-    def __init__(self, leadership: Leadership, scanner: Scanner, memory: MemoryLimiter) -> None:
+    def __init__(self, leadership: Leadership, scanner: Scanner, eviction: Eviction) -> None:
         super().__init__(leadership)
         self.executes = {READ_WINDOW: Runs.AS_READ}
         self._scanner = scanner
-        self._memory = memory
+        self._eviction = eviction
         self._kept = KeptWindows()
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         number, _, _, _, _, command = operation
-        if self._memory.tracks_use:
-            self._memory.on_read(replica.partition, command)
+        if self._eviction.tracks_use:
+            self._eviction.on_read(replica.partition, command)
         steps_before = self._kept.steps
         result = self._kept.read(replica.engine.keys, command, self.leadership.now.seconds)
         self._scanner.may_examine(self._kept.steps - steps_before)  # the next scans of this turn wait for it

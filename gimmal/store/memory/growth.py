@@ -3,6 +3,8 @@
 from typing import Final
 
 from gimmal.store import keys as kv
+from gimmal.store.cache import MARKING
+from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Keys
 from gimmal.store.lists import PUT_BACK
 from gimmal.store.queues import Queues
@@ -25,6 +27,21 @@ def growth(keys: Keys, queues: Queues, command: Command) -> tuple[int, int]:
     _, size_bytes = spec.growth(queues, command)
     entries, of_steps = growth_of_steps(keys, queues, command[-1]) if spec.has_steps else (0, 0)
     return entries, size_bytes + of_steps  # only keys count as entries
+
+
+def added_by(keys: Keys, queues: Queues, command: Command) -> Footprint | None:
+    """Return the `growth` of a write, divided by the kind of its data; None if it adds nothing."""
+    entries, size_bytes = growth(keys, queues, command)
+    if entries <= 0 and size_bytes <= 0:
+        return None
+    added = Footprint()
+    if is_pinned(command):
+        added.entries = max(0, entries)
+        added.pin(max(0, size_bytes))
+    else:
+        key = command[1] if COMMANDS[command[0]].has_one_key else b""
+        added.count_key(key, max(0, entries), max(0, size_bytes), is_cache=command[0] in MARKING)
+    return added
 
 
 def growth_of_steps(keys: Keys, queues: Queues, steps: tuple[Command, ...]) -> tuple[int, int]:

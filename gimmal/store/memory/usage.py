@@ -1,17 +1,18 @@
 """Counts the memory of all replicas on a node: what they have applied, and what their logs may still add.
 
-Other nodes lead some of the partitions, so the sums are kept by leader: `gimmal.node.data.memory` divides the limits of
-the node among the leaders. An entry that is logged and not applied is *upcoming*: it counts with the most that it may
-add.
+Other nodes lead some of the partitions, so the sums are kept by leader: `gimmal.node.data.eviction` divides the limits
+of the node among the leaders. An entry that is logged and not applied is *upcoming*: it counts with the most that it
+may add.
 """
 
 from collections import Counter, deque
 from typing import Protocol
 
 from gimmal.store import keys as kv
+from gimmal.store.cache import EVICT_CACHE
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Keys
-from gimmal.store.memory.growth import growth, is_pinned
+from gimmal.store.memory.growth import added_by
 from gimmal.store.queues import Queues
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS
@@ -68,7 +69,7 @@ class MemoryUsage:
     - `by_leader`: the rest of it by the name of the leader, which is empty for partitions without one.
     - `partitions_by_leader`: the number of replicas in each part.
     - `upcoming`: the most that upcoming entries may add. `own_upcoming`: the part that this node has proposed.
-    - `freeing`: the number of upcoming entries that may free memory.
+    - `freeing`: the number of upcoming entries that may free kept data.
     """
 
     def __init__(self) -> None:
@@ -101,6 +102,12 @@ class MemoryUsage:
             counted.part.exchange(before, footprint)
             before.exchange(before, footprint)
 
+    def staying_in(self, partition: int) -> Footprint:
+        """Return the footprint of one replica, without what its upcoming entries evict."""
+        counted, staying = self._replicas[partition], Footprint()
+        staying.exchange(counted.leaving, counted.footprint)
+        return staying
+
     def drop(self, partition: int) -> None:
         """Stop counting a replica that was discarded."""
         counted = self._replicas.pop(partition, None)
@@ -131,19 +138,17 @@ class MemoryUsage:
         counted = self._replicas[partition]
         counted.last = seq
         spec = COMMANDS[command[0]]
-        entries, size_bytes = growth(state.keys, state.queues, command)
-        added: Footprint | None = None
-        if entries > 0 or size_bytes > 0:
-            size_bytes = max(0, size_bytes)
-            added = Footprint(max(0, entries), size_bytes, size_bytes if is_pinned(command) else 0)
+        added = added_by(state.keys, state.queues, command)
+        if added is not None:
             self.upcoming.add(added)
             if is_own:
                 self.own_upcoming.add(added)
-        leaving = _evicted(state.keys, command[1]) if spec.code == kv.EVICT else None
-        if added is None and leaving is None and not spec.may_free:
+        leaving = _evicted(state.keys, command[1]) if spec.code in (kv.EVICT, EVICT_CACHE) else None
+        may_free = spec.may_free and leaving is None
+        if added is None and leaving is None and not may_free:
             return
-        counted.upcoming.append(_Entry(seq, added, leaving, is_own=is_own, may_free=spec.may_free))
-        if spec.may_free:
+        counted.upcoming.append(_Entry(seq, added, leaving, is_own=is_own, may_free=may_free))
+        if may_free:
             self.freeing += 1
         if leaving is not None:
             self.leaving.add(leaving)
@@ -175,4 +180,5 @@ class MemoryUsage:
 
 def _evicted(keys: Keys, key: bytes) -> Footprint:
     """Return what an eviction removes. The key may not be applied yet, but it counts as one."""
-    return Footprint(1, keys.size_of(key) if key in keys.records else 0)
+    size_bytes = keys.size_of(key) if key in keys.records else 0
+    return Footprint(1, size_bytes, cache_entries=1, cache_bytes=size_bytes)

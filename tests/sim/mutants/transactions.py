@@ -12,7 +12,7 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.client.core.permits import Permits
 from gimmal.client.core.retry import Attempts, ErrorBuilder
 from gimmal.client.transactions import commit, draft
-from gimmal.node.data import admission, reserve
+from gimmal.node.data import admission, memory
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.data.reads import Reads
 from gimmal.node.leader.leadership import WriteTicket
@@ -357,28 +357,28 @@ TRANSACTIONS: Final = (
     ),
     of_test(
         "bookkeeping counts as new data",
-        (reserve.Reserve, "_adds_nothing", always(False)),
+        (memory, "adds_nothing", always(False)),
         draining.test_a_transaction_that_adds_nothing_is_accepted_like_a_delete,
     ),
     of_test(
         "no reserve for acks",
-        (reserve, "may_use_reserve", always(False)),
+        (memory, "ceiling_percent", always(100)),
         draining.test_workers_empty_their_queue_although_the_memory_is_full,
         at_once=2,
     ),
     of_test(
         "a reserve for all transactions",
-        (reserve, "may_use_reserve", always(True)),
+        (memory, "ceiling_percent", always(110)),
         draining.test_a_transaction_without_an_ack_has_no_reserve_and_leaves_no_lock,
     ),
     of_test(
         "a larger reserve",
-        (reserve, "RESERVE_PERCENT", lambda _: 15),
+        (memory, "WORKER_MESSAGES_PERCENT", lambda _: 115),
         draining.test_all_transactions_with_an_ack_exceed_the_limit_by_a_tenth_at_most,
     ),
     of_test(
         "bookkeeping uses up the reserve",
-        (reserve.Reserve, "bookkeeping_bytes", always(0)),
+        (memory.MemoryLimiter, "bookkeeping_bytes", always(0)),
         draining.test_workers_empty_their_queue_although_the_memory_is_full,
         at_once=draining.MESSAGES,
     ),
@@ -571,17 +571,17 @@ TRANSACTIONS: Final = (
     ),
     of_test(
         "unbounded PREPAREs that add nothing",
-        (reserve.Reserve, "_may_hold_more", always(True)),
+        (memory.MemoryLimiter, "_may_hold_more", always(True)),
         draining.test_prepared_transactions_that_add_nothing_are_bounded,
     ),
     of_test(
         "unbounded PREPAREs with the mark of an ack",
-        (reserve.Reserve, "_may_hold_more", always(True)),
+        (memory.MemoryLimiter, "_may_hold_more", always(True)),
         draining.test_the_mark_of_an_ack_gives_no_unbounded_room_for_locks,
     ),
     of_test(
         "unbounded decisions that add nothing",
-        (reserve, "DECISION_BYTES", lambda _: 0),
+        (memory, "DECISION_BYTES", lambda _: 0),
         draining.test_decisions_that_add_nothing_are_bounded,
     ),
     of_test(

@@ -25,6 +25,7 @@ from gimmal.wire.peer_messages import (
     AppendAck,
     AppendEntries,
     AppendReply,
+    CacheShare,
     ChannelsLastSent,
     ClusterInfo,
     ConsumersLastSeen,
@@ -211,6 +212,10 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
     "silences": (
         ConsumersLastSeen(*HEADER, 3, 2, ((UUID, 1_500),)),
         "047798c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3103029192c410101112131415161718191a1b1c1d1e1fcd05dc",
+    ),
+    "cache share": (
+        CacheShare(*HEADER, (3, 4), 100, 4096),
+        "049698c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3192030464cd1000",
     ),
     "transaction commands": (
         TransactionCommands(*HEADER, ((3, (100, UUID, 5)),)),

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.node.data import use_order
+from gimmal.node.data.eviction import Eviction
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits, Policy
 from gimmal.node.leader.background import STEPS_PER_TURN
 from gimmal.store import keys as kv
@@ -35,23 +36,25 @@ class Leader:
         self.footprint = self.memory_usage.total
         self.engines = {number: Engine(Footprint()) for number in range(partitions)}
         led = {number: engine.keys for number, engine in self.engines.items()}
-        self.memory = MemoryLimiter(leadership_of(led), limits, self.memory_usage)
+        leadership = leadership_of(led)
+        self.memory = MemoryLimiter(leadership, limits, self.memory_usage)
+        self.eviction = Eviction(leadership, self.memory, self.memory_usage)
         self.seq = 0
         self.evicted: list[bytes] = []
 
     def home(self, key: bytes) -> int:
         return key[0] % len(self.engines)
 
-    def write(self, *command: Any) -> Any:
+    def write(self, *command: Any, is_worker: bool = False) -> Any:
         """Return the result, or the reason of the refusal as a str."""
         partition = self.home(commands.keys_of(command)[0])
-        refused = self.memory.objection_to(self.engines[partition].keys, self.engines[partition].queues, command, 0)
+        refused = self.memory.objection_to(self.engines[partition], command, is_worker=is_worker)
         if refused:
             assert not refused.may_wait
             return refused.reason
         result = self.commit(partition, command)
-        if self.memory.tracks_use:
-            for victim_partition, evict in self.memory.victims():
+        if self.eviction.tracks_use:
+            for victim_partition, evict in self.eviction.victims():
                 assert self.commit(victim_partition, evict) is True
                 self.evicted.append(evict[1])
         return result
@@ -61,8 +64,8 @@ class Leader:
         result = self.engines[partition].apply(self.seq, (1, 1_000, 0, 0, 0, command))
         self.engines[partition].deleted.free()
         self.memory_usage.count(partition, "n1", self.engines[partition].keys.footprint)
-        if command[0] in self.memory.follows:
-            self.memory.on_committed(partition, command, result)
+        if command[0] in self.eviction.follows:
+            self.eviction.on_committed(partition, command, result)
         return result
 
     def set(self, key: bytes, value: bytes = ONE, ttl: int = 0) -> Any:
@@ -75,7 +78,7 @@ class Leader:
 
     def get(self, *keys: bytes) -> None:
         for key in keys:
-            self.memory.on_read(self.home(key), (kv.GET_MANY, (key,)) if len(keys) > 1 else (kv.GET, key))
+            self.eviction.on_read(self.home(key), (kv.GET_MANY, (key,)) if len(keys) > 1 else (kv.GET, key))
 
     def held(self) -> list[bytes]:
         return sorted(key for engine in self.engines.values() for key in engine.keys.records)
@@ -198,32 +201,38 @@ MESSAGE = message_bytes(b"p", b"")
 QUEUE = SHARD_BYTES + GROUP_BYTES
 
 
+def limit_for(queue_bytes: int) -> int:
+    """Return the lowest limit that accepts this much in queues."""
+    return next(limit for limit in range(queue_bytes, 2 * queue_bytes) if limit - limit // 10 == queue_bytes)
+
+
 def test_a_queue_with_messages_and_without_a_group_is_refused_too() -> None:
-    leader = refuse(entries=1, size_bytes=QUEUE + MESSAGE)
+    leader = refuse(entries=1, size_bytes=limit_for(QUEUE + MESSAGE))
     leader.produce(b"q", b"p")
     leader.engines[leader.home(b"q")].queues.shards[b"q"].groups.clear()
-    assert leader.produce(b"q", b"p" * 1_000).endswith("more are needed")
+    assert leader.produce(b"q", b"p" * 1_000).endswith("refused from 90 % on")
 
 
 def test_refuse_counts_messages_as_bytes_and_not_as_entries() -> None:
-    leader = refuse(entries=1, size_bytes=QUEUE + 2 * MESSAGE + EACH)
+    leader = refuse(entries=1, size_bytes=limit_for(QUEUE + 2 * MESSAGE))
     assert len(leader.produce(b"q", b"p", b"p")) == 2
     assert leader.footprint.pinned_bytes == QUEUE + 2 * MESSAGE
     assert leader.set(b"a") is True
     refused = leader.produce(b"q", b"p")
-    assert f"{MESSAGE} more are needed; consumer group 'default' of this queue keeps 2 messages" in refused
-    assert isinstance(leader.set(b"a", b"\xa1x"), str)
+    assert f"{MESSAGE} more are needed" in refused
+    assert "consumer group 'default' of this queue keeps 2 messages" in refused
+    assert isinstance(leader.set(b"a", bytes(MESSAGE)), str)
 
 
 def test_refuse_counts_a_dedup_id() -> None:
-    leader = refuse(size_bytes=QUEUE + MESSAGE + dedup_bytes(b"id"))
+    leader = refuse(size_bytes=limit_for(QUEUE + MESSAGE + dedup_bytes(b"id")))
     assert isinstance(leader.produce(b"q", b"pp", dedup_id=b"id"), str)
     assert len(leader.produce(b"q", b"p", dedup_id=b"id")) == 1
     assert leader.footprint.size_bytes == QUEUE + MESSAGE + dedup_bytes(b"id")
 
 
 def test_removing_messages_is_never_refused() -> None:
-    leader = refuse(size_bytes=QUEUE + MESSAGE)
+    leader = refuse(size_bytes=limit_for(QUEUE + MESSAGE))
     (number,) = leader.produce(b"q", b"p")
     who = (bytes(16), b"Ada")
     assert leader.write(queue_commands.GRANT, b"q", b"default", who, 1, (1, 0)) == ((number, leader.seq),)
@@ -241,13 +250,13 @@ def test_lru_evicts_keys_for_messages() -> None:
 
 
 def test_lru_never_evicts_messages() -> None:
-    leader = lru(size_bytes=QUEUE + 2 * MESSAGE + EACH)
+    leader = lru(size_bytes=limit_for(QUEUE + 2 * MESSAGE))
+    rest = bytes(limit_for(QUEUE + 2 * MESSAGE) - (QUEUE + 2 * MESSAGE) - EACH + 1)
     assert len(leader.produce(b"q", b"p", b"p")) == 2
-    assert leader.set(b"a") is leader.set(b"b") is True
+    assert leader.set(b"a", rest) is leader.set(b"b", rest) is True
     assert leader.evicted == [b"a"], "besides the messages there is room for one key"
-    refused = leader.produce(b"q", b"p")
-    assert f"{QUEUE + 2 * MESSAGE} of {QUEUE + 2 * MESSAGE + EACH} bytes are in use by queue messages" in refused
-    assert isinstance(leader.set(b"b", b"\xa1x"), str), "it did not fit"
+    assert f"max_memory: {QUEUE + 2 * MESSAGE} of" in leader.produce(b"q", b"p")
+    assert isinstance(leader.set(b"b", rest + ONE), str), "it did not fit"
     assert leader.held() == [b"b"]
     assert leader.footprint.pinned_bytes == QUEUE + 2 * MESSAGE
 
@@ -257,7 +266,7 @@ def test_a_queue_does_not_count_as_a_use_of_the_key_with_its_name() -> None:
     leader.set(b"a")
     leader.set(b"b")
     leader.produce(b"a", b"p")
-    leader.memory.on_read(leader.home(b"a"), (queue_commands.DESCRIBE, b"a"))
+    leader.eviction.on_read(leader.home(b"a"), (queue_commands.DESCRIBE, b"a"))
     leader.set(b"c")
     assert leader.evicted == [b"a"]
 
@@ -300,8 +309,8 @@ def test_every_read_is_a_use(code: int) -> None:
     leader = lru(entries=2)
     leader.set(b"a")
     leader.set(b"b")
-    leader.memory.on_read(leader.home(b"a"), (code, b"a"))
-    leader.memory.on_read(0, (kv.SCAN, b"", 0, 0))
+    leader.eviction.on_read(leader.home(b"a"), (code, b"a"))
+    leader.eviction.on_read(0, (kv.SCAN, b"", 0, 0))
     leader.set(b"c")
     assert leader.evicted == [b"b"]
 
@@ -346,8 +355,12 @@ def test_a_new_leader_evicts_by_the_last_writes_and_by_its_own_uses(monkeypatch:
     leader = Leader(limits, partitions=1)
     for key in (b"a", b"b", b"c", b"d", b"e", b"a"):
         leader.set(key)
-    leader.memory = MemoryLimiter(leader.memory.leadership, limits, leader.memory_usage)
-    leader.memory.on_led(0)
+    leader.eviction = Eviction(
+        leader.eviction.leadership,
+        MemoryLimiter(leader.eviction.leadership, limits, leader.memory_usage),
+        leader.memory_usage,
+    )
+    leader.eviction.on_led(0)
     leader.get(b"c")
     leader.set(b"f")
     leader.get(b"e")
@@ -410,9 +423,9 @@ def test_lru_refuses_a_write_of_more_entries_than_the_limit() -> None:
 )
 def test_the_order_of_use_is_recorded_only_when_it_matters(limits: MemoryLimits) -> None:
     leader = Leader(limits)
-    assert not leader.memory.tracks_use
+    assert not leader.eviction.tracks_use
     assert leader.memory.is_limited is (limits.max_entries is not None)
-    assert list(leader.memory.victims()) == []
+    assert list(leader.eviction.victims()) == []
     if not leader.memory.is_limited:
         assert leader.set(b"a", bytes(10**6)) is True
 
@@ -456,7 +469,7 @@ def test_lru_matches_a_simple_model(
             used = []
         for other in used:
             order = [another for another in order if another != other] + [other]
-        if leader.memory.tracks_use:
+        if leader.eviction.tracks_use:
             evicted = leader.evicted[evicted_before:]
             assert evicted == order[: len(evicted)], f"after {what} {key!r}"
             order = order[len(evicted) :]
@@ -484,8 +497,8 @@ def test_many_evictions_are_spread_over_turns() -> None:
     for number in range(2 * STEPS_PER_TURN):
         leader.commit(0, (kv.SET, b"%d" % number, ONE, 0, 0, None))
     counts: list[int] = []
-    while not counts or leader.memory.next_deadline() < 0:
-        counts.append(sum(leader.commit(partition, evict) for partition, evict in leader.memory.victims()))
-        leader.memory.end_turn()
+    while not counts or leader.eviction.next_deadline() < 0:
+        counts.append(sum(leader.commit(partition, evict) for partition, evict in leader.eviction.victims()))
+        leader.eviction.end_turn()
     assert max(counts) <= STEPS_PER_TURN // 8
     assert len(leader.held()) == 10

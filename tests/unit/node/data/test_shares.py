@@ -5,7 +5,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.node.data.memory import share_of
+from gimmal.node.data.eviction import share_of
 
 SIZES = st.dictionaries(st.sampled_from("abcde"), st.integers(0, 60), min_size=1)
 

@@ -11,7 +11,7 @@ from gimmal.client.flows import BackgroundStep
 from gimmal.client.transactions.commit import commit
 from gimmal.errors import OutOfDisk, OutOfMemory
 from gimmal.hashing import key_slot, partition_of
-from gimmal.node.data import reserve
+from gimmal.node.data import memory
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.store import keys as kv
@@ -85,8 +85,8 @@ def test_workers_empty_their_queue_although_the_memory_is_full(at_once: int) -> 
 
 def test_all_transactions_with_an_ack_exceed_the_limit_by_a_tenth_at_most() -> None:
     full = FullCluster()
-    errors = full.finish(*[full.pay(number, bytes(1_500)) for number in range(4)])
-    errors += [error for number in range(4, 8) for error in full.finish(full.pay(number, bytes(1_500)))]
+    errors = full.finish(*[full.pay(number, bytes(1_200)) for number in range(4)])
+    errors += [error for number in range(4, 12) for error in full.finish(full.pay(number, bytes(1_200)))]
     assert {type(error) for error in errors} == {type(None), OutOfMemory}
     assert LIMIT_BYTES < full.used_bytes() <= 1.1 * LIMIT_BYTES
     assert is_settled(full.world)
@@ -118,7 +118,7 @@ def test_several_writes_to_one_key_are_refused_if_they_add_data_together() -> No
 
 @pytest.mark.source_only
 def test_prepared_transactions_that_add_nothing_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reserve, "HELD_BYTES_MAX", 1)
+    monkeypatch.setattr(memory, "HELD_BYTES_MAX", 1)
     full = FullCluster()
     low, high = keys_in(full.world, 0, 7)
     full.world.fate = lambda address, message: 1.0 if has(COMMIT)(message) else 0.001
@@ -130,7 +130,7 @@ def test_prepared_transactions_that_add_nothing_are_bounded(monkeypatch: pytest.
 
 @pytest.mark.source_only
 def test_the_mark_of_an_ack_gives_no_unbounded_room_for_locks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reserve, "HELD_BYTES_MAX", 10_000)
+    monkeypatch.setattr(memory, "HELD_BYTES_MAX", 10_000)
     full = FullCluster()
     (tag,) = keys_in(full.world, 0)
     for number in range(3):
@@ -143,7 +143,7 @@ def test_the_mark_of_an_ack_gives_no_unbounded_room_for_locks(monkeypatch: pytes
 @pytest.mark.source_only
 def test_decisions_that_add_nothing_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client can name a participant that does not answer, without a PREPARE."""
-    monkeypatch.setattr(reserve, "HELD_BYTES_MAX", 1)
+    monkeypatch.setattr(memory, "HELD_BYTES_MAX", 1)
     full = FullCluster()
     world, (participant, home) = full.world, led_apart(full.world, 2)
     (key,) = keys_in(world, home, prefix="missing")

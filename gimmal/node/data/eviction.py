@@ -1,0 +1,254 @@
+"""Evicts cache while a node exceeds its memory limits, the least recently used keys first. Reads count as use.
+
+Cache may take what the kept data leaves of a limit. Only the leader of a partition can evict its keys, and the leaders
+do so at the same time. So each node divides that room among the leaders of its replicas (`share_of`), and evicts down
+to its own share. A leader that needs less than its share keeps all that it has, and the others share the rest. The
+shares are the same before, during and after the evictions of the others, so they remove the excess exactly once.
+
+Nodes with the same replicas and limits compute the same shares, and need no message. In a larger cluster one node may
+be fuller than the others, for example with a long queue. If its excess stays, it tells the leaders their shares.
+"""
+
+from collections.abc import Iterator, Mapping
+from math import inf
+from typing import Any, Final
+
+from gimmal.node.data.memory import MemoryLimiter
+from gimmal.node.data.use_order import UseOrder
+from gimmal.node.leader import background
+from gimmal.node.leader.component import Component, codes_of
+from gimmal.node.leader.leadership import Leadership
+from gimmal.store import keys as kv
+from gimmal.store.cache import EVICT_CACHE
+from gimmal.store.footprint import Footprint
+from gimmal.store.keys import version_of
+from gimmal.store.memory.growth import is_pinned
+from gimmal.store.memory.usage import MemoryUsage
+from gimmal.types import Command, Incarnation
+from gimmal.wire import commands
+from gimmal.wire.limits import INTEGER_MAX
+from gimmal.wire.peer_messages import BLANK, CacheShare
+
+_STEPS_PER_SHARE: Final = 2  # weights are rounded to halves of the mean, so that small differences do not move keys
+
+_STEPS_PER_EVICTION: Final = 8
+"""An eviction is an entry of the log, so it takes much longer than the other steps of `background`."""
+
+_TELL_LEADERS_AFTER_S: Final = 0.2
+"""How long an excess stays before a node sends the shares, and the interval at which it repeats them."""
+
+_CACHE_SHARE_LEVEL: Final = 2
+
+
+def share_of(leader: str, limit: int, sizes: Mapping[str, int], partitions: Mapping[str, int]) -> int:
+    """Return how much of a limit a leader may use. `sizes` is what each uses now, `partitions` how many it leads.
+
+    The shares of all leaders add up to the limit, if they use more than that.
+    """
+    weights = _weights(sizes, partitions)
+    rest, weight = limit, sum(weights.values())
+    above = sorted(sizes, key=lambda name: (sizes[name] / weights[name], name))
+    while above and sizes[above[0]] * weight <= rest * weights[above[0]]:
+        name = above.pop(0)
+        rest -= sizes[name]
+        weight -= weights[name]
+    if leader not in above:
+        return sizes[leader]
+    rest = max(0, rest)
+    shares = {name: rest * weights[name] // weight for name in sorted(above)}
+    remainder = rest - sum(shares.values())
+    return shares[leader] + (list(shares).index(leader) < remainder)
+
+
+def _weights(sizes: Mapping[str, int], partitions: Mapping[str, int]) -> dict[str, int]:
+    total = sum(partitions[name] for name in sizes)
+    scale = _STEPS_PER_SHARE * len(sizes)
+    return {name: max(1, round(scale * partitions[name] / total)) for name in sizes}
+
+
+class _Excess:
+    """The keys and bytes that a leader has yet to evict from the `partitions` that a full follower has."""
+
+    def __init__(self, partitions: frozenset[int], entries: int, size_bytes: int) -> None:
+        self.partitions = partitions
+        self.entries = entries
+        self.size_bytes = size_bytes
+
+
+class Eviction(Component):
+    """Keeps the order in which the cache of a leader was used, and proposes evictions."""
+
+    def __init__(self, leadership: Leadership, memory: MemoryLimiter, memory_usage: MemoryUsage) -> None:
+        super().__init__(leadership)
+        self._memory = memory
+        self._memory_usage = memory_usage
+        self._led = leadership.keys
+        self._me = leadership.me.name
+        # Reads and writes pay for the order only once this leader has had any cache.
+        self.tracks_use = memory.is_limited and memory.limits.policy == "lru"
+        self.follows = codes_of(kv.PART) if memory.is_limited else []
+        self.receives = [CacheShare]
+        self._order = UseOrder(leadership.keys, memory.limits)
+        self._excess_by_follower: dict[str, _Excess] = {}  # each has keys or bytes left
+        self._tell_leaders_at_s = inf
+        self._steps = 0  # the work of this turn for keys that it has evicted or skipped
+        self._has_stopped = False  # whether the last turn had too many of them
+
+    # -- the order of use -----------------------------------------------------------------------------------------
+
+    def on_read(self, partition: int, command: Command) -> None:
+        """Mark the keys of a read as used."""
+        self._order.on_used(partition, _keys_of(command))
+
+    def on_led(self, partition: int) -> None:
+        """Add the cache of a partition that this node leads from now on, in the order of its last writes."""
+        if self._memory.is_limited and (self.tracks_use or self._led[partition].cache):
+            self.tracks_use = True
+            self._order.on_led(partition)
+
+    def on_not_led(self, partition: int) -> None:
+        self._order.on_not_led(partition)
+        self._excess_by_follower.clear()  # they may be in that partition; followers that are still full ask again
+
+    def on_committed(self, partition: int, command: Command, result: Any) -> None:
+        """Update the order of use after a committed write."""
+        if self.tracks_use or self._led[partition].cache:
+            self.tracks_use = True
+            self._order.on_used(partition, _keys_of(command))
+
+    # -- eviction -------------------------------------------------------------------------------------------------
+
+    def after_commits(self) -> None:
+        """Evict at once, before a transaction that has waited locks the least recently used keys again."""
+        self._evict()
+
+    def tick(self) -> None:
+        """Evict also without a commit here: the writes of other leaders fill this node too."""
+        if self._memory.is_limited:
+            self._evict()
+            self._tell_leaders()
+
+    def next_deadline(self) -> float:
+        return -inf if self._has_stopped else self._tell_leaders_at_s
+
+    def end_turn(self) -> None:
+        self._has_stopped, self._steps = self._steps >= background.STEPS_PER_TURN, 0
+
+    def _evict(self) -> None:
+        if self.tracks_use:
+            for partition, command in self.victims():
+                self.leadership.propose(partition, command)
+
+    def victims(self) -> Iterator[tuple[int, Command]]:
+        """Yield (partition, command) that evict the least recently used keys, while this leader exceeds a share.
+
+        The caller proposes each command before it takes the next. A key counts as evicted from then on. If there
+        are many keys, or the search for one takes long, the next turn continues.
+        """
+        while self._steps < background.STEPS_PER_TURN and (self._excess_by_follower or self._exceeds_share(self._me)):
+            victim = self._next_victim()
+            if victim is None:
+                return
+            yield victim
+
+    def _next_victim(self) -> tuple[int, Command] | None:
+        while self._steps < background.STEPS_PER_TURN:
+            taken = self._order.take()
+            if taken is None:
+                self._excess_by_follower.clear()
+                return None
+            partition, key = taken
+            keys = self._led.get(partition)  # None if this node does not lead it any more
+            if keys is not None and self._memory.limits.is_cache(keys, key):
+                self._steps += _STEPS_PER_EVICTION
+                if self._excess_by_follower:
+                    self._relieve_followers(partition, keys.size_of(key))
+                return partition, (EVICT_CACHE if key in keys.cache else kv.EVICT, key, version_of(keys.records[key]))
+            self._steps += 1
+        return None
+
+    # -- shares ---------------------------------------------------------------------------------------------------
+
+    def _exceeds_share(self, leader: str) -> bool:
+        """Return whether a leader has to evict another key, for the sake of this node."""
+        part = self._memory_usage.by_leader.get(leader)
+        if part is None:
+            return False
+        entries, size_bytes = self._memory.limits.cache(part)
+        if entries <= 0:
+            return False
+        entries_max, bytes_max = self._shares_of(leader)
+        return entries > entries_max or size_bytes > bytes_max
+
+    def _shares_of(self, leader: str) -> tuple[int, int]:
+        """Return the keys and bytes of cache that a leader may have here. Below a limit, any amount is allowed."""
+        limits, usage = self._memory.limits, self._memory_usage
+        total, leaving = usage.total, usage.leaving
+        kept_entries, kept_bytes = limits.kept(total)
+        entries_max = bytes_max = INTEGER_MAX
+        if limits.max_entries is not None and total.entries - leaving.entries > limits.max_entries:
+            sizes = {name: limits.cache(part)[0] for name, part in usage.by_leader.items()}
+            entries_max = self._share_of(leader, limits.max_entries - kept_entries, sizes)
+        if limits.max_memory_bytes is not None and total.size_bytes - leaving.size_bytes > limits.max_memory_bytes:
+            sizes = {name: limits.cache(part)[1] for name, part in usage.by_leader.items()}
+            bytes_max = self._share_of(leader, limits.max_memory_bytes - kept_bytes, sizes)
+        return entries_max, bytes_max
+
+    def _share_of(self, leader: str, room: int, sizes: dict[str, int]) -> int:
+        room -= sizes.pop("", 0)  # nobody can evict the keys of partitions without a leader
+        return max(0, share_of(leader, room, sizes, self._memory_usage.partitions_by_leader))
+
+    # -- a follower that is fuller than its leaders ---------------------------------------------------------------
+
+    def _tell_leaders(self) -> None:
+        """Send the other leaders their shares, if they have exceeded them for a while."""
+        now_s, replica_manager = self.leadership.now.seconds, self.leadership.replica_manager
+        if now_s < self._tell_leaders_at_s < inf or self.leadership.level < _CACHE_SHARE_LEVEL:
+            return
+        above = [one for one in self._memory_usage.by_leader if one and one != self._me and self._exceeds_share(one)]
+        is_due = self._tell_leaders_at_s <= now_s
+        self._tell_leaders_at_s = now_s + _TELL_LEADERS_AFTER_S if above else inf
+        if not is_due:
+            return
+        partitions_by_leader: dict[Incarnation, list[int]] = {}
+        for partition, replica in replica_manager.replicas.items():
+            leader = None if replica.view is None else replica.view.leader
+            if leader is not None and leader.name in above:
+                partitions_by_leader.setdefault(leader, []).append(partition)
+        for leader, partitions in partitions_by_leader.items():
+            entries_max, bytes_max = self._shares_of(leader.name)
+            replica_manager.send(leader, CacheShare(*BLANK, tuple(partitions), entries_max, bytes_max))
+
+    def receive(self, message: Any) -> None:
+        """Begin to evict for a follower. A share is absolute, so a message that arrives twice evicts nothing more.
+
+        The order stays that of all partitions, so older keys that the follower does not have are evicted too.
+        """
+        if not self.tracks_use:
+            return
+        partitions = frozenset([partition for partition in message.partitions if partition in self._led])
+        shared = Footprint()
+        for partition in sorted(partitions):
+            shared.add(self._memory_usage.staying_in(partition))
+        entries, size_bytes = self._memory.limits.cache(shared)
+        excess = _Excess(partitions, entries - message.entries_max, size_bytes - message.bytes_max)
+        self._note(message.sender, excess)
+        self._evict()
+
+    def _relieve_followers(self, partition: int, size_bytes: int) -> None:
+        for follower, excess in list(self._excess_by_follower.items()):
+            if partition in excess.partitions:
+                excess.entries -= 1
+                excess.size_bytes -= size_bytes
+                self._note(follower, excess)
+
+    def _note(self, follower: str, excess: _Excess) -> None:
+        if excess.entries > 0 or excess.size_bytes > 0:
+            self._excess_by_follower[follower] = excess
+        else:
+            self._excess_by_follower.pop(follower, None)
+
+
+def _keys_of(command: Command) -> tuple[bytes, ...]:
+    """Return the keys that a command uses. The first argument of queue commands is not a key of the store."""
+    return () if is_pinned(command) else commands.keys_of(command)
