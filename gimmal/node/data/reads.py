@@ -21,6 +21,7 @@ from gimmal.replication.replica import Replica
 from gimmal.store.transactions.stamps import STAMPED, TRACK_CHANGES
 from gimmal.types import Command, Operation
 from gimmal.wire.commands import COMMANDS, Kind, Spec, keys_of
+from gimmal.wire.messages import Refusal
 
 _STAMPED_READS: Final = frozenset(STAMPED.values())
 
@@ -184,12 +185,15 @@ class Reads:
         leadership = self._leadership
         number, partition, epoch, _, _, _ = operation
         may_write = leadership.may_write(replica)
-        if may_write and not leadership.is_congested:  # else the log would fill with commands that cannot commit
+        # The log must not fill with commands that cannot commit.
+        if may_write and not (leadership.is_congested or leadership.disk_exhaustion):
             for command in needed[:-1]:
                 leadership.propose(partition, command)
             leadership.propose(partition, needed[-1], WaitingRead(caller, operation))
         elif not epoch:
             return False  # the client accepts stale data
+        elif leadership.disk_exhaustion:
+            leadership.refuse.at_limit(caller, number, Refusal.OUT_OF_DISK, leadership.disk_exhaustion)
         elif may_write:
             leadership.refuse.overloaded(caller, number, TOO_MANY_WRITES)
         else:

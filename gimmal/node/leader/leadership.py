@@ -135,6 +135,12 @@ class Leadership:
         return self.replica_manager.uncommitted_bytes > limits.UNCOMMITTED_BYTES_MAX
 
     @property
+    def disk_exhaustion(self) -> str:
+        """Why the disk stores no entry at all, so that a client would wait for one in vain; empty if it does."""
+        disk = self.replica_manager.disk
+        return disk.refusal if disk is not None and disk.is_exhausted else ""
+
+    @property
     def date_ms(self) -> int:
         """The present date in Unix milliseconds. Unlike `now`, it may jump in both directions."""
         return self.now.unix_ms + self.calendar.offset_ms

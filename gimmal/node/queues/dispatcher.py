@@ -182,6 +182,9 @@ class QueueDispatcher(Component):
         if (waiter is None and not max_messages) or self._waiting.was_cancelled(group_ref, client, request):
             self._replies.add(peer, number, ())
             return
+        if waiter is None and self.leadership.disk_exhaustion:
+            self.leadership.refuse.at_limit(caller, number, Refusal.OUT_OF_DISK, self.leadership.disk_exhaustion)
+            return
         may_wait = waiter is not None or not self._waiting.is_full_for(peer)
         if waiter is None:
             waiter = WaitingRequest(group_ref, client, consumer, request, caller)

@@ -74,17 +74,20 @@ class DurableFiles:
 
 
 class DiskReserve:
-    """The file `reserve` in a data directory. It occupies space, so that a few more writes succeed on a full disk.
+    """A file in a data directory that occupies space, so that a few more writes succeed on a full disk.
 
-    The space is freed in small parts, because other programs on the same disk can use it too.
+    The space is freed in small parts, because other programs on the same disk can use it too. Log lines name the
+    `user` of the reserve, and the `consequence` if it is used up.
 
     Raises:
         OSError: the file cannot be created.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._file = os.open(directory / "reserve", os.O_CREAT | os.O_CLOEXEC | os.O_RDWR, 0o600)
+    def __init__(self, path: Path, *, user: str, consequence: str) -> None:
+        self._directory = directory = path.parent
+        self._user = user
+        self._consequence = consequence
+        self._file = os.open(path, os.O_CREAT | os.O_CLOEXEC | os.O_RDWR, 0o600)
         self._size_bytes = os.fstat(self._file).st_size
         self.fill()
         if self._size_bytes < RESERVE_BYTES:
@@ -126,9 +129,8 @@ class DiskReserve:
         os.ftruncate(self._file, self._size_bytes)
         sync_file(self._file)  # some file systems reuse the space only after that
         logger.error(
-            "disk full: the journal in %s uses its reserve, %d KiB left. Free disk space: without the reserve, the "
-            "node stops",
-            *(self._directory, self._size_bytes // 1024),
+            "disk full: %s in %s uses its reserve, %d KiB left. Free disk space: without the reserve, %s",
+            *(self._user, self._directory, self._size_bytes // 1024, self._consequence),
         )
 
     def close(self) -> None:
@@ -181,6 +183,9 @@ class LogFiles(DurableFiles):
         self.directory = data_dir / _FOLDER
         self._failed = data_dir / "failed"
         self._last = -1  # the descriptor of the segment that was created last
+        # For the writes that were accepted before the node has noticed a full disk. It is open with the last segment.
+        self._reserve: DiskReserve | None = None
+        self._was_full = False  # whether a write has failed for lack of space since the last `space`
         super().__init__(LogError, f"the stored replicas in {self.directory}")
 
     def segments(self) -> list[int]:
@@ -276,7 +281,14 @@ class LogFiles(DurableFiles):
         with self._fatal("write"):
             size_bytes = os.fstat(self._last).st_size
             with self._undo_if_full(lambda: os.ftruncate(self._last, size_bytes)):
-                write_all(partial(os.write, self._last), data)
+                write_all(self._write_with_reserve, data)
+
+    def _write_with_reserve(self, data: memoryview) -> int:
+        if self._reserve is None:
+            path = self.directory.with_name("log-reserve")
+            self._reserve = DiskReserve(path, user="the log", consequence="accepted writes wait")
+        self._reserve.fill()
+        return self._reserve.spend(partial(os.write, self._last, data))
 
     def sync(self) -> None:
         """Return when all data is on the disk.
@@ -351,6 +363,9 @@ class LogFiles(DurableFiles):
         Raises:
             LogError: the data may not be on the disk.
         """
+        if self._reserve is not None:
+            self._reserve.close()
+            self._reserve = None
         if self._last >= 0:
             if not self.is_broken:
                 self.sync()
@@ -365,7 +380,9 @@ class LogFiles(DurableFiles):
         """
         with self._fatal("read"):
             disk = os.statvfs(self.directory.parent)
-        return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
+        was_full, self._was_full = self._was_full, False
+        free_bytes = 0 if was_full else disk.f_bavail * disk.f_frsize  # the system does not subtract a quota
+        return free_bytes, disk.f_blocks * disk.f_frsize
 
     def size_bytes(self) -> int:
         """Return the size of all segments. Another thread may create and delete some meanwhile.
@@ -397,6 +414,7 @@ class LogFiles(DurableFiles):
             if reason.errno not in DISK_FULL:
                 raise
             undo()
+            self._was_full = True
             self.sync()  # the next call may be much later
             raise DiskFull(
                 f"cannot write the stored replicas in {self.directory}: {reason.strerror}. Free disk space"

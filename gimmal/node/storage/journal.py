@@ -59,7 +59,7 @@ class JournalFile(DurableFiles):
                 self._lock = os.open(directory / LOCK, os.O_CREAT | os.O_CLOEXEC | os.O_RDWR, 0o600)
                 undo.callback(os.close, self._lock)
                 self._take_lock()
-                self._reserve = DiskReserve(directory)
+                self._reserve = DiskReserve(directory / "reserve", user="the journal", consequence="the node stops")
                 undo.callback(self._reserve.close)
                 (directory / _NEW_JOURNAL).unlink(missing_ok=True)  # left by a crash during `replace`
                 self._journal = self._reserve.spend(lambda: os.open(directory / JOURNAL, _FLAGS, 0o600))

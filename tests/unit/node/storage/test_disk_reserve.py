@@ -1,4 +1,4 @@
-"""On a full disk, the journal is written with the space of the reserve."""
+"""On a full disk, the journal and the log are written with the space of their reserves."""
 
 import errno
 import os
@@ -8,17 +8,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from gimmal.node.storage.files import PART_BYTES, RESERVE_BYTES
+from gimmal.node.storage.files import PART_BYTES, RESERVE_BYTES, DiskFull, LogFiles
 from gimmal.node.storage.journal import JournalError, JournalFile
 
 
 class FullDisk:
     """Fails writes unless the reserve has freed enough space. Another program uses `greed` parts of it."""
 
-    def __init__(self, directory: Path, patch: pytest.MonkeyPatch) -> None:
+    def __init__(self, directory: Path, patch: pytest.MonkeyPatch, name: str = "reserve") -> None:
         self.greed = 0
         self.free_bytes = 0
-        self._reserve = directory / "reserve"
+        self._reserve = directory / name
         self._used_bytes = 0
         self._write = os.write
         patch.setattr(os, "write", self.write)
@@ -52,6 +52,20 @@ def test_a_full_disk_does_not_stop_the_journal(
     assert "disk full: the journal in" in caplog.text
     assert "3904 KiB left. Free disk space" in caplog.text
     assert (journal.directory / "reserve").stat().st_size == RESERVE_BYTES - 3 * PART_BYTES
+
+
+def test_the_log_stores_accepted_writes_and_reports_a_quota(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = LogFiles(tmp_path)
+    files.create(1, b"0")
+    files.append(b"1")
+    FullDisk(tmp_path, monkeypatch, "log-reserve")
+    files.append(b"2")
+    with pytest.raises(DiskFull):
+        files.append(bytes(RESERVE_BYTES))
+    assert files.space()[0] == 0
+    assert files.space()[0] > 0, "without a write, only the system can tell that there is space again"
+    files.close()
+    assert files.read(1) == b"012"
 
 
 def test_the_reserve_is_filled_again_when_there_is_space(journal: JournalFile, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,6 +22,7 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import commands as queues
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.snapshot import SnapshotReader
 from gimmal.types import Incarnation
@@ -29,6 +30,7 @@ from gimmal.wire import segments as log_writer
 from gimmal.wire.codec import encode, pack_integer
 from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import BLANK, Append
+from gimmal.wire.queue_settings import given_of
 from gimmal.wire.segments import encode_frame
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log, restore_log
 from tests.sim.cluster.disk import NEVER, Killed, SegmentDisk
@@ -472,15 +474,23 @@ def test_a_full_disk_refuses_new_data_until_there_is_space(monkeypatch: pytest.M
     assert node.ask((kv.EXISTS, b"0")) is True
 
 
-def test_a_disk_without_any_space_refuses_the_second_attempt_to_open_a_session() -> None:
-    node = StoredNode()
+def test_a_disk_without_any_space_refuses_all_that_needs_the_log_at_once() -> None:
+    node, shard = StoredNode(), b"{orders/0}"
+    node.ask((queues.DECLARE, shard, given_of()))
+    node.ask((queues.PRODUCE, shard, (0, 0, 0), ((b"job", b"", b""),)))
+    node.ask(set_large(0))
+    node.ask((kv.SET, b"expired", b"\x01", 1_400, 0, None))
+    consume = queues.CONSUME, shard, b"default", (bytes(16), b"me"), 1, (1, 0, 0, 0)
     node.segments.disk_bytes = node.segments.size_bytes()
-    assert node.ask((OPEN_SESSION,)) == "nothing"
     node.wait(1.5)
-    assert node.ask((OPEN_SESSION,)) == Refusal.OUT_OF_DISK
+    for command in ((OPEN_SESSION,), (kv.DELETE, b"0", None), consume, (kv.GET, b"expired")):
+        assert node.ask(command) == Refusal.OUT_OF_DISK
+    assert "delete data" not in str(node.core.data.status()["disk_refusal"])
+    assert node.ask((kv.EXISTS, b"0")) is True
     node.segments.disk_bytes += 100_000
     node.wait(2.0)
-    assert node.ask((OPEN_SESSION,)) > max(Refusal)
+    assert node.ask((kv.DELETE, b"0", None)) is True
+    assert len(node.ask(consume)) == 1
 
 
 def test_a_node_starts_without_space_for_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
