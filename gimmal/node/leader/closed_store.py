@@ -21,6 +21,10 @@ class ClosedStore:
         self, has_ended: Callable[[bytes], bool] | None = None, *, closed: bytes = b"", is_first_node: bool = False
     ) -> None:
         self.is_local = has_ended is not None
+        # The partitions whose timers catch up with the time for which the store was closed. Operations wait meanwhile,
+        # or the first ones would see a queue that is long idle, or a message that an ended user holds. Each partition
+        # has the last entry that its timers have proposed; 0 until they have run.
+        self.catching_up: dict[int, int] = {}
         self._has_ended = has_ended
         self._closed = closed
         self._is_first_node = is_first_node

@@ -77,7 +77,6 @@ class QueueDispatcher(Component):
         self._due: Timers[tuple[int, GroupRef]] = Timers()
         self._stalled: dict[GroupRef, None] = {}  # groups with ready or expired messages that have to wait
         self._retry_stalled_at_s = math.inf
-        self._just_opened: set[int] = set()  # the partitions of a store that was closed, until the next `tick`
 
     @property
     def _now_s(self) -> float:
@@ -98,7 +97,7 @@ class QueueDispatcher(Component):
         was_closed = closed_store.on_led(partition) and replica.is_alone
         if self._led[partition].shards:
             if was_closed:
-                self._just_opened.add(partition)
+                closed_store.catching_up[partition] = 0
             self._leases.on_led(partition, replica.commit + replica.engine.numbers.offset, self._now_s)
             self._consumer_liveness.on_led(
                 partition,
@@ -135,7 +134,6 @@ class QueueDispatcher(Component):
 
     def on_not_led(self, partition: int) -> None:
         self._poison.on_not_led(partition)
-        self._just_opened.discard(partition)
         for request in self._waiting.all_in(partition):
             self._waiting.remove(request)
             if not request.is_cancelled:
@@ -479,14 +477,17 @@ class QueueDispatcher(Component):
     def tick(self) -> None:
         if self.next_deadline() <= self._now_s:
             self._run_timers()
-        self._just_opened.clear()
+        catching_up = self.leadership.closed_store.catching_up
+        for partition, last in catching_up.items():
+            if not last and partition in self._led:
+                catching_up[partition] = self.leadership.served[partition].log.last
 
     def _may_log_timer(self, partition: int) -> bool:
         """Return whether to propose the command of a timer now.
 
         A store that was closed does not wait for its first lease: its node may end before the next attempt.
         """
-        return partition in self._just_opened or self.leadership.is_writable(partition)
+        return partition in self.leadership.closed_store.catching_up or self.leadership.is_writable(partition)
 
     def _run_timers(self) -> None:
         self._poison.tick()

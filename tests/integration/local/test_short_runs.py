@@ -123,6 +123,7 @@ def test_an_idle_ttl_passes_while_the_store_is_closed(tmp_path: Path) -> None:
     with gimmal.open(tmp_path, timeout=60) as db:
         db.queue("kept", idle_ttl=600.0).produce("first")
         db.queue("idle", idle_ttl=2.0).produce("first")
+    wait_until(lambda: not node_processes(tmp_path), "the node has ended")
     time.sleep(3.5)
     with gimmal.open(tmp_path, timeout=60) as db:
         assert [queue.name for queue in db.queues()] == ["kept"]
