@@ -70,7 +70,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} refuses writes: {{ $labels.reason }}."
-          description: "Delete data, raise the limit, or add nodes."
+          description: "Run gimmal status. Free disk space, or see docs/how-to/memory.md."
 
       - alert: GimmalTransactionsBlocked
         expr: gimmal_transactions_oldest_seconds > 30
@@ -117,6 +117,15 @@ groups:
         annotations:
           summary: "{{ $value }} voters of {{ $labels.job }} do not have the log of the meta group."
           description: "Run gimmal doctor before you stop a node."
+
+      # A full cache is normal, so only the data that cannot be evicted counts. New messages are refused from 90 % on.
+      - alert: GimmalMemoryNearlyFull
+        expr: gimmal_memory_kept_percent >= 75
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "Queues and kept keys take {{ $value }} % of the memory limit of {{ $labels.instance }}."
+          description: "Run gimmal status, and see docs/how-to/memory.md: start workers, mark keys as cache, or raise the limit."
 
       # A rewrite of the log needs room for a second copy.
       - alert: GimmalDiskNearlyFull

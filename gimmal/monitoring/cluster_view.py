@@ -17,7 +17,7 @@ _TIMEOUT_S: Final = 1.0
 _CONCURRENT_REQUESTS: Final = 8
 _SHOWN: Final = (
     *("meta_role", "uptime_s", "operations", "queue_listings"),
-    *("connections", "entries", "memory_bytes", "max_memory_bytes"),
+    *("connections", "entries", "memory_bytes", "max_memory_bytes", "cache_bytes", "kept_key_bytes", "queue_bytes"),
 )
 
 

@@ -351,7 +351,7 @@ class NodeConfig:
     policy: Literal["refuse", "lru"] = setting(
         "refuse",
         _one_of("refuse", "lru"),
-        "What a full node does: refuse writes, or evict the least recently used keys.",
+        "What a full node evicts: refuse for only the keys marked as cache, lru for any key.",
     )
     subscriber_backlog: int = setting(64 * 1024**2, _BYTES, "Maximum buffer for each slow subscriber, such as 8mb.")
     copy_rate: int = setting(32 * 1024**2, _BYTES, "Maximum bytes per second for moving replicas, such as 32mb.")

@@ -18,6 +18,8 @@ _COPIED_PER_S: Final = 20 * 2**20
 
 _NUMBERS_MAX: Final = 8
 
+_SHORT_OF_MEMORY_PERCENT: Final = 75  # as in the alert GimmalMemoryNearlyFull
+
 _FULL: Final = 0.9
 """A node gets no replicas while it uses more than this part of its limit."""
 
@@ -162,6 +164,12 @@ def notes(report: "ClusterReport") -> list[str]:
     found += [f"{name} votes, but lacks part of the meta group's log" for name in voters_without_log(report)]
     found += _unavailable(cluster)
     found += unwritable(report)
+    found += [
+        f"{node.name} is short of memory: kept data takes {percent} % of its limit. New messages are refused from "
+        "90 % on, and other writes from 100 %. See docs/how-to/memory.md"
+        for node in report.nodes
+        if (percent := int(node.status.get("kept_percent", 0))) >= _SHORT_OF_MEMORY_PERCENT
+    ]
     found += _moves(report, cluster)
     if cluster.rebalancing != REBALANCE_ALL:
         state = "paused" if cluster.rebalancing == REBALANCE_NONE else "limited to repairs"

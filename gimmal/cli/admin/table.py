@@ -68,6 +68,7 @@ def rendered(report: ClusterReport, width: int, *, wide: bool) -> RenderableType
     below = [
         *reasons,
         *report.clock_faults,
+        *(text for node in report.nodes for text in _memory(node, wide=wide)),
         *disks,
         *_transactions(report),
         _summary(report, wide=wide),
@@ -91,6 +92,19 @@ def _transactions(report: ClusterReport) -> list[str]:
     count = sum(int(node.status.get("transactions_prepared", 0)) for node in report.nodes)
     oldest_s = max(int(node.status.get("transactions_oldest_s", 0)) for node in report.nodes)
     return [f"prepared transactions: {count:,}, the oldest for {oldest_s} s"] if count else []
+
+
+def _memory(node: NodeReport, *, wide: bool) -> list[str]:
+    """Return a line that divides the memory of a node with a limit. Nodes of 0.2.0 do not report the parts."""
+    fields = node.as_fields()
+    is_limited = fields["max_memory_bytes"] or node.status.get("max_entries")
+    if fields["cache_bytes"] is None or not (wide or is_limited):
+        return []
+    text = (
+        f"{node.name}: {shown_bytes(fields['cache_bytes'])} of cache, {shown_bytes(fields['kept_key_bytes'])} of kept "
+        f"keys, {shown_bytes(fields['queue_bytes'])} in queues"
+    )
+    return [text + (f"; kept data takes {fields['kept_percent']} % of the limit" if is_limited else "")]
 
 
 def _disk(node: NodeReport, *, wide: bool) -> list[str]:

@@ -130,6 +130,7 @@ function nodeRow(node, previous) {
       `${held.filter((one) => one.in_sync.includes(node.name)).length} / ${held.length}`,
       number(node.entries),
       size(node.memory_bytes) + (node.max_memory_bytes ? ` / ${size(node.max_memory_bytes)}` : ""),
+      ...[node.cache_bytes, node.kept_key_bytes, node.queue_bytes].map((bytes) => size(bytes)),
       rate >= 0 ? number(rate) : MISSING,
       number(node.connections),
       duration(node.uptime_s),

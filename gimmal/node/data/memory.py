@@ -153,6 +153,16 @@ class MemoryLimiter:
         used = self.used
         return min(PARTITIONS_MAX, int(count * _FULL / used)) if used else PARTITIONS_MAX
 
+    def status(self, footprint: Footprint) -> dict[str, int]:
+        """Return the three parts of the node's memory, and how close it is to refusing writes."""
+        _, kept_bytes = self._limits.kept(footprint)
+        return {
+            "cache_bytes": footprint.size_bytes - kept_bytes,
+            "kept_key_bytes": kept_bytes - footprint.pinned_bytes,
+            "queue_bytes": footprint.pinned_bytes,
+            "kept_percent": round(100 * self.used_by(footprint)),
+        }
+
     # -- the rule -------------------------------------------------------------------------------------------------
 
     def objection_to(

@@ -517,6 +517,7 @@ class DataPlane:
             "replicas_filling": self._filling_count,
             "entries": footprint.entries,
             "memory_bytes": footprint.size_bytes,
+            **self.serving.components.memory.status(footprint),
             "replicas_max": self.replicas_max,
             "max_memory_bytes": self._memory_limits.max_memory_bytes or 0,
             "max_entries": self._memory_limits.max_entries or 0,

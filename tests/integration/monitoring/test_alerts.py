@@ -49,6 +49,7 @@ def test_each_metric_and_label_value_of_the_rules_exists() -> None:
     ("series", "expected"),
     [
         ({}, {"GimmalNotScraped"}),
+        ({"gimmal_memory_kept_percent{%s}": 80}, {"GimmalNotScraped", "GimmalMemoryNearlyFull"}),
         ({"up{%s}": 0}, {"GimmalClusterDown", "GimmalNodeDown"}),
         ({"up{%s}": 1, 'gimmal_node_info{%s,cluster_id=""}': 1, "gimmal_has_lease{%s}": 0}, {"GimmalClusterDown"}),
         ({"up{%s}": 1, 'gimmal_node_info{%s,cluster_id="a"}': 1, "gimmal_has_lease{%s}": 1}, set()),
@@ -59,7 +60,7 @@ def test_each_metric_and_label_value_of_the_rules_exists() -> None:
         ),
     ],
 )
-def test_an_outage_needs_no_node_that_reports_it(series: dict[str, int], expected: set[str], tmp_path: Path) -> None:
+def test_alerts_fire_also_if_no_node_reports(series: dict[str, int], expected: set[str], tmp_path: Path) -> None:
     labelled = {
         name.replace("%s2", 'job="gimmal",instance="b"').replace("%s", 'job="gimmal",instance="a"'): value
         for name, value in series.items()

@@ -103,6 +103,16 @@ def shown(capsys: pytest.CaptureFixture[str], *words: str) -> Any:
     return json.loads(capsys.readouterr().out)
 
 
+def test_kept_data_is_a_warning_and_a_full_cache_is_not(nodes: Nodes, capsys: pytest.CaptureFixture[str]) -> None:
+    both = {"max_memory_bytes": 1_000, "kept_key_bytes": 100}
+    nodes.statuses["n1:1"] = status_of("n1", cache_bytes=850, queue_bytes=50, kept_percent=15, **both)
+    nodes.statuses["n2:1"] = status_of("n2", cache_bytes=0, queue_bytes=700, kept_percent=80, **both)
+    main(["status"])
+    text = capsys.readouterr().out
+    assert "n1: 850 B of cache, 100 B of kept keys, 50 B in queues; kept data takes 15 % of the limit" in text
+    assert [line[:2] for line in text.splitlines() if "is short of memory" in line] == ["n2"]
+
+
 def test_each_node_is_a_line_with_its_state_and_role(nodes: Nodes, capsys: pytest.CaptureFixture[str]) -> None:
     del nodes.statuses["n3:1"]
     nodes.statuses["n2:1"] = status_of("n2", state="joining", why="n2 is not registered", table_version=6)
@@ -151,6 +161,7 @@ def test_the_json_output_has_the_same_content(nodes: Nodes, capsys: pytest.Captu
     assert (report["cluster"], report["table_version"], report["voters"]) == (CLUSTER.id, 7, ["n1", "n2"])
     first = report["nodes"][0]
     assert first == {
+        **dict.fromkeys(("max_memory_bytes", "cache_bytes", "kept_key_bytes", "queue_bytes", "kept_percent")),
         "name": "n1",
         "state": "serving",
         "why": "",

@@ -84,6 +84,16 @@ def test_a_plain_set_of_a_cache_key_counts_as_new_kept_data() -> None:
     assert isinstance(leader.set(b"a", PAGE, ttl=60_000), str)
 
 
+def test_the_status_divides_the_memory() -> None:
+    leader = refuse(size_bytes=LIMIT_BYTES)
+    leader.write(SET_CACHE, b"a", bytes(40_000), 0, 0, None)
+    leader.set(b"b", bytes(10_000))
+    leader.produce(b"q", bytes(20_000))
+    status = leader.memory.status(leader.footprint)
+    assert [status[name] // 10_000 for name in ("cache_bytes", "kept_key_bytes", "queue_bytes")] == [4, 1, 2]
+    assert 30 <= status["kept_percent"] < 40
+
+
 def test_marking_keys_makes_room_on_a_full_node() -> None:
     leader = refuse(size_bytes=LIMIT_BYTES)
     leader.set(b"a", bytes(LIMIT_BYTES - 200))
