@@ -16,6 +16,7 @@ nav:
           - how-to/deployment.md
           - Containers: how-to/containers.md
           - how-to/security.md
+          - how-to/memory.md
           - how-to/monitoring.md
           - how-to/operations.md
           - how-to/upgrades.md
