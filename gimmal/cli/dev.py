@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from gimmal.cli.app import DEFAULT_ADDRESS, Json, app, counted, print_json, print_problem, print_table, print_text
-from gimmal.cli.redis import LOG_FORMAT, OnePartition
+from gimmal.cli.redis import LOG_FORMAT, CacheDatabases, OnePartition
 from gimmal.errors import ConfigError
 from gimmal.node.config import CLUSTER_KEY, load_config, parse_host, variables_by_setting
 from gimmal.system.endpoints import look_up
@@ -76,6 +76,7 @@ def dev(
         bool, typer.Option("--redis", help=f"Also serve Redis clients, on port {_REDIS_PORT} or else a free one.")
     ] = False,
     one_partition: OnePartition = None,
+    cache: CacheDatabases = None,
     as_json: Json = False,
 ) -> None:
     """Run a development cluster on this machine until Ctrl-C.
@@ -85,11 +86,12 @@ def dev(
     """
     from gimmal.testing import LocalCluster  # noqa: PLC0415 - see gimmal.cli
 
-    if one_partition and not redis:
-        raise ConfigError("cannot use --one-partition without --redis: it is an option of the Redis gateway")
+    if (one_partition or cache) and not redis:
+        option = "--one-partition" if one_partition else "--cache"
+        raise ConfigError(f"cannot use {option} without --redis: it is an option of the Redis gateway")
     nodes, settings = _node_count(nodes, data_dir), _node_settings()
     first = _first_address(listen, nodes)
-    gateway = _gateway_settings(listen or DEFAULT_ADDRESS, one_partition or []) if redis else None
+    gateway = _gateway_settings(listen or DEFAULT_ADDRESS, one_partition or [], cache or []) if redis else None
     for number in stop_signals():
         signal.signal(number, signal.default_int_handler)
     try:
@@ -126,7 +128,7 @@ def _first_address(listen: str | None, nodes: int) -> str | None:
     return None
 
 
-def _gateway_settings(first_node: str, in_one_partition: list[int]) -> "Settings":
+def _gateway_settings(first_node: str, in_one_partition: list[int], cache_databases: list[int]) -> "Settings":
     """Return the settings of a gateway on the host of the nodes. Raise ConfigError if it could not start."""
     from gimmal.gateway.lua.interpreters import find_lupa  # noqa: PLC0415 - see gimmal.cli
     from gimmal.gateway.settings import Settings  # noqa: PLC0415
@@ -140,7 +142,7 @@ def _gateway_settings(first_node: str, in_one_partition: list[int]) -> "Settings
         with socket.create_server((endpoint.address[0], 0), family=endpoint.family) as free:
             port = free.getsockname()[1]
         print_problem(f"{endpoint} is in use, so the gateway takes another port: give Redis clients the URL below")
-    return Settings(listen=f"{host}:{port}", in_one_partition=in_one_partition)
+    return Settings(listen=f"{host}:{port}", in_one_partition=in_one_partition, cache_databases=cache_databases)
 
 
 def _serve_redis(

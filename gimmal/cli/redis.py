@@ -22,6 +22,10 @@ OnePartition = Annotated[
         help="Keep this Redis database in one partition, for fast and large transactions. Repeat for each.",
     ),
 ]
+CacheDatabases = Annotated[
+    list[int] | None,
+    typer.Option(metavar="DATABASE", help="Let full nodes evict the keys of this Redis database. Repeat for each."),
+]
 LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
@@ -45,6 +49,7 @@ def redis(
         ),
     ] = None,
     one_partition: OnePartition = None,
+    cache: CacheDatabases = None,
     max_clients: Annotated[
         int, typer.Option(min=1, metavar="NUMBER", help="Maximum number of open connections.")
     ] = 1_000,
@@ -85,6 +90,7 @@ def redis(
         clients_max=max_clients,
         gateway_by_node=dict(map(_node_and_address, gateway or [])),
         in_one_partition=one_partition or (),
+        cache_databases=cache or (),
     )
     print_address = partial(_print_address, as_json=as_json)
     logging.basicConfig(format=LOG_FORMAT)

@@ -26,6 +26,7 @@ from gimmal.client.transactions.commit import commit
 from gimmal.client.values import Values
 from gimmal.errors import Conflict, GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import lists
+from gimmal.store.cache import CACHE_VARIANTS
 from gimmal.store.collection import DIGEST_BYTES
 from gimmal.store.transactions.commands import ACK_MARK, ID_BYTES
 from gimmal.timing.backoff import backoff_s
@@ -214,23 +215,29 @@ class _Pop:
 # -- moves --------------------------------------------------------------------------------------------------------
 
 
-def mover(commands: Commands, decode: Decode, destination: Key, src: object, dest: object) -> Attempt:
-    """Return the `Attempt` that atomically moves one item from the end `src` of a list to `dest` of another."""
+def mover(
+    commands: Commands, decode: Decode, destination: Key, src: object, dest: object, *, cache: bool = False
+) -> Attempt:
+    """Return the `Attempt` that atomically moves one item from the end `src` of a list to `dest` of another.
+
+    With `cache`, both lists are cache, so a destination that the move creates gets the mark.
+    """
     to_key, from_right, to_right = encode_key(destination), is_right("src", src), is_right("dest", dest)
-    return partial(_move, commands, decode, to_key=to_key, from_right=from_right, to_right=to_right)
+    return partial(_move, commands, decode, to_key=to_key, from_right=from_right, to_right=to_right, cache=cache)
 
 
 def _move(
-    commands: Commands, decode: Decode, source: Key, *, to_key: bytes, from_right: bool, to_right: bool
+    commands: Commands, decode: Decode, source: Key, *, to_key: bytes, from_right: bool, to_right: bool, cache: bool
 ) -> Flow[list[Any]]:
     from_key, conflicts = encode_key(source), 0
-    single = commands.one((lists.MOVE, from_key, to_key, from_right, to_right))
+    move_code, push_code = (CACHE_VARIANTS[code] if cache else code for code in (lists.MOVE, lists.PUSH))
+    single = commands.one((move_code, from_key, to_key, from_right, to_right))
     with commands.open_pops.one():
         if single.parts[0][0] == commands.part((lists.MOVE, to_key))[0] and (moved := (yield single)) is not None:
             return [decode(source, item) for item in moved]
         while items := (yield first_items(commands, from_key, 1, is_right=from_right)):
             take = commands.part((lists.TAKE, from_key, 1, from_right, lists.digest_of_items(items)))
-            push = commands.part((lists.PUSH, to_key, items, 0, to_right, False))
+            push = commands.part((push_code, to_key, items, 0, to_right, False))
             # A list that is rotated must not become empty, or it would lose its time to live.
             steps = [take, push] if from_key != to_key else [push, take] if from_right != to_right else []
             tried_at = time.monotonic()

@@ -10,8 +10,9 @@ A gateway uses what it has read for `LEASE_S`, and checks that again after each 
 stores `changing`, waits until all leases have ended, and only then makes sure that the database is empty. So no write
 that was acknowledged is left in the other layout.
 
-Eviction or a Python client can delete the key. A gateway then recognises the layout by most keys of the database. A few
-may be in the other layout: those of writes that arrived after a change, and were not acknowledged.
+A Python client can delete the key, and a node of 0.2.0 can evict it. A gateway then recognises the layout by most keys
+of the database. A few may be in the other layout: those of writes that arrived after a change, and were not
+acknowledged.
 """
 
 import asyncio

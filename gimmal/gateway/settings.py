@@ -24,6 +24,7 @@ class Settings:
     clients_max: int = 1_000
     gateway_by_node: Mapping[str, str] = field(default_factory=dict)
     in_one_partition: Sequence[int] = ()
+    cache_databases: Sequence[int] = ()
 
     def __post_init__(self) -> None:
         if self.password is not None and len(self.password) not in _PASSWORD_BYTES:
@@ -33,8 +34,9 @@ class Settings:
                 "cannot use credentials without a password: every user of this machine would get their permissions. "
                 "Use --password-file or GIMMAL_REDIS_PASSWORD, or --insecure if all users are trusted"
             )
-        if not all(0 < number < DATABASES for number in self.in_one_partition):
-            raise ConfigError(f"cannot use --one-partition: it takes a database from 1 to {DATABASES - 1}")
+        for option, numbers in (("--one-partition", self.in_one_partition), ("--cache", self.cache_databases)):
+            if not all(0 < number < DATABASES for number in numbers):
+                raise ConfigError(f"cannot use {option}: it takes a database from 1 to {DATABASES - 1}")
         for address in (self.listen, *self.gateway_by_node.values()):
             host_and_port(address)
 

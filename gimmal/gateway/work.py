@@ -24,11 +24,12 @@ from gimmal.client.transactions.commit import (
 from gimmal.client.transactions.stamps import validation
 from gimmal.client.transactions.view import View
 from gimmal.gateway.connection import Connection
-from gimmal.gateway.databases import Database
+from gimmal.gateway.databases import Database, number_of
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_text
 from gimmal.gateway.resp import REQUEST_BYTES_MAX, WORD_OVERHEAD_BYTES, NoArray, Reply, ReplyError
 from gimmal.security.escaping import escaped
+from gimmal.store.cache import as_cache
 from gimmal.store.channels import PUBLISH
 from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command
@@ -90,6 +91,10 @@ class Work:
         if number not in self.databases:
             self.databases[number] = await self.connection.shared.layouts.database(number)
         return self.databases[number]
+
+    def is_cache(self, key: bytes) -> bool:
+        """Return whether a key is in a database that the operator has declared as cache."""
+        return number_of(key) in self.connection.settings.cache_databases
 
     def isolate(self) -> None:
         """Make a plain command a transaction. A handler calls this before reads on which its writes depend."""
@@ -197,20 +202,25 @@ class Work:
             if not await self.has_right_reads():
                 raise errors.Conflict("a key has changed since it was read")
         elif self._view is not None:
-            flow = commit_with_results(self._view.draft.key_steps, new_id)
+            steps = [(partition, self._as_sent(step)) for partition, step in self._view.draft.key_steps]
+            flow = commit_with_results(steps, new_id)
             self._results = await self.connection.db._run_flow(flow, None)
         elif self._is_divided:
             await self._write_in_parts()
         else:
             try:
-                self._results = [await self.connection.run(self.commands.one(self.written[0]))]
+                self._results = [await self.connection.run(self.commands.one(self._as_sent(self.written[0])))]
             except _OF_ONE_COMMAND as error:
                 self._results = [error]
         self.connection.database_number = self.database_number
         self._receiver_counts = [await self._publish(publication) for publication in self._publications]
 
+    def _as_sent(self, command: Command) -> Command:
+        """Return what the cluster gets for a command of a handler. Its variant for cache has the same result."""
+        return as_cache(command) if self.is_cache(command[1]) else command
+
     async def _write_in_parts(self) -> None:
-        for commands in _independent(self.written):
+        for commands in _independent(map(self._as_sent, self.written)):
             try:
                 self._results += await self.connection.run(Call(list(map(self.commands.part, commands)), list))
             except errors.GimmalError as error:

@@ -147,7 +147,8 @@ async def brpoplpush(work: Work, source: bytes, destination: bytes, timeout: byt
 
 async def _move(work: Work, source: bytes, destination: bytes, src: str, dest: str, wait_s: float) -> Outcome:
     if work.is_plain:
-        attempt = pops.mover(work.commands, partial(_word, work), destination, src, dest)
+        decode = partial(_word, work)
+        attempt = pops.mover(work.commands, decode, destination, src, dest, cache=work.is_cache(destination))
         found = await _take(work, [source], attempt, wait_s)
         word: Reply = found[1][0] if found else NoArray() if wait_s else None
         return word

@@ -16,6 +16,8 @@ import redis
 import gimmal
 from gimmal.gateway import dispatch, execution
 from gimmal.gateway.layouts import Layouts
+from gimmal.gateway.server import run_gateway
+from gimmal.gateway.settings import Settings
 from gimmal.store.keys import SET
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits
@@ -24,12 +26,13 @@ from tests.contrib.gateway.talking import assert_replies, connect, exchange, raw
 from tests.integration.waiting import wait_until
 
 IN_ONE = 9
+CACHE = 12
 KEYS = [f"k{number}" for number in range(200)]
 
 
 @pytest.fixture(scope="module")
 def other_port(cluster: LocalCluster) -> Iterator[int]:
-    with gateway(cluster.seeds, f"--one-partition={IN_ONE}") as port:
+    with gateway(cluster.seeds, f"--one-partition={IN_ONE}", f"--cache={CACHE}") as port:
         yield port
 
 
@@ -325,3 +328,35 @@ def test_a_foreign_value_in_the_key_of_a_layout_is_an_error(cluster: LocalCluste
     with cluster.connect(timeout=30) as db:
         db.set("redis-db:77:", "something")
     assert_replies(port, "SELECT 77; GIMMAL LAYOUT ONE-PARTITION", "+OK|-ERR ...holds no layout...")
+
+
+CREATIONS = (
+    "SET a 1; SETNX b 1; APPEND c x; INCR d; INCRBYFLOAT e 1.5; MSET f 1 g 1; HSET h f 1; HINCRBY i f 1; SADD j m; "
+    "ZADD k 1 m; ZINCRBY l 1 m; XADD m * f 1; RPUSH {n} 1 2 3; RPOPLPUSH {n} o; RPOPLPUSH {n} {n}near; "
+    "RENAME a p; RENAME j q"
+)
+
+
+@pytest.mark.usefixtures("client")
+@pytest.mark.parametrize("way", ["plain", "block", "script"])
+def test_all_keys_of_a_cache_database_are_marked_and_no_others(
+    cluster: LocalCluster, other_port: int, way: str
+) -> None:
+    for number in (CACHE, CACHE + 1):
+        with connect(other_port, db=number) as one, one.pipeline(transaction=way == "block") as pipeline:
+            start = ("EVAL", "return redis.call(unpack(ARGV))", 0) if way == "script" else ()
+            for command in CREATIONS.split("; "):
+                pipeline.execute_command(*start, *command.split())
+            pipeline.execute()
+            one.sadd("written in parts", *range(limits.MEMBERS_MAX + 1))
+    with cluster.connect(timeout=30) as db:
+        for number in (CACHE, CACHE + 1):
+            assert [db.is_cache(key) for key in db.scan(f"redis-db:{number}:")] == [number == CACHE] * 17
+
+
+def test_a_cache_database_is_refused_if_it_is_shared_or_cannot_be_marked() -> None:
+    with pytest.raises(gimmal.ConfigError, match="cannot use --cache: it takes a database from 1"):
+        Settings(listen="127.0.0.1:6379", cache_databases=[0])
+    db = mock.AsyncMock(is_cache=mock.AsyncMock(side_effect=gimmal.FeatureNotEnabled("level 2")))
+    with pytest.raises(gimmal.ConfigError, match="cannot use --cache: level 2"):
+        asyncio.run(run_gateway(db, Settings(listen="127.0.0.1:6379", cache_databases=[1]), pytest.fail))
