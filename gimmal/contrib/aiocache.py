@@ -24,6 +24,9 @@ class GimmalCache(LenientCache, BaseCache):
 
     With `ignore_errors`, a cluster error or a timeout is not raised: a read counts as a miss, and a write reports that
     it has failed. `add`, `increment`, `clear` and locks still raise the error.
+
+    A full node evicts entries, but not locks, or the keys that `add` and `increment` create. With `keep`, it evicts
+    none.
     """
 
     NAME = "gimmal"
@@ -35,10 +38,12 @@ class GimmalCache(LenientCache, BaseCache):
         key_prefix: str = "aiocache:",
         serializer: Any = None,
         ignore_errors: bool = False,
+        keep: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(serializer=serializer or JsonSerializer(), **options)
         self.ignore_errors = ignore_errors
+        self._keeps_all = keep
         self._url = url
         self._key = Namespace(key_prefix).key
 
@@ -104,11 +109,14 @@ class GimmalCache(LenientCache, BaseCache):
         self, key: str, value: Any, ttl: float | None = None, _cas_token: int | None = None, _conn: object = None
     ) -> bool:
         db = await gimmal.shared_async(self._url)
-        return await db.set(self._key(key), _stored(value), ttl=ttl or None, if_version=_cas_token)
+        return await db._set_entry(
+            self._key(key), _stored(value), keep=self._keeps_all, ttl=ttl or None, if_version=_cas_token
+        )
 
     async def _multi_set(self, pairs: list[tuple[str, Any]], ttl: float | None = None, _conn: object = None) -> None:
         db = await gimmal.shared_async(self._url)
-        await db.set_many({self._key(key): _stored(value) for key, value in pairs}, ttl or None)
+        entries = {self._key(key): _stored(value) for key, value in pairs}
+        await db._set_entries(entries, ttl or None, kept=entries if self._keeps_all else ())
 
     async def _add(self, key: str, value: Any, ttl: float | None = None, _conn: object = None) -> None:
         db = await gimmal.shared_async(self._url)

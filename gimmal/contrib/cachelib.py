@@ -2,7 +2,7 @@
 
 import pickle
 from datetime import timedelta
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from cachelib import BaseCache
 
@@ -12,12 +12,18 @@ from gimmal.contrib.outages import LenientCache
 
 _Timeout: TypeAlias = int | timedelta | None
 
+_SESSION_PREFIX: Final = b"session:"
+"""The default `SESSION_KEY_PREFIX` of Flask-Session."""
+
 
 class GimmalCache(LenientCache, BaseCache):
     """A cachelib cache in the cluster at `url`. Its keys start with `key_prefix`, by default `cachelib:`.
 
     An entry with a timeout of 0 never expires, and one with a negative timeout is expired at once. With
     `ignore_errors`, a cluster error is not raised: a read counts as a miss, and a write reports that it has failed.
+
+    A full node evicts entries, but not those whose names start with `session:`, or the keys that `add` and `inc`
+    create. With `keep`, it evicts none.
     """
 
     serializer: Any = pickle
@@ -29,6 +35,7 @@ class GimmalCache(LenientCache, BaseCache):
         key_prefix: str | None = None,
         *,
         ignore_errors: bool = False,
+        keep: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(default_timeout, **options)
@@ -38,6 +45,7 @@ class GimmalCache(LenientCache, BaseCache):
                 "applications would share their keys; set key_prefix in CACHE_OPTIONS"
             )
         self.ignore_errors = ignore_errors
+        self._keeps_all = keep
         self._url = url
         self._namespace = Namespace("cachelib:" if key_prefix is None else key_prefix)
 
@@ -69,7 +77,8 @@ class GimmalCache(LenientCache, BaseCache):
         if (ttl := self._normalize_timeout(timeout)) < 0:
             return self.delete_many(*mapping)
         entries = {self._namespace.key(key): dump(value, self.serializer) for key, value in mapping.items()}
-        return list(mapping) if self.attempt(lambda: self.client.set_many(entries, ttl or None)) else []
+        kept = {key for key in entries if self._keeps_all or key.startswith(self._namespace.prefix + _SESSION_PREFIX)}
+        return list(mapping) if self.attempt(lambda: self.client._set_entries(entries, ttl or None, kept=kept)) else []
 
     def add(self, key: str, value: Any, timeout: _Timeout = None) -> bool:
         """Store a value only if the key does not exist. Return whether it was stored."""

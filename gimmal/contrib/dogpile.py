@@ -14,7 +14,7 @@ from gimmal.contrib.outages import LenientCache, ignorable
 logger = logging.getLogger("gimmal.contrib")
 
 _ARGUMENTS: Final = (
-    *("url", "key_prefix", "ttl", "redis_expiration_time", "ignore_errors"),
+    *("url", "key_prefix", "ttl", "redis_expiration_time", "ignore_errors", "keep"),
     *("distributed_lock", "lock_timeout", "thread_local_lock"),
 )
 _REFUSED_ARGUMENTS: Final = (
@@ -44,6 +44,7 @@ class GimmalBackend(LenientCache, BytesBackend):
         if unknown := sorted(arguments.keys() - _ARGUMENTS):  # backends of dogpile.cache must accept them
             logger.warning("arguments of the region ignored: %s; the backend has %s", unknown, ", ".join(_ARGUMENTS))
         self.ignore_errors = bool(arguments.get("ignore_errors"))
+        self._keeps_all = bool(arguments.get("keep"))
         self._url: str = arguments["url"]
         self._key = Namespace(arguments.get("key_prefix", "dogpile:")).key
         self._ttl_s: float | None = arguments.get("ttl", arguments.get("redis_expiration_time")) or None
@@ -76,12 +77,13 @@ class GimmalBackend(LenientCache, BytesBackend):
     @ignorable
     def set_serialized(self, key: str, value: bytes) -> None:
         """Store a value."""
-        self.client.set(self._key(key), value, ttl=self._ttl_s)
+        self.client._set_entry(self._key(key), value, keep=self._keeps_all, ttl=self._ttl_s)
 
     @ignorable
     def set_serialized_multi(self, mapping: Mapping[str, bytes]) -> None:
         """Store several values."""
-        self.client.set_many({self._key(key): value for key, value in mapping.items()}, self._ttl_s)
+        entries = {self._key(key): value for key, value in mapping.items()}
+        self.client._set_entries(entries, self._ttl_s, kept=entries if self._keeps_all else ())
 
     @ignorable
     def delete(self, key: str) -> None:

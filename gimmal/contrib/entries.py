@@ -1,4 +1,8 @@
-"""Stored keys and values of the adapters for caches and rate limits."""
+"""Stored keys and values of the adapters for caches and rate limits.
+
+The adapters mark their entries as cache, which a full node evicts. They keep sessions, which they recognise by name.
+They also keep what `add` and increments create, because applications build locks and rate limits from these.
+"""
 
 from hashlib import sha256
 from typing import Any, Final

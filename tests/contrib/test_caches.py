@@ -8,6 +8,8 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from aiocache.lock import RedLock
+from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
 from django.core.exceptions import ImproperlyConfigured
 from dogpile.cache import make_region
 from flask import Flask
@@ -50,6 +52,61 @@ def test_clearing_a_cache_keeps_other_keys(url: str) -> None:
     assert gimmal.shared(url).exists("other")
     with pytest.raises(gimmal.ConfigError, match="prefix"):
         cachelib.GimmalCache(url, key_prefix="")
+
+
+def check_marks(url: str, prefix: str, cache: set[str], kept: set[str], *, keep: bool) -> None:
+    """Check the names of all keys with a prefix, and which of them are marked as cache."""
+    db = gimmal.shared(url)
+    marks = {key.removeprefix(prefix): db.is_cache(key) for key in db.scan(prefix)}
+    assert marks == dict.fromkeys(cache, not keep) | dict.fromkeys(kept, False)
+
+
+@pytest.mark.parametrize("keep", [False, True])
+def test_django_marks_entries_as_cache_but_no_sessions_claims_or_rate_limits(url: str, keep: bool) -> None:
+    cache = django.GimmalCache(url, {"OPTIONS": {"namespace": f"django-{keep}", "keep": keep}})
+    session, copy = SESSION_PREFIX + "d1", "django.contrib.sessions.cached_dbd1"
+    cache.set(session, 1)
+    cache.set(copy, 1)
+    cache.set_many({"many": 1, "throttle_user_7": 1})
+    assert cache.get_or_set("filled", lambda: 1) == asyncio.run(cache.aget_or_set("async", 1)) == 1
+    cache.set("moved", 1, version=0)
+    cache.add("claim", 1, version=0)
+    assert cache.incr_version("moved", version=0) == cache.incr_version("claim", version=0) == 1
+    cache.incr("count", ignore_key_check=True)
+    cache.strict().set("strict", 1)
+    kept = {session, "throttle_user_7", "claim", "count", "strict"}
+    check_marks(url, f"django-{keep}:1:", {copy, "many", "filled", "async", "moved"}, kept, keep=keep)
+
+
+@pytest.mark.parametrize("keep", [False, True])
+def test_cachelib_marks_entries_as_cache_but_no_sessions_claims_or_counters(url: str, keep: bool) -> None:
+    cache = cachelib.GimmalCache(url, key_prefix=f"cachelib-{keep}", keep=keep)
+    assert cache.set_many({"page": 1, "session:7": 1}) == ["page", "session:7"]
+    cache.add("claim", 1)
+    cache.inc("count")
+    check_marks(url, f"cachelib-{keep}", {"page"}, {"session:7", "claim", "count"}, keep=keep)
+
+
+@pytest.mark.parametrize("keep", [False, True])
+def test_aiocache_marks_entries_as_cache_but_no_locks_or_counters(url: str, keep: bool) -> None:
+    async def use() -> None:
+        cache = aiocache.GimmalCache(url, key_prefix=f"aiocache-{keep}", keep=keep, timeout=None)
+        await cache.set("page", 1)
+        await cache.multi_set([("many", 1)])
+        await cache.increment("count")
+        async with RedLock(cache, "page", 600):
+            marks = {"page", "many"}, {"count", "page-lock"}
+            await asyncio.to_thread(check_marks, url, f"aiocache-{keep}", *marks, keep=keep)
+
+    asyncio.run(use())
+
+
+@pytest.mark.parametrize("keep", [False, True])
+def test_dogpile_marks_values_as_cache(url: str, keep: bool) -> None:
+    region = make_region().configure("gimmal", arguments={"url": url, "key_prefix": f"dogpile-{keep}", "keep": keep})
+    region.get_or_create("page", lambda: 1)
+    region.set_multi({"many": 1})
+    check_marks(url, f"dogpile-{keep}", {"page", "many"}, set(), keep=keep)
 
 
 @pytest.mark.parametrize("serializer", [json, "django.core.signing.JSONSerializer"])

@@ -302,7 +302,9 @@ KEY_SCENARIOS = [
     Scenario("Client.get: max_age", lambda c: [c.db.get(c.a, max_age=HOUR_S) for _ in range(2)], [1, 1]),
     Scenario("Client.watch", lambda c: next(c.db.watch(c.a)).value, 1),
     Scenario("Client.watch_any", lambda c: list(c.db.watch_any({c.a: 0, c.c: 0})) == [c.a], True),
-    Scenario("Client.cached, CachedFunction.__call__", lambda c: cached(c)(5), 5, keys={"cached": Expiring([5], 1)}),
+    Scenario(
+        "Client.cached, CachedFunction.__call__", lambda c: cached(c)(5), 5, keys={"cached": Cache(Expiring([5], 1))}
+    ),
     Scenario("CachedFunction.invalidate", lambda c: cached(c).invalidate(5), True),
     Scenario("CachedFunction.cache_clear", lambda c: cached(c).cache_clear(), 1),
     Scenario("Client.lock, Lock.acquire", lambda c: c.lock.acquire(), True, keys={"lock": HELD}),

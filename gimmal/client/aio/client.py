@@ -23,6 +23,7 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Deadline, Flow
 from gimmal.client.hooks import HOOKS, observe
+from gimmal.client.keys.cache_writes import CacheWrites
 from gimmal.client.keys.identity import Names
 from gimmal.client.local.store import LocalStore
 from gimmal.client.net.diagnosis import FailedConnects
@@ -75,6 +76,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
         self._values = Values(serializer)
         self._commands_of_cluster: Commands
         self._cached_names = Names()
+        self._cache_writes = CacheWrites()
         self._queue_cache = QueueCache(SystemRandom())
         self._producer = PerProcess(partial(AsyncProducer, self._timeout))
         self._consumers: dict[AsyncConsumer, None] = {}

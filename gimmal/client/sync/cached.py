@@ -7,7 +7,8 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
 
 from gimmal.client.commands import Commands, Key
-from gimmal.client.flows import FlowRunner
+from gimmal.client.core.calls import Call
+from gimmal.client.flows import Flow, FlowRunner
 from gimmal.client.keys.cached import Entries, Hit, Miss
 from gimmal.errors import CLUSTER_ERRORS, ClientClosed, GimmalError
 
@@ -49,6 +50,8 @@ class _Client(Protocol):
 
     @property
     def _commands(self) -> Commands: ...
+
+    def _write_as_cache(self, plain: Call[T]) -> Flow[T]: ...
 
     def _repeating(self, step: Callable[[], None], every_s: float) -> AbstractContextManager[None]: ...
 
@@ -93,7 +96,7 @@ def cache_results(
     def store(miss: Miss, stored: bytes) -> None:
         try:
             if miss.version:
-                db._run_flow(entries.store(db._commands, miss, stored), timeout)
+                db._run_flow(entries.store(db._commands, miss, stored, db._write_as_cache), timeout)
         except CLUSTER_ERRORS as error:
             entries.warn("cache not used", repr(error))
             give_up(miss, error)

@@ -16,6 +16,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_
 from django.core.exceptions import ImproperlyConfigured
 
 import gimmal
+from gimmal.client.keys.cache_writes import has_cache_marks
 from gimmal.contrib.django.lock import CacheLock
 from gimmal.contrib.django.options import (
     check_options,
@@ -30,10 +31,15 @@ from gimmal.node.pubsub.patterns import Patterns
 from gimmal.wire.limits import CHANNEL_BYTES_MAX, TTL_MS_MAX
 
 _DELETED_AT_ONCE: Final = 1_000
+_KEPT_NAMES: Final = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)|throttle_")
+"""The start of sessions that have no copy in a database, and of the rate limits of Django REST framework."""
 
 
 class GimmalCache(LenientCache, BaseCache):
     """A Django cache backend. Set its `LOCATION` to the URL of a cluster.
+
+    A full node evicts entries, but not sessions, locks, or the keys that `add`, `nx` and `incr` create. With the option
+    `keep`, it evicts none.
 
     With the option `IGNORE_EXCEPTIONS`, a cluster error is not raised. `get` and `get_many` then report a miss, and the
     other methods return None. `iter_keys` and locks still raise the error.
@@ -48,6 +54,7 @@ class GimmalCache(LenientCache, BaseCache):
         self._serializer = serializer_of(options)
         self._namespace = Namespace(options.get("namespace", "django:"))
         self._max_age_s = max_age_of(options)
+        self._keeps_all = bool(options.get("keep"))
         self.ignore_errors = ignores_errors(options)
         self._reverse_key = get_key_func(params.get("REVERSE_KEY_FUNCTION") or _reverse_key)
         self._url = location
@@ -58,9 +65,9 @@ class GimmalCache(LenientCache, BaseCache):
         return gimmal.shared(self._url)
 
     def strict(self) -> Self:
-        """Return a cache with the same entries that ignores no errors, and returns no old values."""
+        """Return a cache with the same entries that ignores no errors, returns no old values, and keeps its writes."""
         cache = copy.copy(self)
-        cache.ignore_errors, cache._max_age_s = False, None
+        cache.ignore_errors, cache._max_age_s, cache._keeps_all = False, None, True
         return cache
 
     def log_ignored(self, error: Exception) -> None:
@@ -95,11 +102,33 @@ class GimmalCache(LenientCache, BaseCache):
         stored_key = self._key(key, version)
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return not self.client.exists(stored_key) if nx else self.client.delete(stored_key)
-        return self.client.set(stored_key, dump(value, self._serializer), ttl=ttl, nx=nx, xx=xx)
+        stored = dump(value, self._serializer)
+        return self.client._set_entry(stored_key, stored, keep=nx or self._keeps(key), ttl=ttl, nx=nx, xx=xx)
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool | None:
-        """Store a value only if the key does not exist. Return whether it was stored."""
+        """Store a value only if the key does not exist. Return whether it was stored. It is not marked as cache."""
         return self.set(key, value, timeout, version, nx=True)
+
+    def get_or_set(self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        """Return a value. If it is missing, first store `default`, or its result if it is callable."""
+        if (found := self.get(key, self._missing_key, version)) is not self._missing_key:
+            return found
+        return self._fill(key, default() if callable(default) else default, timeout, version)
+
+    async def aget_or_set(
+        self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """Do the same as `get_or_set`."""
+        if (found := await self.aget(key, self._missing_key, version)) is not self._missing_key:
+            return found
+        return await sync_to_async(self._fill)(key, default() if callable(default) else default, timeout, version)
+
+    def _fill(self, key: str, value: Any, timeout: Any, version: int | None) -> Any:
+        """Store a missing entry, and return the value of the first writer. The base class uses `add`, which keeps."""
+        if (ttl := self.get_backend_timeout(timeout)) != 0:
+            stored_key, stored = self._key(key, version), dump(value, self._serializer)
+            self.attempt(lambda: self.client._set_entry(stored_key, stored, keep=self._keeps(key), ttl=ttl, nx=True))
+        return self.get(key, value, version)
 
     @ignorable
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
@@ -145,7 +174,8 @@ class GimmalCache(LenientCache, BaseCache):
         stored, left_s = db.get(stored_key), db.ttl(stored_key)
         if stored is None or left_s in (0, -2):
             raise ValueError(f"Key '{key}' not found")
-        db.set(self._key(key, version + delta), stored, ttl=None if left_s == -1 else left_s)
+        is_cache = has_cache_marks(db._current_core()) and db.is_cache(stored_key)
+        db.set(self._key(key, version + delta), stored, cache=is_cache, ttl=None if left_s == -1 else left_s)
         db.delete(stored_key)
         return version + delta
 
@@ -164,7 +194,7 @@ class GimmalCache(LenientCache, BaseCache):
             self.client.delete_many([self._key(key, version) for key in data])
         else:
             entries = {self._key(key, version): dump(value, self._serializer) for key, value in data.items()}
-            self.client.set_many(entries, ttl)
+            self.client._set_entries(entries, ttl, kept={self._key(key, version) for key in data if self._keeps(key)})
         return []
 
     @ignorable
@@ -256,6 +286,9 @@ class GimmalCache(LenientCache, BaseCache):
 
     def _key(self, key: str, version: int | None) -> bytes:
         return self._namespace.key(self.make_and_validate_key(key, version))
+
+    def _keeps(self, key: str) -> bool:
+        return self._keeps_all or _KEPT_NAMES.match(str(key)) is not None
 
     def _matching(self, search: str, version: int | None, key_prefix: str) -> Iterator[bytes]:
         """Yield the stored keys that match a pattern. The nodes compare its literal start."""

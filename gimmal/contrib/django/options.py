@@ -12,7 +12,7 @@ from django.utils.module_loading import import_string
 from gimmal.client.numbers import seconds
 from gimmal.errors import InvalidArgument
 
-_OPTIONS: Final = ("namespace", "max_age", "serializer", "SERIALIZER", "IGNORE_EXCEPTIONS")
+_OPTIONS: Final = ("namespace", "max_age", "keep", "serializer", "SERIALIZER", "IGNORE_EXCEPTIONS")
 _DEFAULT_CLIENT: Final = "CLIENT_CLASS", "django_redis.client.DefaultClient"  # the cache behaves as this one
 _ADVICE_BY_WORD: Final = {
     "timeout": "add ?timeout=SECONDS to LOCATION",

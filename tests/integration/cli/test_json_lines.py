@@ -47,6 +47,23 @@ def test_exported_keys_are_imported(
         assert client.count(gimmal_prefix) == len(VALUES) + 501
 
 
+def test_exported_keys_keep_their_mark_as_cache(
+    gimmal: Shell, gimmal_cluster: LocalCluster, gimmal_prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys = page, tags, items, balance = [gimmal_prefix + name for name in ("page", "tags", "items", "balance")]
+    with gimmal_cluster.connect() as client:
+        gimmal("set", page, "text", "--cache")
+        client.set(balance, 100)
+        client.sadd(tags, "red")
+        client.rpush(items, 1)
+        assert all(map(client.mark_as_cache, (tags, items)))
+        _, lines, _ = gimmal("export", gimmal_prefix)
+        client.delete_many(keys)
+        monkeypatch.setattr(sys, "stdin", input_of(lines))
+        assert gimmal.json("import") == (0, {"imported": 4})
+        assert list(filter(client.is_cache, keys)) == [page, tags, items]
+
+
 def test_exported_collections_replace_their_keys(
     gimmal: Shell, gimmal_cluster: LocalCluster, gimmal_prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

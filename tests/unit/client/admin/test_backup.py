@@ -32,7 +32,9 @@ from gimmal.client.flows import Flow
 from gimmal.errors import CommandError, DataLost, OutOfDisk, OutOfMemory
 from gimmal.node.data import scans
 from gimmal.store import keys as kv
+from gimmal.store.cache import CACHE_VARIANTS, IS_CACHE
 from gimmal.store.footprint import Footprint
+from gimmal.store.lists import PUSH
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_QUEUE
 from gimmal.store.snapshot import HEAD, RECORD
@@ -115,7 +117,7 @@ def source() -> FakeClient:
     """Return a client of a cluster with 300 keys, and a queue with 50 messages."""
     client = client_of(64)
     run(client, client.world.commands.set_many({f"key{number}": number for number in range(300)}, None))
-    run(client, client.world.commands.set("brief", 1, 60.0))
+    run(client, client.world.commands.set("brief", 1, 60.0, cache=True))
     assert one(client, SHARD, queue_commands.DECLARE, SETTINGS)
     one(client, SHARD, queue_commands.PRODUCE, (0, 0, 0), tuple((b"%d" % number, b"", b"") for number in range(50)))
     return client
@@ -325,6 +327,22 @@ def test_a_backup_must_fit_each_limit_of_each_node(field: str, enough: int, erro
     check_room(needs, {"n1": unlimited, "n2": unlimited | {field: enough}})
     with pytest.raises(error, match="nothing was changed: node n2 needs"):
         check_room(needs, {"n1": unlimited, "n2": unlimited | {field: enough - 1}})
+
+
+@pytest.mark.parametrize(("room", "loaded"), [(302, Loaded(302, 50)), (301, Loaded(300, 50, skipped_keys=2))])
+def test_a_backup_that_fits_only_without_its_cache_is_restored_without_it(
+    source: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: int, loaded: Loaded
+) -> None:
+    one(source, b"recent", CACHE_VARIANTS[PUSH], (b"\1",), 0, True, False)
+    one(source, b"brief", kv.PERSIST)
+    (tmp_path / "file").write_bytes(backup_of(source))
+    other = client_of(1)
+    status = {"max_entries": room, "max_memory_bytes": 0, "evicted": 0}
+    monkeypatch.setattr(restore, "_statuses", lambda *_: dict.fromkeys(("n1", "n2", "n3"), status))
+    client = Mock(_current_core=lambda: other.core, _run_flow=lambda flow, *_, **__: run_flow(other, flow))
+    client._current_network_client().deliveries = deliveries_of(other)
+    assert restore.restore_backup(client, tmp_path / "file", 60.0) == loaded
+    assert sum(one(other, key, IS_CACHE) for key in (b"brief", b"recent", b"key7")) == loaded.keys - 300
 
 
 def test_a_restore_loads_nothing_until_the_deleted_data_is_freed(
