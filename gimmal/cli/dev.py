@@ -86,9 +86,8 @@ def dev(
     """
     from gimmal.testing import LocalCluster  # noqa: PLC0415 - see gimmal.cli
 
-    if (one_partition or cache) and not redis:
-        option = "--one-partition" if one_partition else "--cache"
-        raise ConfigError(f"cannot use {option} without --redis: it is an option of the Redis gateway")
+    if not redis:
+        _refuse_gateway_options({"--one-partition": one_partition, "--cache": cache})
     nodes, settings = _node_count(nodes, data_dir), _node_settings()
     first = _first_address(listen, nodes)
     gateway = _gateway_settings(listen or DEFAULT_ADDRESS, one_partition or [], cache or []) if redis else None
@@ -96,12 +95,7 @@ def dev(
         signal.signal(number, signal.default_int_handler)
     try:
         with LocalCluster(
-            nodes,
-            listen=first,
-            data_dir=data_dir or True,
-            http=True,
-            network_faults=False,
-            **settings,
+            nodes, listen=first, data_dir=data_dir or True, http=True, network_faults=False, **settings
         ) as cluster:
             announce = partial(_print_cluster, cluster, data_dir, as_json=as_json)
             restarter = _Restarter(cluster, restart_after, as_json=as_json)
@@ -113,6 +107,12 @@ def dev(
                 restarter.look()
     except KeyboardInterrupt:
         pass
+
+
+def _refuse_gateway_options(value_by_option: dict[str, object]) -> None:
+    for option, value in value_by_option.items():
+        if value:
+            raise ConfigError(f"cannot use {option} without --redis: it is an option of the Redis gateway")
 
 
 def _first_address(listen: str | None, nodes: int) -> str | None:

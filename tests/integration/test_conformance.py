@@ -279,15 +279,9 @@ KEY_SCENARIOS = [
     Scenario("Client.persist", lambda c: c.db.persist(c.b), True, keys={"b": 2}),
     Scenario(
         "Client.mark_as_cache, Client.is_cache",
-        lambda c: (c.db.set(c.a, 5, cache=True), c.db.sadd(c.c, "m"), c.db.is_cache(c.c), c.db.mark_as_cache(c.c)),
-        (True, 1, False, True),
-        keys={"a": Cache(5), "c": Cache({"m"})},
-    ),
-    Scenario(
-        "Client.set_many: cache",
-        lambda c: c.db.set_many({c.a: 5, c.c: 6}, cache=True),
-        2,
-        keys={"a": Cache(5), "c": Cache(6)},
+        lambda c: (c.db.set_many({c.a: 5, c.c: 6}, cache=True), c.db.is_cache(c.b), c.db.mark_as_cache(c.b)),
+        (2, False, True),
+        keys={"a": Cache(5), "b": Cache(KEYS["b"]), "c": Cache(6)},
     ),
     Scenario("Client.pop", lambda c: c.db.pop(c.a), 1, keys={"a": None}),
     Scenario("Client.delete", lambda c: c.db.delete(c.a), True, keys={"a": None}),

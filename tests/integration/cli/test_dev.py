@@ -165,6 +165,7 @@ def default_port_in_use() -> Iterator[None]:
     [
         ("--listen 0.0.0.0", "it is not a loopback address"),
         ("--one-partition 1", "cannot use --one-partition without --redis"),
+        ("--cache 1", "cannot use --cache without --redis"),
         ("--redis --one-partition 0", "it takes a database from 1 to 255"),
         ("--listen 7700", "expected HOST or HOST:PORT"),
         ("--listen 127.0.0.1:65520", "3 nodes need ports up to 65543"),
