@@ -40,7 +40,7 @@ x-settings: &settings
   # Half of mem_limit: a full node refuses writes before the kernel kills it.
   GIMMAL_MAX_MEMORY: ${GIMMAL_MAX_MEMORY:-1gb}
   # Default seeds of the `gimmal` command inside a container.
-  GIMMAL_SEEDS: node1,node2,node3
+  GIMMAL_URL: node1,node2,node3
   # Passed on from the shell or .env, if set there.
   GIMMAL_MAX_ENTRIES:
   GIMMAL_POLICY:
@@ -131,7 +131,7 @@ services:
     profiles: [redis]
     command: [redis, "--listen=0.0.0.0:6379", --password-file=/etc/gimmal/password, --one-partition=1]
     environment:
-      GIMMAL_SEEDS: node1,node2,node3
+      GIMMAL_URL: node1,node2,node3
       GIMMAL_KEY_FILE: /etc/gimmal/redis.key
     ports: ["127.0.0.1:${REDIS_PORT:-6379}:6379"]
     volumes: ["${CLUSTER_SECRETS_DIR:-./secrets}/gateway:/etc/gimmal:ro"]

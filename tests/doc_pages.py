@@ -39,7 +39,7 @@ ASKS_A_CLUSTER = frozenset(("get", "set", "del", "incr", "ttl", "count", "queue"
 ASKS_A_CLUSTER |= {"keys", "drain", "forget", "weight", "replicas", "rebalance", "doctor"}
 ASKS_A_CLUSTER |= {"backup", "restore", "export", "import"}
 STANDS_FOR = {"make demo": "gimmal demo"}
-GROUPS = frozenset(("queue", "auth"))
+GROUPS = frozenset(("queue", "collection", "auth"))
 """Subcommands of gimmal that have subcommands."""
 
 
@@ -49,7 +49,7 @@ TAGS = {
         A block with `title="worker.py"` is a file that the reader writes, and `python worker.py` runs it.""",
     "console": """Lines with `$ ` are commands, the others are their output. Those of `ASKS_A_CLUSTER` and `STANDS_FOR`
         run after the Python of the page and must print this output; `...` stands for any text. They find the cluster
-        by the address in the command, else by GIMMAL_SEEDS. All other commands are checked as in `bash`.""",
+        by the address in the command, else by GIMMAL_URL. All other commands are checked as in `bash`.""",
     "bash": "Commands that must exist: the target, the subcommand and its options, the file, the extra.",
     "toml": "Must parse.",
     "json": "Must parse.",
@@ -394,7 +394,7 @@ def run_command(command: Command, seeds: str, directory: Path) -> None:
     words = shlex.split(SEEDS.sub(seeds, text), comments=True)
     while "=" in words[0]:
         del words[0]
-    done = run_tool(words, directory, GIMMAL_SEEDS=seeds)
+    done = run_tool(words, directory, GIMMAL_URL=seeds)
     complaint = complaint_about_output(command, done.returncode, done.stdout)
     assert complaint is None, complaint
 

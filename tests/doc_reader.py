@@ -21,7 +21,7 @@ from tests.integration.waiting import wait_until
 
 _PAGE_HOST = "127.0.0.1"
 _PRINTED = re.compile(r"^ *print\(.*\)  # (.+)$", re.MULTILINE)
-_RUNS = re.compile(r"^(gimmal |kill |export GIMMAL_SEEDS=|python \w+\.py)", re.MULTILINE)
+_RUNS = re.compile(r"^(gimmal |kill |export GIMMAL_URL=|python \w+\.py)", re.MULTILINE)
 _JOB_NOTICE = re.compile(r"^bash: line \d+: +\d+ Killed .*\n", re.MULTILINE)  # comes with the next command
 _KILL = re.compile(r"kill -9 \d+")
 _DEFAULT_SEEDS = ("7700", "7710", "7720")
@@ -66,7 +66,7 @@ class Reader:
             [*prefix, "bash", "--noprofile", "--norc"],
             cwd=directory,
             env=doc_pages.environment_with(
-                GIMMAL_SEEDS=self.seeds, GIMMAL_PARTITIONS=_PARTITIONS, GIMMAL_LISTEN=self._host
+                GIMMAL_URL=self.seeds, GIMMAL_PARTITIONS=_PARTITIONS, GIMMAL_LISTEN=self._host
             ),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

@@ -31,6 +31,11 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
 )
 
+collection_app = typer.Typer(
+    name="collection", help="Read and change hashes, sets, sorted sets and lists.", rich_markup_mode=None
+)
+app.add_typer(collection_app)
+
 DONE: Final = 0
 FAILED: Final = 1
 MISUSED: Final = 2
@@ -110,7 +115,7 @@ def _accepts_connections(address: str) -> bool:
 Seeds = Annotated[
     str,
     typer.Option(
-        envvar="GIMMAL_SEEDS",
+        envvar=["GIMMAL_URL", "GIMMAL_SEEDS"],
         metavar="HOST[:PORT],...",
         help="Client addresses of one or more nodes, or gimmal:///PATH of a local store. One reachable node is enough. "
         "The default is a node on this machine, or the cluster of `gimmal dev` or `make up`.",
@@ -191,6 +196,8 @@ def _run(arguments: Sequence[str] | None) -> int:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # print values that the terminal cannot show
     words = list(sys.argv[1:] if arguments is None else arguments) or ["--help"]
+    if any(one.callback and one.callback.__name__ == words[0] for one in collection_app.registered_commands):
+        words.insert(0, "collection")  # `gimmal hset` is short for `gimmal collection hset`
     options = words[: words.index("--")] if "--" in words else words
     as_json = "--json" in options
     narrowed = _narrowed_to(words[0])

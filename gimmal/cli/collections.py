@@ -13,6 +13,7 @@ from gimmal.cli.app import (
     Seeds,
     Timeout,
     app,
+    collection_app,
     print_json,
     print_problem,
     print_value,
@@ -94,7 +95,7 @@ def type_(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT
 # -- hashes -----------------------------------------------------------------------------------------------------
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def hset(
     key: Key,
     words: Annotated[list[str], typer.Argument(metavar="FIELD VALUE")],
@@ -114,7 +115,7 @@ def hset(
         print_result(key, "added", client.hset(given(key), mapping=mapping, nx=nx, ttl=ttl), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def hget(
     key: Key, field: Field, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
 ) -> int:
@@ -126,14 +127,14 @@ def hget(
         return _print_found(key, field, "value", client.hget(given(key), given(field), _ABSENT), as_json=as_json)
 
 
-@app.command()
+@collection_app.command()
 def hgetall(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
     """Print each field of a hash with its value."""
     with connected(seeds, timeout) as client:
         _print_pairs(key, "fields", list(client.hgetall(given(key)).items()), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def hdel(
     key: Key,
     fields: Annotated[list[str], typer.Argument(metavar="FIELD")],
@@ -147,7 +148,7 @@ def hdel(
         print_result(key, "removed", client.hdel(given(key), *map(given, fields)), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def hincrby(
     key: Key,
     field: Field,
@@ -163,7 +164,7 @@ def hincrby(
         print_result(key, "value", client.hincrby(given(key), given(field), amount, ttl=ttl), as_json=as_json)
 
 
-@app.command()
+@collection_app.command()
 def hlen(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
     """Print the number of fields of a hash."""
     with connected(seeds, timeout) as client:
@@ -173,7 +174,7 @@ def hlen(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_
 # -- sets -------------------------------------------------------------------------------------------------------
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def sadd(
     key: Key,
     members: Members,
@@ -188,7 +189,7 @@ def sadd(
         print_result(key, "added", client.sadd(given(key), *map(given, members), ttl=ttl), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def srem(
     key: Key, members: Members, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
 ) -> None:
@@ -197,7 +198,7 @@ def srem(
         print_result(key, "removed", client.srem(given(key), *map(given, members)), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def sismember(
     key: Key, member: Member, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
 ) -> int:
@@ -211,7 +212,7 @@ def sismember(
     return DONE if is_member else FAILED
 
 
-@app.command()
+@collection_app.command()
 def smembers(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
     """Print the members of a set, sorted."""
     from gimmal.client.collections.writes import encode_member  # noqa: PLC0415 - see gimmal.cli
@@ -222,7 +223,7 @@ def smembers(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIME
         print_result(key, "members", result, as_json=as_json)
 
 
-@app.command()
+@collection_app.command()
 def scard(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
     """Print the number of members of a set."""
     with connected(seeds, timeout) as client:
@@ -232,7 +233,7 @@ def scard(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT
 # -- sorted sets ------------------------------------------------------------------------------------------------
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def zadd(
     key: Key,
     words: Annotated[list[str], typer.Argument(metavar="SCORE MEMBER")],
@@ -250,7 +251,7 @@ def zadd(
         print_result(key, "added", client.zadd(given(key), mapping, nx=nx, xx=xx, ttl=ttl), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def zincrby(
     key: Key,
     amount: Annotated[float, typer.Argument(metavar="AMOUNT")],
@@ -267,7 +268,7 @@ def zincrby(
     print_result(key, "score", score if as_json else str(score), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def zrem(
     key: Key, members: Members, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
 ) -> None:
@@ -276,7 +277,7 @@ def zrem(
         print_result(key, "removed", client.zrem(given(key), *map(given, members)), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def zscore(
     key: Key, member: Member, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
 ) -> int:
@@ -290,7 +291,7 @@ def zscore(
     return _print_found(key, member, "score", result, as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def zrank(
     key: Key,
     member: Member,
@@ -309,7 +310,7 @@ def zrank(
     return _print_found(key, member, "rank", _ABSENT if rank is None else rank, as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def zcount(
     key: Key,
     low: Annotated[float, typer.Argument(metavar="MIN")] = -math.inf,
@@ -324,7 +325,7 @@ def zcount(
         print_result(key, "count", client.zcount(given(key), low, high), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def zrange(
     key: Key,
     first: First,
@@ -348,7 +349,7 @@ def zrange(
     _print_pairs(key, "members", found if as_json else [(one, str(score)) for one, score in found], as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def zremrange(
     key: Key,
     first: First,

@@ -23,10 +23,10 @@ from gimmal.cli.app import (
     print_text,
     print_value,
 )
-from gimmal.errors import InvalidArgument
+from gimmal.errors import InvalidArgument, WrongType
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from gimmal.client.sync.client import Client
 
@@ -91,24 +91,42 @@ def value_of(word: str) -> int | str | bytes:
     return given(word)
 
 
+def _read_any_kind(client: "Client", key: str | bytes) -> dict[str, Any] | None:
+    """Return the `value` of a key, and its `version` or the `type` of its collection. None if it does not exist."""
+    readers: dict[str, Callable[[], Any]] = {
+        "hash": lambda: client.hgetall(key),
+        "set": lambda: sorted(client.smembers(key), key=os.fsencode),
+        "zset": lambda: client.zrange(key, 0, -1, withscores=True),
+        "list": lambda: client.lrange(key, 0, -1),
+    }
+    while True:
+        with suppress(WrongType):  # another client has replaced the key between the two reads
+            kind = client.type(key)
+            if kind in readers:
+                members = readers[kind]()
+                return {"value": members, "type": kind} if members else None
+            found = client.get_versioned(key)
+            return None if found is None else dict(zip(("value", "version"), found, strict=True))
+
+
 @app.command()
 def get(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> int:
-    """Print the value of a key.
+    """Print the value of a key, or the members of a collection.
 
     Text and bytes are printed unchanged, but a terminal gets no control characters. Other types are printed as JSON.
     Exits with status 1 if the key does not exist.
     """
     with connected(seeds, timeout) as client:
-        found = client.get_versioned(given(key))
+        found = _read_any_kind(client, given(key))
     if found is None:
         if as_json:
             print_json({"key": given(key), "found": False})
         else:
             print_problem(f"key {key!r} does not exist")
         return FAILED
-    value, version = found
+    value = found["value"]
     if as_json:
-        print_json({"key": given(key), "found": True, "value": value, "version": version})
+        print_json({"key": given(key), "found": True, **found})
     elif isinstance(value, str):
         print_lines(value)
     else:

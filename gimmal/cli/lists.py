@@ -4,7 +4,17 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from gimmal.cli.app import DEFAULT_SEEDS, DONE, FAILED, Json, Seeds, Timeout, app, print_json, print_problem
+from gimmal.cli.app import (
+    DEFAULT_SEEDS,
+    DONE,
+    FAILED,
+    Json,
+    Seeds,
+    Timeout,
+    collection_app,
+    print_json,
+    print_problem,
+)
 from gimmal.cli.collections import NewTtl, print_result
 from gimmal.cli.keys import Key, TakesNegativeNumbers, connected, given, value_of
 
@@ -29,7 +39,7 @@ def _print_first(key: str, name: str, found: list[Any], otherwise: str, *, as_js
     return DONE if found else FAILED
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def lpush(
     key: Key,
     items: Items,
@@ -47,7 +57,7 @@ def lpush(
         print_result(key, "length", client.lpush(given(key), *map(value_of, items), ttl=ttl), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def rpush(
     key: Key,
     items: Items,
@@ -65,7 +75,7 @@ def rpush(
         print_result(key, "length", client.rpush(given(key), *map(value_of, items), ttl=ttl), as_json=as_json)
 
 
-@app.command()
+@collection_app.command()
 def lpop(
     key: Key, *, wait: Wait = 0.0, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
 ) -> int:
@@ -78,7 +88,7 @@ def lpop(
     return _print_first(key, "item", list(found or ()), "is empty", as_json=as_json)
 
 
-@app.command()
+@collection_app.command()
 def rpop(
     key: Key, *, wait: Wait = 0.0, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
 ) -> int:
@@ -91,7 +101,7 @@ def rpop(
     return _print_first(key, "item", list(found or ()), "is empty", as_json=as_json)
 
 
-@app.command()
+@collection_app.command()
 def lmove(
     source: Annotated[str, typer.Argument(metavar="SOURCE")],
     destination: Annotated[str, typer.Argument(metavar="DESTINATION")],
@@ -115,7 +125,7 @@ def lmove(
     return _print_first(source, "item", found, "is empty", as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def lrange(
     key: Key,
     first: First = 0,
@@ -135,7 +145,7 @@ def lrange(
         print_result(key, "items", result, as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def lindex(
     key: Key, index: Index, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
 ) -> int:
@@ -148,14 +158,14 @@ def lindex(
     return _print_first(key, "item", found, f"has no index {index}", as_json=as_json)
 
 
-@app.command()
+@collection_app.command()
 def llen(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
     """Print the number of items of a list."""
     with connected(seeds, timeout) as client:
         print_result(key, "length", client.llen(given(key)), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def lpos(
     key: Key, item: Item, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
 ) -> int:
@@ -168,7 +178,7 @@ def lpos(
     return _print_first(key, "index", found, f"does not have {item!r}", as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def lset(
     key: Key,
     index: Index,
@@ -185,7 +195,7 @@ def lset(
         print_json({"key": given(key), "index": index})
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def linsert(
     key: Key,
     pivot: Annotated[str, typer.Argument(metavar="PIVOT")],
@@ -205,7 +215,7 @@ def linsert(
     return _print_first(key, "length", [length] if length > 0 else [], f"does not have {pivot!r}", as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def lrem(
     key: Key,
     count: Annotated[int, typer.Argument(metavar="COUNT")],
@@ -223,7 +233,7 @@ def lrem(
         print_result(key, "removed", client.lrem(given(key), count, value_of(item)), as_json=as_json)
 
 
-@app.command(cls=TakesNegativeNumbers)
+@collection_app.command(cls=TakesNegativeNumbers)
 def ltrim(
     key: Key,
     first: First,

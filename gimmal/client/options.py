@@ -14,13 +14,28 @@ from urllib.parse import quote, unquote
 
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
-from gimmal.errors import InvalidArgument
+from gimmal.errors import ConfigError, InvalidArgument
 from gimmal.security.key_files import parse_client_key, read_text
 from gimmal.security.key_pairs import SECRET_PREFIX, ClientKey, hide_secrets
 
 SCHEME: Final = "gimmal://"
 _OPTIONS: Final = ("timeout", "network", "key_file")
 _PORT: Final = 7700
+
+
+def url_from_environment() -> str:
+    """Return the store that the environment names. GIMMAL_SEEDS is the earlier name of the variable.
+
+    Raises:
+        ConfigError: it names none. A guess could send writes to the wrong store.
+    """
+    url = os.environ.get("GIMMAL_URL") or os.environ.get("GIMMAL_SEEDS")
+    if not url:
+        raise ConfigError(
+            f"no store is named: pass its address, or set GIMMAL_URL, for example to {SCHEME}127.0.0.1:{_PORT} for a "
+            f"cluster or to {SCHEME}/srv/state for a local store"
+        )
+    return url
 
 
 def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:

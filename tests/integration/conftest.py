@@ -27,7 +27,7 @@ def pair(directories: Path) -> Iterator[LocalCluster]:
 @pytest.fixture
 def gimmal(gimmal_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Shell:
     """Run the command line with the shared cluster."""
-    monkeypatch.setenv("GIMMAL_SEEDS", gimmal_cluster.seeds)
+    monkeypatch.setenv("GIMMAL_URL", gimmal_cluster.seeds)
     return Shell(capsys)
 
 

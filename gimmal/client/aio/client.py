@@ -29,7 +29,7 @@ from gimmal.client.local.store import LocalStore
 from gimmal.client.net.diagnosis import FailedConnects
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
-from gimmal.client.options import KeySource, options_of, url_of
+from gimmal.client.options import KeySource, options_of, url_from_environment, url_of
 from gimmal.client.per_process import PerProcess
 from gimmal.client.pops import ending_pops
 from gimmal.client.pubsub.inbox import Gap, Inbox
@@ -271,7 +271,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
 
 
 def connect_async(
-    seeds: str | Iterable[str],
+    seeds: str | Iterable[str] | None = None,
     *,
     timeout: Duration | None = None,
     network: str | None = None,
@@ -283,6 +283,7 @@ def connect_async(
     The client connects when you enter the block, or when you `await` it. The arguments and errors are the same as for
     `gimmal.connect`.
     """
+    seeds = url_from_environment() if seeds is None else seeds
     return AsyncClient(seeds, timeout=timeout, network=network, serializer=serializer, key_file=key_file)
 
 

@@ -370,7 +370,7 @@ def test_a_node_takes_settings_from_flags_environment_and_file(port: str, tmp_pa
     file.write_text('name = "from-file"\npolicy = "refuse"\nmax_entries = 1\n', encoding="utf-8")
     command = [sys.executable, "-m", "gimmal", "node", "--json", "--config", str(file), "--client", port]
     # Whom clients ask is none of a node's settings, and does not disturb it.
-    environment = {**os.environ, "GIMMAL_POLICY": "lru", "GIMMAL_NAME": "no", "GIMMAL_SEEDS": NO_NODE}
+    environment = {**os.environ, "GIMMAL_POLICY": "lru", "GIMMAL_NAME": "no", "GIMMAL_URL": NO_NODE}
     with subprocess.Popen(
         [*command, "--name", "from-flag"], env=environment, stdout=subprocess.PIPE, text=True
     ) as node:

@@ -16,7 +16,7 @@ SCRIPTS = {
         ("hget KEY age", 1, "does not have 'age'"),
         ("hdel KEY name age", 0, "1"),
         ("hlen KEY", 0, "1"),
-        ("get KEY", 1, "holds a hash, not a value"),
+        ("get KEY", 0, '{"debt": -7}'),
         ("hset KEY alone", 2, "'alone' is alone"),
     ],
     "set": [
@@ -24,7 +24,8 @@ SCRIPTS = {
         ("srem KEY red", 0, "1"),
         ("smembers KEY", 0, "-1|green"),
         ("sismember KEY red", 1, "false"),
-        ("scard KEY", 0, "2"),
+        ("get KEY", 0, '["-1", "green"]'),
+        ("collection scard KEY", 0, "2"),
         ("type KEY", 0, "set"),
     ],
     "list": [
@@ -39,6 +40,7 @@ SCRIPTS = {
         ("lindex KEY -2", 0, "c"),
         ("lrem KEY -1 x", 0, "1"),
         ("ltrim KEY 1 -3", 0, "2"),
+        ("get KEY", 0, '["b", -1]'),
         ("lpop KEY", 0, "b"),
         ("rpop KEY --wait 60", 0, "-1"),
         ("lpop KEY --wait 0.01", 1, "is empty"),
@@ -71,4 +73,10 @@ def test_commands_print_their_results(gimmal: Shell, key: str, kind: str) -> Non
 def test_results_as_json(gimmal: Shell, key: str) -> None:
     assert gimmal.json("zadd", key, "inf", "ada") == (0, {"key": key, "added": 1})
     assert gimmal.json("zrange", key, "0", "-1") == (0, {"key": key, "members": [["ada", {"float": "inf"}]]})
+    assert gimmal.json("get", key)[1] == {
+        "key": key,
+        "found": True,
+        "type": "zset",
+        "value": [["ada", {"float": "inf"}]],
+    }
     assert gimmal.json("zrank", key, "bob") == (1, {"key": key, "found": False})

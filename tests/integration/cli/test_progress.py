@@ -25,7 +25,7 @@ def test_each_command_ends_at_100_percent(
 
     monkeypatch.chdir(tmp_path)
     with LocalCluster(1, partitions=4, data_dir="data") as cluster, cluster.connect(timeout=30.0) as client:
-        monkeypatch.setenv("GIMMAL_SEEDS", cluster.seeds)
+        monkeypatch.setenv("GIMMAL_URL", cluster.seeds)
         client.set_many({f"key{number}": number for number in range(500)})
         run(r"backup .* 100%  [\d.]+ KiB", "backup", "file")
         run(r"check .* 100%  [\d.]+ KiB", "backup", "--check", "file")

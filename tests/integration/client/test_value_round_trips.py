@@ -27,7 +27,7 @@ def test_values_return_unchanged(
 ) -> None:
     shell, values = Shell(capsys), list[Any]()
     with LocalCluster(nodes=1, partitions=4) as cluster, cluster.connect() as db, db.subscribe("news") as news:
-        monkeypatch.setenv("GIMMAL_SEEDS", cluster.seeds)
+        monkeypatch.setenv("GIMMAL_URL", cluster.seeds)
         queue = db.queue("work", shards=1, lease=600)
         queue.create_group("later")
         queue.create_group("now")

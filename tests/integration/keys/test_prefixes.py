@@ -65,7 +65,7 @@ def test_the_command_line_has_the_same(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setenv("GIMMAL_SEEDS", gimmal_cluster.seeds)
+    monkeypatch.setenv("GIMMAL_URL", gimmal_cluster.seeds)
     for words, printed in (
         (("incr", f"{gimmal_prefix}a", "--ttl", "600"), "1"),
         (("count", gimmal_prefix), "1"),

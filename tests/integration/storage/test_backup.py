@@ -63,12 +63,12 @@ def test_a_cluster_is_restored_into_one_of_another_size(
     shell, file = Shell(capsys), str(directories / "cluster.gimmal")
     with LocalCluster(nodes=3, partitions=64) as cluster, cluster.connect() as before:
         fill(before)
-        monkeypatch.setenv("GIMMAL_SEEDS", cluster.seeds)
+        monkeypatch.setenv("GIMMAL_URL", cluster.seeds)
         status, output, errors = shell("backup", file)
         assert (status, errors) == (0, "")
         assert f"{file}: 501 keys, 1 queue with 101 messages, read at" in output
         with LocalCluster(nodes=2, partitions=16) as other, other.connect() as after:
-            monkeypatch.setenv("GIMMAL_SEEDS", other.seeds)
+            monkeypatch.setenv("GIMMAL_URL", other.seeds)
             assert shell("restore", file) == (0, "restored 501 keys and 101 messages\n", "")
             assert_restored(after, before)
             status, _, errors = shell("restore", file)
@@ -130,7 +130,7 @@ def test_a_backup_is_streamed_through_pipes(tmp_path: Path) -> None:
         def run(*words: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
             command, environment = (
                 [sys.executable, "-m", "gimmal", *words],
-                os.environ | {"GIMMAL_SEEDS": cluster.seeds},
+                os.environ | {"GIMMAL_URL": cluster.seeds},
             )
             return subprocess.run(command, input=data, capture_output=True, cwd=tmp_path, env=environment, check=False)
 

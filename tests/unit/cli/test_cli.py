@@ -22,14 +22,10 @@ from gimmal.cli.keys import value_of
 from gimmal.errors import NoRoute
 from gimmal.node.config import SETTINGS, NodeConfig, load_config
 
-COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "get", "set", "del", "incr", "ttl"]
-COMMANDS += ["watch", "type", "hset", "hget", "hgetall", "hdel", "hincrby", "hlen", "sadd", "srem", "sismember"]
-COMMANDS += ["smembers", "scard", "zadd", "zincrby", "zrem", "zscore", "zrank", "zcount", "zrange", "zremrange"]
-COMMANDS += ["lpush", "rpush", "lpop", "rpop", "lmove", "lrange", "lindex", "llen", "lpos", "lset", "linsert"]
-COMMANDS += ["lrem", "ltrim"]
-COMMANDS += ["count", "publish", "subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor"]
-COMMANDS += ["features"]
-COMMANDS += ["backup", "restore", "export", "import", "redis", "dev", "keys"]
+COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "get"]
+COMMANDS += ["set", "del", "incr", "ttl", "watch", "type", "count", "publish"]
+COMMANDS += ["subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor"]
+COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys"]
 
 QUEUE_COMMANDS = [
     "produce",
@@ -57,7 +53,15 @@ QUEUE_COMMANDS = [
 
 
 @pytest.mark.parametrize(
-    "command", [*COMMANDS, *(f"queue {command}" for command in QUEUE_COMMANDS), "auth new", "auth rotate", "auth check"]
+    "command",
+    [
+        *COMMANDS,
+        *(f"queue {command}" for command in QUEUE_COMMANDS),
+        "collection hset",
+        "auth new",
+        "auth rotate",
+        "auth check",
+    ],
 )
 def test_every_command_has_help_and_json(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*command.split(), "--help"]) == 0
@@ -72,10 +76,10 @@ def test_the_help_of_gimmal_lists_the_commands(words: list[str], capsys: pytest.
     assert main(words) == 0
     sections = sections_in(capsys.readouterr().out)
     assert sections == {**COMMANDS_BY_SUBJECT, "General": ("--version", "--help")}, "each command has a subject"
-    assert sorted(chain(*COMMANDS_BY_SUBJECT.values())) == sorted([*COMMANDS, "queue", "auth"])
+    assert sorted(chain(*COMMANDS_BY_SUBJECT.values())) == sorted([*COMMANDS, "queue", "collection", "auth"])
 
 
-@pytest.mark.parametrize("name", [*COMMANDS, "queue", "auth"])
+@pytest.mark.parametrize("name", [*COMMANDS, "queue", "collection", "auth"])
 def test_only_the_parser_of_the_named_command_is_built(name: str) -> None:
     application()
     group: Any = typer.main.get_command(app._narrowed_to(name))

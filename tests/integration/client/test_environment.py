@@ -1,0 +1,25 @@
+"""One variable names the store for all clients."""
+
+import asyncio
+
+import pytest
+
+import gimmal
+from gimmal.testing import LocalCluster
+
+
+@pytest.mark.parametrize("name", ["GIMMAL_URL", "GIMMAL_SEEDS"])
+def test_clients_without_an_address_read_the_environment(
+    gimmal_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    async def increment() -> int:
+        async with gimmal.connect_async() as db:
+            return await db.incr(name)
+
+    for one in ("GIMMAL_URL", "GIMMAL_SEEDS"):
+        monkeypatch.delenv(one, raising=False)
+    with pytest.raises(gimmal.ConfigError, match="set GIMMAL_URL"):
+        gimmal.connect()
+    monkeypatch.setenv(name, f"gimmal://{gimmal_cluster.seeds}/?timeout=60")
+    with gimmal.connect() as db, gimmal.shared() as shared:
+        assert [db.incr(name), shared.incr(name), asyncio.run(increment())] == [1, 2, 3]
