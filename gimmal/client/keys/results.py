@@ -6,13 +6,13 @@ The stored form is a msgpack list: the result, and a map of notes if it needs an
 |---|---|
 | `tuples` | one byte for each list in the result, depth first: 1 if it was a tuple |
 | `typed` | the result has other types than plain ones, and pydantic builds them from the return annotation |
+| `fields` | the fields of the objects in the result, so that a reader notices if its classes have further ones |
 | `omitted` | as in `CallId` |
 
 Each result is read back before it is stored. So whatever the annotation or the serializer does, a hit never differs
-from the miss: the caller gets an error instead. It also gets one for a result that contradicts the return annotation.
+from the miss: a result that would is not stored. Neither is one that contradicts the return annotation.
 """
 
-import dataclasses
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -22,7 +22,7 @@ from typing import Any, Final, get_type_hints
 
 from gimmal.client.keys.annotations import Check, check_for
 from gimmal.client.keys.identity import signature_of
-from gimmal.client.typed import ValueType, is_object, value_type
+from gimmal.client.typed import ValueType, check_unchanged, field_names, value_type
 from gimmal.client.values import Values
 from gimmal.errors import TooLarge, TypeMismatch
 from gimmal.wire import limits
@@ -60,6 +60,12 @@ class Results:
 
     def decode(self, stored: bytes) -> tuple[Any, list[str]]:
         """Return a result, and the parameters that its call has omitted. Raises what a serializer or a type raises."""
+        result, notes = self._read(stored)
+        if self._may_have_objects(notes) and (missing := field_names(result).difference(notes.get("fields", ()))):
+            raise TypeMismatch(f"it was stored without {', '.join(sorted(missing))}")  # a default would be made up
+        return result, notes.get("omitted", [])
+
+    def _read(self, stored: bytes) -> tuple[Any, dict[str, Any]]:
         encoded, *more = _MSGPACK.decode(stored)
         notes = more[0] if more else {}
         result = self._values.deserialize(encoded)
@@ -69,7 +75,10 @@ class Results:
             result = self._type.load(result)
         elif not self._fits(result):  # the function had another annotation when this was stored
             raise TypeMismatch(f"a {type(result).__name__} does not fit the return annotation {self._annotation!r}")
-        return result, notes.get("omitted", [])
+        return result, notes
+
+    def _may_have_objects(self, notes: dict[str, Any]) -> bool:
+        return "typed" in notes or self._values.has_serializer
 
     def _refusal(self, result: Any, reason: str) -> TypeError:
         return TypeError(f"cannot cache the {type(result).__name__} that {self._name} returned: {reason}")
@@ -78,16 +87,18 @@ class Results:
         encoded = self._values.encode(plain)
         if any(tuples := bytes(_are_tuples(plain))):
             notes = {**notes, "tuples": tuples}
+        if self._may_have_objects(notes) and (fields := field_names(result)):
+            notes = {**notes, "fields": sorted(fields)}
         stored = _LIST_OF_TWO + encoded + _MSGPACK.encode(notes) if notes else _LIST_OF_ONE + encoded
         if len(stored) > limits.VALUE_BYTES_MAX:
             raise TooLarge(
                 f"the result of {self._name} takes {len(stored)} bytes; the limit is {limits.VALUE_BYTES_MAX}"
             )
         try:
-            read_back, _ = self.decode(stored)
+            read_back, _ = self._read(stored)
         except TypeMismatch as mismatch:
             raise TypeError(str(mismatch)) from None
-        _check_same(result, read_back)
+        check_unchanged(result, read_back, same_types=True)
         return stored
 
     @property
@@ -136,37 +147,3 @@ def _with_tuples(value: Any, are_tuples: Iterator[int]) -> Any:
     if type(value) is dict:
         return {key: _with_tuples(inner, are_tuples) for key, inner in value.items()}
     return value
-
-
-def _check_same(result: Any, read_back: Any) -> None:
-    """Raise TypeError unless a result and its copy are equal and have the same types, in all their parts."""
-    kind = type(result)
-    if type(read_back) is not kind and (kind, type(read_back)) != (int, float):  # an int is valid as a float
-        raise TypeError(f"a {kind.__name__} in it would return as {type(read_back).__name__}")
-    parts, copies = _parts_of(result), _parts_of(read_back)
-    if parts is not None and copies is not None:
-        is_changed = len(parts) != len(copies)
-        for part, copy in zip(parts, copies, strict=False):
-            _check_same(part, copy)
-    else:
-        is_changed = _is_unequal(result, read_back)
-    if is_changed:
-        raise TypeError(f"a {kind.__name__} in it would return with another value")
-
-
-def _is_unequal(result: Any, read_back: Any) -> bool:
-    """Return whether two values are known to differ. NaN, arrays and objects without `__eq__` cannot tell."""
-    can_tell = read_back.__eq__(result) is not NotImplemented and (result == result) is True  # noqa: PLR0124
-    return can_tell and result != read_back
-
-
-def _parts_of(value: Any) -> list[Any] | tuple[Any, ...] | None:
-    if isinstance(value, list | tuple):
-        return value
-    if isinstance(value, dict):
-        return sorted(value.items(), key=lambda item: repr(item[0]))  # a TypedDict or a serializer may reorder them
-    if dataclasses.is_dataclass(type(value)):
-        return [getattr(value, field.name, None) for field in dataclasses.fields(value)]
-    if is_object(value):
-        return [list(value), value.__pydantic_private__]
-    return None

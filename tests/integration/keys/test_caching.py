@@ -104,9 +104,9 @@ def test_a_hit_is_one_request_and_equals_the_miss(db: Client, key: str) -> None:
 
 def test_an_exception_is_not_stored_and_does_not_delay_the_next_call(db: Client, key: str) -> None:
     price = db.cached(lease=600)(named(key, mock.Mock(side_effect=[KeyError, object(), 3])))
-    for error in (KeyError, TypeError):
-        with pytest.raises(error):
-            price("tea")
+    with pytest.raises(KeyError):
+        price("tea")
+    assert type(price("tea")) is object, "a result that cannot be stored"
     assert price("tea") == 3
 
 
@@ -292,6 +292,15 @@ def test_methods_need_a_key_and_results_use_the_serializer(gimmal_cluster: Local
         for function in (lambda: 1, asyncio.sleep):
             with pytest.raises(TypeError, match="cannot cache"):
                 db.cached()(function)
+
+
+@pytest.mark.parametrize("result", [2**64, dict.fromkeys(range(1_001)), object()], ids=["integer", "dict", "object"])
+def test_a_result_that_cannot_be_stored_is_returned(
+    db: Client, key: str, result: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    function = db.cached(name=key)(lambda: result)
+    assert function() is function() is result
+    assert caplog.text.count("result cannot be cached") == 1
 
 
 def test_a_bound_method_needs_a_name(db: Client, key: str) -> None:

@@ -129,13 +129,15 @@ def test_a_writer_refuses_what_no_reader_would_get_back(kind: Any, value: Any) -
     ],
 )
 def test_a_writer_refuses_an_object_that_would_arrive_with_another_class(kind: Any, value: Any) -> None:
-    with pytest.raises(TypeError, match=r"(Sms|Reply) would be read as Email"):
+    with pytest.raises(TypeError, match=r"(Sms|Reply) (at content )?would be read as Email"):
         PLAIN.typed(kind).encode(value)
 
 
-def test_an_object_may_lack_the_parameters_of_its_class_or_stand_for_any() -> None:
-    for kind, value in [(Box[int], Box(content=1)), (list[Any], [Sms("ada")]), (Email | Reply, Reply("ada"))]:
+def test_an_object_may_lack_the_parameters_of_its_class_but_not_stand_for_any() -> None:
+    for kind, value in [(Box[int], Box(content=1)), (Email | Reply, Reply("ada"))]:
         assert PLAIN.typed(kind).encode(value) == PLAIN.encode(value)
+    with pytest.raises(TypeError, match="would be read as dict"):
+        PLAIN.typed(list[Any]).encode([Sms("ada")])
 
 
 def test_a_value_over_which_a_validator_stumbles_does_not_fit() -> None:
