@@ -14,7 +14,7 @@ from gimmal.node.leader.background import BackgroundWork
 from gimmal.node.queues.wait_queue import GroupRef
 from gimmal.store.queues import Queues
 from gimmal.store.queues.commands import GRANT, GRANT_TOGETHER
-from gimmal.store.queues.message import Delivery
+from gimmal.store.queues.group import Group
 from gimmal.wire import limits
 
 
@@ -31,27 +31,28 @@ class PoisonMessages:
         """Find the messages that have lost consumers under earlier leaders."""
         for key, shard in self._led[partition].shards.items():
             for name, group in shard.groups.items():
-                if group.deliveries:
+                if group.requeued or group.in_flight:
                     group_ref, search = GroupRef(partition, key, name), object()
                     self._searches[group_ref] = search
                     self._work.add(self._search(group_ref, search))
 
     def _search(self, group_ref: GroupRef, search: object) -> Iterator[None]:
-        for number in list(self._unsettled(group_ref)):
+        group = self._find(group_ref)
+        for number in [*group.in_flight, *group.requeued] if group is not None else ():
             if self._searches.get(group_ref) is not search:
                 return
-            delivery = self._unsettled(group_ref).get(number)
+            group = self._find(group_ref)
+            delivery = group.delivery_of(number) if group is not None else None
             if delivery is not None and delivery.lost:
                 self._add(group_ref, number, delivery.lost)
             yield
         if self._searches.get(group_ref) is search:
             del self._searches[group_ref]
 
-    def _unsettled(self, group_ref: GroupRef) -> Mapping[int, Delivery]:
+    def _find(self, group_ref: GroupRef) -> Group | None:
         queues = self._led.get(group_ref.partition)
         shard = queues.shards.get(group_ref.shard) if queues is not None else None
-        group = shard.groups.get(group_ref.group) if shard is not None else None
-        return group.deliveries if group is not None else {}
+        return shard.groups.get(group_ref.group) if shard is not None else None
 
     def next_deadline(self) -> float:
         """Return when to call `tick`."""
@@ -89,8 +90,8 @@ class PoisonMessages:
         if heap is None or group_ref in self._searches:  # the rest of the search may find a poison message
             return GRANT
         shard = self._led[group_ref.partition].shards[group_ref.shard]
-        unsettled = shard.groups[group_ref.group].deliveries
-        while heap and heap[0][1] not in unsettled:
+        group = shard.groups[group_ref.group]
+        while heap and group.delivery_of(heap[0][1]) is None:
             heapq.heappop(heap)
         if not heap:
             del self._heaps[group_ref]

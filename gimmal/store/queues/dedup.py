@@ -7,6 +7,8 @@ node for a quarter of a second when it grows, and a snapshot would have to copy 
 from collections.abc import Iterator
 from typing import Final, TypeAlias
 
+from gimmal.store.footprint import shrink
+
 Original: TypeAlias = tuple[int, int]
 """The number of the message that had an id first, and the expiry time of the id in Unix milliseconds."""
 
@@ -74,6 +76,7 @@ class DedupIds:
         block = self._block_by_id.pop(dedup_id, None)
         if block is None:
             return False
+        shrink(self._block_by_id)
         del block.writable()[dedup_id]
         if not block.originals:
             self._blocks.remove(block)

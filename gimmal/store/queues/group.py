@@ -14,12 +14,13 @@ A message that has lost a consumer may have ended that process. A GRANT delivers
 loses its consumers with it and becomes a dead letter too. GRANT_TOGETHER does not.
 """
 
-from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from gimmal.store.footprint import Footprint, shrink
+from gimmal.store.queues.finished import FINISHED_BYTES, FinishedMessages
 from gimmal.store.queues.message import Delivery, Failure, Message
 from gimmal.store.queues.ordering import MessageGroups, ReadyMessages
 from gimmal.store.queues.time_index import TimeIndex
@@ -33,7 +34,7 @@ _SPREAD: Final = 2_654_435_761  # 2**32 / golden ratio: spreads the similar chec
 
 
 _NO_TIMES: Final = TimeIndex()
-_NONE_FINISHED: Final[OrderedDict[int, int]] = OrderedDict()
+_NONE_FINISHED: Final = FinishedMessages()
 """Stand for containers that are empty. They are never written to. An empty group takes half the memory with them."""
 
 
@@ -53,8 +54,11 @@ class Group:
     - `delayed`: a GRANT makes messages ready that are due by the timestamp of its entry, at most as many as it
       requests: its duration does not depend on the number of due messages.
     - `expiring`: the waiting messages with an expiry time. `expired` counts those that were dropped.
-    - `deliveries`: by number, messages that were delivered and are not settled. `in_flight`: those in flight, in the
-      order of their GRANTs. `by_client`: their numbers by client and consume.
+    - `in_flight`: the deliveries of messages in flight, in the order of their GRANTs. `by_client`: their numbers by
+      client and consume.
+    - `requeued`, `dead`: the packed deliveries of waiting messages that were delivered before, and of dead letters.
+    - `footprint`: the group counts `finished` in it, and the names and texts of deliveries. The shard has counted all
+      else in advance (`PER_GROUP_BYTES`).
     - `is_claimed`: whether a client has created the group or consumed from it. Else it exists because its queue does.
     - `cursor`: while the group replays retained messages, the lowest number that it may still take; else 0. A group
       with a cursor receives no new messages, and has none with this number or a higher one.
@@ -71,30 +75,32 @@ class Group:
         "cursor",
         "dead",
         "delayed",
-        "deliveries",
         "expired",
         "expiring",
         "finished",
+        "footprint",
         "in_flight",
         "is_claimed",
         "message_groups",
         "paced_us",
         "ready",
         "redelivered",
+        "requeued",
     )
 
-    def __init__(self, messages: dict[int, Message], *, is_claimed: bool = True) -> None:
+    def __init__(self, messages: dict[int, Message], footprint: Footprint, *, is_claimed: bool = True) -> None:
+        self.footprint = footprint
         self._messages = messages
         self.is_claimed = is_claimed
         self.cursor = 0
         self.ready = ReadyMessages()
         self.delayed = self.expiring = _NO_TIMES
         self.message_groups = MessageGroups()
-        self.deliveries: dict[int, Delivery] = {}
+        self.requeued: dict[int, bytes] = {}
         self.in_flight: dict[int, Delivery] = {}
         self.by_client: dict[bytes, dict[int, list[int]]] = {}
-        self.dead: dict[int, Delivery] = {}
-        self.finished: OrderedDict[int, int] = _NONE_FINISHED
+        self.dead: dict[int, bytes] = {}
+        self.finished = _NONE_FINISHED
         self.completed = 0
         self.redelivered = 0
         self.expired = 0
@@ -143,6 +149,29 @@ class Group:
             max(0, now_ms - self._messages[min(heads)].created_ms) if heads else 0,
         )
 
+    # -- packed deliveries ----------------------------------------------------------------------------------------
+
+    def delivery_of(self, number: int) -> Delivery | None:
+        """Return the delivery of an unsettled message, only to be read; None before its first GRANT."""
+        packed = self.requeued.get(number)
+        return self.in_flight.get(number) if packed is None else Delivery.unpack(packed)
+
+    def store(self, table: dict[int, bytes], number: int, delivery: Delivery) -> None:
+        """Add a delivery to `requeued` or `dead`."""
+        table[self._messages[number].number] = delivery.pack()  # all tables share this integer object
+        self.footprint.pin(delivery.text_bytes + len(delivery.consumer))
+
+    def _take(self, table: dict[int, bytes], number: int) -> Delivery:
+        """Remove a delivery from `requeued` or `dead`."""
+        packed = table.pop(number)
+        shrink(table)
+        return self._on_removed(packed)
+
+    def _on_removed(self, packed: bytes) -> Delivery:
+        delivery = Delivery.unpack(packed)
+        self.footprint.pin(-delivery.text_bytes - len(delivery.consumer))
+        return delivery
+
     # -- waiting messages -----------------------------------------------------------------------------------------
 
     def add(self, messages: Sequence[Message]) -> None:
@@ -166,10 +195,10 @@ class Group:
         number = message.number
         if is_dead:
             assert delivery is not None, "a dead letter was delivered before"
-            self.dead[number] = delivery
+            self.store(self.dead, number, delivery)
             return
         if delivery is not None:
-            self.deliveries[number] = delivery
+            self.store(self.requeued, number, delivery)
         if message.expires_ms and not (delivery is not None and delivery.is_redriven):
             self.expire_at(number, message.expires_ms)
         if message.group_key and not self.message_groups.add(message.group_key, number):
@@ -207,7 +236,8 @@ class Group:
                 self._advance(message, now_ms)
         else:
             return False
-        self.deliveries.pop(number, None)
+        if number in self.requeued:
+            self._take(self.requeued, number)
         if message.expires_ms:
             self.expiring.remove(number)
         return True
@@ -239,21 +269,22 @@ class Group:
         before = self.got(client, request)
         if before:
             return tuple(before)
-        messages, deliveries, in_flight = self._messages, self.deliveries, self.in_flight
+        messages, requeued, in_flight = self._messages, self.requeued, self.in_flight
         for number in self.delayed.take(now_ms, max_count) if self.delayed else ():
             self.ready.add(number, messages[number].priority)
         numbers = self._take_ready(max_count, isolates=isolates)
         for number in numbers:
-            delivery = deliveries.get(number)
             if messages[number].expires_ms:
                 self.expiring.remove(number)
-            delivery = deliveries[number] = Delivery() if delivery is None else delivery.copy()
+            delivery = self._take(requeued, number) if number in requeued else Delivery()
+            if delivery.text_bytes:
+                self.footprint.pin(delivery.text_bytes)
             if delivery.attempts:
                 self.redelivered += 1
             delivery.grants += 1
             delivery.attempts += 1
             delivery.token = delivery.lease = token
-            delivery.is_in_flight, delivery.lease_ms = True, lease_ms
+            delivery.lease_ms = lease_ms
             delivery.client, delivery.consumer, delivery.request = client, consumer, request
             in_flight[number] = delivery
         if numbers:
@@ -266,15 +297,15 @@ class Group:
         A message that has to be alone waits for older ones, but not for a higher priority that leaves room in the
         grant. A steady flow of those would else hold up that message, and all behind it.
         """
-        messages, deliveries, ready = self._messages, self.deliveries, self.ready
+        messages, requeued, ready = self._messages, self.requeued, self.ready
         numbers: list[int] = []
         size_bytes = 0
         while len(numbers) < max_count and size_bytes < limits.GRANT_BYTES_MAX:
             number = ready.take()
             if not number:
                 break
-            message, delivery = messages[number], deliveries.get(number)
-            if delivery is not None and delivery.lost and isolates:
+            message = messages[number]
+            if number in requeued and isolates and Delivery.unpack(requeued[number]).lost:
                 waits = bool(numbers) and messages[numbers[-1]].priority == message.priority
                 for back in [number] if waits else numbers:
                     ready.add(back, messages[back].priority)
@@ -287,19 +318,19 @@ class Group:
 
     def ack(self, number: int, token: int, client: bytes, now_ms: int) -> tuple[bool, bool]:
         """Acknowledge a client's delivery. Return whether that is valid, and whether it settled the message."""
-        delivery = self.deliveries.get(number)
+        delivery = self.delivery_of(number)
         if delivery is None:
             return self.finished.get(number, token) == token and number not in self.dead, False
         if delivery.token != token or delivery.client != client:
             return False, False
         self.completed += 1
-        if delivery.is_in_flight:
-            self._end(number, delivery)
+        if number in self.in_flight:
+            self._end(number)
             self._settle(number, delivery, now_ms)
         else:
             self.withdraw(self._messages[number], now_ms)
             if delivery.grants > 1:
-                self._finish(number, delivery.token)
+                self.finish(number, delivery.token)
         return True, True
 
     def fail(self, number: int, failure: Failure, due_ms: int | None) -> bool:
@@ -307,41 +338,37 @@ class Group:
 
         It is redelivered from `due_ms` on (Unix ms; 0: now), or becomes a dead letter (None), which counts as settled.
         """
-        delivery = self._writable(number)
-        self._end(number, delivery)
+        delivery = self._end(number).copy()
         delivery.failed(failure)
         if due_ms is not None:
-            self._requeue(number, due_ms)
+            self._requeue(number, delivery, due_ms)
             return False
         self._settle(number, delivery, failure.at_ms)
-        self.dead[number] = delivery
+        self.store(self.dead, number, delivery)
         return True
 
     def release(self, number: int, due_ms: int = 0) -> None:
         """Make a message in flight ready from `due_ms` on (0: now). This is no failure, but counts as an attempt."""
-        self._end(number, self.in_flight[number])
-        self._requeue(number, due_ms)
+        self._requeue(number, self._end(number), due_ms)
 
     def cancel_grant(self, number: int) -> None:
         """Make a message in flight ready again. It does not count as an attempt, as no handler has seen it."""
-        delivery = self._writable(number)
-        self.release(number)
+        delivery = self._end(number).copy()
         delivery.attempts -= 1
         self.redelivered -= delivery.attempts > 0
+        self._requeue(number, delivery, 0)
 
     def extend(self, number: int, lease: int, lease_ms: int) -> None:
         """Start the lease of a message in flight again, in the entry with sequence number `lease`."""
-        delivery = self._writable(number)
+        delivery = self.in_flight[number] = self.in_flight[number].copy()
         delivery.lease, delivery.lease_ms = lease, lease_ms
 
-    def _writable(self, number: int) -> Delivery:
-        """Return the delivery of a message in flight, as a copy that no snapshot has."""
-        delivery = self.deliveries[number] = self.in_flight[number] = self.in_flight[number].copy()
-        return delivery
-
-    def _end(self, number: int, delivery: Delivery) -> None:
-        delivery.is_in_flight = False
-        del self.in_flight[number]
+    def _end(self, number: int) -> Delivery:
+        """Remove a message from those in flight. Return its delivery, which a snapshot may share."""
+        delivery = self.in_flight.pop(number)
+        shrink(self.in_flight)
+        if delivery.text_bytes:
+            self.footprint.pin(-delivery.text_bytes)
         requests = self.by_client[delivery.client]
         numbers = requests[delivery.request]
         numbers.remove(number)
@@ -349,30 +376,37 @@ class Group:
             del requests[delivery.request]
             if not requests:
                 del self.by_client[delivery.client]
+        return delivery
 
-    def _requeue(self, number: int, due_ms: int) -> None:
+    def _requeue(self, number: int, delivery: Delivery, due_ms: int) -> None:
         """Let a message wait again that was in flight."""
         message = self._messages[number]
         self._put_back(message, due_ms)
-        if message.expires_ms and not self.deliveries[number].is_redriven:
+        self.store(self.requeued, number, delivery)
+        if message.expires_ms and not delivery.is_redriven:
             self.expire_at(number, message.expires_ms)
 
     def _settle(self, number: int, delivery: Delivery, now_ms: int) -> None:
         """Settle a message that was in flight."""
-        del self.deliveries[number]
         if delivery.grants > 1:
-            self._finish(number, delivery.token)
+            self.finish(number, delivery.token)
         message = self._messages[number]
         if message.group_key:
             self._advance(message, now_ms)
 
-    def _finish(self, number: int, token: int) -> None:
+    def finish(self, number: int, token: int) -> None:
         """Store the last token of a message that has ended: a late ack of an earlier delivery must be refused."""
         if self.finished is _NONE_FINISHED:
-            self.finished = OrderedDict()
-        self.finished[number] = token
+            self.finished = FinishedMessages()
+        if number not in self.finished:
+            self.footprint.pin(FINISHED_BYTES)
+        self.finished.put(number, token)
         if len(self.finished) > FINISHED_MAX:
-            self.finished.popitem(last=False)
+            self._forget_token(self.finished.oldest())
+
+    def _forget_token(self, number: int) -> None:
+        if self.finished.remove(number):
+            self.footprint.pin(-FINISHED_BYTES)
 
     # -- messages in flight ---------------------------------------------------------------------------------------
 
@@ -400,10 +434,11 @@ class Group:
         """
         numbers = self._oldest_dead(count)
         for number in numbers:
-            delivery = self.deliveries[number] = Delivery()  # token 0: no earlier delivery can settle it
-            before = self.dead.pop(number)
+            delivery = Delivery()  # token 0: no earlier delivery can settle it
+            before = self._take(self.dead, number)
             delivery.grants, delivery.attempts, delivery.is_redriven = before.grants, before.attempts, True
-            self.finished.pop(number, None)
+            self.store(self.requeued, number, delivery)
+            self._forget_token(number)
             message = self._messages[number]
             if not message.group_key or self.message_groups.add(message.group_key, number):
                 self._put_back(message, 0)
@@ -413,9 +448,9 @@ class Group:
         """Drop the oldest `count` dead letters and return their numbers."""
         numbers = self._oldest_dead(count)
         for number in numbers:
-            del self.dead[number]
-            self.finished.pop(number, None)
-            self._finish(number, 0)
+            self._take(self.dead, number)
+            self._forget_token(number)
+            self.finish(number, 0)
         return numbers
 
     def _oldest_dead(self, count: int) -> list[int]:
@@ -424,7 +459,7 @@ class Group:
     def numbers(self) -> Iterator[int]:
         """Yield the numbers of all messages that the group needs, some twice: those not settled, and dead letters."""
         yield from self.ready
-        yield from self.delayed.times
+        yield from self.delayed
         for _, numbers in self.message_groups.items():
             yield from numbers
         yield from self.in_flight
@@ -434,22 +469,21 @@ class Group:
         """Free the memory of empty containers: the shard has no messages left."""
         self.ready, self.message_groups = ReadyMessages(), MessageGroups()
         self.delayed = self.expiring = _NO_TIMES
-        for container in (self.deliveries, self.in_flight, self.by_client, self.dead):
+        for container in (self.requeued, self.in_flight, self.by_client, self.dead):
             container.clear()
 
     # -- deletion -------------------------------------------------------------------------------------------------
 
     def split_off_waiting(self) -> "Group":
         """Return a group with the messages in flight and the dead letters. This one keeps the others, to be deleted."""
-        kept = Group(self._messages, is_claimed=self.is_claimed)
+        kept = Group(self._messages, self.footprint, is_claimed=self.is_claimed)
         kept.in_flight, self.in_flight = self.in_flight, kept.in_flight
         kept.by_client, self.by_client = self.by_client, kept.by_client
         kept.dead, self.dead = self.dead, kept.dead
-        kept.deliveries = kept.in_flight.copy()
         for number in kept.in_flight:
             if key := self._messages[number].group_key:
                 kept.message_groups.add(key, number)
-        kept.finished = self.finished
+        kept.finished, self.finished = self.finished, kept.finished
         kept.restore_totals(self.totals())
         return kept
 
@@ -461,12 +495,18 @@ class Group:
         yield from self.message_groups.free()
         for _ in self.expiring.free():
             yield 0
-        for messages in (self.in_flight, self.dead):
-            while messages:
-                yield messages.popitem()[0]
-        while self.deliveries:
-            self.deliveries.popitem()
+        while self.in_flight:
+            number, delivery = self.in_flight.popitem()
+            self.footprint.pin(-delivery.text_bytes)
+            yield number
+        while self.dead:
+            number, packed = self.dead.popitem()
+            self._on_removed(packed)
+            yield number
+        while self.requeued:
+            self._on_removed(self.requeued.popitem()[1])
             yield 0
+        self.footprint.pin(-FINISHED_BYTES * len(self.finished))
         while self.by_client:
             self.by_client.popitem()
             yield 0

@@ -129,8 +129,8 @@ def _message_commands(
 
 def _place(position: int, group: Group, message: Message) -> Place:
     number = message.number
-    delivery = group.dead.get(number) or group.deliveries.get(number)
-    due_ms = message.due_ms if group.will_replay(number) else group.delayed.times.get(number, 0)
+    delivery = Delivery.unpack(group.dead[number]) if number in group.dead else group.delivery_of(number)
+    due_ms = message.due_ms if group.will_replay(number) else group.delayed.time_of(number)
     if delivery is None:
         return position, due_ms, (), ()
     counts = delivery.grants, delivery.attempts, delivery.retries, delivery.lost
@@ -247,7 +247,7 @@ def _load_messages(queues: Queues, seq: int, now_ms: int, command: Command) -> i
             continue
         message = Message(number, payload, group_key, b"", created_ms, DeliveryOptions(*options))
         message.needed_by = needed_by
-        shard.keep([message])
+        shard.keep([message], len(found))
         if retained is not None:
             retained.add(message)
         for group, (_, due_ms, counts, failures) in found:
@@ -262,16 +262,19 @@ def _delivery(counts: tuple[int, ...], failures: tuple[Any, ...]) -> Delivery | 
     delivery = Delivery()
     delivery.grants, delivery.attempts, delivery.retries, delivery.lost, is_redriven, _ = counts
     delivery.is_redriven = bool(is_redriven)
-    delivery.failures = tuple(
-        Failure(consumer, CAUSES[cause], text, at_ms) for consumer, cause, text, at_ms in failures
-    )
+    delivery.set_failures([Failure(consumer, CAUSES[cause], text, at_ms) for consumer, cause, text, at_ms in failures])
     return delivery
 
 
 def _messages_growth(queues: Queues, command: Command) -> tuple[int, int]:
-    code, _, _, rows = command
-    more = int(code == LOAD_RETAINED)
-    return 0, sum(message_bytes(payload, group_key, len(places) + more) for _, payload, group_key, _, _, places in rows)
+    _, _, _, rows = command
+    size_bytes = 0
+    for _, payload, group_key, _, _, places in rows:
+        size_bytes += message_bytes(payload, group_key, len(places))
+        for _, _, counts, failures in places:
+            if (delivery := _delivery(counts, failures)) is not None:
+                size_bytes += delivery.text_bytes
+    return 0, size_bytes
 
 
 def _messages_size(command: Command) -> int:

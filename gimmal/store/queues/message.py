@@ -1,8 +1,10 @@
 """A message, its deliveries in one consumer group, their failures, and a schedule of messages."""
 
-from typing import Final, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 from gimmal.wire import limits
+from gimmal.wire.codec import pack_tree, unpack_tree
 
 NACKED: Final = "nack"
 REJECTED: Final = "rejected"
@@ -10,6 +12,18 @@ LEASE_EXPIRED: Final = "lease"
 CONSUMER_LOST: Final = "vanished"
 CAUSES: Final = (NACKED, REJECTED, LEASE_EXPIRED, CONSUMER_LOST)
 """Why a delivery failed: nacked, nacked without requeue, lease expired, or consumer lost."""
+
+LEASE_EXPIRED_TEXT: Final = b"the lease expired"
+CONSUMER_LOST_TEXT: Final = b"the consumer was lost: its client has ended or is not reachable"
+DROPPED_TEXT: Final = b"the error text was not stored, because the node was short of memory"
+STANDARD_TEXTS: Final = (b"", LEASE_EXPIRED_TEXT, CONSUMER_LOST_TEXT, DROPPED_TEXT)
+"""The texts of failures that take no memory."""
+
+_PACKED_BYTES: Final = 143
+"""Size of a packed delivery with all failures, without texts. It is padded to that from the start: if a backlog grew a
+little with each failure, the allocator could not reuse the blocks of the smaller size."""
+
+_STANDARD_PLACES: Final = {text: place for place, text in enumerate(STANDARD_TEXTS)}
 
 
 class DeliveryOptions(NamedTuple):
@@ -89,32 +103,35 @@ class Failure(NamedTuple):
 class Delivery:
     """The deliveries of one message in one group, after the first GRANT.
 
-    - `is_in_flight`: the message is in flight. `is_redriven`: it was a dead letter before, and does not expire any
-      more.
+    - `is_redriven`: the message was a dead letter before, and does not expire any more.
     - `client`, `consumer`, `request`: the consume that received the message last.
     - `token`: sequence number of the GRANT. A consumer settles the delivery by it.
     - `lease`: sequence number of the entry that started the lease: the GRANT or the last EXTEND.
     - `lease_ms`: duration of the lease; 0 for the queue's setting.
     - `grants`: number of GRANTs. `attempts`: the same without those that no handler has seen.
     - `retries`: number of failures, without those in which the consumer was lost. `lost`: number of these.
+    - `text_bytes`: the length of the different names and texts in `failures`, without `STANDARD_TEXTS`.
 
-    Snapshots share the deliveries of a group. So a change goes to a `copy`, except one of `is_in_flight`, which they
-    ignore.
+    Snapshots share the deliveries of a group, so a change goes to a `copy`.
+
+    All messages of a long queue may fail. So the failures are always packed, and the whole delivery is while its
+    message is not in flight. A number that is close to another is packed as the bits in which they differ. Neither form
+    leaves the process.
     """
 
     __slots__ = (
+        "_history",
         "attempts",
         "client",
         "consumer",
-        "failures",
         "grants",
-        "is_in_flight",
         "is_redriven",
         "lease",
         "lease_ms",
         "lost",
         "request",
         "retries",
+        "text_bytes",
         "token",
     )
 
@@ -129,9 +146,9 @@ class Delivery:
         self.request = 0
         self.lease = 0
         self.lease_ms = 0
-        self.is_in_flight = False
         self.is_redriven = False
-        self.failures: tuple[Failure, ...] = ()
+        self.text_bytes = 0
+        self._history = b""
 
     def copy(self) -> "Delivery":
         """Return an equal delivery."""
@@ -139,8 +156,54 @@ class Delivery:
         other.grants, other.attempts, other.retries, other.lost = self.grants, self.attempts, self.retries, self.lost
         other.token, other.lease, other.lease_ms = self.token, self.lease, self.lease_ms
         other.client, other.consumer, other.request = self.client, self.consumer, self.request
-        other.is_in_flight, other.is_redriven, other.failures = self.is_in_flight, self.is_redriven, self.failures
+        other.is_redriven, other.text_bytes, other._history = self.is_redriven, self.text_bytes, self._history
         return other
+
+    def pack(self) -> bytes:
+        """Return the delivery as one object, for `unpack`."""
+        counts = self.grants, self.attempts, self.retries, self.lost
+        lease = self.token, self.lease ^ self.token, self.lease_ms
+        consume = self.client, self.consumer, self.request
+        packed = pack_tree((counts, lease, consume, self.text_bytes, self._history, self.is_redriven))
+        return packed.ljust(_PACKED_BYTES + self.text_bytes + len(self.consumer), b"\0")  # no boolean is packed as 0
+
+    @staticmethod
+    def unpack(packed: bytes) -> "Delivery":
+        """Return the delivery that was packed."""
+        new = Delivery()
+        counts, lease, consume, new.text_bytes, new._history, new.is_redriven = unpack_tree(packed.rstrip(b"\0"))
+        new.grants, new.attempts, new.retries, new.lost = counts
+        new.token, lease_bits, new.lease_ms = lease
+        new.lease = new.token ^ lease_bits
+        new.client, new.consumer, new.request = consume
+        return new
+
+    @property
+    def failures(self) -> list[Failure]:
+        """The failures that have details, the oldest first."""
+        if not self._history:
+            return []
+        own_texts, rows = unpack_tree(self._history)
+        texts: list[bytes] = [*STANDARD_TEXTS, *own_texts]
+        failures: list[Failure] = []
+        at_ms = 0
+        for consumer, cause, text, time_bits in rows:
+            at_ms ^= time_bits
+            failures.append(Failure(texts[consumer], CAUSES[cause], texts[text], at_ms))
+        return failures
+
+    def set_failures(self, failures: Sequence[Failure]) -> None:
+        """Replace the failures. Equal names and texts are stored once."""
+        places = _STANDARD_PLACES.copy()
+        rows: list[Any] = []
+        before_ms = 0
+        for consumer, cause, text, at_ms in failures:
+            consumer_place = places.setdefault(consumer, len(places))
+            rows.append((consumer_place, CAUSES.index(cause), places.setdefault(text, len(places)), at_ms ^ before_ms))
+            before_ms = at_ms
+        own_texts = tuple(places)[len(STANDARD_TEXTS) :]
+        self.text_bytes = sum(map(len, own_texts))
+        self._history = pack_tree((own_texts, tuple(rows))) if rows else b""
 
     def failed(self, failure: Failure) -> None:
         """Count a failure. Details are kept for the first one and the latest, `FAILURES_MAX` in total."""
@@ -148,7 +211,7 @@ class Delivery:
             self.lost += 1
         else:
             self.retries += 1
-        kept = (*self.failures, failure)
+        kept = [*self.failures, failure]
         if len(kept) > limits.FAILURES_MAX:
-            kept = (kept[0], *kept[-limits.FAILURES_MAX + 1 :])
-        self.failures = kept
+            del kept[1]
+        self.set_failures(kept)

@@ -25,7 +25,7 @@ def _pending(shard: Shard, group: Group, now_ms: int, max_count: int) -> list[in
     messages = shard.messages
     numbers = [*islice(group.ready.in_order(), max_count), *group.delayed.due(now_ms, max_count)]
     numbers.sort(key=lambda number: (-messages[number].priority, number))
-    numbers += sorted(islice(group.message_groups.behind(), max_count))
+    numbers += islice(group.message_groups.behind(), max_count)
     if group.cursor and shard.retained is not None:
         numbers += [message.number for message in shard.retained.read(group.cursor, max_count)]
     return numbers[:max_count]
@@ -40,9 +40,9 @@ def _numbers(shard: Shard, group: Group, state: int, now_ms: int, max_count: int
 
 
 def _row(shard: Shard, group: Group, state: int, number: int) -> tuple[Any, ...]:
-    message, delivery = shard.messages[number], group.deliveries.get(number)
+    message, delivery = shard.messages[number], group.delivery_of(number)
     attempts, retries = (0, 0) if delivery is None else (delivery.attempts, delivery.retries)
-    due_ms = group.delayed.times[number] if state == DELAYED else 0
+    due_ms = group.delayed.time_of(number) if state == DELAYED else 0
     consumer = group.in_flight[number].consumer if state == IN_FLIGHT else b""
     return number, message.payload, message.created_ms, due_ms, state, message.priority, attempts, retries, consumer
 

@@ -4,7 +4,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from gimmal.store.footprint import Deleted, Footprint
+from gimmal.store.footprint import Deleted, Footprint, shrink
 from gimmal.store.queues.dedup import DedupIds
 from gimmal.store.queues.group import Group, backoff_ms
 from gimmal.store.queues.message import CONSUMER_LOST, REJECTED, DeliveryOptions, Failure, Message, Schedule
@@ -13,17 +13,17 @@ from gimmal.wire import limits
 from gimmal.wire.queue_settings import RATE_PERIOD_S, Settings
 
 DEFAULT_GROUP: Final = b"default"
-MESSAGE_OVERHEAD_BYTES: Final = 320
-"""Approximate memory of a message in one group besides its payload and group key, the same in every state.
+SHARED_BYTES: Final = 240
+"""Memory of a message besides its payload, its group key and its consumer groups. Retention adds nothing to it."""
 
-Measured with 100,000 messages of 100 bytes in one group: 215 bytes if ready (250 if produced one by one), 90 more with
-a unique group key; in flight 430 if granted by hundreds, 660 one by one. Most messages of a long queue are ready.
+PER_GROUP_BYTES: Final = 400
+"""What a message counts for each consumer group that needs it, in every state.
+
+A ready message takes little of it. The rest is for its delivery, its backoff, and its failures without their texts. A
+node cannot refuse those, so it counts them when it accepts the message.
 """
 
-PER_GROUP_BYTES: Final = 200
-"""The part of it that each further group takes again: about that of a delivery, or of a delay and an expiry time."""
-
-_SHARED_BYTES: Final = MESSAGE_OVERHEAD_BYTES - PER_GROUP_BYTES
+DEDUP_ID_BYTES: Final = 160
 
 SHARD_BYTES: Final = 620
 GROUP_BYTES: Final = 800
@@ -187,7 +187,7 @@ class Shard:
             return
         for message in messages:
             message.needed_by = needed_by
-        self.keep(messages)
+        self.keep(messages, len(receivers))
         for group in receivers.values():
             group.add(messages)
         if retained is not None:
@@ -195,9 +195,9 @@ class Shard:
                 retained.add(message)
             self.trim(now_ms)
 
-    def keep(self, messages: Sequence[Message]) -> None:
-        """Store messages, and count them for the groups in their `needed_by`. They are not added to any group."""
-        size_bytes = 0
+    def keep(self, messages: Sequence[Message], group_count: int) -> None:
+        """Store messages, and count them for so many groups. They are not added to any group."""
+        size_bytes = PER_GROUP_BYTES * group_count * len(messages)
         for message in messages:
             self.messages[message.number] = message
             size_bytes += size_of(message)
@@ -226,18 +226,23 @@ class Shard:
                 return
             self._forget(dedup_id)
 
-    def settled(self, numbers: Iterable[int]) -> None:
-        """Count one group less that needs these messages, and drop those that no group needs."""
+    def settled(self, numbers: Sequence[int], each_bytes: int = PER_GROUP_BYTES) -> None:
+        """Count one group less that needs these messages, and drop those that no group needs.
+
+        `each_bytes` is what the group has counted for a message; 0 if it is the retention.
+        """
         messages, size_bytes = self.messages, 0
         for number in numbers:
             message = messages[number]
             message.needed_by -= 1
-            size_bytes += PER_GROUP_BYTES
+            size_bytes += each_bytes
             if not message.needed_by:
                 del messages[number]
                 size_bytes += size_of(message)
         self.footprint.pin(-size_bytes)
-        if not messages:
+        if messages:
+            shrink(messages, len(numbers))
+        else:
             messages.clear()  # its table
             for group in self.groups.values():
                 group.shrink()
@@ -346,7 +351,7 @@ class Shard:
                 if group.cursor:
                     group.expired += len(numbers) - bisect_left(numbers, group.cursor)
                     self._end_replay_if_done(group)
-            self.settled(numbers)
+            self.settled(numbers, 0)
         return len(numbers)
 
     def _end_retention(self, retained: RetainedMessages, deleted: Deleted) -> None:
@@ -358,7 +363,7 @@ class Shard:
             group.expired += self.backlog(group)
             group.cursor = 0
         self.retained = None
-        self._free_later(numbers(), 0, deleted)
+        self._free_later(numbers(), 0, deleted, each_bytes=0)
 
     def backlog(self, group: Group) -> int:
         """Return the number of retained messages that a group has yet to take."""
@@ -446,7 +451,7 @@ class Shard:
 
     def add_group(self, name: bytes, *, is_claimed: bool = True) -> Group:
         """Create a group. It receives the messages produced from now on."""
-        group = self.groups[name] = Group(self.messages, is_claimed=is_claimed)
+        group = self.groups[name] = Group(self.messages, self.footprint, is_claimed=is_claimed)
         self.footprint.pin(GROUP_BYTES)
         return group
 
@@ -458,13 +463,15 @@ class Shard:
         self._free_later(group.free(), GROUP_BYTES, deleted)
         return True
 
-    def _free_later(self, numbers: Iterator[int], size_bytes: int, deleted: Deleted) -> None:
+    def _free_later(
+        self, numbers: Iterator[int], size_bytes: int, deleted: Deleted, *, each_bytes: int = PER_GROUP_BYTES
+    ) -> None:
         """Let `deleted` release the messages of a former group or retention, and `size_bytes` besides them."""
 
         def steps() -> Iterator[None]:
             for number in numbers:
                 if number:
-                    self.settled((number,))
+                    self.settled((number,), each_bytes)
                 yield
             self.unfreed -= 1
             self.footprint.pin(-size_bytes)
@@ -485,7 +492,9 @@ class Shard:
             self.remove_schedule(name)
             yield
         while self.groups:
-            for _ in self.groups.popitem()[1].free():
+            for number in self.groups.popitem()[1].free():
+                if number:
+                    pin(-PER_GROUP_BYTES)
                 yield
             pin(-GROUP_BYTES)
         pin(-SHARD_BYTES)
@@ -543,18 +552,18 @@ class Queues:
 
 
 def size_of(message: Message) -> int:
-    """Return the approximate memory of a message in bytes, in all groups that need it."""
-    return len(message.payload) + len(message.group_key) + _SHARED_BYTES + PER_GROUP_BYTES * message.needed_by
+    """Return the approximate memory of a message in bytes, without that in its groups."""
+    return len(message.payload) + len(message.group_key) + SHARED_BYTES
 
 
 def message_bytes(payload: bytes, group_key: bytes, group_count: int = 1) -> int:
     """Return the approximate memory, in bytes, of a message with this payload and group key in so many groups."""
-    return len(payload) + len(group_key) + _SHARED_BYTES + PER_GROUP_BYTES * group_count
+    return len(payload) + len(group_key) + SHARED_BYTES + PER_GROUP_BYTES * group_count
 
 
 def dedup_bytes(dedup_id: bytes) -> int:
     """Return the approximate memory of a dedup id in bytes."""
-    return len(dedup_id) + MESSAGE_OVERHEAD_BYTES // 2
+    return len(dedup_id) + DEDUP_ID_BYTES
 
 
 def schedule_bytes(name: bytes, schedule: Schedule) -> int:

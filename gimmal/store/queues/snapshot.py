@@ -19,9 +19,9 @@ A node serves between two chunks, so no step may take long. `freeze` only copies
 message. `items` sorts as it goes, and `SnapshotReader` checks each item when it arrives.
 """
 
-from collections import OrderedDict, defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, compress, islice, repeat, starmap
+from itertools import chain, compress, islice, starmap
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -30,6 +30,7 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues import schedules
 from gimmal.store.queues.commands import SHARD as SHARD_KEY
 from gimmal.store.queues.dedup import Original
+from gimmal.store.queues.finished import FinishedMessages
 from gimmal.store.queues.group import FINISHED_MAX, TOTALS, Group
 from gimmal.store.queues.message import CAUSES, Delivery, DeliveryOptions, Failure, Message, Schedule
 from gimmal.store.queues.ordering import FrozenMessageGroups, FrozenReady, ascending, ready_numbers
@@ -75,8 +76,7 @@ PAUSE: Final = (None, 0)
 class FrozenGroup(NamedTuple):
     """A copy of a group, which later entries do not change. It shares the deliveries.
 
-    `size` counts unsettled messages and dead letters. `deliveries` has at least those of waiting messages. `in_flight`
-    and `dead` are numbers, and their deliveries.
+    `size` counts unsettled messages and dead letters. `in_flight` and `dead` are numbers, and their deliveries.
     """
 
     name: bytes
@@ -87,10 +87,10 @@ class FrozenGroup(NamedTuple):
     ready: FrozenReady
     delayed: list[list[int]]
     message_groups: FrozenMessageGroups
-    deliveries: dict[int, Delivery]
+    requeued: dict[int, bytes]
     in_flight: tuple[list[int], list[Delivery]]
-    dead: tuple[list[int], list[Delivery]]
-    finished: tuple[list[int], list[int]]
+    dead: tuple[list[int], list[bytes]]
+    finished: FinishedMessages
 
 
 class FrozenShard(NamedTuple):
@@ -150,16 +150,15 @@ def _freeze_group(name: bytes, group: Group) -> FrozenGroup:
         group.ready.freeze(),
         group.delayed.freeze(),
         group.message_groups.freeze(),
-        group.deliveries.copy() if len(group.deliveries) > len(group.in_flight) else {},
+        group.requeued.copy(),
         _columns(group.in_flight),
         _columns(group.dead),
-        _columns(group.finished),
+        group.finished.copy(),
     )
 
 
 def _columns(items: dict[Any, Any]) -> tuple[list[Any], list[Any]]:
-    """Return keys and values. The methods of `dict` are faster, and right for an `OrderedDict` that moves no item."""
-    return list(dict.keys(items)), list(dict.values(items))
+    return list(items), list(items.values())
 
 
 def _delivery_tree(number: int, place: int, delivery: Delivery) -> tuple[Any, ...]:
@@ -223,13 +222,12 @@ def _numbers(group: FrozenGroup) -> Iterator[int]:
 
 def _deliveries(group: FrozenGroup) -> Iterator[tuple[Any, ...]]:
     """Yield the deliveries of waiting messages in ascending order, then those in flight, then the dead letters."""
-    waiting = group.deliveries
-    deque(map(waiting.pop, group.in_flight[0] if waiting else (), repeat(None)), 0)
-    for number in ascending(list(waiting)):
-        yield _delivery_tree(number, _WAITS, waiting[number])
-    for place, columns in ((_IS_IN_FLIGHT, group.in_flight), (_IS_DEAD, group.dead)):
-        for number, delivery in zip(*columns, strict=True):
-            yield _delivery_tree(number, place, delivery)
+    for number in ascending(list(group.requeued)):
+        yield _delivery_tree(number, _WAITS, Delivery.unpack(group.requeued[number]))
+    for number, delivery in zip(*group.in_flight, strict=True):
+        yield _delivery_tree(number, _IS_IN_FLIGHT, delivery)
+    for number, packed in zip(*group.dead, strict=True):
+        yield _delivery_tree(number, _IS_DEAD, Delivery.unpack(packed))
 
 
 def _group_items(group: FrozenGroup) -> Iterator[tuple[Wire, int]]:
@@ -246,7 +244,7 @@ def _group_items(group: FrozenGroup) -> Iterator[tuple[Wire, int]]:
     for number, place, counts, identity, failures in _deliveries(group):
         size_bytes = 2 * _ITEM_BYTES + len(identity[1]) + sum(_ITEM_BYTES + len(text) for _, _, text, _ in failures)
         yield (DELIVERY, number, place, counts, identity, failures), size_bytes
-    for numbers in _batches(chain.from_iterable(zip(*group.finished, strict=True))):
+    for numbers in _batches(chain.from_iterable((number, group.finished.get(number, 0)) for number in group.finished)):
         yield (FINISHED, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
 
 
@@ -284,6 +282,8 @@ class SnapshotReader:
         self.queues.footprint = footprint
         for shard in self.queues.shards.values():
             shard.footprint = footprint
+            for group in shard.groups.values():
+                group.footprint = footprint
         return self.queues
 
     def take(self, item: Wire) -> None:
@@ -348,7 +348,7 @@ class SnapshotReader:
             number, payload, group_key, dedup_id, created_ms, DeliveryOptions(due_ms, expires_ms, priority)
         )
         message.scheduled_ms = scheduled_ms
-        shard.keep([message])
+        shard.keep([message], 0)
 
     def _take_retained(self, item: Wire) -> None:
         _, first, count = item
@@ -407,7 +407,7 @@ class SnapshotReader:
         """Mark a message as unsettled in the group. Raises ValueError if it was marked before or is a dead letter."""
         message = self._message(number)
         _check(number not in self._open and number not in self._in_group().dead, "a message in two states")
-        self._open.add(number)
+        self._open.add(message.number)
         self._need(message)
         return message
 
@@ -416,12 +416,13 @@ class SnapshotReader:
         _check(group is None or not group.will_replay(message.number), "a message that its cursor has not reached")
         self._needed_count += not message.needed_by
         message.needed_by += 1
-        self.queues.footprint.pin(PER_GROUP_BYTES)  # `keep` saw it before its groups
+        if group is not None:
+            self.queues.footprint.pin(PER_GROUP_BYTES)  # `keep` saw it before its groups
 
     def _place_waiting(self, number: Any) -> Message:
         """Mark a message as ready, delayed or behind another one."""
         message, group = self._place(number), self._in_group()
-        _check(not group.deliveries, "a waiting message after the deliveries")
+        _check(not group.requeued and not group.in_flight, "a waiting message after the deliveries")
         if message.expires_ms:
             group.expire_at(number, message.expires_ms)
         return message
@@ -448,17 +449,17 @@ class SnapshotReader:
             _check(self._last_ready < number, "not in order")
             self._last_ready = number
             self._match(message)
-            ready.add(number, message.priority)
+            ready.add(message.number, message.priority)
 
     def _take_delayed(self, item: Wire) -> None:
         _, numbers = item
         group = self._in_group()
         for due_ms, number in zip(numbers[::2], numbers[1::2], strict=True):
-            self._match(self._place_waiting(number))
+            message = self._place_waiting(number)
+            self._match(message)
             _check(_is_natural(due_ms) and due_ms > 0, "malformed time")
-            last, last_ms = next(reversed(group.delayed.times.items()), (0, 0))
-            _check((last_ms, last) < (due_ms, number), "not in order")
-            group.delay(number, due_ms)
+            _check(group.delayed.last() < (due_ms, number), "not in order")
+            group.delay(message.number, due_ms)
 
     def _take_message_group(self, item: Wire) -> None:
         _, key, numbers = item
@@ -475,7 +476,7 @@ class SnapshotReader:
         _, number, place, counts, identity, failures = item
         group = self._in_group()
         message = self._message(number)
-        is_first = number not in group.deliveries and number not in group.dead
+        is_first = number not in group.requeued and number not in group.in_flight and number not in group.dead
         _check(is_first and place in (_WAITS, _IS_IN_FLIGHT, _IS_DEAD), "malformed delivery")
         delivery = _read_delivery(counts, identity, failures)
         if place == _WAITS:
@@ -484,28 +485,27 @@ class SnapshotReader:
             _check(not (is_behind and delivery.token), "a delivered message behind another one in its message group")
             if delivery.is_redriven:
                 group.expiring.remove(number)
-            group.deliveries[number] = delivery
+            group.store(group.requeued, number, delivery)
         elif place == _IS_IN_FLIGHT:
             numbers = delivery.token, delivery.attempts, delivery.lease, delivery.request
             is_in_flight = min(numbers) > 0 and len(delivery.client) > 0
             _check(is_in_flight, "a message in flight without a client")
             self._match(self._place(number))
-            delivery.is_in_flight = True
-            group.deliveries[number] = group.in_flight[number] = delivery
+            group.footprint.pin(delivery.text_bytes)
+            group.in_flight[number] = delivery
             group.by_client.setdefault(delivery.client, {}).setdefault(delivery.request, []).append(number)
         else:
             _check(number not in self._open, "a dead letter that is also unsettled")
             self._need(message)
-            group.dead[number] = delivery
+            group.store(group.dead, number, delivery)
 
     def _take_finished(self, item: Wire) -> None:
         _, numbers = item
         group = self._in_group()
-        finished = group.finished = group.finished or OrderedDict()
         for number, token in zip(numbers[::2], numbers[1::2], strict=True):
-            _check(_is_number(number) and _is_natural(token) and number not in finished, "malformed token")
-            finished[number] = token
-        _check(len(finished) <= FINISHED_MAX, "too many tokens")
+            _check(_is_number(number) and _is_natural(token) and number not in group.finished, "malformed token")
+            _check(len(group.finished) < FINISHED_MAX, "too many tokens")
+            group.finish(number, token)
 
     def _end_group(self) -> None:
         _check(not self._unmatched, "a message group without exactly one first message")
@@ -553,9 +553,7 @@ def _read_delivery(counts: Wire, identity: Wire, failures: Wire) -> Delivery:
         _check(type(consumer) is bytes and len(consumer) <= limits.QUEUE_NAME_BYTES_MAX, "malformed failure")
         _check(type(cause) is int and 0 <= cause < len(CAUSES) and _is_natural(at_ms), "malformed failure")
         _check(type(text) is bytes and len(text) <= limits.REASON_BYTES_MAX, "malformed failure")
-    delivery.failures = tuple(
-        Failure(consumer, CAUSES[cause], text, at_ms) for consumer, cause, text, at_ms in failures
-    )
+    delivery.set_failures([Failure(consumer, CAUSES[cause], text, at_ms) for consumer, cause, text, at_ms in failures])
     return delivery
 
 

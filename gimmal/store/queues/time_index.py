@@ -8,6 +8,8 @@ from bisect import bisect_left, insort
 from collections.abc import Iterator
 from typing import Final
 
+from gimmal.store.footprint import shrink
+
 _BLOCK_MAX: Final = 1_024
 _NUMBER_BITS: Final = 63
 _NUMBER: Final = (1 << _NUMBER_BITS) - 1
@@ -16,22 +18,34 @@ _NUMBER: Final = (1 << _NUMBER_BITS) - 1
 class TimeIndex:
     """A time in Unix milliseconds for each of some messages.
 
-    - `times`: the time of each message, by number.
+    - `_items`: the item of each message, by number.
     - `_blocks`: sorted lists of items, none of them empty. An item is a time and a number in one integer, which is
       compared faster than a tuple. `_lasts`: the last item of each block.
     - `_oldest`: the lowest number in each block; 0 if it has to be computed.
     """
 
-    __slots__ = ("_blocks", "_lasts", "_oldest", "times")
+    __slots__ = ("_blocks", "_items", "_lasts", "_oldest")
 
     def __init__(self) -> None:
-        self.times: dict[int, int] = {}
+        self._items: dict[int, int] = {}
         self._blocks: list[list[int]] = []
         self._lasts: list[int] = []
         self._oldest: list[int] = []
 
     def __len__(self) -> int:
-        return len(self.times)
+        return len(self._items)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._items)
+
+    def time_of(self, number: int) -> int:
+        """Return the time of a message; 0 if it is not here."""
+        return self._items.get(number, 0) >> _NUMBER_BITS
+
+    def last(self) -> tuple[int, int]:
+        """Return time and number of the latest message; (0, 0) if there is none."""
+        item = self._lasts[-1] if self._lasts else 0
+        return item >> _NUMBER_BITS, item & _NUMBER
 
     @property
     def next_ms(self) -> int | None:
@@ -40,8 +54,8 @@ class TimeIndex:
 
     def add(self, number: int, at_ms: int) -> None:
         """Add a message that is not here."""
-        self.times[number] = at_ms
         item, lasts, blocks = at_ms << _NUMBER_BITS | number, self._lasts, self._blocks
+        self._items[number] = item
         if not lasts or item > lasts[-1]:  # most messages are added in order
             if lasts and len(blocks[-1]) < _BLOCK_MAX:
                 blocks[-1].append(item)
@@ -61,18 +75,18 @@ class TimeIndex:
             half = len(block) // 2
             blocks[place : place + 1] = block[:half], block[half:]
             lasts.insert(place, block[half - 1])
-            self._oldest[place : place + 1] = 0, 0
+            self._oldest[place : place + 1] = _lowest(blocks[place]), _lowest(blocks[place + 1])
 
     def remove(self, number: int) -> bool:
         """Remove a message. Return False if it is not here."""
-        at_ms = self.times.pop(number, None)
-        if at_ms is None:
+        item = self._items.pop(number, None)
+        if item is None:
             return False
-        item = at_ms << _NUMBER_BITS | number
         place = bisect_left(self._lasts, item)
         block = self._blocks[place]
         del block[bisect_left(block, item)]
         self._on_removed(place)
+        shrink(self._items)
         return True
 
     def take(self, now_ms: int, max_count: int) -> list[int]:
@@ -83,16 +97,19 @@ class TimeIndex:
             count = min(bisect_left(block, now_ms + 1 << _NUMBER_BITS), max_count - len(numbers))
             if not count:
                 break
-            numbers += [item & _NUMBER for item in block[:count]]
+            for item in block[:count]:
+                numbers.append(item & _NUMBER)
+                del self._items[numbers[-1]]
             del block[:count]
             self._on_removed(0)
-        for number in numbers:
-            del self.times[number]
+        shrink(self._items, len(numbers))
         return numbers
 
     def _on_removed(self, place: int) -> None:
         if block := self._blocks[place]:
-            self._lasts[place], self._oldest[place] = block[-1], 0
+            self._lasts[place] = block[-1]
+            if self._oldest[place] not in self._items:
+                self._oldest[place] = 0
         else:
             del self._blocks[place], self._lasts[place], self._oldest[place]
 
@@ -141,8 +158,8 @@ class TimeIndex:
 
     def free(self) -> Iterator[int]:
         """Empty the timetable, and yield the number of each message."""
-        while self.times:
-            yield self.times.popitem()[0]
+        while self._items:
+            yield self._items.popitem()[0]
         while self._blocks:
             self._blocks.pop()
             yield 0

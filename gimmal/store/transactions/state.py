@@ -78,7 +78,7 @@ class Transactions:
             self._message_counts[key] = self._message_counts.get(key, 0) + count
             shard = self.queues.shards.get(key)
             if shard is not None and shard.groups:
-                size_bytes += count * (len(shard.groups) - 1) * PER_GROUP_BYTES
+                size_bytes += count * len(shard.groups) * PER_GROUP_BYTES
         self._pinned_bytes[transaction] = size_bytes
         self.held_bytes += size_bytes
         self.keys.footprint.pin(size_bytes)

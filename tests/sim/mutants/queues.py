@@ -34,7 +34,7 @@ def _without_fencing(original: Any) -> Any:
     """Accept an ACK with any token of any client, as long as its message exists."""
 
     def ack(group: Group, number: int, token: int, client: bytes, now_ms: int) -> Any:
-        delivery = group.deliveries.get(number)
+        delivery = group.delivery_of(number)
         if delivery is not None:
             token, client = delivery.token, delivery.client
         return original(group, number, token, client, now_ms)

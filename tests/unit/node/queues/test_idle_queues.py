@@ -8,6 +8,7 @@ from gimmal.store import footprint
 from gimmal.store.engine import Engine
 from gimmal.store.queues import Settings, loading
 from gimmal.store.queues import commands as q
+from gimmal.store.queues.shard import message_bytes
 from gimmal.store.snapshot import SnapshotReader, chunks
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.replicated_queue import ANNA, NOTHING, SHARD, ReplicatedQueue
@@ -159,6 +160,7 @@ def test_deleted_messages_are_freed_over_several_turns(code: int) -> None:
         queue.planes.end_turn("n1")
         sizes.append(manager.footprint.size_bytes)
     assert len(sizes) > 6
-    assert all(0 <= before - after <= footprint.FREED_PER_TURN * 400 for before, after in itertools.pairwise(sizes))
+    turn_bytes = footprint.FREED_PER_TURN * (message_bytes(b"x", b"") + 80)
+    assert all(0 <= before - after <= turn_bytes for before, after in itertools.pairwise(sizes))
     assert sizes[-1] < 5_000
     assert queue.got(queue.consume()) in (NOTHING, [], Refusal.NO_QUEUE, Refusal.NO_GROUP)

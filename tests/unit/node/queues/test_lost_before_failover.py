@@ -36,7 +36,8 @@ def disconnect(queue: ReplicatedQueue, *names: str) -> None:
 def losses(queue: ReplicatedQueue) -> int | None:
     """Return how many consumers the message has lost; None while it is in flight."""
     group = queue.planes.replica(queue.leader, SHARD).engine.queues.shards[SHARD].groups[b"default"]
-    (delivery,) = group.deliveries.values()
+    (delivery,) = map(group.delivery_of, [*group.in_flight, *group.requeued])
+    assert delivery is not None
     return None if group.in_flight else delivery.lost
 
 

@@ -28,7 +28,7 @@ from tests.harness.cluster.replicated_network import three_replicas
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
 from tests.harness.cluster.transactions import Steps, has, is_settled, keys_in, led_apart
 
-LIMIT_BYTES = 60_000
+LIMIT_BYTES = 120_000
 MESSAGES = 24
 
 

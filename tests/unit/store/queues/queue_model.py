@@ -8,7 +8,8 @@ from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 from gimmal.store.queues.group import backoff_ms
-from gimmal.store.queues.shard import GROUP_BYTES, MESSAGE_OVERHEAD_BYTES, PER_GROUP_BYTES, SHARD_BYTES
+from gimmal.store.queues.message import STANDARD_TEXTS
+from gimmal.store.queues.shard import DEDUP_ID_BYTES, GROUP_BYTES, PER_GROUP_BYTES, SHARD_BYTES, SHARED_BYTES
 from gimmal.wire import limits
 
 WAITING, HELD, DEAD, ACKED, PURGED, DROPPED = "waiting", "held", "dead", "acked", "purged", "dropped"
@@ -44,6 +45,10 @@ class Place:
     who: tuple[bytes, bytes] = (b"", b"")
     request: int = 0
     failures: list[Failure] = field(default_factory=list)
+
+    def text_bytes(self) -> int:
+        texts = {part for consumer, _, text, _ in self.failures for part in (consumer, text)}
+        return sum(map(len, texts.difference(STANDARD_TEXTS))) + (0 if self.state == HELD else len(self.who[1]))
 
     def in_flight(self) -> int:
         """The token if it is in flight, else 0."""
@@ -96,8 +101,13 @@ class Shard:
         ]
         kept = set(needed)
         messages = sum(len(self.sent[number].payload) + len(self.sent[number].key) for number in kept)
-        ids = sum(len(dedup_id) + MESSAGE_OVERHEAD_BYTES // 2 for dedup_id in self.dedup)
-        return messages + MESSAGE_OVERHEAD_BYTES * len(kept) + PER_GROUP_BYTES * (len(needed) - len(kept)) + ids
+        ids = sum(len(dedup_id) + DEDUP_ID_BYTES for dedup_id in self.dedup)
+        texts = sum(
+            group.places[number].text_bytes()
+            for group in self.groups.values()
+            for number in group.having(WAITING) + group.having(HELD) + group.dead
+        )
+        return messages + SHARED_BYTES * len(kept) + PER_GROUP_BYTES * len(needed) + ids + texts
 
     def bare_bytes(self) -> int:
         """What is left when nothing is in it."""

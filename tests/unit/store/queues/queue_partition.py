@@ -7,7 +7,9 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.queues import commands as codes
+from gimmal.store.queues.finished import FINISHED_BYTES
 from gimmal.store.queues.group import Group
+from gimmal.store.queues.message import Delivery
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Shard
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.commands import is_entry
@@ -49,7 +51,13 @@ class QueuePartition:
         """Return the memory used by messages, after all deleted data is freed."""
         self.engine.deleted.free(10**6)
         assert self.footprint.size_bytes == self.footprint.pinned_bytes
-        return self.footprint.pinned_bytes - SHARD_BYTES - GROUP_BYTES * len(self.shard.groups)
+        of_groups = sum(GROUP_BYTES + FINISHED_BYTES * len(group.finished) for group in self.shard.groups.values())
+        return self.footprint.pinned_bytes - SHARD_BYTES - of_groups
+
+    def delivery_of(self, number: int) -> Delivery:
+        delivery = self.group.delivery_of(number)
+        assert delivery is not None
+        return delivery
 
     def apply(self, *command: Any) -> Any:
         assert is_entry(command)

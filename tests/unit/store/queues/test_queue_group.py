@@ -156,9 +156,9 @@ def test_the_first_and_the_latest_failure_are_kept() -> None:
         queue.now_ms += 1
         queue.grant()
         queue.nack(1)
-    failures = queue.group.deliveries[2].failures
+    failures = queue.delivery_of(2).failures
     assert [failure.at_ms for failure in failures] == [1_001, *range(1_005, 1_012)]
-    assert queue.group.deliveries[2].retries == limits.FAILURES_MAX + 3
+    assert queue.delivery_of(2).retries == limits.FAILURES_MAX + 3
 
 
 # -- without a failure or a delay ----------------------------------------------------------
@@ -169,8 +169,8 @@ def test_a_released_message_has_no_failure_and_no_delay(queue: QueuePartition) -
     for _ in range(10):
         assert queue.grant() == [1]
         assert queue.release(1) == [DONE]
-    assert queue.group.deliveries[2].retries == 0
-    assert queue.group.deliveries[2].attempts == 10
+    assert queue.delivery_of(2).retries == 0
+    assert queue.delivery_of(2).attempts == 10
     assert queue.stats()["redelivered"] == 9
 
 
@@ -180,7 +180,7 @@ def test_a_lost_consumer_causes_no_failure_and_no_delay(queue: QueuePartition) -
     queue.grant(1, BOB)
     assert queue.vanish(ADA, is_counted=False) == 2
     assert queue.grant(5, BOB) == [1, 2]
-    assert [queue.group.deliveries[number].retries for number in (2, 3, 4)] == [0, 0, 0]
+    assert [queue.delivery_of(number).retries for number in (2, 3, 4)] == [0, 0, 0]
 
 
 def test_a_lost_client_affects_only_its_own_deliveries(queue: QueuePartition) -> None:
@@ -209,10 +209,10 @@ def test_a_message_of_a_cancelled_grant_has_no_delivery(queue: QueuePartition) -
     queue.produce(b"a")
     give_to_nobody()
     queue.grant()
-    assert (queue.group.deliveries[2].attempts, queue.stats()["redelivered"]) == (1, 0)
+    assert (queue.delivery_of(2).attempts, queue.stats()["redelivered"]) == (1, 0)
     queue.release(1)
     give_to_nobody()
-    assert (queue.group.deliveries[2].attempts, queue.stats()["redelivered"]) == (1, 0)
+    assert (queue.delivery_of(2).attempts, queue.stats()["redelivered"]) == (1, 0)
 
 
 def test_a_cancelled_grant_cannot_settle_a_later_delivery(queue: QueuePartition) -> None:

@@ -12,7 +12,7 @@ from gimmal.store.queues import commands as codes
 from gimmal.store.queues import snapshot
 from gimmal.store.queues.loading import LOAD_CURSOR, content_commands, queue_command
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED, TRIM
-from gimmal.store.queues.shard import MESSAGE_OVERHEAD_BYTES, PER_GROUP_BYTES
+from gimmal.store.queues.shard import PER_GROUP_BYTES, SHARED_BYTES
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import Given, given_of
 from tests.slow import slow_after
@@ -67,7 +67,7 @@ def test_acknowledged_messages_stay_until_their_retention_ends() -> None:
     queue.now_ms += 100
     queue.produce(b"b")
     assert drain(queue) == read(queue) == [1, 2]
-    assert queue.used_bytes == 2 * (MESSAGE_OVERHEAD_BYTES + 1)
+    assert queue.used_bytes == 2 * (SHARED_BYTES + 1)
     for after_ms, left in ((399, [1, 2]), (1, [2]), (100, [])):
         queue.now_ms += after_ms
         queue.apply(TRIM, QUEUE)
@@ -80,7 +80,7 @@ def test_a_shard_keeps_its_part_of_the_retention_length(shards: int, kept: int) 
     queue = retaining(retention_length=100, shards=shards)
     fill(queue, 1_000)
     assert read(queue) == list(range(1_001 - kept, 1_001))
-    assert queue.used_bytes == kept * (MESSAGE_OVERHEAD_BYTES + 1), "the unused default group keeps nothing"
+    assert queue.used_bytes == kept * (SHARED_BYTES + 1), "the unused default group keeps nothing"
     assert (queue.stats()["pending"], queue.stats()["expired"]) == (kept, 1_000 - kept)
 
 
@@ -182,7 +182,7 @@ def test_a_group_whose_backlog_was_dropped_has_caught_up() -> None:
     queue.apply(TRIM, QUEUE)
     fill(queue, 5)
     assert (drain(queue, AUDIT), queue.stats(AUDIT)["expired"]) == ([2, 3, 4, 5, 6], 1)
-    assert queue.used_bytes == 2 * (MESSAGE_OVERHEAD_BYTES + 1), "the unused default group keeps nothing"
+    assert queue.used_bytes == 2 * (SHARED_BYTES + 1), "the unused default group keeps nothing"
 
 
 def test_one_command_drops_a_batch() -> None:
@@ -243,7 +243,7 @@ def test_purge_and_cancel_do_not_change_retained_messages() -> None:
     assert [queue.apply(codes.PURGE, QUEUE, group) for group in (AUDIT, DEFAULT)] == [2, 3]
     assert (read(queue), queue.stats()["pending"]) == ([1, 2, 3], 0)
     queue.produce(b"m")
-    assert queue.used_bytes == 4 * (MESSAGE_OVERHEAD_BYTES + 1) + PER_GROUP_BYTES, "the default group is still unused"
+    assert queue.used_bytes == 4 * (SHARED_BYTES + 1) + PER_GROUP_BYTES, "the default group is still unused"
     assert drain(queue) == [4]
 
 

@@ -60,7 +60,7 @@ def test_a_dead_letter_is_kept_until_it_is_purged(queue: QueuePartition) -> None
     queue.grant()
     queue.nack(1, requeue=False)
     assert queue.group.unsettled_count == 0
-    assert queue.used_bytes == message_bytes(b"a", b"")
+    assert queue.used_bytes == message_bytes(b"a", b"") + len(b"no") + 2 * len(ADA[1])
     queue.purge()
     assert queue.used_bytes == 0
 
@@ -231,7 +231,7 @@ def test_discarded_messages_do_not_count(queue: QueuePartition) -> None:
 
 @pytest.mark.parametrize(("batch", "ready", "in_flight"), slow_after(0, [(100, 215, 430), (1, 250, 660)]))
 def test_the_counted_memory_of_a_message_is_accurate(batch: int, ready: int, in_flight: int) -> None:
-    """20,000 messages of 100 bytes: `MESSAGE_OVERHEAD_BYTES` is accurate within 25 %."""
+    """20,000 messages of 100 bytes take the given overheads, within 25 %."""
     count, queue = 20_000, QueuePartition()
     gc.collect()
     tracemalloc.start()

@@ -20,6 +20,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.queues import Settings
 from gimmal.store.queues import commands as codes
+from gimmal.store.queues.finished import FINISHED_BYTES
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.commands import COMMANDS
@@ -82,6 +83,10 @@ class QueuesAgainstModel(RuleBasedStateMachine):
         self.now_ms = 1_000
         self.request = 0
 
+    def finished_bytes(self) -> int:
+        shards = self.engine.queues.shards.values()
+        return FINISHED_BYTES * sum(len(group.finished) for shard in shards for group in shard.groups.values())
+
     def teardown(self) -> None:
         try:
             footprint = Footprint()
@@ -95,7 +100,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
             for name in self.model:
                 self.consume_all(name)
             self.engine.deleted.free(10**6)
-            bare = sum(shard.bare_bytes() for shard in self.model.values())
+            bare = sum(shard.bare_bytes() for shard in self.model.values()) + self.finished_bytes()
             assert self.footprint == Footprint(0, bare, bare)
         finally:
             self.patch.undo()
@@ -425,7 +430,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
 
     @invariant()
     def the_footprint_is_exact(self) -> None:
-        expected = sum(shard.footprint() + shard.bare_bytes() for shard in self.model.values())
+        expected = sum(shard.footprint() + shard.bare_bytes() for shard in self.model.values()) + self.finished_bytes()
         if not self.engine.deleted.parts:
             assert self.footprint == Footprint(0, expected, expected)
 

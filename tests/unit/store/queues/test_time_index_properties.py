@@ -39,7 +39,8 @@ def test_counts_equal_a_recount(steps: list[tuple[str, int, int]]) -> None:
             assert table.take(at_ms, number) == [one for _, one in due]
             for _, one in due:
                 del times[one]
-        assert (len(table), table.times, table.next_ms) == (len(times), times, min(times.values(), default=None))
+        assert {number: table.time_of(number) for number in table} == times
+        assert (len(table), table.next_ms) == (len(times), min(times.values(), default=None))
         for now_ms in range(-1, 14):
             due_numbers = [one for one, due_ms in times.items() if due_ms <= now_ms]
             assert table.due_count(now_ms) == len(due_numbers)

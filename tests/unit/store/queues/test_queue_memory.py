@@ -1,0 +1,70 @@
+"""A queue takes the memory that it counts, also after failures, and frees it when it drains."""
+
+import gc
+import tracemalloc
+from collections.abc import Iterator
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gimmal.store.queues import commands as codes
+from gimmal.store.queues.finished import FinishedMessages
+from gimmal.wire import limits
+from tests.unit.store.queues.queue_partition import ADA, DEFAULT, QUEUE, QueuePartition
+
+
+@pytest.fixture
+def traced() -> Iterator[None]:
+    tracemalloc.start()
+    yield
+    tracemalloc.stop()
+
+
+def allocated_bytes() -> int:
+    gc.collect()  # it also empties the interpreter's lists of free objects
+    return tracemalloc.get_traced_memory()[0]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("traced")
+@pytest.mark.parametrize(("text_bytes", "max_retries"), [(0, 100), (250, limits.FAILURES_MAX)])
+def test_failed_messages_take_what_they_count(text_bytes: int, max_retries: int) -> None:
+    count, before = 200, allocated_bytes()
+    queue = QueuePartition(max_retries)
+    queue.produce(*(bytes(200) for _ in range(count)))
+    for failure in range(limits.FAILURES_MAX):
+        queue.now_ms += 3_600_000
+        assert len(queue.grant(count)) == count
+        for delivery in queue.granted:
+            queue.apply(codes.NACK, QUEUE, DEFAULT, ADA[0], (delivery,), (True, None), bytes([failure]) * text_bytes)
+    queue.granted = ()
+    assert 0.7 < (allocated_bytes() - before) / queue.footprint.size_bytes < 1.3
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("traced")
+def test_one_remaining_message_does_not_keep_the_memory_of_a_backlog() -> None:
+    before, queue = allocated_bytes(), QueuePartition()
+    queue.produce(b"next week", delay=7 * 86_400_000)
+    for number in range(2_000):
+        queue.produce(b"job", key=b"%d" % number)
+    while numbers := queue.grant(1_000):
+        queue.nack(*numbers, delay=1)
+    queue.now_ms += 1
+    while numbers := queue.grant(1_000):
+        queue.ack(*numbers)
+    assert allocated_bytes() - before < queue.footprint.size_bytes + 70_000
+
+
+# The bytes of 256 also occur across those of 1 and of the next number.
+@given(st.lists(st.tuples(st.sampled_from([1, 2, 256, 512, 2**56]), st.none() | st.integers(0, 3))))
+def test_finished_messages_behave_like_a_dictionary(changes: list[tuple[int, int | None]]) -> None:
+    finished, model = FinishedMessages(), dict[int, int]()
+    for number, token in changes:
+        if token is None:
+            assert finished.remove(number) == (model.pop(number, None) is not None)
+        else:
+            finished.put(number, token)
+            model[number] = token
+        assert [(one, finished.get(one, -1)) for one in finished.copy()] == list(model.items())
