@@ -26,10 +26,12 @@ from gimmal.store.engine import Digest, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
+from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.snapshot import SnapshotReader, chunks
-from gimmal.types import Incarnation, Instant
+from gimmal.types import Command, Incarnation, Instant
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.commands import keys_of
+from gimmal.wire.limits import SESSION_IDLE_MS_MAX, SESSIONS_MAX
 from gimmal.wire.messages import Reply, Request
 from gimmal.wire.queue_settings import given_of
 
@@ -179,11 +181,15 @@ class Leader:
         self._step(self.phase, turn)
 
     def call(self, *command: Any) -> None:
-        """Run a turn with one operation, a tenth of a millisecond after the last."""
-        self._number += 1
+        """Run a turn with one operation."""
+        self.send(partition_of(key_slot(keys_of(command)[0]), len(self._table.partitions)), [command])
+
+    def send(self, partition: int, batch: list[Command]) -> None:
+        """Run a turn with one request, a tenth of a millisecond after the last."""
+        operations = tuple((number, partition, 0, 0, 0, one) for number, one in enumerate(batch, self._number + 1))
+        self._number += len(batch)
         self._advance(0.0001)
-        partition = partition_of(key_slot(keys_of(command)[0]), len(self._table.partitions))
-        request = Request(bytes(16), 0, 0, 1, self._receipt, 5_000, ((self._number, partition, 0, 0, 0, command),))
+        request = Request(bytes(16), 0, 0, 1, self._receipt, 5_000, operations)
         self._turn(partial(self.plane.receive, b"peer", request, self._now))
 
     def _advance(self, seconds: float) -> None:
@@ -261,6 +267,29 @@ def hold_messages(count: int, step: Steps, *, batch: int = BATCH) -> None:
     assert len(leader.plane.serving.leadership.queues[0].shards[QUEUE].groups[GROUP].in_flight) == count
 
 
+def count_messages(count: int, step: Steps, *, per_key: int, batch: int = BATCH) -> None:
+    """Ask for the counts of a backlog with group keys, as the live page does each second."""
+    leader = Leader(step, 1)
+    leader.call(commands.DECLARE, QUEUE, given_of())
+    for start in range(0, count, batch):
+        rows = tuple((bytes(100), b"%d" % (number // per_key), b"") for number in range(start, start + batch))
+        leader.call(commands.PRODUCE, QUEUE, (0, 0, 0), rows)
+    leader.phase = "stats"
+    leader.call(commands.QUEUE_STATS, QUEUE, GROUP)
+
+
+def close_sessions(count: int, step: Steps, *, batch: int = BATCH) -> None:
+    """Let all write sessions become idle at once, as after an outage."""
+    partitions = 1 if count <= SESSIONS_MAX else PARTITIONS_DEFAULT
+    leader = Leader(step, partitions)
+    for number in range(count // batch):
+        leader.send(number % partitions, [(OPEN_SESSION,)] * batch)
+    leader.phase = "close"
+    leader.wait(SESSION_IDLE_MS_MAX / 1_000 + 1)
+    while any(replica.engine.sessions.write_sessions for replica in leader.plane.serving.served.values()):
+        leader.wait(0.1)
+
+
 OF_LEADERS: dict[str, Callable[..., None]] = {
     "leader-ttl": partial(refresh_keys, partitions=PARTITIONS_DEFAULT),
     "leader-ttl-one-partition": partial(refresh_keys, partitions=1),
@@ -269,6 +298,9 @@ OF_LEADERS: dict[str, Callable[..., None]] = {
     "leader-expiring": expire_messages,
     "leader-expiring-priority": partial(expire_messages, priority=1),
     "leader-in-flight": hold_messages,
+    "leader-stats-key-pairs": partial(count_messages, per_key=2),
+    "leader-stats-long-keys": partial(count_messages, per_key=1_000),
+    "leader-sessions": close_sessions,
 }
 
 

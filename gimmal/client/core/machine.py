@@ -27,6 +27,7 @@ from gimmal.client.core.table_refresh import RefreshWaiters, TableRefresh
 from gimmal.cluster.table import NodeRow, Table
 from gimmal.compilation import mypyc_attr
 from gimmal.errors import ClientClosed, GimmalError, RemoteProtocolError
+from gimmal.store.sessions import END_SESSION
 from gimmal.types import Operation
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -232,6 +233,25 @@ class ClientCore:
             if link.is_ready:
                 self._outbox.append((link.address, Disconnect(*self._header(link), client)))
 
+    def end_sessions(self) -> bool:
+        """Ask the connected leaders to close the write sessions, once and without waiting. Return whether any is asked.
+
+        A session with a write under way stays, because that write may still wait on its leader. Nodes close the
+        sessions that remain after ten minutes.
+        """
+        if self.table is None or self.table.level < COMMANDS[END_SESSION].level:
+            return False
+        operations_by_link: dict[Link, list[Operation]] = {}
+        for partition, session in self._write_sessions.by_partition.items():
+            link, epoch = self._routes.by_partition[partition]
+            if link.is_ready and session.is_idle():
+                operation: Operation = self._next_number, partition, epoch, 0, 0, (END_SESSION, session.id)
+                self._next_number += 1
+                operations_by_link.setdefault(link, []).append(operation)
+        for link, operations in operations_by_link.items():
+            self._add_requests(self._outbox, link, operations, self._now + SLOW_AFTER_S)
+        return bool(operations_by_link)
+
     def addresses_of_replicas(self, partitions: "Iterable[int]") -> list[str]:
         """Return the addresses of all nodes that may lead partitions now or next. Any thread may call this."""
         return self._routes.addresses_of_replicas(partitions)
@@ -256,6 +276,7 @@ class ClientCore:
     def abort(self, why: str) -> list[Call[Any]]:
         """End all calls with `ClientClosed`, and return them."""
         finished: list[Call[Any]] = []
+        self._pending_operations.has_abandoned = True
         for number in list(self._call_by_number):
             finished += self._pending_operations.fail(number, ClientClosed(why))
         for waiting in self._permits.take_all():

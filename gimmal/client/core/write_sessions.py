@@ -131,6 +131,10 @@ class WriteSession:
         self.is_open = not self.waiting
         return found
 
+    def is_idle(self) -> bool:
+        """Return whether the session is open, and none of its writes is under way."""
+        return self.is_open and not any(number in self._under_way for number in self.numbers)
+
     def has_waiting(self) -> bool:
         """Drop finished writes from the queue; return whether any are left."""
         self.waiting = [number for number in self.waiting if number in self._under_way]

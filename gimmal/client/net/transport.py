@@ -155,14 +155,19 @@ class Transport:
                 self._sockets.search(address)
 
     def abort(self, why: str) -> list[Call[Any]]:
-        """End all calls with `ClientClosed`; send `Disconnect` to nodes where this client waits or holds messages."""
+        """End all calls with `ClientClosed`; tell the nodes where this client waits, or has messages or sessions."""
         partitions = self.deliveries.partitions() if self.deliveries is not None else ()
         if self.deliveries is not None and partitions:
             self.flush()
             self.core.send_disconnect(self.deliveries.client, partitions)
             self.flush()
             self._sockets.linger(_LINGER_MS)
-        return self.core.abort(why)
+        ends_sessions = self.core.end_sessions()
+        finished = self.core.abort(why)
+        if ends_sessions:
+            self.flush()
+            self._sockets.linger(_LINGER_MS)
+        return finished
 
     def close(self) -> None:
         """Close all sockets. Unsent messages are dropped, except those of `abort`."""

@@ -34,7 +34,7 @@ from gimmal.store.transactions.commands import ACK_MARK, COMMIT
 from gimmal.store.transactions.state import DECISION_BYTES
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS
-from gimmal.wire.limits import PARTITIONS_MAX
+from gimmal.wire.limits import INTEGER_MAX, PARTITIONS_MAX
 
 Policy: TypeAlias = Literal["refuse", "lru"]
 
@@ -163,6 +163,14 @@ class MemoryLimiter:
             "kept_percent": round(100 * self.used_by(footprint)),
         }
 
+    def room_below(self, percent: int) -> int:
+        """Return by how many bytes the kept data is below a part of `max_memory`."""
+        limit_bytes = self._limits.max_memory_bytes
+        if limit_bytes is None:
+            return INTEGER_MAX
+        _, kept_bytes = self._limits.kept(self._memory_usage.total)
+        return _ceiling(limit_bytes, percent) - kept_bytes
+
     # -- the rule -------------------------------------------------------------------------------------------------
 
     def objection_to(
@@ -197,6 +205,8 @@ class MemoryLimiter:
                 text = f"the node has reached max_entries: it holds {kept_entries} of {limits.max_entries} keys"
                 return self._object(text + " that it may not evict", percent, room, waited_s)
         if limits.max_memory_bytes is not None and added.size_bytes > 0:
+            if percent > 100:  # many workers that return would else take their own room, with their write sessions
+                excused_bytes += usage.total.counted_session_bytes
             room = _ceiling(limits.max_memory_bytes, percent) + excused_bytes - kept_bytes - added.size_bytes
             reserved = own_bytes + new_bytes if new_bytes else 0
             if not self._fits(added.size_bytes, rest=room - upcoming_bytes, reserved=reserved, waited_s=waited_s):

@@ -1,14 +1,20 @@
-"""Gives new write sessions their id, and closes those that have had no entry for ten minutes.
+"""Gives new write sessions their id. Closes them when their client asks, or after ten minutes without an entry.
 
 CLOSE_SESSION names the session's highest operation number, and does nothing if the session was used since. Clients
 retry an operation for at most one minute, so differences between the clocks of two leaders do no harm.
 """
 
+import math
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from gimmal.node.leader.component import Component, Write
+from gimmal.node.clients import Caller
+from gimmal.node.leader import background
+from gimmal.node.leader.component import Component, Runs, Write
 from gimmal.node.leader.leadership import Leadership
-from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
+from gimmal.replication.replica import Replica
+from gimmal.store.sessions import CLOSE_SESSION, END_SESSION, OPEN_SESSION
+from gimmal.types import Operation
 from gimmal.wire import limits
 
 if TYPE_CHECKING:
@@ -16,14 +22,23 @@ if TYPE_CHECKING:
 
 CHECK_INTERVAL_MS: Final = 10_000
 
+_STEPS_PER_CLOSE: Final = 8
+"""A close is an entry of the log, so it takes much longer than the other steps of `background`."""
+
+_PAUSE_S: Final = 0.05
+"""Time between two batches of idle sessions. Without it, many batches could commit together, in one long turn."""
+
 
 class SessionKeeper(Component):
-    """Completes OPEN_SESSION, and proposes CLOSE_SESSION. That is never urgent, so it asks for no turn of its own."""
+    """Completes OPEN_SESSION, and proposes CLOSE_SESSION. The search for idle sessions asks for no turn of its own."""
 
     def __init__(self, leadership: Leadership, rng: "Random") -> None:
         super().__init__(leadership)
         self.prepares = [OPEN_SESSION]
+        self.executes = {END_SESSION: Runs.AT_ONCE}
         self._rng = rng
+        self._closing = background.BackgroundWork()
+        self._continue_at_s = -math.inf
         self._check_at_ms = 0
 
     def prepare(self, write: Write) -> bool:
@@ -31,14 +46,39 @@ class SessionKeeper(Component):
         write.command = OPEN_SESSION, self._rng.getrandbits(62) or 1
         return True
 
-    def tick(self) -> None:
-        """Look for idle sessions if the last check was 10 s ago, or the clock was set back."""
+    def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        """Propose to close the session of an END_SESSION. If that is not possible now, it is closed as an idle one."""
+        number, partition, _, _, _, command = operation
+        _, session = command
+        window = replica.engine.sessions.write_sessions.get(session)
+        if window is not None and self._may_close(partition):
+            self.leadership.propose(partition, (CLOSE_SESSION, session, window.highest))
+        self.leadership.reply(caller, number, None)
+
+    def _may_close(self, partition: int) -> bool:
+        """Return whether a close can commit soon. If not, each check would log the same ones again."""
         leadership = self.leadership
-        now_ms = leadership.now.unix_ms
-        if now_ms < self._check_at_ms <= now_ms + CHECK_INTERVAL_MS:
-            return
-        self._check_at_ms = now_ms + CHECK_INTERVAL_MS
-        for partition, replica in leadership.served.items():
-            if leadership.may_write(replica):  # else the next check would log all of them again
-                for session, number in replica.engine.sessions.idle_since(now_ms - limits.SESSION_IDLE_MS_MAX):
-                    leadership.propose(partition, (CLOSE_SESSION, session, number))
+        return partition in leadership.served and leadership.is_writable(partition) and not leadership.is_congested
+
+    def next_deadline(self) -> float:
+        return math.inf if self._closing.is_done else self._continue_at_s
+
+    def tick(self) -> None:
+        """Close a batch of idle sessions. Look for more if the last check was 10 s ago, or the clock was set back."""
+        now_s, now_ms = self.leadership.now
+        if self._closing.is_done:
+            if now_ms < self._check_at_ms <= now_ms + CHECK_INTERVAL_MS:
+                return
+            self._check_at_ms = now_ms + CHECK_INTERVAL_MS
+            self._closing.add(self._close_idle(now_ms - limits.SESSION_IDLE_MS_MAX))
+        if self._continue_at_s <= now_s:
+            self._continue_at_s = now_s + _PAUSE_S
+            self._closing.run(max(1, background.STEPS_PER_TURN // _STEPS_PER_CLOSE))
+
+    def _close_idle(self, since_ms: int) -> Iterator[None]:
+        for partition, replica in list(self.leadership.served.items()):
+            for session, number in replica.engine.sessions.idle_since(since_ms):
+                if not self._may_close(partition):
+                    break
+                self.leadership.propose(partition, (CLOSE_SESSION, session, number))
+                yield

@@ -98,7 +98,7 @@ class MemoryUsage:
             counted.part.subtract(counted.leaving)
         before = counted.footprint
         if not before.equals(footprint):
-            self.total.exchange(before, footprint)
+            self._exchange_in_total(before, footprint)
             counted.part.exchange(before, footprint)
             before.exchange(before, footprint)
 
@@ -112,11 +112,20 @@ class MemoryUsage:
         """Stop counting a replica that was discarded."""
         counted = self._replicas.pop(partition, None)
         if counted is not None:
-            self.total.subtract(counted.footprint)
+            self._exchange_in_total(counted.footprint, Footprint())
             counted.part.subtract(counted.footprint)
             while counted.upcoming:
                 self._settle(counted, counted.upcoming.pop())
             self._leave(counted.leader)
+
+    def _exchange_in_total(self, before: Footprint, after: Footprint) -> None:
+        total = self.total
+        if before.session_bytes == after.session_bytes:
+            total.exchange(before, after)
+        else:
+            total.pin(-total.counted_session_bytes)
+            total.exchange(before, after)
+            total.pin(total.counted_session_bytes)
 
     def _join(self, leader: str) -> Footprint:
         self.partitions_by_leader[leader] += 1

@@ -3,7 +3,7 @@
 import os
 import re
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -99,3 +99,17 @@ def test_memory_and_disk_space_return_after_a_purge() -> None:
         client.queue("jobs").purge()
         wait_until(lambda: resident_mib(cluster, "n1") < empty_mib + 30, "the memory has returned")
         wait_until(lambda: int(ask_status(cluster.addresses["n1"], 30.0)["disk_bytes"]) < 2**22, "the log is short")
+
+
+def test_clients_that_close_free_the_memory_of_their_write_sessions() -> None:
+    keys = [f"key:{number}" for number in range(1_000)]
+    with LocalCluster(1, partitions=256) as cluster:
+
+        def memory_bytes() -> int:
+            return int(ask_status(cluster.addresses["n1"], 30.0)["memory_bytes"])
+
+        with ExitStack() as clients:
+            for _ in range(35):
+                clients.enter_context(cluster.connect(timeout=60.0)).delete_many(keys)
+            assert memory_bytes() > 0
+        wait_until(lambda: memory_bytes() == 0, "the sessions are closed")

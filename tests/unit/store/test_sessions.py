@@ -10,7 +10,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
+from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION, SESSION_BYTES
 from gimmal.types import Floor
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_value
@@ -298,3 +298,15 @@ def test_an_entry_without_effect_is_recognized(partition: Partition) -> None:
     assert [sessions.is_over(session, number) for number in (2, 3, 4)] == [True, True, False]
     assert sessions.is_over(session + 1, 4), "the session has expired"
     assert not sessions.is_over(0, 4), "a command without a session always has an effect"
+
+
+def test_stored_replies_count_as_memory_until_they_are_confirmed(partition: Partition) -> None:
+    engine, footprint = partition.engine, partition.footprint
+    partition.apply(OPEN_SESSION, 7)
+    for number in range(1, 101):
+        engine.apply(number, (1, 1_000, 7, number, 1, INCR))
+    assert footprint.session_bytes > 10 * SESSION_BYTES
+    engine.apply(101, (1, 1_000, 7, 101, 101, INCR))
+    assert footprint.session_bytes == SESSION_BYTES
+    engine.discard()
+    assert footprint.session_bytes == 0
