@@ -37,7 +37,8 @@ class ContainerCluster:
     """`nodes` containers of `image`, named n1, n2, ... The constructor returns when all replicas are in sync.
 
     With `data_dir`, each has a volume that survives its container. `small_disk` names a node with a disk in memory
-    instead, and its mount options. `tools` is the image that injects network faults.
+    instead, and its mount options. `tools` is the image that injects network faults. With `max_memory_mib`, each
+    container is limited to twice that much, without swap.
     """
 
     def __init__(
@@ -49,12 +50,14 @@ class ContainerCluster:
         partitions: int = 32,
         data_dir: bool = False,
         small_disk: tuple[str, str] = ("", ""),
+        max_memory_mib: int = 0,
     ) -> None:
         self.names: tuple[str, ...] = tuple(f"n{number}" for number in range(1, nodes + 1))
         self._image = image
         self.partitions = partitions
         self._has_data_dirs = data_dir
         self._small_disk = small_disk
+        self._max_memory_bytes = max_memory_mib * 2**20
         self._addresses: dict[str, NodeAddresses] = dict(zip(self.names, free_places(nodes), strict=True))
         self._containers: dict[str, DockerContainer] = {}
         self._cuts: list[tuple[frozenset[str], frozenset[str]]] = []
@@ -86,6 +89,8 @@ class ContainerCluster:
         container.with_kwargs(
             hostname=name,
             read_only=True,
+            mem_limit=2 * self._max_memory_bytes or None,
+            memswap_limit=2 * self._max_memory_bytes or None,
             cap_drop=["ALL"],
             security_opt=["no-new-privileges:true"],
             healthcheck={"test": ["NONE"]},  # the tests check the nodes' health themselves
@@ -110,6 +115,7 @@ class ContainerCluster:
             "GIMMAL_JOIN": ",".join(self.names),
             "GIMMAL_PARTITIONS": str(self.partitions),
         }
+        settings |= {"GIMMAL_MAX_MEMORY": str(self._max_memory_bytes)} if self._max_memory_bytes else {}
         has_disk = self._has_data_dirs or name == self._small_disk[0]
         settings |= {"GIMMAL_DATA_DIR": "/data"} if has_disk else {}
         return settings | ({"GIMMAL_STORAGE": "memory"} if name == self._small_disk[0] else {})

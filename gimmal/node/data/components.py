@@ -19,6 +19,7 @@ from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.node.pubsub.publisher import Publisher
 from gimmal.node.queues.dates import Since
 from gimmal.node.queues.dispatcher import QueueDispatcher
+from gimmal.node.queues.failure_details import FailureDetails
 from gimmal.node.queues.retention import Retention
 from gimmal.node.queues.scheduler import Scheduler
 from gimmal.node.transactions.leader import TransactionLeader
@@ -58,7 +59,8 @@ class Components:
         self.add(Scheduler(leadership, self.admission.admits_work, self.admission.has_room_for))
         self.add(Since(leadership))
         self.add(Retention(leadership, self.admission.admits_work))
-        self.queue_dispatcher = self.add(QueueDispatcher(leadership, self.admission.admits_work))
+        details = self.add(FailureDetails(leadership, self.memory.room_below))
+        self.queue_dispatcher = self.add(QueueDispatcher(leadership, self.admission.admits_work, details.fits))
         self.add(Watches(leadership))
         self.scanner = self.add(Scanner(leadership))
         self.add(WindowReaders(leadership, self.scanner, self.eviction))

@@ -56,10 +56,10 @@ class QueueDispatcher(Component):
     """The consumers of one incarnation.
 
     `admit(partition, count)` returns whether this turn has time for a command that adds or drops so many messages.
-    If so, the command is proposed next.
+    If so, the command is proposed next. `fits(size_bytes)` returns whether there is memory for names of consumers.
     """
 
-    def __init__(self, leadership: Leadership, admit: Callable[[int, int], bool]) -> None:
+    def __init__(self, leadership: Leadership, admit: Callable[[int, int], bool], fits: Callable[[int], bool]) -> None:
         super().__init__(leadership)
         self.executes = {queue_commands.CONSUME: Runs.AT_ONCE, queue_commands.CANCEL: Runs.AT_ONCE}
         self.prepares = queue_commands.MAKING_READY
@@ -68,6 +68,7 @@ class QueueDispatcher(Component):
         led = self._led = leadership.queues
         self._replies = leadership.replies
         self._admit = admit
+        self._fits = fits
         self._waiting = WaitQueue(leadership.replies.memory.consumes)
         self._leases = MessageLeases(led)
         self._consumer_liveness = ConsumerLiveness(led)
@@ -280,7 +281,9 @@ class QueueDispatcher(Component):
             requests = self._waiting.count(group_ref)
             self._waiting.reserve(waiter, -(-left // requests))
             count = waiter.share if requests > 1 else waiter.max_messages
-            consumer, maxima = (waiter.client, waiter.consumer), (count, waiter.lease_ms)
+            names_bytes = len(waiter.consumer) * (len(group.in_flight) + self._waiting.reserved[group_ref])
+            name = waiter.consumer if self._fits(names_bytes) else b""
+            consumer, maxima = (waiter.client, name), (count, waiter.lease_ms)
             code = self._poison.grant_code(group_ref)
             grant = code, group_ref.shard, group_ref.group, consumer, waiter.request_number, maxima
             self.leadership.propose(group_ref.partition, grant, _GrantTicket(self, waiter))

@@ -9,6 +9,7 @@ queue.fail_over()                        n1 fails, and n2 leads
 from itertools import product
 from typing import Any
 
+from gimmal.node.data.memory import MemoryLimits
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.store.queues import Settings
 from gimmal.store.queues import commands as q
@@ -23,8 +24,8 @@ NOTHING: Any = "nothing"
 class ReplicatedQueue:
     """A queue with one shard. The first node leads it initially."""
 
-    def __init__(self, *names: str, **settings: int) -> None:
-        self.planes = DataPlanes(*names)
+    def __init__(self, *names: str, max_memory_bytes: int | None = None, **settings: int) -> None:
+        self.planes = DataPlanes(*names, memory=MemoryLimits(None, max_memory_bytes))
         self.leader = self.planes.planes.keys().__iter__().__next__()
         self.requests = 0
         self.clients: dict[int, bytes] = {}  # by number of the consume request

@@ -1,0 +1,45 @@
+"""Leaves error texts and the names of consumers out of the log when a node is short of memory.
+
+A leader refuses neither a delivery nor a failure, so each message has counted their memory in advance
+(`PER_GROUP_BYTES`). Only texts and names come on top. They end before they fill the node, so that the workers can still
+write when the cause of the failures is gone. The decision is in the log, so all replicas store the same.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from gimmal.node.leader.component import Component, Write
+from gimmal.node.leader.leadership import Leadership
+from gimmal.store.keys import Refused
+from gimmal.store.queues.commands import NACK, group_of
+from gimmal.store.queues.message import DROPPED_TEXT
+
+_CEILING_PERCENT: Final = 95
+"""The part of `max_memory` that kept data may take with the details. It is above the ceiling of new messages, so the
+first failures of a full backlog have their texts."""
+
+_SHARES: Final = 16
+"""The messages in flight in one group get only a part of the room, because other groups may fail at the same time."""
+
+
+class FailureDetails(Component):
+    """Decides which details are stored. `room_below(percent)` returns the free bytes below a part of the limit."""
+
+    def __init__(self, leadership: Leadership, room_below: Callable[[int], int]) -> None:
+        super().__init__(leadership)
+        self.prepares = [NACK]
+        self._room_below = room_below
+
+    def fits(self, size_bytes: int) -> bool:
+        """Return whether there is room for details of this size."""
+        return size_bytes * _SHARES <= self._room_below(_CEILING_PERCENT)
+
+    def prepare(self, write: Write) -> bool:
+        """Replace the text of a NACK unless it fits for all messages in flight: their NACKs may be under way."""
+        code, key, name, client, deliveries, retry, reason = write.command
+        found = group_of(write.replica.engine.queues, write.command)
+        if reason and not isinstance(found, Refused):
+            _, group = found
+            if not self.fits(len(reason) * len(group.in_flight)):
+                write.command = code, key, name, client, deliveries, retry, DROPPED_TEXT
+        return True

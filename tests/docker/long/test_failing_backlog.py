@@ -1,0 +1,91 @@
+"""A full backlog fails again and again, in containers that have twice `max_memory`."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import gimmal
+from gimmal.client.admin.requests import ask_status
+from gimmal.client.queues.settle import receipt_of, settle
+from gimmal.errors import OutOfMemory
+from gimmal.store.queues.commands import NACK
+from tests.docker.containers import ContainerCluster
+from tests.docker.images import BUILD_S, Images
+from tests.integration.waiting import wait_until
+
+MAX_MEMORY_MIB = 64
+"""The interpreter takes about 45 MiB, so twice a smaller limit would not hold both."""
+
+FAILURES, BATCH = 20, 250
+_WAIT_S = 600.0
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(BUILD_S + 3_600)]
+
+
+def resident_mib(cluster: ContainerCluster) -> dict[str, float]:
+    """Return the memory of each node, without mapped files: the kernel drops those when a container is nearly full."""
+    pids = cluster.pids
+    assert tuple(pids) == cluster.names, "a node was killed"
+    texts = {name: Path(f"/proc/{pid}/status").read_text(encoding="utf-8") for name, pid in pids.items()}
+    return {name: int(text.partition("RssAnon:")[2].split()[0]) / 1024 for name, text in texts.items()}
+
+
+def fail_a_batch(client: gimmal.Client, number: int) -> int:
+    """Let the next messages fail with a new text, in one command, as a consumer does. Return their number."""
+    queue = client.queue("jobs")
+    messages = queue.consume_many(BATCH, f"worker-{number}-7f9c6d5b8-x2x4q")
+    receipts = [receipt_of(queue._shards, message) for message in messages]
+    text = f"ConnectionError: request {number} has failed".encode().ljust(250, b".")
+    queue._client.run(settle(queue._shards, NACK, receipts, (True, None), text), None)
+    return len(messages)
+
+
+def test_a_full_backlog_fails_restarts_and_drains_within_the_limit(
+    images: Images, report: Callable[[str], None]
+) -> None:
+    with (
+        ContainerCluster(images.node, images.tools, data_dir=True, max_memory_mib=MAX_MEMORY_MIB) as cluster,
+        cluster.connect(timeout=60.0) as client,
+    ):
+        empty_mib, ratios = resident_mib(cluster), list[float]()
+
+        def growth_mib() -> dict[str, float]:
+            return {name: size_mib - empty_mib[name] for name, size_mib in resident_mib(cluster).items()}
+
+        def measure(event: str) -> None:
+            grown = growth_mib()
+            counted = {
+                name: int(ask_status(at, 60.0)["memory_bytes"]) / 2**20 for name, at in cluster.addresses.items()
+            }
+            ratios.extend(grown[name] / counted[name] for name in grown)
+            report(f"{event}, MiB grown/counted: " + ", ".join(f"{grown[one]:.1f}/{counted[one]:.1f}" for one in grown))
+
+        # The backoff is long enough for much of the backlog to be delayed, which takes the most memory.
+        queue = client.queue("jobs", max_retries=FAILURES, backoff=8.0, backoff_max=8.0)
+        with suppress(OutOfMemory):
+            while True:
+                queue.produce_many([bytes(200)] * BATCH)
+        count, failed = queue.stats()["pending"], 0
+        measure(f"{count} jobs")
+        while queue.stats()["dead_letter"] < count:
+            before, failed = failed, failed + fail_a_batch(client, failed)
+            if failed // count > before // count:
+                measure(f"{failed // count} failures each")
+
+        for name in cluster.names:
+            cluster.kill(name)
+        for name in cluster.names:
+            cluster.start(name)
+        cluster.wait_until_healthy(_WAIT_S)
+        measure("restarted")
+
+        assert queue.redrive() == count
+        while queue.stats()["completed"] < count:
+            messages = queue.consume_many(BATCH)
+            client.set("last result", bytes(100))
+            queue.ack_many(messages)
+        wait_until(lambda: max(growth_mib().values()) < MAX_MEMORY_MIB / 2, "the memory has returned")
+        report(f"drained, MiB grown: {max(growth_mib().values()):.1f}")
+        assert max(ratios) <= 1.3

@@ -1,0 +1,41 @@
+"""A full backlog whose messages all fail stays within `max_memory`."""
+
+from gimmal.store import keys as kv
+from gimmal.store.queues import commands as q
+from gimmal.store.queues.message import DROPPED_TEXT
+from gimmal.wire import limits
+from tests.harness.cluster.data_planes import ONE
+from tests.harness.cluster.replicated_queue import SHARD, ReplicatedQueue
+
+LIMIT_BYTES = 60_000
+FAILURES = limits.FAILURES_MAX + 2
+
+
+def fail_all(queue: ReplicatedQueue, batch: int, size_bytes: int) -> None:
+    """Let all messages become dead letters, with other names and texts each time."""
+    while queue.stats()["pending"]:
+        text = (b"%d" % queue.requests).ljust(size_bytes)
+        client, deliveries = queue.held(queue.consume(most=batch, consumer=b"worker " + text))
+        queue.planes.call("n1", *[(q.NACK, SHARD, b"default", client, (one,), (True, 0), text) for one in deliveries])
+
+
+def test_a_full_backlog_that_fails_leaves_room_for_writes() -> None:
+    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_retries=FAILURES)
+    while type(queue.produce(bytes(200))) is tuple:
+        pass
+    count = queue.stats()["pending"]
+    fail_all(queue, count, 200)
+    queue.wait(0.1)
+    assert 0.85 * LIMIT_BYTES < int(queue.planes["n2"].status()["memory_bytes"]) < LIMIT_BYTES
+    queue.planes.call("n1", (kv.SET_MANY, (b"result", ONE), 0))
+    assert b"result" in queue.planes.replica("n1", b"result").engine.keys.records
+    letters = queue.call(q.DEAD_LETTERS, b"default", 0, 1_000)
+    assert [(retries, failures[-1][2]) for *_, retries, failures in letters] == [(FAILURES, DROPPED_TEXT)] * count
+
+
+def test_a_node_with_room_stores_all_details() -> None:
+    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_retries=2)
+    queue.produce(b"job")
+    fail_all(queue, 1_000, 1)
+    ((*_, failures),) = queue.call(q.DEAD_LETTERS, b"default", 0, 1)
+    assert [(consumer, text) for consumer, _, text, _ in failures] == [(b"worker 0", b"0"), (b"worker 1", b"1")]
