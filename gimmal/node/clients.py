@@ -42,7 +42,6 @@ class Caller:
 
     def __init__(self, peer: bytes, deadline_s: float, *, is_worker: bool = False) -> None:
         self.peer = peer
-        self.is_worker = is_worker
         self.deadline_s = deadline_s
         self.is_worker = is_worker
 

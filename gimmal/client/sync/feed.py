@@ -50,6 +50,7 @@ class ThreadFeed:
         self._may_request = threading.Condition(self._lock)
         self._may_settle = threading.Condition(self._lock)
         self._has_settled = threading.Condition(self._lock)
+        self._has_stopped = threading.Condition(self._lock)
         self._was_ready = False
         self._settles_at = -math.inf  # until when the thread that settles waits; minus infinity if it does not
         self._is_over = threading.Event()
@@ -94,6 +95,14 @@ class ThreadFeed:
             self._feed.end(message, settlement, time.monotonic())
             self._wake()
 
+    def end_handler(self, message: Message, error: BaseException | None) -> None:
+        """Settle a message by the outcome of its handler. If the store was full or unavailable, pause first."""
+        settlement, pause_s = self.core.end_handler(message, error, time.monotonic())
+        if pause_s:
+            with self._lock:
+                self._has_stopped.wait_for(lambda: self._feed.is_stopped, pause_s)
+        self.end(message, settlement)
+
     def set_slots(self, slots: int) -> None:
         """Change the number of messages that can be taken and not ended."""
         with self._lock:
@@ -114,6 +123,7 @@ class ThreadFeed:
         """Request no more messages, and return those that were not taken. The others can still be ended."""
         with self._lock:
             self._feed.stop()
+            self._has_stopped.notify_all()
             self._may_take.notify_all()
             self._may_request.notify()
             self._wake()

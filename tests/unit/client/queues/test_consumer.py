@@ -28,8 +28,11 @@ from gimmal.errors import (
     DataLost,
     GimmalError,
     GroupNotFound,
+    LockNotAvailable,
     NoRoute,
     OperationTimeout,
+    OutOfDisk,
+    OutOfMemory,
     QueueNotFound,
     RemoteProtocolError,
     StaleLease,
@@ -292,6 +295,41 @@ def test_a_conflict_is_no_failure_of_the_message() -> None:
     assert core.settlement_for(message(1), Conflict("the key has changed")) == (wire.RELEASE_LATER, 2)
     often = replace(message(1), attempts=5_000)
     assert core.settlement_for(often, Conflict("the key has changed")) == (wire.RELEASE_LATER, 1_000)
+
+
+def caused(cause: BaseException | None = None, *, context: BaseException | None = None) -> Exception:
+    error = RuntimeError("cannot save")
+    error.__cause__, error.__context__, error.__suppress_context__ = cause, context, context is None
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (OutOfMemory("full"), wire.RELEASE_LATER),
+        (OperationTimeout("late", maybe_applied=True), wire.RELEASE_LATER),
+        (caused(caused(context=OutOfDisk("full"))), wire.RELEASE_LATER),
+        (ExceptionGroup("tasks", [NoRoute("down"), caused(OutOfMemory("full"))]), wire.RELEASE_LATER),
+        (ExceptionGroup("tasks", [NoRoute("down"), ValueError()]), wire.NACK),
+        (LockNotAvailable("busy"), wire.NACK),
+        (caused(ValueError()), wire.NACK),
+    ],
+)
+def test_a_full_or_unavailable_store_is_no_failure_of_the_message(error: Exception, code: int) -> None:
+    core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
+    settlement, _ = core.end_handler(message(1), error, 0.0)
+    assert settlement[0] == code
+
+
+def test_only_new_messages_slow_a_consumer_down_on_a_full_store(caplog: pytest.LogCaptureFixture) -> None:
+    core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
+    full = OutOfMemory("full")
+    pauses_s = [core.end_handler(message(number), full, 0.0)[1] for number in range(10)]
+    assert 0 < pauses_s[0] < pauses_s[1] < pauses_s[-1] <= 1.0
+    assert core.end_handler(replace(message(1), attempts=50), full, 0.0) == ((wire.RELEASE_LATER, 60_000), 0.0)
+    core.end_handler(message(10), None, 0.0)
+    assert core.end_handler(message(11), full, 60.0)[1] == pauses_s[0]
+    assert levels(caplog)["WARNING"] == 2
 
 
 def test_the_traceback_of_a_handler_is_logged(run: Any, caplog: pytest.LogCaptureFixture) -> None:
