@@ -13,6 +13,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from gimmal import errors
 from gimmal.client.core.calls import Call
+from gimmal.client.core.workers import as_worker
 from gimmal.client.flows import Flow
 from gimmal.client.transactions.commit import (
     PlacedStep,
@@ -52,6 +53,11 @@ _OF_ONE_COMMAND: Final = (
 )
 """These are the reply to one command, and the other commands of its block are still applied."""
 
+_JOB_BYTES_MAX: Final = 16 * 1024
+"""Redis has no command that ends a job. So after a pop, a connection is a worker until it has written this much."""
+
+_WRITE_BYTES_MIN: Final = 256
+
 _REPORT: Final = REPORT, b""
 """Stands for the step that a commit adds in each partition."""
 
@@ -76,6 +82,7 @@ class Work:
         self._view: View | None = None
         self._read_count = 0
         self._is_divided = False
+        self._may_remove_job = False
         self._results: list[Any] = []  # of `written`, after the commit
         self._publications: list[Publication] = []
         self._published_bytes = 0  # by scripts; the messages of a block are bounded by its request
@@ -109,6 +116,11 @@ class Work:
         """Return the result of a read of the client. In a transaction, it sees the earlier writes."""
         self._read_count += 1
         return await self.connection.run(read if self._view is None else self._view.read(read))
+
+    def on_pop(self) -> None:
+        """Let this work and the next writes use the reserve of a full node, because the client may have taken a job."""
+        self._may_remove_job = True
+        self.connection.job_bytes_left = _JOB_BYTES_MAX
 
     def _isolated(self) -> View:
         if self._view is None:
@@ -150,6 +162,7 @@ class Work:
         if self._view is not None:
             for command in outcome.commands:
                 self._view.write(self.commands.one(command))
+        self._may_remove_job |= outcome.may_remove_job
         place = slice(len(self.written), len(self.written) + len(outcome.commands))
         self.written += outcome.commands
         return lambda: outcome.reply_to(self._results[place])
@@ -168,7 +181,9 @@ class Work:
             return outcome
         self.written += outcome.commands
         view, run = self._isolated(), self.connection.run
-        return outcome.reply_to([await run(view.apply(self.commands.one(command))) for command in outcome.commands])
+        reply = outcome.reply_to([await run(view.apply(self.commands.one(command))) for command in outcome.commands])
+        self._may_remove_job |= outcome.may_remove_job and reply != 0  # producers remove jobs that do not exist
+        return reply
 
     def _fit(self, commands: Collection[Command]) -> bool:
         steps = [*commands, _REPORT]
@@ -201,7 +216,23 @@ class Work:
         if not self.written:
             if not await self.has_right_reads():
                 raise errors.Conflict("a key has changed since it was read")
-        elif self._view is not None:
+        elif self._may_remove_job or self._charge_to_job():
+            with as_worker():
+                await self._write(new_id)
+        else:
+            await self._write(new_id)
+        self.connection.database_number = self.database_number
+        self._receiver_counts = [await self._publish(publication) for publication in self._publications]
+
+    def _charge_to_job(self) -> bool:
+        """Subtract the writes from what the latest pop of the connection allows, and return whether they fit."""
+        connection = self.connection
+        if connection.job_bytes_left > 0:
+            connection.job_bytes_left -= sum([max(_WRITE_BYTES_MIN, size_of(command)) for command in self.written])
+        return connection.job_bytes_left > 0
+
+    async def _write(self, new_id: Callable[[], bytes]) -> None:
+        if self._view is not None:
             steps = [(partition, self._as_sent(step)) for partition, step in self._view.draft.key_steps]
             flow = commit_with_results(steps, new_id)
             self._results = await self.connection.db._run_flow(flow, None)
@@ -212,8 +243,6 @@ class Work:
                 self._results = [await self.connection.run(self.commands.one(self._as_sent(self.written[0])))]
             except _OF_ONE_COMMAND as error:
                 self._results = [error]
-        self.connection.database_number = self.database_number
-        self._receiver_counts = [await self._publish(publication) for publication in self._publications]
 
     def _as_sent(self, command: Command) -> Command:
         """Return what the cluster gets for a command of a handler. Its variant for cache has the same result."""

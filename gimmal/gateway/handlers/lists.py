@@ -39,7 +39,10 @@ def _word(work: Work, key: object, item: bytes) -> bytes | None:
 
 
 async def _at_end(work: Work, key: bytes, count: int, *, is_right: bool) -> list[bytes]:
+    """Return the items that a pop or move in a transaction takes."""
     _, items = await work.read(reads.stored_items(work.commands, key, LIST, Window(stop=count, is_reverse=is_right)))
+    if items:
+        work.on_pop()
     return items
 
 
@@ -51,8 +54,12 @@ async def _take(work: Work, keys: Sequence[bytes], attempt: pops.Attempt, wait_s
     """Run a plain pop or move. Return (key, words) of the first list with items, or None."""
     names = pops.names_of(keys)
     if not wait_s:
-        return await work.connection.run(pops.from_first(work.commands, names, attempt))
-    return await while_connected(work, work.connection.run(pops.when_ready(work.commands, names, attempt, wait_s)))
+        found = await work.connection.run(pops.from_first(work.commands, names, attempt))
+    else:
+        found = await while_connected(work, work.connection.run(pops.when_ready(work.commands, names, attempt, wait_s)))
+    if found:
+        work.on_pop()
+    return found
 
 
 async def _pop(
@@ -215,13 +222,13 @@ async def lrem(work: Work, key: bytes, count: bytes, word: bytes) -> Outcome:
     command = lists.lrem(work.values, key, max(integer(count), -limits.INTEGER_MAX), value_of(word))
     if work.is_plain:
         return await work.connection.run(lists.remove_all(work.commands, command))
-    return Writes([command], lambda results: results[0][1])
+    return Writes([command], lambda results: results[0][1], may_remove_job=True)
 
 
 async def ltrim(work: Work, key: bytes, first: bytes, last: bytes) -> Outcome:
     """Keep only the items in a range of indexes."""
     command = lists.ltrim(key, integer(first), integer(last))
     if not work.is_plain:
-        return then(OK, command)
+        return Writes([command], lambda _: OK, may_remove_job=not work.written)  # a trim after a push only caps a list
     await work.connection.run(lists.trim_all(work.commands, command))
     return OK

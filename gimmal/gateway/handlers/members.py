@@ -1,6 +1,7 @@
 """The reads and writes that hashes, sets, sorted sets and streams have in common."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from gimmal.client.collections import reads, writes
 from gimmal.client.collections.reads import Window
@@ -23,7 +24,7 @@ def removing(key: bytes, kind: int, names: Sequence[bytes]) -> Writes:
 
 async def remove(kind: int, work: Work, key: bytes, member: bytes, *more: bytes) -> Outcome:
     """Remove members and return how many existed."""
-    return removing(key, kind, (member, *more))
+    return replace(removing(key, kind, (member, *more)), may_remove_job=kind == SORTED_SET)
 
 
 async def count(kind: int, work: Work, key: bytes) -> Reply:

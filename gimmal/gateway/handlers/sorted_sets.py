@@ -158,7 +158,9 @@ async def _range(
 # -- pops -------------------------------------------------------------------------------------------------------
 
 
-def _popping(key: bytes, found: _Scored, reply: Reply) -> Writes:
+def _popping(work: Work, key: bytes, found: _Scored, reply: Reply) -> Writes:
+    if found:
+        work.on_pop()
     return replace(removing(key, SORTED_SET, [member for member, _ in found]), reply=lambda _: reply)
 
 
@@ -167,7 +169,7 @@ async def zpop(work: Work, key: bytes, count: bytes | None = None, *, desc: bool
     wanted = 1 if count is None else at_least(0, count, "value")
     work.isolate()
     found = await _scored(work, key, Window(stop=wanted, is_reverse=desc))
-    return _popping(key, found, _with_scores(found, is_nested=count is not None and work.protocol == 3))
+    return _popping(work, key, found, _with_scores(found, is_nested=count is not None and work.protocol == 3))
 
 
 async def bzpop(work: Work, key: bytes, second: bytes, *more: bytes, desc: bool) -> Outcome:
@@ -180,5 +182,5 @@ async def _pop_first(keys: Sequence[bytes], work: Work, *, desc: bool) -> Outcom
     work.isolate()
     for key in keys:
         if found := await _scored(work, key, Window(stop=1, is_reverse=desc)):
-            return _popping(key, found, [(await work.database()).name_of(key), *found[0]])
+            return _popping(work, key, found, [(await work.database()).name_of(key), *found[0]])
     return None

@@ -1,0 +1,57 @@
+"""Redis clients that take jobs can write on a full node, and others cannot."""
+
+from collections.abc import Iterator
+from typing import Any
+from uuid import uuid4
+
+import pytest
+import redis
+
+from tests.contrib.gateway.gateway_process import gateway
+from tests.contrib.gateway.talking import connect
+from tests.integration.full_node import RESULT, fill, small_node
+
+SCRIPT = "redis.call(unpack(ARGV, 2)); return redis.call('set', KEYS[1], ARGV[1])"
+
+
+@pytest.fixture(scope="module")
+def port() -> Iterator[int]:
+    with small_node() as url, gateway(url, "--one-partition=1") as port:
+        for number in (0, 1):
+            with connect(port, db=number) as client:
+                client.rpush("wait", *range(20))
+                client.zadd("due", {str(job): job for job in range(20)})
+        fill(url)
+        yield port
+
+
+@pytest.fixture(params=[0, 1], ids=["spread", "one partition"])
+def client(port: int, request: pytest.FixtureRequest) -> Iterator[Any]:
+    with connect(port, db=request.param) as client:
+        yield client
+
+
+@pytest.mark.parametrize(
+    "take", ["lpop wait", "rpoplpush wait held", "zpopmin due", "zrem due 9", "lrem wait 1 9", "ltrim wait 1 -1"]
+)
+def test_a_script_that_takes_a_job_may_write(client: Any, take: str) -> None:
+    assert client.eval(SCRIPT, 1, uuid4().hex, RESULT, *take.split())
+
+
+@pytest.mark.parametrize("take", ["lpop empty", "zrem due missing"])
+def test_a_script_that_finds_no_job_may_not(client: Any, take: str) -> None:
+    with pytest.raises(redis.OutOfMemoryError):
+        client.eval(SCRIPT, 1, uuid4().hex, RESULT, *take.split())
+
+
+def test_a_block_may_end_a_job_but_not_add_to_a_capped_list(client: Any) -> None:
+    assert client.pipeline().set(uuid4().hex, RESULT).zrem("due", 10).execute() == [True, 1]
+    with pytest.raises(redis.OutOfMemoryError):
+        client.pipeline().lpush("log", RESULT).ltrim("log", 0, 99).execute()
+
+
+def test_a_connection_may_write_a_little_after_a_pop(client: Any) -> None:
+    assert client.blpop("wait", 1)
+    assert client.set(uuid4().hex, RESULT)
+    with pytest.raises(redis.OutOfMemoryError):
+        client.set(uuid4().hex, 5 * RESULT)
