@@ -12,8 +12,9 @@ from dramatiq.results import Missing, ResultBackend, ResultTimeout
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 
 import gimmal
+from gimmal.client.core.workers import become_worker
 from gimmal.contrib.outages import result_pauses
-from gimmal.contrib.prefetch import LEASE_S, TRANSIENT_ERRORS, Delivery, Prefetcher
+from gimmal.contrib.prefetch import FULL_ERRORS, LEASE_S, TRANSIENT_ERRORS, Delivery, Prefetcher
 from gimmal.errors import GimmalError, QueueNotFound
 
 _JOIN_POLL_S: Final = 0.1
@@ -60,11 +61,19 @@ class GimmalBroker(dramatiq.Broker):
                 cause.release()
             raise dramatiq.ConnectionFailed(str(error)) from error
         except GimmalError as error:
-            if cause is not None:
+            if cause is not None and isinstance(error, FULL_ERRORS):
+                cause.postpone(error)
+            elif cause is not None:
                 cause.reject(f"cannot enqueue the retry, callback or next step: {error!r}")
             raise
         self.emit_after("enqueue", message, delay)
         return message
+
+    def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Call a hook of all middleware. A thread that processes messages may use the reserve of a full node."""
+        if signal == "process_message":
+            become_worker()
+        super().emit_before(signal, *args, **kwargs)
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
         """Call a hook of all middleware."""
@@ -162,13 +171,15 @@ class GimmalResultBackend(ResultBackend):
         """Store a result for `ttl` milliseconds, retrying for 60 s while the cluster is unavailable.
 
         dramatiq would acknowledge a message even though its result could not be stored. To prevent that, the message is
-        requeued if the cause is an outage, and fails on any other error.
+        requeued if the cause is an outage or a full node, and fails on any other error.
         """
         try:
             super().store_result(message, result, ttl)
         except Exception as error:
             if isinstance(message, _Proxy) and isinstance(error, TRANSIENT_ERRORS):
                 message.delivery.release()
+            elif isinstance(message, _Proxy) and isinstance(error, FULL_ERRORS):
+                message.delivery.postpone(error)
             elif isinstance(message, dramatiq.MessageProxy):
                 message.stuff_exception(error)
                 message.fail()

@@ -10,12 +10,13 @@ from gimmal.client.queues.consumer_core import ConsumerOptions
 from gimmal.client.queues.feed import ACK, RELEASE
 from gimmal.client.queues.settle import Settlement
 from gimmal.client.sync.feed import LAST_FLUSH_S, ThreadFeed
-from gimmal.errors import ClientClosed, OperationTimeout, Unavailable
+from gimmal.errors import ClientClosed, OperationTimeout, OutOfDisk, OutOfMemory, Unavailable
 from gimmal.store.queues.commands import NACK
 
 LEASE_S: Final = 600.0
 """The default lease. It can be long, because nodes detect a failed worker by its connections."""
 TRANSIENT_ERRORS: Final = (Unavailable, OperationTimeout)
+FULL_ERRORS: Final = (OutOfMemory, OutOfDisk)
 _FLUSH_S: Final = 5.0
 
 
@@ -41,12 +42,25 @@ class Delivery:
         """Requeue the message."""
         self._settle(RELEASE)
 
-    def _settle(self, settlement: Settlement) -> None:
+    def postpone(self, error: Exception) -> None:
+        """Pause, and requeue the message for later, after one of the `FULL_ERRORS`."""
+        if (feed := self._take_feed()) is not None:
+            feed.end_handler(self.message, error)
+            feed.flush(_FLUSH_S)
+
+    def _take_feed(self) -> ThreadFeed | None:
         try:
-            feed = self._feeds.pop()
+            return self._feeds.pop()
         except IndexError:
+            return None
+
+    def _settle(self, settlement: Settlement) -> None:
+        if (feed := self._take_feed()) is None:
             return
-        feed.end(self.message, settlement)
+        if settlement is ACK:
+            feed.end_handler(self.message, None)
+        else:
+            feed.end(self.message, settlement)
         if settlement is not ACK or feed.core.feed.is_stopped:
             feed.flush(_FLUSH_S)
 

@@ -11,15 +11,24 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
-from taskiq import AckableMessage, AsyncBroker, AsyncResultBackend, BrokerMessage, TaskiqResult
+from taskiq import (
+    AckableMessage,
+    AsyncBroker,
+    AsyncResultBackend,
+    BrokerMessage,
+    TaskiqMessage,
+    TaskiqMiddleware,
+    TaskiqResult,
+)
 from taskiq.abc.serializer import TaskiqSerializer
 from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.serializers import JSONSerializer
 
 import gimmal
+from gimmal.client.core.workers import become_worker
 from gimmal.client.numbers import Duration
 from gimmal.contrib.outages import result_pauses
-from gimmal.contrib.prefetch import LEASE_S, TRANSIENT_ERRORS
+from gimmal.contrib.prefetch import FULL_ERRORS, LEASE_S, TRANSIENT_ERRORS
 from gimmal.errors import GimmalError
 
 _T = TypeVar("_T")
@@ -43,6 +52,7 @@ class GimmalBroker(AsyncBroker):
         self._prefetch = prefetch
         self._queue_settings: dict[str, Any] = {"lease": LEASE_S, **(queue_settings or {})}
         self._listening_clients: list[gimmal.AsyncClient] = []
+        self.add_middlewares(_WorkerRole())
 
     async def kick(self, message: BrokerMessage) -> None:
         """Add a message. Its labels `delay` (in seconds), `priority` (0 to 9) and `queue_name` are honoured."""
@@ -83,6 +93,14 @@ class GimmalBroker(AsyncBroker):
         await super().shutdown()
 
 
+class _WorkerRole(TaskiqMiddleware):
+    """Lets the asyncio task that runs a message use the reserve of a full node."""
+
+    def pre_execute(self, message: TaskiqMessage) -> TaskiqMessage:
+        become_worker()
+        return message
+
+
 class _Delivery:
     """A message whose handler waits for taskiq."""
 
@@ -91,12 +109,13 @@ class _Delivery:
         self._message = message
         self._loop = asyncio.get_running_loop()
         self._has_ended = asyncio.Event()
+        self._cause: Exception | None = None  # by it the consumer decides whether the failure counts
         self._failure: str | None = "taskiq dropped the message without acknowledging it: see the worker's log"
 
     async def wait(self) -> None:
         await self._has_ended.wait()
         if self._failure is not None:
-            raise RuntimeError(self._failure)  # the consumer requeues the message
+            raise RuntimeError(self._failure) from self._cause  # the consumer requeues the message
 
     def ackable(self) -> AckableMessage:
         async def ack() -> None:
@@ -115,8 +134,8 @@ class _Delivery:
         if result_error is None:
             self._failure = None  # the consumer acknowledges the message when the handler ends
             return
-        self._failure = f"cannot store the result: {result_error!r}"
-        if not isinstance(result_error, TRANSIENT_ERRORS):  # another run of the task would not help
+        self._failure, self._cause = f"cannot store the result: {result_error!r}", result_error
+        if not isinstance(result_error, TRANSIENT_ERRORS + FULL_ERRORS):  # another run of the task would not help
             await self._queue.nack(self._message, requeue=False, reason=self._failure)
             self._failure = None
 
@@ -153,7 +172,7 @@ class GimmalResultBackend(AsyncResultBackend[_T]):
         """Store a task's result, retrying for 60 s while the cluster is unavailable.
 
         If the result cannot be stored, `GimmalBroker` does not acknowledge the task. The task is requeued if the cause
-        is an outage, and becomes a dead letter on any other error.
+        is an outage or a full node, and becomes a dead letter on any other error.
         """
         _result_error.set(None)
         try:

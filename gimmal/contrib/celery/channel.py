@@ -7,6 +7,7 @@ import logging
 import os
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from itertools import count
 from json import JSONDecoder
@@ -19,6 +20,7 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils import json
 
 from gimmal import Queue
+from gimmal.client.core.workers import as_worker
 from gimmal.contrib.celery import deduplication
 from gimmal.contrib.celery.topology import Binding, Declaration, Topology
 from gimmal.contrib.prefetch import Delivery, Prefetcher
@@ -156,7 +158,9 @@ class Channel(virtual.Channel):
             expires = None if ttl_s is None else delay_s + ttl_s
             queue = self._topology.queue(name, declaration)
             add = queue.produce if self.confirm_publish else queue.submit
-            add(payload, delay=delay_s, expires=expires, priority=priority, dedup_id=dedup_id)
+            # Temporary queues carry remote control and events, without which no worker would start on a full node.
+            with nullcontext() if declaration.idle_ttl_s is None else as_worker():
+                add(payload, delay=delay_s, expires=expires, priority=priority, dedup_id=dedup_id)
             if not self.confirm_publish:
                 self._unconfirmed[name] = queue
         del properties[_DEDUP_ID]

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from gimmal import Client, Queue
+from gimmal.client.core.workers import as_worker
 from gimmal.errors import ClientClosed, GimmalError, PermissionDenied, QueueNotFound
 
 logger = logging.getLogger(__name__)
@@ -70,6 +71,7 @@ class Topology:
         fields = self.declared.get(name) or self._db.get(self._queue_prefix + name)
         return None if fields is None else Declaration(*fields)
 
+    @as_worker()  # a worker declares and binds its queues when it starts, also on a full node
     def declare(self, name: str, declaration: Declaration) -> None:
         """Create a queue, and `keep` it if it is temporary."""
         self.queue(name, declaration).create_group("default")
@@ -135,6 +137,7 @@ class Topology:
                     routes[binding] = declaration
         return routes
 
+    @as_worker()
     def _store(self, name: str, declaration: Declaration) -> None:
         self._db.set(self._queue_prefix + name, list(declaration), ttl=declaration.idle_ttl_s)
 
@@ -147,6 +150,7 @@ class Topology:
         found = self._db.get_many(set(keys.values()))
         return {binding: Declaration(*found[key]) for binding, key in keys.items() if key in found}
 
+    @as_worker()
     def _update(self, exchange: str, change: Callable[[set[Binding]], set[Binding]]) -> None:
         """Change the bindings, and remove those without a declaration.
 

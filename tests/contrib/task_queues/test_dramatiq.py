@@ -91,7 +91,12 @@ def process_one(broker: GimmalBroker) -> None:
 
 @pytest.mark.parametrize(
     ("errors", "state"),
-    [([gimmal.NoRoute] * 2, "completed"), ([gimmal.NoRoute] * 3, "pending"), ([gimmal.TooLarge], "dead_letter")],
+    [
+        ([gimmal.NoRoute] * 2, "completed"),
+        ([gimmal.NoRoute] * 3, "pending"),
+        ([gimmal.OutOfMemory], "pending"),
+        ([gimmal.TooLarge], "dead_letter"),
+    ],
 )
 def test_a_message_is_acknowledged_only_with_its_result(
     url: str, db: gimmal.Client, name: str, errors: list[type[Exception]], state: str

@@ -76,6 +76,7 @@ def test_progress_is_no_result(url: str, name: str) -> None:
     [
         ([gimmal.NoRoute] * 2, 1, "completed"),
         ([gimmal.NoRoute] * 3, 2, "completed"),
+        ([gimmal.OutOfMemory], 2, "completed"),
         ([gimmal.TooLarge], 1, "dead_letter"),
     ],
 )
