@@ -34,6 +34,9 @@ def threads(db: gimmal.Client, untyped: gimmal.Queue, flag: bool) -> None:
     assert_type(db.queue("mixed", type=Email | int), gimmal.Queue[Email | int])
     assert_type(emails.consume(), gimmal.Message[Email] | None)
     assert_type(emails.peek()[0].payload, Email)
+    emails.start_consumer(send, name="c", time_limit=60)
+    emails.start_consumer(send_message, pass_message=True)
+    emails.start_consumer(count)  # refused
     emails.start_consumer("c", send)
     emails.start_consumer("c", send_message, pass_message=True)
     emails.start_consumer("c", print, pass_message=flag)

@@ -5,6 +5,7 @@ leases, and retries while the cluster is unavailable.
 """
 
 import asyncio
+import math
 import weakref
 from collections.abc import AsyncGenerator
 from contextlib import suppress
@@ -76,7 +77,10 @@ class GimmalBroker(AsyncBroker):
             prefetched.put_nowait(delivery)
             await delivery.wait()
 
-        consumer = await queue.start_consumer(None, handle, concurrency=self._prefetch, prefetch=0, pass_message=True)
+        # The handler only waits for taskiq, so a warning with its stack would say nothing.
+        consumer = await queue.start_consumer(
+            handle, time_limit=math.inf, concurrency=self._prefetch, prefetch=0, pass_message=True
+        )
         try:
             while True:
                 yield (await prefetched.get()).ackable()

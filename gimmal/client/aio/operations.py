@@ -14,6 +14,7 @@ from gimmal.client.aio.transaction import AsyncTransaction, run_transaction
 from gimmal.client.arguments import (
     DEFAULT_GROUP,
     QueueSettings,
+    accepts_name_at,
     check_declaration,
     parse_queue_name,
     settings_of,
@@ -125,13 +126,17 @@ class AsyncOperations(AsyncCollections):
         """
         return await self._run_flow(admin.queues(self._queue_cache), timeout)
 
+    @overload
     async def consume(
-        self,
-        queues: Iterable[Any],
-        consumer_id: Key | None = None,
-        timeout: Duration = 5.0,
-        *,
-        group: Key = DEFAULT_GROUP,
+        self, queues: Iterable[Any], timeout: Duration = 5.0, *, name: Key | None = None, group: Key = DEFAULT_GROUP
+    ) -> Message | None: ...
+    @overload
+    async def consume(
+        self, queues: Iterable[Any], consumer_id: Key | None, timeout: Duration = 5.0, *, group: Key = DEFAULT_GROUP
+    ) -> Message | None: ...
+    @accepts_name_at(2)
+    async def consume(
+        self, queues: Iterable[Any], timeout: Duration = 5.0, *, name: Key | None = None, group: Key = DEFAULT_GROUP
     ) -> Message | None:
         """Return the next message from any of several queues, given as objects or names. It works like `Queue.consume`.
 
@@ -144,7 +149,7 @@ class AsyncOperations(AsyncCollections):
         Example:
             ```python
             await db.queue("newsletters").produce("December")
-            message = await db.consume(["invoices", "newsletters"], "worker-1")
+            message = await db.consume(["invoices", "newsletters"])
             assert message.queue == "newsletters"
             await db.queue(message.queue).ack(message)
             ```
@@ -152,7 +157,7 @@ class AsyncOperations(AsyncCollections):
         if isinstance(queues, str | bytes | AsyncQueue):
             raise TypeError(f"expected several queues, not {queues!r}: use its own `consume` for a single queue")
         sources = [(self._shards_of(queue), self._values.typed(type_of(queue))) for queue in queues]
-        flow = consume_any(sources, consumer_id=consumer_id, group=group, timeout=timeout)
+        flow = consume_any(sources, consumer_id=name, group=group, timeout=timeout)
         messages = await self._run_flow(flow, None, extra_s=wait_seconds(timeout))
         self._queue_cache.deliveries.work_on(messages)
         return messages[0] if messages else None

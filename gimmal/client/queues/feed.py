@@ -135,7 +135,7 @@ class Feed:
             self._return_ahead()
 
     def _credit(self) -> int:
-        if self._poison:
+        if self._poison or not self._slots:
             return 0
         most = min(self._prefetch, self._earned)
         return most if most * self._interval_s <= AHEAD_S else int(AHEAD_S / self._interval_s)

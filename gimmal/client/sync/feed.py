@@ -50,7 +50,7 @@ class ThreadFeed:
         self._may_request = threading.Condition(self._lock)
         self._may_settle = threading.Condition(self._lock)
         self._has_settled = threading.Condition(self._lock)
-        self._has_stopped = threading.Condition(self._lock)
+        self.has_stopped = threading.Condition(self._lock)
         self._was_ready = False
         self._settles_at = -math.inf  # until when the thread that settles waits; minus infinity if it does not
         self._is_over = threading.Event()
@@ -100,7 +100,7 @@ class ThreadFeed:
         settlement, pause_s = self.core.end_handler(message, error, time.monotonic())
         if pause_s:
             with self._lock:
-                self._has_stopped.wait_for(lambda: self._feed.is_stopped, pause_s)
+                self.has_stopped.wait_for(lambda: self._feed.is_stopped, pause_s)
         self.end(message, settlement)
 
     def set_slots(self, slots: int) -> None:
@@ -123,7 +123,7 @@ class ThreadFeed:
         """Request no more messages, and return those that were not taken. The others can still be ended."""
         with self._lock:
             self._feed.stop()
-            self._has_stopped.notify_all()
+            self.has_stopped.notify_all()
             self._may_take.notify_all()
             self._may_request.notify()
             self._wake()

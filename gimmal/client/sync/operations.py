@@ -8,6 +8,7 @@ from typing import Any, Unpack, overload
 from gimmal.client.arguments import (
     DEFAULT_GROUP,
     QueueSettings,
+    accepts_name_at,
     check_declaration,
     parse_queue_name,
     settings_of,
@@ -126,13 +127,17 @@ class Operations(Collections):
         """
         return self._run_flow(admin.queues(self._queue_cache), timeout)
 
+    @overload
     def consume(
-        self,
-        queues: Iterable[Any],
-        consumer_id: Key | None = None,
-        timeout: Duration = 5.0,
-        *,
-        group: Key = DEFAULT_GROUP,
+        self, queues: Iterable[Any], timeout: Duration = 5.0, *, name: Key | None = None, group: Key = DEFAULT_GROUP
+    ) -> Message | None: ...
+    @overload
+    def consume(
+        self, queues: Iterable[Any], consumer_id: Key | None, timeout: Duration = 5.0, *, group: Key = DEFAULT_GROUP
+    ) -> Message | None: ...
+    @accepts_name_at(2)
+    def consume(
+        self, queues: Iterable[Any], timeout: Duration = 5.0, *, name: Key | None = None, group: Key = DEFAULT_GROUP
     ) -> Message | None:
         """Return the next message from any of several queues, given as objects or names. It works like `Queue.consume`.
 
@@ -145,7 +150,7 @@ class Operations(Collections):
         Example:
             ```python
             db.queue("newsletters").produce("December")
-            message = db.consume(["invoices", "newsletters"], "worker-1")
+            message = db.consume(["invoices", "newsletters"])
             assert message.queue == "newsletters"
             db.queue(message.queue).ack(message)
             ```
@@ -153,7 +158,7 @@ class Operations(Collections):
         if isinstance(queues, str | bytes | Queue):
             raise TypeError(f"expected several queues, not {queues!r}: use its own `consume` for a single queue")
         sources = [(self._shards_of(queue), self._values.typed(type_of(queue))) for queue in queues]
-        flow = consume_any(sources, consumer_id=consumer_id, group=group, timeout=timeout)
+        flow = consume_any(sources, consumer_id=name, group=group, timeout=timeout)
         messages = self._run_flow(flow, None, extra_s=wait_seconds(timeout))
         self._queue_cache.deliveries.work_on(messages)
         return messages[0] if messages else None

@@ -7,6 +7,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Receipt
 from gimmal.client.flows import Flow
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_of
+from gimmal.client.queues.settle import revoked
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
 from gimmal.client.transactions.commit import PlacedStep, TooManySteps, check_size, commit, not_applied
 from gimmal.errors import (
@@ -109,6 +110,8 @@ class Draft:
         acks = [shards.part(one.shard, (ACK, *_ack_arguments(one))) for one, shards in self._acks.items()]
         for attempts_left in reversed(range(ATTEMPTS_MAX)):
             infos = yield from self._declare()
+            for error in revoked(ACK, self._acks).values():
+                raise error
             try:
                 yield from commit([*self.key_steps, *self._placed_messages(infos), *acks], new_id)
                 break

@@ -34,6 +34,7 @@ WRONG: dict[str, tuple[Any, ...]] = {
     "ttl": (*NO_DURATIONS, 0, -0.0, math.inf),
     "timeout": NO_DURATIONS,
     "lease": (*NO_DURATIONS, 0, math.inf),
+    "time_limit": (*NO_DURATIONS, 0),
     "wait": (*NO_SECONDS, math.inf),
     "delay": (*NO_DURATIONS, math.inf),
     "expires": (*NO_DURATIONS, 0, math.inf),
@@ -77,7 +78,7 @@ MEMBERS = {
 """The first arguments of the calls that take any number of members."""
 
 NEEDED: dict[str, Any] = {
-    **dict.fromkeys(("key", "name", "channel", "prefix", "consumer_id", "source", "destination"), "k"),
+    **dict.fromkeys(("key", "name", "channel", "prefix", "source", "destination"), "k"),
     **dict.fromkeys(("value", "payload", "item", "pivot", "index", "count"), 1),
     "where": "AFTER",
     "message": "0-1",
