@@ -17,6 +17,7 @@ from unittest import mock
 import pytest
 
 from gimmal import Client, InvalidArgument
+from gimmal.errors import OutOfMemory
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S, wait_until, watches_waiting
 
@@ -363,4 +364,9 @@ def test_a_full_node_does_not_fail_the_call(directories: Path, caplog: pytest.Lo
     with LocalCluster(nodes=1, max_memory="1MB") as cluster, cluster.connect() as db:
         price = db.cached(lease=600)(named("price", bytes))
         assert [len(price(2_000_000)) for _ in range(2)] == [2_000_000] * 2
+        for size_bytes in (100_000, 5_000, 100, 1):  # until not even a placeholder fits
+            with pytest.raises(OutOfMemory):  # noqa: PT012
+                for number in range(100):
+                    db.set(f"{size_bytes}:{number}", bytes(size_bytes))
+        assert price(3) == bytes(3)
     assert "OutOfMemory" in caplog.text
