@@ -40,6 +40,7 @@ _FROM_STATUS: Final = {
     "misses": ("misses_total", "Keys that get and get_many have not found."),
     "expired": ("expired_keys_total", "Keys deleted at their expiry time."),
     "evicted": ("evicted_keys_total", "Keys deleted at a memory limit."),
+    "evicted_marked": ("evicted_marked_keys_total", "The evicted keys that were marked as cache."),
     "entries": ("entries", "Keys in all replicas on the node."),
     "max_entries": ("entries_limit", "The setting max_entries."),
     "memory_bytes": ("memory_bytes", "Memory of the data in all replicas on the node."),

@@ -31,6 +31,7 @@ from gimmal.client.arguments import name_text
 from gimmal.client.collections.writes import batches
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
+from gimmal.client.core.workers import as_worker
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow
 from gimmal.client.sync.client import Client
@@ -135,7 +136,8 @@ def restore_backup(
                 _wait_until_freed(client, limited, timeout)
             ahead_ms = backup.offset_ms - core.table.calendar.offset_ms
             loading = with_moved_times(load_states(backup, deliveries, progress, with_cache=with_cache), ahead_ms)
-            loaded = client._run_flow(loading, timeout, extra_s=math.inf)
+            with as_worker():  # otherwise the items of lists would be refused early, like new messages
+                loaded = client._run_flow(loading, timeout, extra_s=math.inf)
             check_evictions(before, _statuses(client, limited, timeout))
         except GimmalError as error:
             raise RestoreIncomplete(
@@ -285,8 +287,12 @@ def check_room(needs: Mapping[str, Footprint], statuses: Statuses) -> None:
 
 
 def check_evictions(before: Statuses, after: Statuses) -> None:
-    """Raise `OutOfMemory` if nodes have evicted keys in between, because of other clients for example."""
-    evicted = sum(max(0, status["evicted"] - before[name]["evicted"]) for name, status in after.items())
+    """Raise `OutOfMemory` if nodes have evicted unmarked keys in between, because of other clients for example."""
+
+    def unmarked(status: Mapping[str, int]) -> int:
+        return status["evicted"] - status.get("evicted_marked", 0)  # nodes of 0.2.0 have no marks
+
+    evicted = sum(max(0, unmarked(status) - unmarked(before[name])) for name, status in after.items())
     if evicted:
         raise OutOfMemory(f"the nodes have evicted {evicted:,} keys meanwhile, because they have reached their limits")
 

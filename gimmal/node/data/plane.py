@@ -531,6 +531,7 @@ class DataPlane:
             "expired": self.counters[commands.COMMANDS[kv.EXPIRE].name],
             "evicted": self.counters[commands.COMMANDS[kv.EVICT].name]
             + self.counters[commands.COMMANDS[EVICT_CACHE].name],
+            "evicted_marked": self.counters[commands.COMMANDS[EVICT_CACHE].name],
             **replica_manager.status(),
             "stalled_partitions": named_partitions(replica_manager.stalled()),
             "unleased_partitions": named_partitions(self.serving.leadership.without_contact()),

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -171,3 +172,19 @@ def test_many_keys_are_backed_up_under_load(tmp_path: Path, full: bool, report: 
     report(
         f"\n{count:,} keys: {before:,.0f} writes a second before the backup, {during:,.0f} during, {after:,.0f} after"
     )
+
+
+def test_the_backup_of_a_full_node_is_restored_within_the_same_limit(tmp_path: Path) -> None:
+    with LocalCluster(nodes=1, partitions=2, max_memory=1_000_000) as cluster, cluster.connect(timeout=30) as db:
+        for _ in range(3):  # a restore pushes most items of a long list, and this one is in the last partition
+            db.rpush("{a}jobs", *range(500))
+        with suppress(OutOfMemory):
+            for number in range(100):
+                db.set(f"kept:{{b}}{number}", bytes(20_000))
+        db.delete("kept:{b}0")
+        for number in range(50):
+            db.set(f"page:{number}", bytes(1_000), cache=True)
+        kept = db.count("kept:")
+        back_up(db, tmp_path / "file", 30.0)
+        restore_backup(db, tmp_path / "file", 30.0, replace=True)
+        assert (db.count("kept:"), db.llen("{a}jobs")) == (kept, 1_500)

@@ -24,6 +24,7 @@ from gimmal.client.admin.restore import (
     needs_by_node,
     prepare,
 )
+from gimmal.client.admin.restored_times import moved
 from gimmal.client.arguments import QueueName
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
@@ -32,12 +33,14 @@ from gimmal.client.flows import Flow
 from gimmal.errors import CommandError, DataLost, OutOfDisk, OutOfMemory
 from gimmal.node.data import scans
 from gimmal.store import keys as kv
-from gimmal.store.cache import CACHE_VARIANTS, IS_CACHE
+from gimmal.store.cache import CACHE_VARIANTS, IS_CACHE, as_cache
 from gimmal.store.footprint import Footprint
 from gimmal.store.lists import PUSH
+from gimmal.store.members import LOAD_COLLECTION
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_QUEUE
 from gimmal.store.snapshot import HEAD, RECORD
+from gimmal.types import Command
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.commands import size_of
 from gimmal.wire.messages import Refusal
@@ -304,6 +307,11 @@ def test_keys_that_have_expired_since_the_backup_are_reported(source: FakeClient
     assert load(other, data) == Loaded(300, 50, skipped_keys=1)
 
 
+@pytest.mark.parametrize("command", [(kv.LOAD, (b"key", bytes(9), 5)), (LOAD_COLLECTION, b"key", 2, (b"m", b""), 5, 1)])
+def test_the_times_of_cache_move_like_those_of_kept_keys(command: Command) -> None:
+    assert moved(as_cache(command), 100) == as_cache(moved(command, 100)) != as_cache(command)
+
+
 # -- checks before a restore --------------------------------------------------------------------------------------
 
 
@@ -364,8 +372,9 @@ def test_a_restore_loads_nothing_until_the_deleted_data_is_freed(
     assert steps == ["full", "prepare", "delete_all", "full", "full", "free", "load_states", "free"]
 
 
-def test_evictions_during_a_restore_are_an_error() -> None:
+def test_evictions_during_a_restore_are_an_error_unless_the_keys_were_marked() -> None:
     check_evictions({"n1": {"evicted": 5}}, {"n1": {"evicted": 5}})
+    check_evictions({"n1": {"evicted": 5, "evicted_marked": 1}}, {"n1": {"evicted": 7, "evicted_marked": 3}})
     with pytest.raises(OutOfMemory, match="evicted 2 keys"):
         check_evictions({"n1": {"evicted": 5}}, {"n1": {"evicted": 7}})
 
