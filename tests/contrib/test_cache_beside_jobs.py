@@ -5,6 +5,7 @@ from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
 
 import gimmal
 from gimmal.contrib.django import GimmalCache
+from gimmal.hashing import PARTITIONS_DEFAULT
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S, wait_until
 
@@ -58,9 +59,10 @@ def work_off(db: gimmal.Client, job_count: int) -> None:
     wait_until(is_drained, "all jobs are complete", 4 * PATIENCE_S)
 
 
-def test_a_full_store_loses_nothing_but_cache_and_completes_all_jobs() -> None:
+def test_a_full_store_loses_nothing_but_cache_and_completes_all_jobs(full: bool) -> None:
+    partitions = PARTITIONS_DEFAULT if full else 16  # the first write to each partition takes time
     with (
-        LocalCluster(nodes=3, max_memory=MAX_MEMORY_BYTES, network_faults=False) as cluster,
+        LocalCluster(nodes=3, partitions=partitions, max_memory=MAX_MEMORY_BYTES, network_faults=False) as cluster,
         gimmal.shared(url := f"gimmal://{cluster.seeds}/?timeout={PATIENCE_S}") as db,
     ):
         cache = GimmalCache(url, {"TIMEOUT": DAY_S})
