@@ -7,6 +7,9 @@ A consumer has one consume request and one batch of settlements under way at a t
 next batch. A request asks for the free slots plus a *credit*: the messages that the handlers will start within
 `AHEAD_S`, at their measured rate. So fast handlers share each round of replication, and slow ones get no credit.
 
+With one slot and one shard, messages start in the order of the queue. Later ones must not overtake those that the feed
+returns. So it also returns what the open request brings, and requests nothing until all of them are back in the queue.
+
 A *poison message* is a message that has lost so many consumers that it may end this process too; the leader marks it.
 While the feed holds one, it holds no message without a slot. It starts one only when all earlier settlements are
 answered. So only the messages in other slots can be lost with it. Why: `docs/explanation/decisions/`, 0025. Times are
@@ -51,11 +54,13 @@ class Feed:
 
     def __init__(self, slots: int, prefetch: int) -> None:
         self.is_stopped = False
+        self.has_one_shard = True
         self.sending: Settlements = {}
         self.is_retrying = False  # `sending` has settlements that have failed before
         self._slots = slots
         self._prefetch = prefetch
         self._request: Wanted | None = None
+        self._has_returned = False  # messages, since the last request started
         self._has_backlog = False  # the last request got all that it asked for
         self._ahead: deque[tuple[Message, float]] = deque()  # with the time of their return; empty if a slot is free
         self._ready: deque[Message] = deque()
@@ -112,7 +117,7 @@ class Feed:
             return None
         held = ahead + len(self._ready) + len(self._running) + self._unanswered
         room = 2 * (self._slots + self._prefetch) - held
-        if room <= 0:
+        if room <= 0 or (self._may_overtake() and self._is_returning()):
             return None
         free = min(free, room)
         return Wanted(free, max(0, min(credit - ahead, room - free)))
@@ -121,7 +126,7 @@ class Feed:
         """Return what to request now. Unless that is None, call `end_request` afterwards."""
         wanted = self.wanted()
         if wanted is not None:
-            self._request = wanted
+            self._request, self._has_returned = wanted, False
         return wanted
 
     def end_request(self, messages: list[Message], now: float) -> None:
@@ -129,10 +134,20 @@ class Feed:
         assert self._request is not None, "a request is under way"
         self._has_backlog, self._request = len(messages) == sum(self._request), None
         self._ahead += [(message, now + HOLD_S) for message in messages]
+        if self._may_overtake():
+            self._return_ahead()
+            return
         self._poison.update({receipt_in(one): now + POISON_HOLD_S for one in messages if one._is_poison})
         self._fill_slots(now)
         if self._poison or self.is_stopped:
             self._return_ahead()
+
+    def _may_overtake(self) -> bool:
+        """Return whether a request may break the order. With more slots or shards, there is none to keep."""
+        return self._has_returned and self._slots == 1 and self.has_one_shard
+
+    def _is_returning(self) -> bool:
+        return UNSTARTED in self._ended or UNSTARTED in self.sending or UNSTARTED in self._failed
 
     def _credit(self) -> int:
         if self._poison or not self._slots:
@@ -187,7 +202,7 @@ class Feed:
         """Return the messages without a slot to their queue. The credit was too high, and starts at 0 again."""
         while self._ahead:
             self._add_ended(receipt_in(self._ahead.popleft()[0]), UNSTARTED)
-            self._earned = 0
+            self._earned, self._has_returned = 0, True
 
     def _add_ended(self, receipt: Receipt, settlement: Settlement) -> None:
         if self._poison:

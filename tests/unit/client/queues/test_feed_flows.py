@@ -6,7 +6,7 @@ import pytest
 
 from gimmal.client.deliveries import Message
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
-from gimmal.client.queues.feed import ACK, receipt_in
+from gimmal.client.queues.feed import ACK, HOLD_S, receipt_in
 from gimmal.client.queues.settle import Settlement, settle_one
 from gimmal.store.queues import commands as wire
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld, RunningFlow, cut_off
@@ -69,6 +69,21 @@ def test_a_backlog_takes_few_requests_and_acks(shards: int, most: int) -> None:
     assert (sorted(driver.seen), queue.counts()) == (list(range(2_000)), (0, 0, 2_000, 0))
     assert len(queue.client.sent_operations(wire.CONSUME)) <= most
     assert len(queue.client.sent_operations(wire.ACK)) <= most
+
+
+def test_one_worker_keeps_the_order_when_it_returns_messages() -> None:
+    queue = queue_with(200)
+    driver = Driver(queue)
+
+    def handle(message: Message) -> Settlement:
+        if message.payload % 20 == 19:
+            queue.client.world.run(2 * HOLD_S)
+        return ACK
+
+    driver.handler = handle
+    driver.handle(200)
+    assert queue.client.sent_operations(wire.RELEASE_UNSTARTED)
+    assert driver.seen == list(range(200))
 
 
 def test_an_ack_leaves_behind_the_next_request() -> None:

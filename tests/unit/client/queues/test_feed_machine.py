@@ -100,6 +100,49 @@ def test_messages_behind_a_long_handler_are_returned_and_the_credit_starts_again
     assert stage.feed.wanted() == Wanted(1, 0)
 
 
+@pytest.mark.parametrize(("slots", "has_one_shard", "waits"), [(1, True, True), (1, False, False), (2, True, False)])
+def test_only_a_feed_with_an_order_waits_until_returned_messages_are_back(
+    *, slots: int, has_one_shard: bool, waits: bool
+) -> None:
+    stage = Stage(slots)
+    feed = stage.feed
+    feed.has_one_shard = has_one_shard
+    stage.warm_up()
+    stage.request("mmmm")
+    stage.handle(2 * HOLD_S)
+    assert (feed.start_request() is None) is waits
+    batch = feed.start_settling(stage.now)
+    assert feed.wanted() is None
+    feed.end_settling(batch, stage.now, stage.now)
+    assert feed.wanted() is None, "the return has failed"
+    assert UNSTARTED in stage.settle()
+    assert (feed.wanted() is not None) is waits
+
+
+def test_an_open_request_does_not_overtake_returned_messages() -> None:
+    stage = Stage()
+    feed = stage.feed
+    stage.warm_up()
+    stage.request()
+    stage.handle(1e-5, 200)
+    assert feed.start_request() is not None
+    stage.handle(2 * HOLD_S)
+    assert UNSTARTED in stage.settle()
+    feed.end_request(stage.messages("mm"), stage.now)
+    assert (feed.take(stage.now), stage.settle()) == (None, {UNSTARTED: 2})
+    stage.request()
+    assert feed.take(stage.now) is not None
+
+
+def test_a_feed_without_slots_prefetches_nothing() -> None:
+    stage = Stage()
+    stage.warm_up()
+    stage.request()
+    stage.handle(1e-5)
+    stage.feed.set_slots(0, stage.now)
+    assert stage.feed.wanted() is None
+
+
 def test_overdue_messages_do_not_start_after_a_pause_of_the_process() -> None:
     stage = Stage()
     stage.warm_up()
