@@ -86,7 +86,7 @@ class Operations(Collections):
 
         Pass a `type`, such as a dataclass, to produce and consume objects of that type. This needs `gimmal[pydantic]`.
         The cluster stores plain values and does not know the type, so a payload that does not fit is noticed when it is
-        consumed, and becomes a dead letter.
+        consumed. It is delivered again, so that a worker with newer code can take it.
 
         `rate` (deliveries per second) and `max_in_flight` (messages being handled at once) limit all consumers of a
         group together. These two settings, `idle_ttl`, and a name with a `{tag}` all need `shards=1`. A queue with a

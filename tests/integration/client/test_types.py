@@ -112,11 +112,12 @@ def test_a_worker_continues_behind_a_payload_that_does_not_fit(db: Client, key: 
             look()
         assert (list(raised.value.done), list(raised.value.failed)) == ([right], [wrong])
     assert [message.payload for message in emails.read(after=wrong)] == [ADA]
-    emails.start_consumer("worker", handled.put)
+    consumer = emails.start_consumer(handled.put)
     assert handled.get(timeout=PATIENCE_S) == ADA
-    (letter,) = emails.dead_letters()
-    assert (letter.payload, letter.attempts, letter.reason) == (WRONG, 1, "rejected")
-    assert NO_ADDRESS in letter.error
+    assert consumer.stop(PATIENCE_S)
+    message = db.queue(key).consume(PATIENCE_S)
+    assert message is not None
+    assert (message.payload, message.retry_count) == (WRONG, 0)
 
 
 def test_a_subscription_has_a_gap_for_a_message_that_does_not_fit(db: Client, key: str) -> None:
@@ -131,7 +132,7 @@ def test_the_client_for_asyncio_has_types_too(gimmal_cluster: LocalCluster, key:
             emails, handled = db.queue(key, type=Email), asyncio.Queue[Email]()
             await db.queue(key).produce_many([WRONG, ADA])
             await emails.start_consumer("worker", handled.put)
-            assert (await handled.get(), len(await emails.dead_letters())) == (ADA, 1)
+            assert (await handled.get(), len(await emails.dead_letters())) == (ADA, 0)
             await db.subscribe(key, handled.put, type=Email)
             await db.publish_many(key, [WRONG, ADA])
             await db.set(key, await handled.get())

@@ -1,4 +1,4 @@
-"""A payload that does not fit its type becomes a dead letter at once, and the consume continues."""
+"""A payload that does not fit its type waits for another consumer, and the consume continues."""
 
 import pytest
 
@@ -14,14 +14,45 @@ def test_a_consume_returns_the_messages_behind_them(shards: int, most: int) -> N
     world = QueueWorld()
     queue = world.client().queue("numbers", shards=shards)
     queue.client.values = NUMBERS
-    wrong = [[*range(place), "x"] for place in range(40)]  # each has another error, and so a command of its own
+    wrong = ["x"] * 40
     queue.now(queue.produce_many([*wrong, [7]]))
     found = []
     for _ in range(2):
         running = queue.consume(most=most)
         world.run(3.0)
         found += payloads(running.result())
-    assert (found, queue.counts()) == ([[7]], (0, 1, 0, 40))
+    assert (found, queue.counts()) == ([[7]], (40, 1, 0, 0))
+
+
+def test_an_old_consumer_leaves_all_retries_and_the_order_of_a_group_key_to_a_new_one() -> None:
+    world = QueueWorld()
+    old, new = (world.client().queue("numbers", max_retries=1, backoff=0) for _ in range(2))
+    old.client.values = NUMBERS
+    new.now(new.produce_many(["x", [7]], group_key="same"))
+    running = old.consume(timeout=10.0)
+    world.run(30.0)
+    (message,) = new.now(new.consume())
+    assert (running.result(), message.payload, message.retry_count) == ([], "x", 0)
+    assert message.attempts < 10
+
+
+def test_a_payload_that_fits_no_consumer_becomes_a_dead_letter_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gimmal.client.queues.consume._MISMATCH_PAUSE_MAX_MS", 10)
+    world = QueueWorld()
+    queue = world.client().queue("numbers", max_retries=2, backoff=0)
+    queue.client.values = NUMBERS
+    queue.now(queue.produce("x"))
+    queue.consume(timeout=5.0)
+    world.run(5.0)
+    assert queue.counts() == (0, 0, 0, 1)
+
+
+def test_a_consume_returns_although_such_messages_keep_coming(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gimmal.client.queues.consume._SKIPS_FOR_S", 0.0)
+    queue = QueueWorld().client().queue("numbers")
+    queue.client.values = NUMBERS
+    queue.now(queue.produce_many(["x", "x", [7]]))
+    assert queue.now(queue.consume()) == []
 
 
 def test_a_consume_goes_on_waiting() -> None:
@@ -31,7 +62,7 @@ def test_a_consume_goes_on_waiting() -> None:
     running = queue.consume(timeout=30.0)
     for payload in ("x", [7]):
         assert not running.is_done
-        queue.now(queue.produce(payload, group_key="same"))
+        queue.now(queue.produce(payload))
     assert payloads(running.result()) == [[7]]
 
 
@@ -50,6 +81,6 @@ def test_a_consume_of_several_queues_delivers_the_other_message_once(*, is_waiti
     typed.produce("x")
     other.now(other.produce("y"))
     running = running or typed.begin(flow)
-    world.run(0.5)
+    world.run(2.0)
     (message,) = running.result()
-    assert (message.payload, typed.counts(), other.counts()) == ("y", (0, 0, 1, 1), (0, 1, 1, 0))
+    assert (message.payload, typed.counts(), other.counts()) == ("y", (1, 0, 1, 0), (0, 1, 1, 0))
