@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 
 from gimmal import AsyncConsumer, Client, Consumer, InvalidArgument, Message, OutOfMemory, Reject, Retry, StaleLease
+from gimmal.client.queues.feed import receipt_in
+from gimmal.client.queues.settle import revoke
 from gimmal.testing import LocalCluster
 
 PATIENCE_S = 60.0
@@ -86,6 +88,15 @@ def test_a_late_ack_by_id_does_not_settle_the_next_delivery(db: Client, gimmal_p
     hang.may_end.set()
     seen.get(timeout=PATIENCE_S)
     assert jobs.stats()["completed"] == 0
+
+
+def test_a_delivery_can_still_be_nacked_after_its_limit(db: Client, gimmal_prefix: str) -> None:
+    jobs = db.queue(gimmal_prefix, max_retries=1)
+    jobs.produce("hangs")
+    (message,) = jobs.consume_many(1)
+    revoke(receipt_in(message))
+    jobs.nack(message)
+    assert len(jobs.dead_letters()) == 1
 
 
 def test_without_a_limit_there_is_one_warning(db: Client, gimmal_prefix: str, caplog: pytest.LogCaptureFixture) -> None:
