@@ -28,7 +28,7 @@ from gimmal.node.config import SETTINGS
 from gimmal.store.cache import CACHE_VARIANTS
 from gimmal.store.transactions.stamps import STAMPED
 from gimmal.wire import commands, limits, schema
-from gimmal.wire.queue_settings import TABLE, Settings
+from gimmal.wire.queue_settings import DEFAULTS, TABLE
 
 PAGES = Path(__file__).resolve().parent.parent / "docs" / "reference"
 
@@ -203,7 +203,7 @@ def node_settings() -> str:
 def queue_settings() -> str:
     """Return the table of the arguments of `Client.queue`."""
     rows = []
-    for row, default in zip(TABLE, Settings(), strict=True):
+    for row, default in zip(TABLE, DEFAULTS, strict=True):
         if row.is_argument:
             meaning = f"{row.help} Needs `shards=1`." if row.needs_one_shard else row.help
             unit = "flag" if row.is_flag else row.unit.name.lower().replace("_", " ")

@@ -143,3 +143,33 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} connections, over 90 % of its limit."
           description: "Share clients between threads, or raise connections_max."
+
+      # A shard moves between nodes, so both rules leave out the instance. The earlier value is the highest of five
+      # minutes, because no node reports a shard during its failover. A group without an earlier value is new.
+      - alert: GimmalNewDeadLetters
+        expr: |
+          sum by (job, queue, group) (
+            max by (job, queue, group, shard) (gimmal_queue_dead_letters > 0)
+            unless
+            max by (job, queue, group, shard) (gimmal_queue_dead_letters)
+              <= max by (job, queue, group, shard) (max_over_time(gimmal_queue_dead_letters[5m] offset 15m))
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} of queue {{ $labels.queue }} has new dead letters."
+          description: "Run gimmal queue dead-letters, remove the cause, and run gimmal queue redrive."
+
+      # Old messages are normal in a paused queue, and in the unused default group of a log.
+      - alert: GimmalOldMessages
+        expr: |
+          max by (job, queue, group) (gimmal_queue_oldest_age_seconds) > 900
+          unless on (job, queue) gimmal_queue_paused == 1
+          unless on (job, queue, group) (
+            sum by (job, queue, group) (gimmal_queue_completed_total{group="default"}) == 0
+            and on (job, queue) gimmal_queue_log_only == 1
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A message of queue {{ $labels.queue }} has waited {{ $value | humanizeDuration }} for group {{ $labels.group }}."
+          description: "Run gimmal queue peek, and check that the workers run and keep up."

@@ -6,6 +6,7 @@ from typing import Final
 
 from gimmal import Message, Queue
 from gimmal.client.arguments import DEFAULT_GROUP, reason_bytes
+from gimmal.client.queues.consume import consume_one_queue
 from gimmal.client.queues.consumer_core import ConsumerOptions
 from gimmal.client.queues.feed import ACK, RELEASE
 from gimmal.client.queues.settle import Settlement
@@ -77,6 +78,7 @@ class Prefetcher:
         consumers = queue._client.consumers
         options = ConsumerOptions(None, DEFAULT_GROUP, 1, lease_s, pass_message=True)
         self._queue = queue
+        self._lease_s = lease_s
         self._feed = ThreadFeed(queue._client, queue._shards, options, lambda: consumers.pop(closer, None), on_ready)
         self._feed.set_slots(0 if limit is None else limit or sys.maxsize)
         closer = _Closer(self._feed)
@@ -94,9 +96,22 @@ class Prefetcher:
 
     def poll(self) -> Delivery | None:
         """Ask the cluster for one message, without waiting for one."""
-        message = self._queue.consume(timeout=0.0)
-        if message is None:
+        queue = self._queue
+        # With the lease that the feed renews: another process may have given the queue a shorter one.
+        flow = consume_one_queue(
+            queue._shards,
+            queue._values,
+            consumer_id=None,
+            group=DEFAULT_GROUP,
+            max_messages=1,
+            timeout=0.0,
+            lease=self._lease_s,
+        )
+        messages = queue._client.run(flow, None)
+        if not messages:
             return None
+        queue._shards.deliveries.work_on(messages)
+        (message,) = messages
         self._feed.adopt(message)
         return Delivery(self._feed, message)
 

@@ -79,6 +79,7 @@ _OF_SHARDS: Final = (
     ("queue_schedules", "Schedules of the queue."),
     ("queue_next_firing_timestamp_seconds", "Unix time at which the next schedule fires."),
     ("queue_retained", "Messages that are kept for replay."),
+    ("queue_log_only", "1 if the queue has the setting log_only."),
 )
 """In the order of `_rules_of`."""
 
@@ -203,6 +204,7 @@ def _rules_of(shard: Shard) -> tuple[float | None, ...]:
         len(shard.schedules) or None,
         shard.next_firing_ms() / 1000 or None,
         shard.retained_count if settings.retention_ms else None,
+        settings.log_only or None,
     )
 
 

@@ -38,7 +38,8 @@ class Setting(NamedTuple):
     """How users see a field of `Settings`. `low` and `high` are stored values.
 
     With `is_limit`, 0 turns the setting off. `needs_one_shard`: each shard would apply it by itself. Without
-    `is_argument`, it is no argument of `Client.queue`. With `is_flag`, users give True or False.
+    `is_argument`, it is no argument of `Client.queue`. With `is_flag`, users give True or False. With
+    `shapes_data`, it decides where messages are or which ones are kept, so code cannot replace the choice of others.
     """
 
     name: str
@@ -50,6 +51,7 @@ class Setting(NamedTuple):
     needs_one_shard: bool = False
     is_argument: bool = True
     is_flag: bool = False
+    shapes_data: bool = False
 
     def shown(self, stored: int) -> int | float | None:
         """Return a stored value as users give it; None for a limit that is off."""
@@ -60,12 +62,14 @@ class Setting(NamedTuple):
         return stored if self.unit is Unit.NUMBER else stored / self.unit.value
 
 
-def _limit(name: str, unit: Unit, high: int, text: str, *, needs_one_shard: bool = False) -> Setting:
-    return Setting(name, unit, 0, high, text, is_limit=True, needs_one_shard=needs_one_shard)
+def _limit(
+    name: str, unit: Unit, high: int, text: str, *, needs_one_shard: bool = False, shapes_data: bool = False
+) -> Setting:
+    return Setting(name, unit, 0, high, text, is_limit=True, needs_one_shard=needs_one_shard, shapes_data=shapes_data)
 
 
 class Settings(NamedTuple):
-    """The settings of a queue, which each of its shards stores."""
+    """The settings of a queue, which each of its shards stores. A new queue begins with `DEFAULTS`."""
 
     max_retries: Annotated[
         int,
@@ -108,6 +112,7 @@ class Settings(NamedTuple):
             1,
             limits.SHARDS_MAX,
             "Number of parts that spread the queue over nodes. It cannot be changed.",
+            shapes_data=True,
         ),
     ] = 1
     max_length: Annotated[
@@ -170,12 +175,17 @@ class Settings(NamedTuple):
             Unit.SECONDS,
             limits.TTL_MS_MAX,
             "How long messages are kept for replay, even after their acknowledgement.",
+            shapes_data=True,
         ),
     ] = 0
     retention_length: Annotated[
         int,
         _limit(
-            "retention_length", Unit.NUMBER, limits.INTEGER_MAX, "Maximum number of messages that are kept for replay."
+            "retention_length",
+            Unit.NUMBER,
+            limits.INTEGER_MAX,
+            "Maximum number of messages that are kept for replay.",
+            shapes_data=True,
         ),
     ] = 0
     log_only: Annotated[
@@ -187,6 +197,7 @@ class Settings(NamedTuple):
             1,
             "For a queue without workers: the default group keeps no messages until it is first used.",
             is_flag=True,
+            shapes_data=True,
         ),
     ] = 0
 
@@ -203,6 +214,11 @@ class Settings(NamedTuple):
     def is_limited(self) -> bool:
         """Whether a message that is ready may have to wait, although a consumer asks for it."""
         return bool(self.rate or self.max_in_flight or self.paused)
+
+    @property
+    def expects_workers(self) -> bool:
+        """Whether a queue that begins with these settings retains messages, and is not only a log."""
+        return bool(self.retention_ms) and not self.log_only
 
     def updated(self, given: Given, seq: int) -> "Settings":
         """Return these settings with the given ones instead. `seq` is their version if none is given."""
@@ -240,6 +256,10 @@ TABLE: Final[tuple[Setting, ...]] = tuple(
 ARGUMENTS: Final = {setting.name: setting for setting in TABLE if setting.is_argument}
 """The settings that users give, by name."""
 
+DEFAULTS: Final = Settings(max_retries=20)
+"""The settings of a new queue. The defaults of the fields cannot change, because stored DECLAREs depend on them."""
+
+SHARDS: Final = Settings._fields.index("shards")
 VERSION: Final = Settings._fields.index("version")
 """The place of the version. The shortest tuples end with it."""
 
@@ -255,3 +275,14 @@ GIVEN_SHORT: Final = Extended(*GIVEN.shapes[:_SHORT_LENGTH], required=VERSION + 
 def given_of(**stored: int) -> Given:
     """Return `Given` with these stored values, by the names of their rows."""
     return tuple(stored.get(setting.name) for setting in TABLE)
+
+
+def with_defaults(given: Given) -> Given:
+    """Return `Given` for a DECLARE, with those of `DEFAULTS` that this command does not take by itself."""
+    rows = zip(given, Settings(), DEFAULTS, strict=True)
+    return tuple(new if value is None and new != old else value for value, old, new in rows)
+
+
+def of_data(given: Given) -> Given:
+    """Return only the given settings that shape the data."""
+    return tuple(value if row.shapes_data else None for row, value in zip(TABLE, given, strict=False))

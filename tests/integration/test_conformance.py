@@ -175,9 +175,10 @@ def transaction_in_block(caller: Caller) -> None:
         tx.incr(caller.b)
         tx.persist(caller.b)
         tx.delete(caller.a)
-        tx.produce(caller.prefix, "z")
+        job = tx.produce(caller.prefix, "z")
         tx.ack(message)
         tx.delete(f"elsewhere:{caller.prefix.strip('{')}")  # mostly in another partition
+    assert caller.queue.get(job.id).state == "waiting"
 
 
 def transaction_on_collections(caller: Caller) -> object:
@@ -422,6 +423,7 @@ QUEUE_SCENARIOS = [
     Scenario("Queue.produce_many", lambda c: len(c.queue.produce_many(["z", "z"])), 2, groups=added("zz")),
     Scenario("Queue.submit, Queue.flush", lambda c: (c.queue.submit("z"), c.queue.flush())[1], None, groups=added("z")),
     Scenario("Queue.cancel", lambda c: c.queue.cancel(c.queue.produce("z")), True),
+    Scenario("Queue.get", lambda c: c.queue.get(c.queue.dead_letters()[0].id).state, "dead"),
     Scenario("Queue.consume", lambda c: c.hold(c.take()), "x"),
     Scenario("Queue.consume_many", lambda c: [c.hold(message) for message in c.take_both()], ["x", "y"]),
     Scenario("Client.consume", lambda c: c.hold(c.db.consume([c.prefix], timeout=TIMEOUT_S)), "x"),

@@ -33,6 +33,7 @@ from gimmal.store.memory.growth import adds_nothing, growth
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.declaring import CHOOSE
 from gimmal.store.queues.loading import content_commands, queue_command
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.schedules import SCHEDULE
@@ -112,7 +113,7 @@ class Target:
         default, audit, _ = GROUPS
         self.plane.serving.leadership.propose(HOME, (TRACK_CHANGES,))
         *_, version = [self.send(command) for command in KEY_WRITES]
-        self.send((queue_commands.DECLARE, SHARD, (None,) * 9))
+        self.send((CHOOSE, SHARD, given_of(max_retries=3), True, True))
         for group in (default, audit):
             self.send((queue_commands.CREATE_GROUP, SHARD, group))
         messages = (b"dead", b"", b""), (b"held", b"lane", b""), (b"behind", b"lane", b""), (b"ready", b"", b"id")
@@ -266,6 +267,8 @@ def contents_of(engine: Engine, now_ms: int) -> tuple[Any, ...]:
     shards = {
         key: (
             shard.settings,
+            shard.choices,
+            {name: group.endings and group.endings.freeze() for name, group in shard.groups.items()},
             {number: (message.payload, message.group_key) for number, message in shard.messages.items()},
             {name: (sorted(group.numbers()), sorted(group.dead), group.cursor) for name, group in shard.groups.items()},
             None if shard.retained is None else shard.retained.ranges(),

@@ -12,7 +12,7 @@ from gimmal.client.flows import Flow, intercepted
 from gimmal.store.cache import with_variants
 from gimmal.store.keys import LOAD
 from gimmal.store.members import LOAD_COLLECTION
-from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_RETAINED
+from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_ENDINGS, LOAD_MESSAGES, LOAD_RETAINED
 from gimmal.store.queues.schedules import LOAD_SCHEDULE
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -38,7 +38,7 @@ def moved(command: Command, ahead_ms: int) -> Command:
         return min(max(1, at_ms + ahead_ms), limits.INTEGER_MAX) if at_ms else 0
 
     code = command[0]
-    if code in with_variants(LOAD, LOAD_DEDUP_IDS):
+    if code in with_variants(LOAD, LOAD_DEDUP_IDS, LOAD_ENDINGS):
         *front, rows = command
         return *front, tuple(move(item) if place % 3 == 2 else item for place, item in enumerate(rows))
     if code in (LOAD_MESSAGES, LOAD_RETAINED):

@@ -142,7 +142,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
             network_client.deliveries.client = self._store.client_id(network_client.deliveries.client)
             network_client.keepalive.on_close = self._store.record_close
         self._commands_of_cluster = Commands(partitions, self._values)
-        self._queue_cache.attach(network_client.deliveries)
+        self._queue_cache.attach(network_client.deliveries, network_client.core)
         self._network_client = network_client
 
     def __await__(self) -> Generator[Any, None, Self]:

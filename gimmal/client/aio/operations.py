@@ -75,10 +75,11 @@ class AsyncOperations(AsyncCollections):
     def queue(self, name: Key, *, type: Any = ANY, **settings: Unpack[QueueSettings]) -> AsyncQueue:
         """Return the queue with this name. Nothing is sent yet: the first `produce` or `consume` creates the queue.
 
-        The keyword arguments are the queue's settings, which the cluster stores when it creates the queue. The defaults
-        are `max_retries=3`, `lease=30.0`, `backoff=0.5`, `backoff_max=300.0` (all times in seconds), `shards=1`,
-        `max_lost_consumers=10`, and no limits. For an existing queue you can omit the settings. If you give one that
-        differs from the stored one, calls raise `QueueSettingsMismatch`. Use `Queue.update` to change it.
+        The keyword arguments are the queue's settings, which the cluster stores for all clients. The defaults are
+        `max_retries=20`, `lease=30.0`, `backoff=0.5`, `backoff_max=300.0` (all times in seconds), `shards=1`,
+        `max_lost_consumers=10`, and no limits. A setting that you omit stays as it is. A value that you change in your
+        code is applied and logged at the first use. Only if `shards`, `retention`, `retention_length` or `log_only`
+        differ from an earlier explicit choice, calls raise `QueueSettingsMismatch`.
 
         `max_retries=3` means three attempts in all, after which a message becomes a dead letter. This is one fewer than
         in Celery, which does not count the first attempt.

@@ -1,7 +1,10 @@
 """Finds and declares the shards of a queue, and sends commands to them.
 
 Shard 0 has the settings of the queue, with the number of shards. It is declared first, and then all others at once with
-the same settings. All handles of a client share this information, and declare only if they have other settings.
+the same settings. All handles of a client share this information, and declare each set of settings only once. So
+running processes of two versions do not keep replacing each other's settings.
+
+A queue without a producer may still get more shards. It is *provisional* until then, and consumers check it often.
 
 If a shard does not exist any more, `forget` drops this information, and `ensure_declared` declares the queue again. If
 the queue was deleted, it is created as at its first use. If a partition has lost its data, the settings and consumer
@@ -18,22 +21,27 @@ from gimmal.client.arguments import DEFAULT_GROUP, QueueName, name_text
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow, with_role
-from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
+from gimmal.errors import FeatureNotEnabled, GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
 from gimmal.store.queues import commands as wire
+from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING, LAYOUT, Verdict
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.queue_settings import Given, Settings
+from gimmal.wire.commands import COMMANDS
+from gimmal.wire.queue_settings import TABLE, Given, Settings, given_of, of_data, with_defaults
 
 if TYPE_CHECKING:
     from random import Random
+
+    from gimmal.client.core.machine import ClientCore
 
 logger = logging.getLogger("gimmal.client")
 
 ATTEMPTS_MAX: Final = 5
 """How often a command is sent to a queue that is declared each time and does not exist afterwards."""
 
-_FRESH_S: Final = 60.0
+_FRESH_S: Final = limits.WAIT_MS_MAX / 1000
+_PROVISIONAL_FRESH_S: Final = 2.0
 _UNUSED_FOR_S: Final = 600.0
 _SWEEP_FROM: Final = 256
 """A client that knows so many queues forgets those that it has not used for `_UNUSED_FOR_S`."""
@@ -41,6 +49,14 @@ _SWEEP_FROM: Final = 256
 _REFRESH_TIMEOUT_S: Final = 0.5
 _STRAYS_TIMEOUT_S: Final = 2.0
 _DEFAULT_GROUP: Final = DEFAULT_GROUP.encode()
+_NO_CHOICE: Final = given_of()
+
+_WHY_NOT_APPLIED: Final[dict[int, str]] = {
+    Verdict.OVERRIDDEN: "it was changed with `update`",
+    Verdict.FORBIDDEN: "a change needs the permission admin; use `gimmal queue update`",
+    Verdict.TOO_LATE: "the queue is in use; delete it and create it again",
+    Verdict.INCOMPATIBLE: "that does not fit its other settings; see `gimmal queues --json`",
+}
 
 
 class Description(NamedTuple):
@@ -48,6 +64,7 @@ class Description(NamedTuple):
 
     settings: Settings
     groups: tuple[bytes, ...]
+    is_provisional: bool = False  # only LAYOUT tells
 
     @property
     def shard_count(self) -> int:
@@ -56,8 +73,8 @@ class Description(NamedTuple):
 
 
 def _description(reply: Any) -> Description:
-    settings, groups = reply
-    return Description(Settings(*settings), groups)
+    settings, *others = reply
+    return Description(Settings(*settings), *others)
 
 
 class QueueInfo:
@@ -65,11 +82,15 @@ class QueueInfo:
 
     `next_turn` returns a number that selects the shard of the next message without a key. `starts` has the shard from
     which each group consumes next. `silent_until` has the time until which a shard that did not reply is skipped. After
-    `fresh_until`, the client checks whether the settings have changed.
+    `fresh_until`, the client checks whether the settings have changed. `declared` has the settings that handles of this
+    client have given. `is_of_level_1`: the cluster did not have CHOOSE then.
     """
 
     def __init__(self, settings: Settings, turn: int) -> None:
         self.settings = settings
+        self.declared: set[Given] = {_NO_CHOICE}
+        self.is_provisional = False
+        self.is_of_level_1 = False
         self.shards: set[int] = set()
         # A leader claims the default group for the first consume; with several shards, that reaches only some of them.
         self.groups: set[bytes] = {_DEFAULT_GROUP} if self.count == 1 else set()
@@ -85,6 +106,11 @@ class QueueInfo:
         return self.settings.shards
 
     @property
+    def fresh_s(self) -> float:
+        """For how long the client relies on this information. No request waits longer for a message."""
+        return _PROVISIONAL_FRESH_S if self.is_provisional else _FRESH_S
+
+    @property
     def lease_ms(self) -> int:
         """The default lease of a message, in milliseconds."""
         return self.settings.lease_ms
@@ -98,6 +124,7 @@ class QueueCache:
     """
 
     deliveries: Deliveries  # of the current connection; there is none before `attach`
+    _core: "ClientCore"
 
     def __init__(self, rng: "Random") -> None:
         self.info_by_name: dict[bytes, QueueInfo] = {}
@@ -106,23 +133,36 @@ class QueueCache:
         self._client = b""
         self._sweep_at = _SWEEP_FROM
 
-    def attach(self, deliveries: Deliveries) -> None:
-        """Use the deliveries of a new connection: the first one, or that of a child process after a fork."""
-        self.deliveries = deliveries
+    def attach(self, deliveries: Deliveries, core: "ClientCore") -> None:
+        """Use a new connection: the first one, or that of a child process after a fork."""
+        self.deliveries, self._core = deliveries, core
+
+    @property
+    def can_choose(self) -> bool:
+        """Whether the cluster has enabled CHOOSE."""
+        table = self._core.table
+        return table is not None and table.level >= COMMANDS[CHOOSE].level
 
     def get(self, name: bytes) -> QueueInfo | None:
         """Return what is known about a queue."""
         client = self.deliveries.client
         if client != self._client:
             self._client, self.info_by_name, self.lost_shards = client, {}, {}
-        return self.info_by_name.get(name)
+        info = self.info_by_name.get(name)
+        return None if info is not None and info.is_of_level_1 and self.can_choose else info
 
-    def add(self, name: bytes, settings: Settings) -> QueueInfo:
+    def add(
+        self, name: bytes, settings: Settings, *, is_provisional: bool = False, is_of_level_1: bool = False
+    ) -> QueueInfo:
         """Add a queue with the settings that shard 0 has replied to its declaration."""
         if len(self.info_by_name) >= self._sweep_at:
             self._forget_unused()
-        info = self.info_by_name[name] = QueueInfo(settings, self._rng.randrange(settings.shards))
+        info, before = QueueInfo(settings, self._rng.randrange(settings.shards)), self.info_by_name.get(name)
+        info.is_provisional, info.is_of_level_1 = is_provisional, is_of_level_1
         info.shards.add(0)
+        if before is not None and before.is_of_level_1 == is_of_level_1:
+            info.declared = before.declared
+        self.info_by_name[name] = info
         return info
 
     def _forget_unused(self) -> None:
@@ -141,7 +181,7 @@ class QueueShards:
         self.queue_name = queue_name
         self.given = given
         self._cache = cache
-        self._agreed: QueueInfo | None = None  # the queue that was found to have the given settings
+        self._agreed: QueueInfo | None = None  # the queue for which the given settings were declared
         self._placements: dict[int, tuple[int, bytes]] = {}  # partition and key of each shard
 
     @property
@@ -261,56 +301,105 @@ class QueueShards:
 
     # -- declaring ------------------------------------------------------------------------------------------------
 
-    def ensure_declared(self, declare: int = wire.DECLARE) -> Flow[QueueInfo]:
-        """Declare all shards with a command, if that has not been done; return the information about the queue.
+    def ensure_declared(self, *, will_produce: bool = True, is_for_ack: bool = False) -> Flow[QueueInfo]:
+        """Declare all shards, if that has not been done; return the information about the queue.
+
+        With `will_produce`, its number of shards is final. With `is_for_ack`, a full node accepts the queue, as it does
+        the transaction with an ACK that follows.
 
         Raises:
-            QueueSettingsMismatch: the queue has other settings than the given ones.
+            QueueSettingsMismatch: the given settings would change the data, against an earlier choice.
         """
-        name, cache = self.queue_name.name, self._cache
-        info = cache.get(name)
-        if info is not None and info is self._agreed and len(info.shards) == info.count:
-            if self.deliveries.clock() < info.fresh_until:
-                return info
+        info = self._cache.get(self.queue_name.name)
+        if info is not None and (self.given not in info.declared or (will_produce and info.is_provisional)):
+            info = None
+        if info is not None and info.fresh_until <= self.deliveries.clock():
             info = yield from self._refresh(info)
-            if info is not None:
-                return info
-        if info is None or not self._agrees(info):
-            if name in cache.lost_shards:
-                yield from self._restore(cache.lost_shards[name])
-                cache.lost_shards.pop(name, None)
-            info = cache.add(name, (yield from self._declare_first(declare)))
-            info.fresh_until = self.deliveries.clock() + _FRESH_S
-        missing = [shard for shard in range(info.count) if shard not in info.shards]
-        if missing:
-            yield from self.call([(shard, (declare, tuple(info.settings))) for shard in missing])
-            info.shards.update(missing)
+        if info is None or len(info.shards) < info.count:
+            flow = self._declare(info, wire.DECLARE_FOR_ACK if is_for_ack else wire.DECLARE, will_produce=will_produce)
+            info = yield from (with_role(flow, is_worker=True) if is_for_ack else flow)
         self._agreed = info
         return info
 
-    def _declare_first(self, declare: int) -> Flow[Settings]:
-        """Declare shard 0 with the given settings, and return the stored ones.
+    def _declare(self, info: QueueInfo | None, level_1_code: int, *, will_produce: bool) -> Flow[QueueInfo]:
+        """Declare the shards that `info` does not have, or all of them."""
+        name, cache = self.queue_name.name, self._cache
+        if info is None:
+            if name in cache.lost_shards:
+                yield from self._restore(cache.lost_shards[name])
+                cache.lost_shards.pop(name, None)
+            try:
+                info = yield from self._declare_first(self.given, level_1_code, will_produce=will_produce)
+            except QueueSettingsMismatch as error:
+                if self._agreed is None:
+                    raise
+                # The handle was in use before. Its consumers would fail until their application is restarted.
+                logger.warning("queue %r was created again with other settings, using these: %s", self.name, error)
+                info = yield from self._declare_first(_NO_CHOICE, level_1_code, will_produce=will_produce)
+            info.declared.add(self.given)
+            info.fresh_until = self.deliveries.clock() + info.fresh_s
+        if missing := [shard for shard in range(info.count) if shard not in info.shards]:
+            command: Command = level_1_code, tuple(info.settings)
+            if not info.is_of_level_1:
+                command = DECLARE_SIBLING, tuple(info.settings), (yield from self._groups_in_use())
+            yield from self.call([(shard, command) for shard in missing])
+            info.shards.update(missing)
+        return info
 
-        If the handle was in use before, another client has created the queue again. Then the handle follows the stored
-        settings, as after an update: its consumers would fail until their program is restarted.
+    def _groups_in_use(self) -> Flow[tuple[bytes, ...]]:
+        try:
+            return _description((yield from self.call_first((LAYOUT,)))).groups
+        except QueueNotFound:
+            return ()  # it was deleted meanwhile; the next command for shard 0 declares it again
+
+    def _declare_first(self, given: Given, level_1_code: int, *, will_produce: bool) -> Flow[QueueInfo]:
+        """Declare shard 0.
+
+        At feature level 1, stored settings stay: they may be an operator's, and a change would fail clients of 0.2.0.
         """
-        (reply,) = yield from self.call_each([(0, (declare, self.given))])
-        if isinstance(reply, QueueSettingsMismatch) and self._agreed is not None:
-            logger.warning("queue %r was created again with other settings, using these: %s", self.name, reply)
-            (reply,) = yield from self.call_each([(0, (declare, (None,) * len(self.given)))])
-        return Settings(*_raise_first([reply])[0])
+        if self._cache.can_choose:
+            return (yield from self._choose(given, will_produce=will_produce))
+        try:
+            settings = Settings(*(yield from self.call_first((level_1_code, with_defaults(given)))))
+        except QueueSettingsMismatch:
+            settings = Settings(*(yield from self.call_first((level_1_code, _NO_CHOICE))))
+        if difference := settings.mismatch(given):
+            try:
+                return (yield from self._choose(given, will_produce=will_produce))  # a local store enables the level
+            except FeatureNotEnabled:
+                yield from self.call_first((level_1_code, of_data(given)))  # raises if the difference is in these
+                logger.warning(
+                    "queue %r keeps its settings until feature level 2 is enabled: %s", self.name, difference
+                )
+        return self._cache.add(self.queue_name.name, settings, is_of_level_1=True)
+
+    def _choose(self, given: Given, *, will_produce: bool) -> Flow[QueueInfo]:
+        """Send CHOOSE, and log each difference. The node corrects `is_admin`."""
+        is_admin = True
+        settings, is_provisional, differences = yield from self.call_first((CHOOSE, given, will_produce, is_admin))
+        for place, stored, verdict in differences:
+            row = TABLE[place]
+            facts = self.name, row.name, row.shown(stored), row.shown(given[place] or 0)
+            if verdict in _WHY_NOT_APPLIED:
+                logger.warning("queue %r keeps %s=%s in place of %s: %s", *facts, _WHY_NOT_APPLIED[verdict])
+            else:
+                level = logging.INFO if verdict == Verdict.APPLIED else logging.WARNING
+                logger.log(level, "queue %r: changed %s from %s to %s", *facts)
+        return self._cache.add(self.queue_name.name, Settings(*settings), is_provisional=is_provisional)
 
     def _refresh(self, info: QueueInfo) -> Flow[QueueInfo | None]:
-        """Follow changes of the settings. Return None if the queue was deleted, or created again with other shards."""
-        info.fresh_until = self.deliveries.clock() + _FRESH_S
-        call = GatherCall([self.part(0, (wire.DESCRIBE,))], max_timeout_s=_REFRESH_TIMEOUT_S)
-        yield call
-        (reply,) = call.outcome()
+        """Follow changes of the settings. Return None if the queue was deleted, or has other shards now."""
+        info.fresh_until = self.deliveries.clock() + info.fresh_s
+        code = LAYOUT if info.is_provisional else wire.DESCRIBE
+        (reply,) = yield from self.call_each([(0, (code,))], _REFRESH_TIMEOUT_S)
         if isinstance(reply, QueueNotFound):
             self.forget(info)
             return None
-        if not isinstance(reply, GimmalError) and not self.follow(info, _description(reply).settings):
-            return None
+        if not isinstance(reply, GimmalError):
+            found = _description(reply)
+            if not self.follow(info, found.settings):
+                return None
+            info.is_provisional = found.is_provisional
         return info
 
     def follow(self, info: QueueInfo, settings: Settings) -> bool:
@@ -321,27 +410,24 @@ class QueueShards:
         info.settings = settings
         return True
 
-    def _agrees(self, info: QueueInfo) -> bool:
-        return info.settings.mismatch(self.given) is None
-
     def declare_for_replay(self) -> Flow[QueueInfo]:
-        """As `ensure_declared`, but create no queue without retention: it would be of no use, and refuse one with it.
+        """As `ensure_declared`, but create no queue without retention: it would be of no use.
 
         Raises:
             QueueNotFound: the queue does not exist, and this handle has no retention.
         """
         info = self._cache.get(self.queue_name.name)
-        is_known = info is not None and self.deliveries.clock() < info.fresh_until and self._agrees(info)
+        is_known = info is not None and self.deliveries.clock() < info.fresh_until and self.given in info.declared
         if not is_known and not Settings().updated(self.given, 0).retention_ms:
             yield from self.find()
-        return (yield from self.ensure_declared())
+        return (yield from self.ensure_declared(will_produce=False))
 
     def ensure_group(self, group: bytes) -> Flow[QueueInfo]:
         """Declare the queue and create a consumer group in all shards, if that has not been done.
 
         This is how a worker starts, so it also works on a full node.
         """
-        info = yield from with_role(self.ensure_declared(), is_worker=True)
+        info = yield from with_role(self.ensure_declared(will_produce=False), is_worker=True)
         if group not in info.groups:
             info, _ = yield from with_role(self.create_group(group), is_worker=True)
         return info
@@ -349,13 +435,18 @@ class QueueShards:
     def create_group(self, group: bytes, since_ms: int | None = None) -> Flow[tuple[QueueInfo, bool]]:
         """Create a consumer group in all shards; return whether one of them did not have it."""
         command: Command = (wire.CREATE_GROUP, group) if since_ms is None else (CREATE_GROUP_SINCE, group, since_ms)
+        is_new = False
         for _ in range(ATTEMPTS_MAX):
-            info = yield from (self.ensure_declared() if since_ms is None else self.declare_for_replay())
+            info = yield from (
+                self.ensure_declared(will_produce=False) if since_ms is None else self.declare_for_replay()
+            )
             replies = yield from self.call_each([(shard, command) for shard in range(info.count)])
-            if not any(isinstance(reply, QueueNotFound) for reply in replies):
-                break
-            self.forget(info)
-        is_new = any(_raise_first(replies))
+            is_new = is_new or True in replies
+            if any(isinstance(reply, QueueNotFound) for reply in replies):
+                self.forget(info)
+            elif not info.is_provisional or self.follow(info, (yield from self.find()).settings):
+                break  # shards that are added from now on get the group from shard 0
+        _raise_first(replies)
         info.groups.add(group)
         return info, is_new
 

@@ -1,10 +1,11 @@
 """Collects the steps of a transaction until its commit. Both clients use it; it checks the limits of each new step."""
 
+import weakref
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
-from gimmal.client.core.calls import Call
-from gimmal.client.deliveries import Receipt
+from gimmal.client.core.calls import Call, GatherCall
+from gimmal.client.deliveries import ProducedMessage, Receipt
 from gimmal.client.flows import Flow
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_of
 from gimmal.client.queues.settle import revoked
@@ -14,6 +15,7 @@ from gimmal.errors import (
     ClientClosed,
     Conflict,
     DataLost,
+    GimmalError,
     InvalidArgument,
     OperationTimeout,
     QueueNotFound,
@@ -21,7 +23,9 @@ from gimmal.errors import (
     Unavailable,
 )
 from gimmal.store.keys import CHECK
-from gimmal.store.queues.commands import ACK, DECLARE, DECLARE_FOR_ACK, PRODUCE
+from gimmal.store.queues.commands import ACK, PRODUCE
+from gimmal.store.queues.peek import FIND_MESSAGES
+from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, size_of
@@ -36,6 +40,23 @@ class _Message(NamedTuple):
     shards: QueueShards
     options: DeliveryOptions
     message: EncodedMessage
+    result: weakref.ref[ProducedMessage]
+
+
+class _Lookup(NamedTuple):
+    """A message whose id the caller wants.
+
+    A participant numbers its messages after the decision, so no vote has their ids. The client finds them by a dedup
+    id, which survives a failover. It makes one up if the message has none.
+    """
+
+    result: ProducedMessage
+    shard: int
+    dedup_id: bytes
+
+
+_Lookups: TypeAlias = dict[tuple[int, bytes], list[_Lookup]]
+"""By the partition and the key of a shard."""
 
 
 class Draft:
@@ -78,10 +99,13 @@ class Draft:
         self._reserve(step[1])
         self._writes.append(step)
 
-    def produce(self, shards: QueueShards, options: DeliveryOptions, message: EncodedMessage) -> None:
-        """Add a message for a queue."""
-        self._reserve((PRODUCE, b"", options, (message,)))
-        self._messages.append(_Message(shards, options, message))
+    def produce(self, shards: QueueShards, options: DeliveryOptions, message: EncodedMessage) -> ProducedMessage:
+        """Add a message for a queue. The commit finds its id only if the caller still has the result."""
+        payload, group_key, dedup_id = message
+        self._reserve((PRODUCE, b"", options, ((payload, group_key, dedup_id or bytes(ID_BYTES)),)))
+        result = ProducedMessage()
+        self._messages.append(_Message(shards, options, message, weakref.ref(result)))
+        return result
 
     def ack(self, shards: QueueShards, receipt: Receipt) -> None:
         """Add the acknowledgement of a delivery."""
@@ -112,8 +136,9 @@ class Draft:
             infos = yield from self._declare()
             for error in revoked(ACK, self._acks).values():
                 raise error
+            messages, lookups = self._placed_messages(infos, new_id)
             try:
-                yield from commit([*self.key_steps, *self._placed_messages(infos), *acks], new_id)
+                yield from commit([*self.key_steps, *messages, *acks], new_id)
                 break
             except QueueNotFound:
                 if not attempts_left:
@@ -122,6 +147,8 @@ class Draft:
                     shards.forget(info)
         for receipt, shards in self._acks.items():
             shards.deliveries.remove([receipt])  # so its consumer does not settle it again
+        if lookups:
+            yield from _find_ids(lookups)
 
     def may_have_caused(self, error: BaseException) -> bool:
         """Return whether an error may come from reads that do not fit together."""
@@ -141,21 +168,50 @@ class Draft:
         infos: dict[QueueShards, QueueInfo] = {}
         try:
             for shards in dict.fromkeys(message.shards for message in self._messages):
-                infos[shards] = yield from shards.ensure_declared(DECLARE_FOR_ACK if self._acks else DECLARE)
+                infos[shards] = yield from shards.ensure_declared(is_for_ack=bool(self._acks))
         except OperationTimeout as error:
             raise not_applied(error) from None
         return infos
 
-    def _placed_messages(self, infos: dict[QueueShards, QueueInfo]) -> list[PlacedStep]:
+    def _placed_messages(
+        self, infos: dict[QueueShards, QueueInfo], new_id: Callable[[], bytes]
+    ) -> tuple[list[PlacedStep], _Lookups]:
         """Return the PRODUCE steps. Messages that may go to any shard share one, so that few partitions take part."""
         shard_by_keys: dict[tuple[bytes, ...], int] = {}
         steps: list[PlacedStep] = []
-        for shards, options, message in self._messages:
-            keys = shards.queue_name.name, *message[1:]
+        lookups: _Lookups = {}
+        for shards, options, message, find_result in self._messages:
+            payload, group_key, dedup_id = message
+            keys = shards.queue_name.name, group_key, dedup_id
             if keys not in shard_by_keys:
                 shard_by_keys[keys] = shard_of(infos[shards], message)
-            steps.append(shards.part(shard_by_keys[keys], (PRODUCE, options, (message,))))
-        return steps
+            shard = shard_by_keys[keys]
+            if (result := find_result()) is not None:
+                dedup_id = dedup_id or new_id()
+                place = shards.partition(shard), shards.queue_name.key(shard)
+                lookups.setdefault(place, []).append(_Lookup(result, shard, dedup_id))
+            steps.append(shards.part(shard, (PRODUCE, options, ((payload, group_key, dedup_id),))))
+        return steps, lookups
+
+
+def _find_ids(lookups: _Lookups) -> Flow[None]:
+    """Give each message its id, or the reason why it has none. This must not fail a transaction that has committed."""
+    parts: list[PlacedStep] = [
+        (partition, (FIND_MESSAGES, key, tuple(lookup.dedup_id for lookup in of_shard)))
+        for (partition, key), of_shard in lookups.items()
+    ]
+    try:
+        replies = yield GatherCall(parts)
+    except GimmalError as error:
+        replies = [error] * len(parts)
+    for of_shard, reply in zip(lookups.values(), replies, strict=True):
+        for index, (result, shard, _) in enumerate(of_shard):
+            if isinstance(reply, GimmalError):
+                result._outcome = reply
+            elif reply[index]:
+                result._outcome = f"{shard}-{reply[index]}"
+            else:
+                result._outcome = GimmalError("its queue does not remember it any more")
 
 
 def check_step_count(count: int) -> None:

@@ -1,6 +1,9 @@
-"""The last tokens of settled messages, with which a consumer group refuses the late ACK of an earlier delivery.
+"""What a consumer group remembers of the messages that it has finished.
 
-A group keeps them for as long as it exists. So they are in arrays, which take a seventh of the memory of a dictionary.
+`FinishedMessages` has their last tokens, with which the group refuses the late ACK of an earlier delivery. It keeps
+them for as long as it exists. So they are in arrays, which take a seventh of the memory of a dictionary.
+
+`Endings` has how they have ended, for `Queue.get`.
 """
 
 import struct
@@ -9,8 +12,25 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final
 
+from gimmal.store.footprint import Footprint, shrink
+from gimmal.wire import limits
+
 FINISHED_BYTES: Final = 24
 """Memory of one message."""
+
+UNKNOWN: Final = 0
+COMPLETED: Final = 1
+CANCELLED: Final = 2
+EXPIRED: Final = 3
+"""How a message has ended. Its byte in `Endings` has this in the low bits, and its attempts in the others."""
+
+_ENDING_BITS: Final = 2
+_TOO_MANY_ATTEMPTS: Final = 0xFF >> _ENDING_BITS
+
+BLOCK_LENGTH: Final = 128
+BLOCKS_MAX: Final = limits.ENDINGS_MAX // BLOCK_LENGTH
+BLOCK_BYTES: Final = 360
+"""Memory of a block of `Endings`. It is less than a settled message frees, so an ACK never needs room."""
 
 _NUMBER: Final = struct.Struct(">Q")
 
@@ -80,3 +100,74 @@ class FinishedMessages:
         other = FinishedMessages()
         other._numbers, other._tokens, other._by_age = self._numbers[:], self._tokens[:], self._by_age[:]
         return other
+
+
+class _Block:
+    """A byte for each of `BLOCK_LENGTH` consecutive messages, and when the latest of them has ended, in Unix ms."""
+
+    __slots__ = ("at_ms", "codes")
+
+    def __init__(self, at_ms: int, codes: bytes) -> None:
+        self.at_ms = at_ms
+        self.codes = bytearray(codes)
+
+
+class Endings:
+    """How the latest messages of a group have ended, and after how many attempts.
+
+    Messages end roughly in the order of their numbers, so blocks of consecutive numbers take 3 bytes for each. A block
+    counts until `ENDINGS_MS` after its last change. The blocks are in that order, and a new one drops outdated ones.
+    """
+
+    __slots__ = ("_blocks",)
+
+    def __init__(self) -> None:
+        self._blocks: dict[int, _Block] = {}  # by their first number, divided by `BLOCK_LENGTH`
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory that the blocks have counted."""
+        return BLOCK_BYTES * len(self._blocks)
+
+    def add(self, number: int, ending: int, attempts: int, now_ms: int, footprint: Footprint) -> None:
+        """Record the end of a message."""
+        index = number // BLOCK_LENGTH
+        block = self._blocks.get(index)
+        if block is None:
+            self._make_room(now_ms, footprint)
+            self.load(index, now_ms, bytes(BLOCK_LENGTH), footprint)
+            block = self._blocks[index]
+        elif block.at_ms != now_ms:
+            block.at_ms = now_ms
+            self._blocks[index] = self._blocks.pop(index)
+        block.codes[number % BLOCK_LENGTH] = min(attempts, _TOO_MANY_ATTEMPTS) << _ENDING_BITS | ending
+
+    def _make_room(self, now_ms: int, footprint: Footprint) -> None:
+        blocks = self._blocks
+        while blocks:
+            oldest = next(iter(blocks))
+            if len(blocks) < BLOCKS_MAX and now_ms < blocks[oldest].at_ms + limits.ENDINGS_MS:
+                return
+            del blocks[oldest]
+            shrink(blocks)
+            footprint.pin(-BLOCK_BYTES)
+
+    def get(self, number: int, now_ms: int) -> tuple[int, int | None]:
+        """Return how a message has ended, and its attempts if they are known."""
+        block = self._blocks.get(number // BLOCK_LENGTH)
+        if block is None or block.at_ms + limits.ENDINGS_MS <= now_ms:
+            return UNKNOWN, None
+        attempts, ending = divmod(block.codes[number % BLOCK_LENGTH], 1 << _ENDING_BITS)
+        return ending, None if ending == UNKNOWN or attempts == _TOO_MANY_ATTEMPTS else attempts
+
+    def freeze(self) -> list[tuple[int, int, bytes]]:
+        """Return the arguments of `load` for each block, the oldest first."""
+        return [(index, block.at_ms, bytes(block.codes)) for index, block in self._blocks.items()]
+
+    def load(self, index: int, at_ms: int, codes: bytes, footprint: Footprint) -> bool:
+        """Add a block. Return False if it exists, or there are too many."""
+        if index in self._blocks or len(self._blocks) >= BLOCKS_MAX:
+            return False
+        self._blocks[index] = _Block(at_ms, codes)
+        footprint.pin(BLOCK_BYTES)
+        return True

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from gimmal.store.footprint import Footprint, shrink
-from gimmal.store.queues.finished import FINISHED_BYTES, FinishedMessages
+from gimmal.store.queues.finished import COMPLETED, EXPIRED, FINISHED_BYTES, Endings, FinishedMessages
 from gimmal.store.queues.message import Delivery, Failure, Message
 from gimmal.store.queues.ordering import MessageGroups, ReadyMessages
 from gimmal.store.queues.time_index import TimeIndex
@@ -57,13 +57,14 @@ class Group:
     - `in_flight`: the deliveries of messages in flight, in the order of their GRANTs. `by_client`: their numbers by
       client and consume.
     - `requeued`, `dead`: the packed deliveries of waiting messages that were delivered before, and of dead letters.
-    - `footprint`: the group counts `finished` in it, and the names and texts of deliveries. The shard has counted all
-      else in advance (`PER_GROUP_BYTES`).
+    - `footprint`: the group counts `finished` and `endings` in it, and the names and texts of deliveries. The shard has
+      counted all else in advance (`PER_GROUP_BYTES`).
     - `is_claimed`: whether a client has created the group or consumed from it. Else it exists because its queue does.
     - `cursor`: while the group replays retained messages, the lowest number that it may still take; else 0. A group
       with a cursor receives no new messages, and has none with this number or a higher one.
     - `finished`: the last token of settled messages that were delivered more than once, so that an ACK with an older
       token is refused; 0 for purged dead letters, which no token settles.
+    - `endings`: how the latest messages have ended; None unless the shard `records_endings`.
     - `paced_us`: the slot of the last delivery under a `rate`, in Unix microseconds; 0 before the first. The next slot
       follows from it, so that a changed rate applies at once.
     """
@@ -75,6 +76,7 @@ class Group:
         "cursor",
         "dead",
         "delayed",
+        "endings",
         "expired",
         "expiring",
         "finished",
@@ -101,6 +103,7 @@ class Group:
         self.by_client: dict[bytes, dict[int, list[int]]] = {}
         self.dead: dict[int, bytes] = {}
         self.finished = _NONE_FINISHED
+        self.endings: Endings | None = None
         self.completed = 0
         self.redelivered = 0
         self.expired = 0
@@ -224,7 +227,7 @@ class Group:
             self.expiring = TimeIndex()
         self.expiring.add(number, expires_ms)
 
-    def withdraw(self, message: Message, now_ms: int) -> bool:
+    def withdraw(self, message: Message, ending: int, now_ms: int) -> bool:
         """Remove a message that waits. Return False if it is in flight or settled, which changes nothing."""
         number, key = message.number, message.group_key
         if number in self.in_flight:
@@ -236,8 +239,9 @@ class Group:
                 self._advance(message, now_ms)
         else:
             return False
-        if number in self.requeued:
-            self._take(self.requeued, number)
+        attempts = self._take(self.requeued, number).attempts if number in self.requeued else 0
+        if self.endings is not None:
+            self.endings.add(number, ending, attempts, now_ms, self.footprint)
         if message.expires_ms:
             self.expiring.remove(number)
         return True
@@ -246,7 +250,7 @@ class Group:
         """Drop at most `max_count` messages whose expiry time has passed, and return their numbers."""
         numbers = self.expiring.take(now_ms, max_count)
         for number in numbers:
-            self.withdraw(self._messages[number], now_ms)
+            self.withdraw(self._messages[number], EXPIRED, now_ms)
         self.expired += len(numbers)
         return numbers
 
@@ -327,8 +331,10 @@ class Group:
         if number in self.in_flight:
             self._end(number)
             self._settle(number, delivery, now_ms)
+            if self.endings is not None:
+                self.endings.add(number, COMPLETED, delivery.attempts, now_ms, self.footprint)
         else:
-            self.withdraw(self._messages[number], now_ms)
+            self.withdraw(self._messages[number], COMPLETED, now_ms)
             if delivery.grants > 1:
                 self.finish(number, delivery.token)
         return True, True
@@ -484,6 +490,7 @@ class Group:
             if key := self._messages[number].group_key:
                 kept.message_groups.add(key, number)
         kept.finished, self.finished = self.finished, kept.finished
+        kept.endings, self.endings = self.endings, None
         kept.restore_totals(self.totals())
         return kept
 
@@ -507,6 +514,8 @@ class Group:
             self._on_removed(self.requeued.popitem()[1])
             yield 0
         self.footprint.pin(-FINISHED_BYTES * len(self.finished))
+        if self.endings is not None:
+            self.footprint.pin(-self.endings.size_bytes)
         while self.by_client:
             self.by_client.popitem()
             yield 0

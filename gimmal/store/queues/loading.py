@@ -1,7 +1,8 @@
 """Loads queue shards of a backup: the commands for the state of a shard, and their handlers.
 
-LOAD_QUEUE creates the shard with its groups, each `(name, is_claimed, Group.totals())`. Then follow
-LOAD_CURSOR, LOAD_MESSAGES or for retained messages LOAD_RETAINED, LOAD_DEDUP_IDS and LOAD_SCHEDULE. A message is
+LOAD_QUEUE creates the shard with its groups, each `(name, is_claimed, Group.totals())`. Then follow LOAD_CHOICES,
+LOAD_ENDINGS, LOAD_CURSOR, LOAD_MESSAGES or for retained messages LOAD_RETAINED, LOAD_DEDUP_IDS and LOAD_SCHEDULE.
+A message is
 
     number, payload, group key, created_ms, (due_ms, expires_ms, priority), places
     place       position of the group in the names of the command, due_ms, counts, failures
@@ -21,13 +22,15 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import CONSUMER, GROUP, MESSAGE_BYTES, PART, PRIORITY, REASON, SHARD
+from gimmal.store.queues.declaring import CHOICES
+from gimmal.store.queues.finished import BLOCK_BYTES, BLOCK_LENGTH, BLOCKS_MAX
 from gimmal.store.queues.group import TOTALS, Group
 from gimmal.store.queues.message import CAUSES, Delivery, DeliveryOptions, Failure, Message
 from gimmal.store.queues.schedules import LOAD_SCHEDULE
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Shard, dedup_bytes, message_bytes
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import ENTRY_BYTES, VALUE
+from gimmal.wire.commands import ENTRY_BYTES, VALUE, since
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import ADMIN
 from gimmal.wire.queue_settings import STORED, STORED_SHORT, Settings
@@ -62,8 +65,17 @@ def queue_command(key: bytes, shard: Shard) -> Command:
 
 
 def content_commands(key: bytes, shard: Shard, payload_of: PayloadOf = _OWN_PAYLOAD) -> Iterator[Command]:
-    """Yield the commands that load the cursors, messages, dedup ids and schedules of a shard, in this order."""
+    """Yield the commands that load all else of a shard, in the order in which they have to be applied."""
+    if shard.records_endings:
+        yield LOAD_CHOICES, key, shard.choices
     for name, group in shard.groups.items():
+        if group.endings is not None and (blocks := group.endings.freeze()):
+            yield (
+                LOAD_ENDINGS,
+                key,
+                name,
+                tuple(item for index, at_ms, codes in blocks for item in (index, codes, at_ms)),
+            )
         if group.cursor:
             yield LOAD_CURSOR, key, name, group.cursor
     retained = {number for ends in shard.retained.ranges() for number in range(*ends)} if shard.retained else set()
@@ -210,6 +222,44 @@ LOAD_QUEUE_SHORT: Final = PART.write(
     rule=_groups_differ,
 )
 """A LOAD_QUEUE without `log_only`. No client sends it, but 0.2.0 accepts, stores and replicates it."""
+
+
+def _load_choices(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
+    _, key, choices = command
+    shard = queues.shards.get(key)
+    if shard is None:
+        return _NO_QUEUE
+    shard.choices = choices
+    shard.record_endings()
+    return True
+
+
+LOAD_CHOICES: Final = PART.write(243, "load choices", _load_choices, SHARD, CHOICES, permission=ADMIN, growth=None)
+
+
+def _load_endings(queues: Queues, seq: int, now_ms: int, command: Command) -> int | Refused:
+    """Return the number of loaded blocks."""
+    _, key, name, rows = command
+    shard = queues.shards.get(key)
+    if shard is None:
+        return _NO_QUEUE
+    group = shard.groups.get(name)
+    if group is None or group.endings is None:
+        return 0
+    blocks = zip(rows[::3], rows[1::3], rows[2::3], strict=True)
+    return sum(group.endings.load(index, at_ms, codes, group.footprint) for index, codes, at_ms in blocks)
+
+
+def _endings_growth(queues: Queues, command: Command) -> tuple[int, int]:
+    _, _, _, rows = command
+    return 0, BLOCK_BYTES * len(rows[::3])
+
+
+_BLOCKS: Final = Many(NATURAL, Bytes(BLOCK_LENGTH, BLOCK_LENGTH), NATURAL, high=BLOCKS_MAX)  # index, codes, at_ms
+LOAD_ENDINGS: Final = PART.write(
+    244, "load endings", _load_endings, SHARD, GROUP, _BLOCKS, permission=ADMIN, growth=_endings_growth
+)
+since(2, LOAD_CHOICES, LOAD_ENDINGS)
 
 
 def _load_cursor(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:

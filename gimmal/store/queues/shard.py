@@ -6,6 +6,7 @@ from typing import Final
 
 from gimmal.store.footprint import Deleted, Footprint, shrink
 from gimmal.store.queues.dedup import DedupIds
+from gimmal.store.queues.finished import CANCELLED, Endings
 from gimmal.store.queues.group import Group, backoff_ms
 from gimmal.store.queues.message import CONSUMER_LOST, REJECTED, DeliveryOptions, Failure, Message, Schedule
 from gimmal.store.queues.retained import RetainedMessages
@@ -25,8 +26,8 @@ node cannot refuse those, so it counts them when it accepts the message.
 
 DEDUP_ID_BYTES: Final = 160
 
-SHARD_BYTES: Final = 620
-GROUP_BYTES: Final = 800
+SHARD_BYTES: Final = 740
+GROUP_BYTES: Final = 910
 """Memory of an empty shard, and of each of its groups. Measured with 5,000 queues, new ones and used ones."""
 
 _RATE_PERIOD_US: Final = RATE_PERIOD_S * 1_000_000
@@ -56,18 +57,25 @@ class Shard:
     `expects_workers`: DECLARE has created it with a retention and without `log_only`. While it has a
     retention, its default group receives messages before its first use also beside other groups.
 
+    The commands of `gimmal.store.queues.declaring` set three more fields. `choices` has pairs of the place of a setting
+    and a value that code has given. `is_provisional`: no client relies on the number of shards yet. `records_endings`:
+    each group has `endings`. Before feature level 2 none has, because all replicas must stay equal.
+
     `used_until_ms` is the time from which a new leader counts the `idle_ttl`; 0 if it is unknown. No command depends on
     it, so digests and backups do not have it.
     """
 
     __slots__ = (
         "base",
+        "choices",
         "dedup",
         "expects_workers",
         "footprint",
         "groups",
+        "is_provisional",
         "last",
         "messages",
+        "records_endings",
         "retained",
         "schedules",
         "settings",
@@ -84,6 +92,9 @@ class Shard:
         self.dedup = _NO_IDS
         self.schedules = _NO_SCHEDULES
         self.expects_workers = False
+        self.choices: tuple[int, ...] = ()
+        self.is_provisional = False
+        self.records_endings = False
         self.unfreed = 0
         self.used_until_ms = 0
         self.footprint = footprint
@@ -117,6 +128,13 @@ class Shard:
         else:
             self._end_retention(self.retained, deleted)
         self.detach_unused_group()
+
+    def record_endings(self) -> None:
+        """Let all groups record how their messages end, from now on."""
+        if not self.records_endings:
+            self.records_endings = True
+            for group in self.groups.values():
+                group.endings = Endings()
 
     def detach_unused_group(self) -> None:
         """In a queue that is only a log, let an unused default group take later messages from the retained ones."""
@@ -255,7 +273,7 @@ class Shard:
         message = self.messages.get(number)
         if message is None or any(number in group.in_flight for group in self.groups.values()):
             return False
-        groups = [group for group in self.groups.values() if group.withdraw(message, now_ms)]
+        groups = [group for group in self.groups.values() if group.withdraw(message, CANCELLED, now_ms)]
         self.settled([number] * len(groups))
         if groups and self.dedup.original_of(message.dedup_id)[0] == number:
             self._forget(message.dedup_id)
@@ -452,6 +470,8 @@ class Shard:
     def add_group(self, name: bytes, *, is_claimed: bool = True) -> Group:
         """Create a group. It receives the messages produced from now on."""
         group = self.groups[name] = Group(self.messages, self.footprint, is_claimed=is_claimed)
+        if self.records_endings:
+            group.endings = Endings()
         self.footprint.pin(GROUP_BYTES)
         return group
 
@@ -518,7 +538,7 @@ class Queues:
     def create(self, key: bytes, settings: Settings, seq: int) -> Shard:
         """Create a shard with the default group, in the entry with sequence number `seq`."""
         shard = self.shards[key] = Shard(settings, max(seq, self.deleted_last), self.footprint)
-        shard.expects_workers = bool(settings.retention_ms) and not settings.log_only
+        shard.expects_workers = settings.expects_workers
         shard.add_group(DEFAULT_GROUP, is_claimed=False)
         shard.detach_unused_group()
         return shard

@@ -3,6 +3,7 @@
 SHARD     key, settings, base, last message number            followed by the items of the shard:
 USED      `Shard.used_until_ms`, if it is not 0
 WORKERS   no fields; only with `Shard.expects_workers`
+DECLARED  `Shard.choices`, `Shard.is_provisional`; only with `Shard.records_endings`
 SCHEDULE  name, and the fields of a `Schedule`; `fired` only if it is not empty
 DEDUP     dedup id, message number, expiry time in Unix ms
 MESSAGE   number, payload, group key, created_ms, (due_ms, expires_ms, priority), and scheduled_ms unless it is 0
@@ -13,6 +14,7 @@ READY, FINISHED    (number, ...) ascending;  (number, token, number, token, ...)
 DELAYED   (due_ms, number, due_ms, number, ...), ascending
 MESSAGE_GROUP      group key, numbers of its messages in order; repeated for more than 512
 DELIVERY  number, place, counts (`_COUNTS`), (client, consumer, request), failures
+ENDINGS   index, time in Unix ms and bytes of a block of `Endings`
 END       number of items of the shard, including SHARD and END
 
 A node serves between two chunks, so no step may take long. `freeze` only copies containers, and creates no object for a
@@ -29,8 +31,9 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues import schedules
 from gimmal.store.queues.commands import SHARD as SHARD_KEY
+from gimmal.store.queues.declaring import CHOICES
 from gimmal.store.queues.dedup import Original
-from gimmal.store.queues.finished import FinishedMessages
+from gimmal.store.queues.finished import BLOCK_LENGTH, FinishedMessages
 from gimmal.store.queues.group import FINISHED_MAX, TOTALS, Group
 from gimmal.store.queues.message import CAUSES, Delivery, DeliveryOptions, Failure, Message, Schedule
 from gimmal.store.queues.ordering import FrozenMessageGroups, FrozenReady, ascending, ready_numbers
@@ -56,6 +59,8 @@ WORKERS: Final = 27
 RETAINED: Final = 29
 CURSOR: Final = 30
 USED: Final = 31
+DECLARED: Final = 48
+ENDINGS: Final = 49
 
 _COUNTS: Final = ("token", "grants", "attempts", "retries", "lost", "lease", "lease_ms", "is_redriven")
 _counts: Final = attrgetter(*_COUNTS)
@@ -91,6 +96,7 @@ class FrozenGroup(NamedTuple):
     in_flight: tuple[list[int], list[Delivery]]
     dead: tuple[list[int], list[bytes]]
     finished: FinishedMessages
+    endings: list[tuple[int, int, bytes]]
 
 
 class FrozenShard(NamedTuple):
@@ -112,6 +118,7 @@ class FrozenShard(NamedTuple):
     schedules: dict[bytes, Schedule]
     used_until_ms: int
     expects_workers: bool
+    declared: tuple[tuple[int, ...], bool] | None
 
 
 def freeze(queues: Queues) -> list[FrozenShard]:
@@ -130,6 +137,7 @@ def freeze(queues: Queues) -> list[FrozenShard]:
             shard.schedules.copy(),
             shard.used_until_ms,
             shard.expects_workers,
+            (shard.choices, shard.is_provisional) if shard.records_endings else None,
         )
         for key, shard in queues.shards.items()
     ]
@@ -154,6 +162,7 @@ def _freeze_group(name: bytes, group: Group) -> FrozenGroup:
         _columns(group.in_flight),
         _columns(group.dead),
         group.finished.copy(),
+        [] if group.endings is None else group.endings.freeze(),
     )
 
 
@@ -188,6 +197,9 @@ def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
         yield (USED, shard.used_until_ms), _ITEM_BYTES
     if shard.expects_workers:
         yield (WORKERS,), _ITEM_BYTES
+    if shard.declared is not None:
+        choices, is_provisional = shard.declared
+        yield (DECLARED, choices, is_provisional), _ITEM_BYTES + _NUMBER_BYTES * len(choices)
     for name, schedule in shard.schedules.items():
         fields: Wire = (SCHEDULE, name, *schedule)
         yield fields if schedule.fired else fields[:-1], schedule_bytes(name, schedule)
@@ -246,6 +258,8 @@ def _group_items(group: FrozenGroup) -> Iterator[tuple[Wire, int]]:
         yield (DELIVERY, number, place, counts, identity, failures), size_bytes
     for numbers in _batches(chain.from_iterable((number, group.finished.get(number, 0)) for number in group.finished)):
         yield (FINISHED, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
+    for block in group.endings:
+        yield (ENDINGS, *block), _ITEM_BYTES + BLOCK_LENGTH
 
 
 def _batches(numbers: Iterable[int]) -> Iterator[tuple[int, ...]]:
@@ -314,6 +328,14 @@ class SnapshotReader:
         shard = self._whole_shard()
         _check(not shard.expects_workers, "workers are expected twice")
         shard.expects_workers = True
+
+    def _take_declared(self, item: Wire) -> None:
+        _, choices, is_provisional = item
+        shard = self._whole_shard()
+        _check(CHOICES.accepts(choices) and type(is_provisional) is bool, "malformed choices")
+        _check(not shard.records_endings, "a shard is declared twice")
+        shard.choices, shard.is_provisional = choices, is_provisional
+        shard.record_endings()
 
     def _take_schedule(self, item: Wire) -> None:
         _, name, *fields = item
@@ -507,6 +529,13 @@ class SnapshotReader:
             _check(len(group.finished) < FINISHED_MAX, "too many tokens")
             group.finish(number, token)
 
+    def _take_endings(self, item: Wire) -> None:
+        _, index, at_ms, codes = item
+        endings, footprint = self._in_group().endings, self.queues.footprint
+        _check(_is_natural(index) and _is_natural(at_ms), "malformed endings")
+        _check(type(codes) is bytes and len(codes) == BLOCK_LENGTH, "malformed endings")
+        _check(endings is not None and endings.load(index, at_ms, codes, footprint), "unexpected endings")
+
     def _end_group(self) -> None:
         _check(not self._unmatched, "a message group without exactly one first message")
         self._group, self._open, self._unmatched, self._last_ready = None, set(), set(), 0
@@ -517,6 +546,7 @@ class SnapshotReader:
         SHARD: _take_shard,
         USED: _take_used,
         WORKERS: _take_workers,
+        DECLARED: _take_declared,
         SCHEDULE: _take_schedule,
         DEDUP: _take_dedup,
         MESSAGE: _take_message,
@@ -528,6 +558,7 @@ class SnapshotReader:
         MESSAGE_GROUP: _take_message_group,
         DELIVERY: _take_delivery,
         FINISHED: _take_finished,
+        ENDINGS: _take_endings,
         END: _take_end,
     }
     KINDS: Final = frozenset(_TAKE)

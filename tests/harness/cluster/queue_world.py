@@ -14,7 +14,7 @@ from gimmal.client.arguments import QueueName, parse_queue_name, settings_of
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import BackgroundStep, Deadline, Flow, StartStep
-from gimmal.client.queues import admin, produce, settle
+from gimmal.client.queues import admin, peek, produce, settle
 from gimmal.client.queues.consume import Consume, ConsumeRequest
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.values import Values
@@ -146,6 +146,9 @@ class Handle:
     def declare(self) -> None:
         self.now(self.begin(self.shards.ensure_group(b"default")))
 
+    def get(self, message: Any, group: str = "default") -> RunningFlow:
+        return self.begin(peek.get(self.shards, group.encode(), message))
+
     def stats(self, group: str = "default") -> RunningFlow:
         return self.begin(admin.stats(self.shards, group.encode()))
 
@@ -168,7 +171,7 @@ class QueueClient(FakeClient):
         self.values: Any = VALUES
         self.at = Deliveries(len(world.table.partitions), client, clock=lambda: world.now)
         self.book = QueueCache(random.Random(number))
-        self.book.attach(self.at)
+        self.book.attach(self.at, self.core)
         self.running_flows: dict[Call[Any] | None, RunningFlow] = {}
         self.keepalive_addresses: list[str] = []
         self.is_alive = True

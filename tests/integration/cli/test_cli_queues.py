@@ -79,6 +79,9 @@ def test_peek_shows_messages_and_leaves_them(gimmal: Shell, key: str) -> None:
     later = gimmal("queue", "produce", key, "later", "--delay", "600")[1].strip()
     now = gimmal("queue", "produce", key, "now")[1].strip()
     assert gimmal("queue", "peek", key) == (0, f'{now}  pending  0  "now"\n{later}  delayed  0  "later"\n', "")
+    assert gimmal("queue", "get", key, later) == (0, "delayed  0\n", "")
+    assert gimmal("queue", "get", key, "0-1") == (1, "unknown\n", "")
+    assert gimmal.json("queue", "get", key, now)[1]["state"] == "waiting"
     (message,) = gimmal.json("queue", "peek", key, "--status", "delayed")[1]["messages"]
     assert (message["id"], message["status"], round(message["due_at"] - message["created_at"])) == (
         later,

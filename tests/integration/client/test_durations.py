@@ -116,4 +116,4 @@ def test_they_mean_the_same_as_seconds(gimmal_cluster: LocalCluster, gimmal_pref
         db.set(gimmal_prefix, 1, ttl=timedelta(days=1, hours=1))
         assert 86_400 < db.ttl(gimmal_prefix) <= 90_000
         db.queue(gimmal_prefix, lease=timedelta(minutes=1, milliseconds=500)).produce(1)
-        db.queue(gimmal_prefix, lease=60.5).produce(2)  # other settings would be a `QueueSettingsMismatch`
+        assert [queue.settings["lease"] for queue in db.queues() if queue.name == gimmal_prefix] == [60.5]

@@ -36,6 +36,8 @@ def program(name: str) -> str:
 
 def test_each_metric_and_label_value_of_the_rules_exists() -> None:
     with LocalCluster(1, partitions=4, http=True, data_dir=True) as cluster:
+        with cluster.connect() as db:
+            db.queue("events", retention=60, log_only=True).produce(1)
         _, text = fetch(cluster.urls["n1"], "/metrics")
     samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
     expressions = " ".join(rule["expr"] for rule in RULES)
@@ -65,11 +67,34 @@ def test_alerts_fire_also_if_no_node_reports(series: dict[str, int], expected: s
         name.replace("%s2", 'job="gimmal",instance="b"').replace("%s", 'job="gimmal",instance="a"'): value
         for name, value in series.items()
     }
+    check_alerts({name: f"{value}+0x30" for name, value in labelled.items()}, expected, "6m", tmp_path)
+
+
+@pytest.mark.slow
+def test_queue_alerts_fire_for_new_dead_letters_and_old_messages(tmp_path: Path) -> None:
+    def series(metric: str, instance: str = "a") -> str:
+        return f'gimmal_queue_{metric}{{job="gimmal",instance="{instance}",queue="q",group="default",shard="0"}}'
+
+    old = {series("oldest_age_seconds"): "0+15x120", series("completed_total"): "0+0x120"}
+    cases: list[tuple[dict[str, str], set[str]]] = [
+        ({series("dead_letters"): "3+0x100 4+0x20"}, {"GimmalNewDeadLetters"}),
+        ({series("dead_letters"): "_x100 1+0x20"}, {"GimmalNewDeadLetters"}),
+        ({series("dead_letters"): "3+0x100 stale", series("dead_letters", "b"): "_x104 3+0x20"}, set()),
+        (old, {"GimmalOldMessages"}),
+        (old | {series("paused"): "1+0x120"}, set()),
+        (old | {series("log_only"): "1+0x120"}, set()),
+    ]
+    for values, expected in cases:
+        check_alerts(values, {"GimmalNotScraped", *expected}, "30m", tmp_path)
+
+
+def check_alerts(series: dict[str, str], expected: set[str], after: str, tmp_path: Path) -> None:
+    """Check which alerts are active after some time. The values of each series are in the notation of promtool."""
     samples = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in expected]
     test = {
         "interval": "15s",
-        "input_series": [{"series": name, "values": f"{value}+0x30"} for name, value in labelled.items()],
-        "promql_expr_test": [{"expr": "count by (alertname) (ALERTS)", "eval_time": "6m", "exp_samples": samples}],
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [{"expr": "count by (alertname) (ALERTS)", "eval_time": after, "exp_samples": samples}],
     }
     (tmp_path / "test.yaml").write_text(json.dumps({"rule_files": [str(RULES_FILE)], "tests": [test]}))
     command = [program("promtool"), "test", "rules", "test.yaml"]

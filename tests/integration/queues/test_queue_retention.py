@@ -55,7 +55,7 @@ def test_read_returns_the_last_messages_in_pages(db: Client, key: str) -> None:
 
 
 def test_a_work_queue_keeps_its_jobs_until_it_is_declared_a_log(db: Client, gimmal: Shell, key: str) -> None:
-    queue = db.queue(key, retention=DAY_S, retention_length=10, shards=2)
+    queue = db.queue(key, retention=DAY_S, retention_length=10, shards=2, log_only=False)
     queue.produce_many(range(100))
     assert queue.stats()["pending"] == 100
     with pytest.raises(QueueSettingsMismatch, match="log_only is False, not True"):

@@ -74,8 +74,9 @@ def test_everything_that_can_be_said_of_a_message(db: gimmal.Client, name: str, 
     assert queue.delete_group("other")
     with pytest.raises(GroupNotFound, match="no consumer group 'other'"):
         queue.stats("other")
+    db.queue(name, retention=60).produce("x")
     with pytest.raises(QueueSettingsMismatch):
-        db.queue(name, lease=1.0).produce("x")
+        db.queue(name, retention=1).produce("x")
 
 
 def test_operations_that_only_look_never_create_a_queue(db: gimmal.Client, name: str) -> None:

@@ -162,7 +162,7 @@ def test_asyncio_waits_for_room_reports_failures_and_flushes_at_close(
 
     async def run() -> None:
         async with gimmal_cluster.connect_async(timeout=LONG_S) as client:
-            queue = client.queue(name)
+            queue = client.queue(name, shards=1)
             assert await (await queue.submit(0))
             refused = await client.queue(name, shards=2).submit("other settings")
             with pytest.raises(gimmal.QueueSettingsMismatch):

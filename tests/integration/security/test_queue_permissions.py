@@ -9,6 +9,7 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.client.core.calls import Call
 from gimmal.store.queues import Settings
 from gimmal.store.queues.commands import DECLARE, DESCRIBE
+from gimmal.store.queues.declaring import DECLARE_SIBLING
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits
 from tests.integration.waiting import wait_until
@@ -16,16 +17,21 @@ from tests.integration.waiting import wait_until
 CALL_S = 30.0
 
 
-def test_a_producer_cannot_replace_settings_with_a_declaration() -> None:
+def test_a_producer_cannot_replace_settings_with_a_declaration(caplog: pytest.LogCaptureFixture) -> None:
     with (
         LocalCluster(1, auth=True, partitions=1) as cluster,
         cluster.connect(timeout=CALL_S) as ops,
         cluster.connect(key_file=cluster.new_key_file("web", produce=["jobs"]), timeout=CALL_S) as web,
     ):
+        ops.queue("jobs").consume(timeout=0)  # it chooses nothing
         web.queue("jobs", shards=2, max_retries=5).produce("kept")
         shards, before = (b"{jobs/0}", b"{jobs/1}"), ops.queues()[0].settings
+        assert (before["shards"], before["max_retries"]) == (2, 5)
         deleting = tuple(Settings(shards=2, idle_ttl_ms=1, version=limits.INTEGER_MAX))
         web._run(Call([(0, (DECLARE, shard, deleting)) for shard in shards], list), None)
+        web._run(Call([(0, (DECLARE_SIBLING, shard, deleting, ())) for shard in shards], list), None)
+        web.queue("jobs", max_retries=6, max_length=1).produce("accepted")
+        assert caplog.text.count("a change needs the permission admin") == 2
         assert [queue.settings for queue in ops.queues()] == [before]
         ops.queue("jobs").update(max_retries=7)
         found = ops._run(Call([(0, (DESCRIBE, shard)) for shard in shards], list), None)

@@ -21,10 +21,12 @@ from gimmal.client.queues.settle import Settlement
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.store.queues import commands as q
+from gimmal.store.queues.declaring import CHOOSE
 from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.testing import ConsistencyViolation
 from gimmal.testing.checkers.queue_ledger import QueueLedger
 from gimmal.types import Command
+from gimmal.version import FIRST_LEVEL
 from gimmal.wire import limits
 from gimmal.wire.limits import CLIENT_SILENCE_S
 from gimmal.wire.messages import KeepAlive
@@ -45,7 +47,7 @@ JOBS: Final = b"{jobs/0}"
 ORDERED: Final = b"{lanes/0}"
 TICKS: Final = b"{ticks/0}"
 _LEASE_S: Final = 6.0  # longer than the keepalive timeout, so that some clients are lost before their leases expire
-_SETTINGS: Final = {"lease": int(_LEASE_S * 1000), "backoff": 100, "backoff_max": 1_000}
+_SETTINGS: Final = {"max_retries": 3, "lease": int(_LEASE_S * 1000), "backoff": 100, "backoff_max": 1_000}
 _SHORT_RETENTION_MS: Final = 2_000
 _RETENTIONS_MS: Final = (0, 0, _SHORT_RETENTION_MS, 10 * 365 * 86_400_000)
 """With the short one, messages are dropped during the faults. With the long one, the group begins with a cursor.
@@ -82,6 +84,7 @@ class QueueWorkload:
         self._counts = world.counts
         self._rng = Random(f"queues {plan.seed}")
         options = Random(f"queue options {plan.seed}")
+        self._can_choose = plan.feature_level != FIRST_LEVEL
         self._settings = {JOBS: _SETTINGS | options.choice(_LIMITS), ORDERED: _SETTINGS}
         self._has_ticks = options.random() < 0.5
         self._is_ticking = False
@@ -199,7 +202,10 @@ class QueueWorkload:
         retention_ms = self._retention_ms[shard]
         log_only = int(retention_ms > _SHORT_RETENTION_MS)  # its group begins with a replay, and has the time for it
         given = given_of(retention=retention_ms, log_only=log_only, **self._settings[shard])
-        self._start(machine, (q.DECLARE, shard, given), on_ready)
+        is_new_client = self._can_choose and self._rng.random() < 0.5
+        self._start(
+            machine, (CHOOSE, shard, given, True, True) if is_new_client else (q.DECLARE, shard, given), on_ready
+        )
 
     def _produce(self, machine: "ClientMachine", shard: bytes) -> None:
         rng = self._rng

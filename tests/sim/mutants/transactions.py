@@ -11,6 +11,7 @@ from gimmal.client.core.calls import PrepareCall
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.core.permits import Permits
 from gimmal.client.core.retry import Attempts, ErrorBuilder
+from gimmal.client.queues.shards import QueueShards
 from gimmal.client.transactions import commit, draft
 from gimmal.node.data import admission, memory
 from gimmal.node.data.plane import DataPlane
@@ -27,7 +28,6 @@ from gimmal.store import changes, engine
 from gimmal.store.changes import RecentKeys
 from gimmal.store.keys import Keys, Refused
 from gimmal.store.memory import growth
-from gimmal.store.queues.commands import DECLARE
 from gimmal.store.transactions import commands
 from gimmal.store.transactions.commands import ABORT, DECLINE, FINISH, FORGET, RESOLVE
 from gimmal.store.transactions.state import Transactions
@@ -555,7 +555,11 @@ TRANSACTIONS: Final = (
     ),
     of_test(
         "no reserve to declare a queue for an ack",
-        (draft, "DECLARE_FOR_ACK", lambda _: DECLARE),
+        (
+            QueueShards,
+            "ensure_declared",
+            lambda original: lambda shards, **options: original(shards, **options | {"is_for_ack": False}),
+        ),
         draining.test_workers_empty_their_queue_although_the_memory_is_full,
         at_once=2,
     ),

@@ -33,6 +33,7 @@ QUEUE_COMMANDS = [
     "consume",
     "read",
     "stats",
+    "get",
     "peek",
     "dead-letters",
     "redrive",

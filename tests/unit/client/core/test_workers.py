@@ -3,7 +3,8 @@
 from dataclasses import replace
 
 from gimmal.client.core.workers import as_worker, is_worker
-from gimmal.store.queues.commands import CREATE_GROUP, DECLARE
+from gimmal.store.queues.commands import CREATE_GROUP
+from gimmal.store.queues.declaring import CHOOSE
 from gimmal.wire.messages import Request, WorkerRequest
 from tests.harness.cluster.fake_network import World, three_nodes
 from tests.harness.cluster.queue_world import QueueWorld
@@ -49,7 +50,7 @@ def test_a_consumer_declares_its_queue_as_a_worker_and_a_producer_does_not() -> 
     jobs.now(jobs.produce(1))
     events.now(events.consume(group="audit"))
     codes = [command[0] for request in client.sent(WorkerRequest) for *_, command in request.operations]
-    assert codes == [DECLARE, CREATE_GROUP]
+    assert codes == [CHOOSE, CREATE_GROUP]
 
 
 def test_a_thread_is_a_worker_until_its_messages_are_settled_or_their_leases_expire() -> None:

@@ -51,7 +51,7 @@ def test_a_client_with_another_id_has_an_empty_cache(client: QueueClient) -> Non
     client.at.on_new_cluster(b"n" * 16)
     client.requests.clear()
     queue.now(queue.produce("b"))
-    assert client.names() == ["declare shard", "produce"]
+    assert client.names() == ["declare queue", "produce"]
 
 
 def test_a_client_that_uses_ever_new_queues_forgets_the_unused_ones(world: QueueWorld, client: QueueClient) -> None:

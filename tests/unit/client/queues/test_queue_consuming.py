@@ -59,21 +59,21 @@ def test_a_second_request_is_sent_only_for_more_messages_than_one_reply_can_hold
 
 
 def test_a_consume_waits_at_the_leader_and_gets_the_next_message(world: QueueWorld, client: QueueClient) -> None:
-    queue, other = client.queue("q"), world.client().queue("q")
+    queue, other = client.queue("q", shards=1), world.client().queue("q")
     trip = queue.consume(timeout=5.0)
     world.run(3.0)
     assert not trip.is_done
     other.now(other.produce("a"))
     assert payloads(trip.result()) == ["a"]
-    assert client.names() == ["declare shard", "consume"]
+    assert client.names() == ["declare queue", "consume"]
 
 
 def test_a_waiting_consume_is_not_treated_as_late(world: QueueWorld, client: QueueClient) -> None:
-    queue = client.queue("q")
+    queue = client.queue("q", shards=1)
     trip = queue.consume(timeout=9.5)
     started_at = world.now
     world.run(9.4)
-    assert client.names() == ["declare shard", "consume"]
+    assert client.names() == ["declare queue", "consume"]
     assert len(client.table_requests()) == 1, "the client checks for another leader now and then"
     assert client.core.counters["resent_reads"] == 0
     world.run(0.2)
@@ -84,7 +84,7 @@ def test_a_waiting_consume_is_not_treated_as_late(world: QueueWorld, client: Que
 
 
 def test_waiting_consumes_cost_few_calls(world: QueueWorld, client: QueueClient) -> None:
-    queue = client.queue("q")
+    queue = client.queue("q", shards=1)
     trips = [queue.consume(timeout=float("inf")) for _ in range(50)]
     world.run(10 * 60.0)
     assert len(client.sent_operations(wire.CONSUME)) <= 50 * 11
@@ -120,7 +120,7 @@ def test_a_waiting_consume_gets_messages_after_its_client_was_silent(world: Queu
 
 
 def test_a_long_wait_is_split_into_several_requests(world: QueueWorld, client: QueueClient) -> None:
-    queue = client.queue("q")
+    queue = client.queue("q", shards=1)
     trip = queue.consume(timeout=195.0)
     world.run(194.0)
     waits = [op[5][5][1] for _, op in client.sent_operations(wire.CONSUME)]
@@ -145,7 +145,7 @@ def test_a_consume_can_wait_without_a_timeout(world: QueueWorld, client: QueueCl
 def test_a_consume_without_a_wait_sends_one_request(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q")
     assert queue.now(queue.consume(timeout=0.0)) == []
-    assert client.names() == ["declare shard", "consume"]
+    assert client.names() == ["declare queue", "consume"]
 
 
 def test_a_consume_sends_its_own_lease_duration(world: QueueWorld, client: QueueClient) -> None:
@@ -162,7 +162,7 @@ def test_a_consume_sends_its_own_lease_duration(world: QueueWorld, client: Queue
 
 
 def test_a_new_leader_gets_the_request_with_the_remaining_wait(world: QueueWorld, client: QueueClient) -> None:
-    queue = client.queue("q")
+    queue = client.queue("q", shards=1)
     trip = queue.consume(timeout=9.0)
     world.run(3.0)
     home = world.home(b"{q/0}")
@@ -227,7 +227,7 @@ def test_links_are_monitored_only_while_a_consume_waits(world: QueueWorld, clien
 
 
 def test_a_consume_without_replies_times_out_and_is_cancelled(world: QueueWorld, client: QueueClient) -> None:
-    queue, maker = client.queue("q"), world.client().queue("q")
+    queue, maker = client.queue("q", shards=1), world.client().queue("q")
     queue.declare()
     maker.declare()
     world.fate = only_towards(Reply, DROP)
@@ -316,7 +316,7 @@ def test_closing_the_client_returns_its_messages_and_cancels_new_requests(
 def test_an_unreadable_payload_is_nacked_and_the_other_messages_are_returned(
     world: QueueWorld, client: QueueClient
 ) -> None:
-    queue = client.queue("q", backoff=0.0)
+    queue = client.queue("q", backoff=0.0, max_retries=3)
     queue.now(queue.produce_many(["good", "bad", "better"]))
 
     picky: Any = SimpleNamespace(decode=lambda data: 1 // 0 if unpack_value(data) == "bad" else unpack_value(data))
@@ -337,7 +337,7 @@ def test_an_unreadable_payload_is_nacked_and_the_other_messages_are_returned(
 
 
 def test_additional_messages_of_a_second_reply_are_returned(world: QueueWorld, client: QueueClient) -> None:
-    queue = client.queue("q")
+    queue = client.queue("q", shards=1)
     queue.declare()
 
     def slow(address: str, message: Message) -> float:

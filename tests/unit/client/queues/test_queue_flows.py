@@ -18,6 +18,7 @@ from gimmal.errors import (
     StaleLease,
 )
 from gimmal.store.queues import commands as wire
+from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING
 from gimmal.wire.messages import Reply
 from gimmal.wire.queue_settings import VERSION, given_of
 from tests.harness.cluster.fake_network import DROP, only_towards
@@ -41,13 +42,13 @@ def test_only_the_first_operation_declares_the_queue(client: QueueClient) -> Non
     queue = client.queue("q")
     first = queue.now(queue.produce("a"))
     second = queue.now(queue.produce("b"))
-    assert client.names() == ["declare shard", "produce", "produce"]
+    assert client.names() == ["declare queue", "produce", "produce"]
     assert first.startswith("0-")
     assert int(second[2:]) == int(first[2:]) + 1
 
 
 def test_another_handle_of_the_same_client_does_not_declare_again(client: QueueClient) -> None:
-    queue, other = client.queue("q", shards=2), client.queue("q", max_retries=3)
+    queue, other = client.queue("q", shards=2), client.queue("q", shards=2)
     queue.now(queue.produce("a"))
     client.requests.clear()
     other.now(other.produce("b"))
@@ -57,19 +58,19 @@ def test_another_handle_of_the_same_client_does_not_declare_again(client: QueueC
 def test_all_shards_are_declared_at_once_with_the_full_settings(client: QueueClient) -> None:
     queue = client.queue("q", shards=8, lease=2.0)
     queue.declare()
-    declared = [op[5] for _, op in client.sent_operations(wire.DECLARE)]
-    assert declared[0] == (wire.DECLARE, b"{q/0}", given_of(lease=2_000, shards=8))
-    full = (3, 2_000, 500, 300_000, 8, 0, 0, 10)
-    assert sorted((key, settings[:VERSION]) for _, key, settings in declared[1:]) == [
+    declared = [op[5] for _, op in client.sent_operations(CHOOSE, DECLARE_SIBLING)]
+    assert declared[0][:3] == (CHOOSE, b"{q/0}", given_of(lease=2_000, shards=8))
+    full = (20, 2_000, 500, 300_000, 8, 0, 0, 10)
+    assert sorted((key, settings[:VERSION]) for _, key, settings, _ in declared[1:]) == [
         (b"{q/%d}" % shard, full) for shard in range(1, 8)
     ]
 
 
-def test_a_setting_that_differs_is_refused_and_an_omitted_one_is_not(world: QueueWorld, client: QueueClient) -> None:
-    queue = client.queue("q", shards=4, max_retries=7)
+def test_another_shape_of_the_data_is_refused_and_an_omitted_one_is_not(world: QueueWorld, client: QueueClient) -> None:
+    queue = client.queue("q", shards=4, max_retries=7, retention=60)
     queue.now(queue.produce("a"))
     for end in (client, world.client()):
-        for wrong in (end.queue("q", shards=2), end.queue("q", lease=1.0), end.queue("q", max_length=5)):
+        for wrong in (end.queue("q", shards=2), end.queue("q", retention=1)):
             trip = wrong.produce("b")
             world.run(0.1)
             assert isinstance(trip.error(), QueueSettingsMismatch)
@@ -165,7 +166,7 @@ def test_more_than_4_mebibytes_take_several_commands(world: QueueWorld, client: 
 def test_an_empty_batch_sends_no_request(client: QueueClient) -> None:
     queue = client.queue("q")
     assert queue.now(queue.produce_many([])) == []
-    assert client.names() == ["declare shard"]
+    assert client.names() == ["declare queue"]
 
 
 def test_the_error_of_a_full_queue_lists_produced_and_refused_messages(world: QueueWorld, client: QueueClient) -> None:
@@ -271,7 +272,7 @@ def test_a_message_of_a_shard_that_does_not_exist_cannot_be_cancelled(client: Qu
 
 
 def test_a_nack_counts_and_the_third_makes_a_dead_letter(world: QueueWorld, client: QueueClient) -> None:
-    queue = client.queue("q", backoff=0.0)
+    queue = client.queue("q", backoff=0.0, max_retries=3)
     queue.now(queue.produce({"n": 1}))
     for count in range(3):
         (message,) = queue.now(queue.consume())

@@ -8,8 +8,9 @@ import pytest
 
 from gimmal.client.flows import Flow
 from gimmal.client.queues import admin, settle
-from gimmal.errors import GroupNotFound, InvalidArgument, QueueNotFound, QueueSettingsMismatch, StaleLease
+from gimmal.errors import GroupNotFound, InvalidArgument, QueueNotFound, StaleLease
 from gimmal.store.queues import commands as wire
+from gimmal.store.queues.declaring import CHOOSE
 from gimmal.wire.queue_settings import VERSION
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueClient, QueueWorld
 
@@ -46,7 +47,7 @@ def test_reading_never_creates_a_queue(world: QueueWorld, client: QueueClient) -
         error = trip.error()
         assert type(error) is QueueNotFound
         assert "queue 'q' does not exist" in str(error)
-    assert client.sent_operations(wire.DECLARE) == []
+    assert client.sent_operations(wire.DECLARE, CHOOSE) == []
     first = world.client().queue("q", max_retries=10)
     assert first.now(first.produce("a"))
 
@@ -115,7 +116,7 @@ def test_the_next_produce_to_a_deleted_queue_creates_a_new_one(
     assert do(world, queue, admin.queues(client.book)) == []
     message_id = plain.now(plain.produce("new"))
     (found,) = do(world, queue, admin.queues(client.book))
-    assert (found.settings["max_retries"], found.settings["shards"]) == (3, 1), "like a new queue"
+    assert (found.settings["max_retries"], found.settings["shards"]) == (20, 1), "like a new queue"
     assert int(message_id.split("-")[1]) > int(old.id.split("-")[1])
     trip = plain.settle(wire.ACK, old)
     world.run(0.1)
@@ -136,7 +137,7 @@ def test_a_client_finds_a_new_queue_with_another_number_of_shards(world: QueueWo
 def test_a_handle_in_use_follows_a_queue_that_was_created_again_with_other_settings(
     world: QueueWorld, client: QueueClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    queue, other = client.queue("q", shards=4, max_retries=10), world.client().queue("q")
+    queue, other = client.queue("q", shards=4, max_retries=10), world.client().queue("q", shards=1)
     queue.now(queue.produce("old"))
     world.lose(*(b"{q/%d}" % shard for shard in range(4)))
     other.now(other.produce("new"))
@@ -178,11 +179,8 @@ def test_an_update_changes_all_shards_and_other_clients_use_it(
     assert queue.now(queue.produce("b")), "an existing handle uses it"
     assert queue.shards.lease_s == 9.0
     fresh = world.client().queue("q", max_retries=5)
-    trip = fresh.produce("c")
-    world.run(0.2)
-    assert type(trip.error()) is QueueSettingsMismatch
-    assert "max_retries is 7, not 5" in str(trip.error())
-    assert "`update`" in str(trip.error())
+    fresh.now(fresh.produce("c"))
+    assert do(world, fresh, fresh.shards.find()).settings.max_retries == 7
     refused = do(world, plain, plain.shards.update((None, None, None, None, 9, None, None, None, None)))
     assert type(refused) is InvalidArgument
     assert "cannot be changed" in str(refused)

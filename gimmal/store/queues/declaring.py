@@ -1,0 +1,239 @@
+"""The commands with which clients declare a queue, from feature level 2 on. Why: decision 0048.
+
+A *choice* is a value that code has given for a setting. Shard 0 remembers the latest choices beside its settings. So it
+can tell a default from a choice, and changed code from unchanged code whose setting an operator has updated.
+
+CHOOSE goes to shard 0. DECLARE_SIBLING then brings the settings and the consumer groups of that shard to the others.
+"""
+
+from enum import IntEnum
+from itertools import chain
+from typing import Any, Final
+
+from gimmal.store.keys import Refused
+from gimmal.store.queues.commands import (
+    GROUP,
+    NO_QUEUE,
+    PART,
+    QUEUE_USER,
+    SHARD,
+    declare,
+    declare_growth,
+    has_tag,
+    is_shard_of_a_queue,
+    queue_of,
+    shard_number,
+)
+from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Shard
+from gimmal.types import Command
+from gimmal.wire import limits
+from gimmal.wire.commands import since
+from gimmal.wire.messages import Refusal
+from gimmal.wire.queue_settings import DEFAULTS, GIVEN, SHARDS, STORED, TABLE, Given, Settings, of_data
+from gimmal.wire.schema import BOOL, NATURAL, Int, Many
+
+_REMEMBERED_MAX: Final = 4
+"""For a setting that `shapes_data`, code with one of so many earlier values can still run after an update."""
+
+CHOICES: Final = Many(Int(0, len(TABLE) - 1), NATURAL, low=0, high=_REMEMBERED_MAX * len(TABLE))
+"""The shape of `Shard.choices`."""
+
+
+class Verdict(IntEnum):
+    """What becomes of a choice that differs from the stored setting."""
+
+    APPLIED = 0  # in place of the default, before the first message
+    REPLACED = 1  # applied, in place of a value that someone has chosen or may rely on
+    OVERRIDDEN = 2  # the code is unchanged, and an operator has updated the setting
+    FORBIDDEN = 3  # the client lacks the permission `admin`
+    TOO_LATE = 4  # the number of shards is final
+    INCOMPATIBLE = 5  # with another setting of the queue
+
+
+def _chosen(shard: Shard, place: int) -> list[int]:
+    """Return the remembered choices for a setting, the latest last."""
+    return [value for at, value in zip(shard.choices[::2], shard.choices[1::2], strict=True) if at == place]
+
+
+def _remember(shard: Shard, place: int, value: int) -> None:
+    by_place = [_chosen(shard, at) for at in range(len(TABLE))]
+    earlier = [other for other in by_place[place] if other != value] if TABLE[place].shapes_data else []
+    by_place[place] = [*earlier, value]
+    pairs = [(at, one) for at, values in enumerate(by_place) for one in values[-_REMEMBERED_MAX:]]
+    shard.choices = tuple(chain.from_iterable(pairs))
+
+
+def _is_default(shard: Shard, place: int) -> bool:
+    return not _chosen(shard, place) and shard.settings[place] == DEFAULTS[place]
+
+
+def _is_unused(shard: Shard) -> bool:
+    """Return whether the queue has never had a message. Only a single shard can know that."""
+    return shard.last == shard.base and shard.settings.shards == 1
+
+
+def _may_add_shards(shard: Shard) -> bool:
+    has_group_key = any(group_key for _, group_key, _, _ in (one.template for one in shard.schedules.values()))
+    return shard.is_provisional and _is_unused(shard) and not has_group_key
+
+
+def _conflict(shard: Shard, given: Given) -> str | None:
+    """Describe the first choice that would change the data against another explicit choice, if there is one."""
+    contested = [
+        None if _is_default(shard, place) or value in _chosen(shard, place) else value
+        for place, value in enumerate(of_data(given))
+    ]
+    return shard.settings.mismatch(tuple(contested))
+
+
+def _verdict(shard: Shard, place: int, wanted: Settings, *, is_admin: bool) -> Verdict:
+    if wanted[place] in _chosen(shard, place):
+        return Verdict.OVERRIDDEN
+    if wanted.problem():
+        return Verdict.INCOMPATIBLE
+    if place == SHARDS and not _may_add_shards(shard):
+        return Verdict.TOO_LATE
+    if _is_default(shard, place) and _is_unused(shard):
+        return Verdict.APPLIED  # had it come first, any client could have created the queue with this value
+    return Verdict.REPLACED if is_admin else Verdict.FORBIDDEN
+
+
+def _take_choices(shard: Shard, given: Given, *, is_admin: bool) -> tuple[Settings, tuple[tuple[int, int, int], ...]]:
+    """Remember the choices that count. Return the settings with them, and the differences as CHOOSE does."""
+    settings, differences = shard.settings, list[tuple[int, int, int]]()
+    for place, (stored, value) in enumerate(zip(shard.settings, given, strict=False)):
+        if value == stored:
+            # To displace a choice needs the permission too: its code would count as changed at the next start.
+            if is_admin or TABLE[place].shapes_data or not _chosen(shard, place):
+                _remember(shard, place, stored)
+        elif value is not None:
+            wanted = settings._replace(**{Settings._fields[place]: value})
+            verdict = _verdict(shard, place, wanted, is_admin=is_admin)
+            differences.append((place, stored, int(verdict)))
+            if verdict in (Verdict.APPLIED, Verdict.REPLACED):
+                settings = wanted
+                _remember(shard, place, value)
+    return settings, tuple(differences)
+
+
+def _choose(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[Any, ...] | Refused:
+    """Create shard 0, or apply the given settings as far as they may be applied.
+
+    Return the settings, whether the queue may still get more shards, and (place, value before, `Verdict`) for each
+    choice that has differed. With `will_produce`, the number of shards is final: the client places messages by it.
+    """
+    _, key, given, will_produce, is_admin = command
+    shard = queues.shards.get(key)
+    if shard is None:
+        settings = DEFAULTS.updated(given, seq)
+        if problem := settings.problem():
+            return Refused(Refusal.INVALID, problem)
+        shard = queues.create(key, settings, seq)
+        shard.is_provisional = not has_tag(queue_of(key))
+    elif conflict := _conflict(shard, given):
+        return Refused(Refusal.SETTINGS_MISMATCH, conflict)
+    settings, differences = _take_choices(shard, given, is_admin=is_admin)
+    if settings != shard.settings:
+        if _is_unused(shard):
+            shard.expects_workers = settings.expects_workers
+        # The version of a restored shard may be above the numbers of this log.
+        version = min(max(seq, settings.version + 1), limits.INTEGER_MAX)
+        shard.configure(settings._replace(version=version), now_ms, queues.deleted)
+    if will_produce or _chosen(shard, SHARDS) or settings._replace(shards=2).problem() or not _may_add_shards(shard):
+        shard.is_provisional = False
+    shard.record_endings()
+    return shard.settings.to_wire(), shard.is_provisional, differences
+
+
+def _is_choice_of_a_queue(command: Command) -> bool:
+    _, key, given, _, _ = command
+    return (
+        all(row.is_argument or value is None for row, value in zip(TABLE, given, strict=False))
+        and shard_number(key) == b"0"
+        and is_shard_of_a_queue(key, given[SHARDS] or 1)
+    )
+
+
+def _without_admin(command: Command) -> Command:
+    code, key, given, will_produce, _ = command
+    return code, key, given, will_produce, False
+
+
+CHOOSE: Final = PART.write(
+    240,
+    "declare queue",
+    _choose,
+    SHARD,
+    GIVEN,
+    BOOL,
+    BOOL,
+    permission=QUEUE_USER,
+    growth=declare_growth,
+    request_rule=_is_choice_of_a_queue,
+    restricted=_without_admin,
+)
+
+
+def _declare_sibling(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    """As DECLARE with the settings of shard 0. A new shard gets the groups too, so that none misses its messages."""
+    code, key, settings, groups = command
+    is_new = key not in queues.shards
+    result = declare(queues, seq, now_ms, (code, key, settings))
+    if not isinstance(result, Refused):
+        shard = queues.shards[key]
+        shard.record_endings()
+        for name in groups if is_new else ():
+            if name in shard.groups:
+                shard.claim(shard.groups[name])
+            elif len(shard.groups) < limits.GROUPS_MAX:
+                shard.add_group(name)
+    return result
+
+
+def _sibling_growth(queues: Queues, command: Command) -> tuple[int, int]:
+    _, key, _, groups = command
+    return 0, 0 if key in queues.shards else SHARD_BYTES + GROUP_BYTES * (1 + len(groups))
+
+
+def _is_sibling(command: Command) -> bool:
+    _, key, settings, _ = command
+    return is_shard_of_a_queue(key, settings[SHARDS])
+
+
+def _without_update(command: Command) -> Command:
+    """Return a DECLARE_SIBLING with the lowest version, which replaces no settings."""
+    code, key, settings, groups = command
+    return code, key, tuple(Settings(*settings)._replace(version=1)), groups
+
+
+DECLARE_SIBLING: Final = PART.write(
+    241,
+    "declare sibling",
+    _declare_sibling,
+    SHARD,
+    STORED,
+    Many(GROUP, low=0, high=limits.GROUPS_MAX),
+    permission=QUEUE_USER,
+    growth=_sibling_growth,
+    request_rule=_is_sibling,
+    restricted=_without_update,
+)
+
+
+def _layout(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Refused:
+    """Return the settings, the consumer groups that are in use, and whether the queue may still get more shards."""
+    _, key = command
+    shard = queues.shards.get(key)
+    if shard is None:
+        return NO_QUEUE
+    groups = tuple(name for name, group in shard.groups.items() if group.is_claimed)
+    return shard.settings.to_wire(), groups, shard.is_provisional and _is_unused(shard)
+
+
+def _layout_steps(queues: Queues, command: Command) -> int:
+    return 0
+
+
+LAYOUT: Final = PART.scan(242, "queue layout", _layout, SHARD, permission=QUEUE_USER, steps=_layout_steps)
+
+since(2, CHOOSE, DECLARE_SIBLING, LAYOUT)

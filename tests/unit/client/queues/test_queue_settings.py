@@ -1,0 +1,136 @@
+"""Processes with different settings for one queue, in any order."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from gimmal.client.arguments import settings_of
+from gimmal.client.queues import admin
+from gimmal.errors import QueueSettingsMismatch
+from gimmal.store.queues.commands import DESCRIBE
+from gimmal.wire.queue_settings import Settings
+from tests.harness.cluster.fake_network import three_nodes
+from tests.harness.cluster.queue_world import Handle, QueueWorld, payloads
+
+
+@pytest.fixture
+def world() -> QueueWorld:
+    return QueueWorld()
+
+
+def producer(world: QueueWorld, **settings: Any) -> Handle:
+    """Start a process that produces one message."""
+    queue = world.client().queue("q", **settings)
+    queue.now(queue.produce("job"))
+    return queue
+
+
+def worker(world: QueueWorld, **settings: Any) -> Handle:
+    queue = world.client().queue("q", **settings)
+    queue.declare()
+    return queue
+
+
+def stored(queue: Handle, name: str) -> Any:
+    """Return a setting, which all shards must agree on."""
+    count = queue.now(queue.begin(queue.shards.find())).shard_count
+    replies = queue.now(queue.begin(queue.shards.call([(shard, (DESCRIBE,)) for shard in range(count)])))
+    (value,) = {Settings(*settings).as_arguments()[name] for settings, _ in replies}
+    return value
+
+
+def update(queue: Handle, **settings: Any) -> None:
+    queue.now(queue.begin(queue.shards.update(settings_of(queue.shards.queue_name, **settings))))
+
+
+@pytest.mark.parametrize(("name", "value"), [("max_retries", 3), ("rate", 5), ("shards", 4), ("retention", 60)])
+def test_a_worker_that_starts_first_chooses_nothing(world: QueueWorld, name: str, value: int) -> None:
+    worker(world)
+    producer(world, **{name: value})
+    assert stored(worker(world), name) == value
+
+
+def test_a_waiting_worker_and_its_group_get_the_messages_of_added_shards(world: QueueWorld) -> None:
+    first = worker(world)
+    waiting = first.consume(timeout=60.0, group="audit")
+    queue = world.client().queue("q", shards=4)
+    assert not queue.now(queue.produce("job", group_key="a")).startswith("0-")
+    world.run(5.0)
+    assert payloads(waiting.result()) == ["job"]
+
+
+def test_a_client_that_knew_one_shard_places_groups_and_messages_by_the_added_ones(world: QueueWorld) -> None:
+    one, two, queue = (world.client().queue("q", shards=shards) for shards in (None, None, 4))
+    for handle in (one, two, queue):
+        handle.declare()
+    assert one.now(one.begin(admin.create_group(one.shards, b"audit")))
+    ids = [handle.now(handle.produce("job", dedup_id="a")) for handle in (two, queue)]
+    assert ids[0] == ids[1]
+    assert queue.now(queue.get(ids[0], "audit")).state == "waiting"
+
+
+def test_a_worker_stops_checking_for_shards_when_the_queue_has_a_producer(world: QueueWorld) -> None:
+    first, queue = worker(world), world.client().queue("q")
+    first.consume(timeout=60.0)
+    queue.now(queue.produce("later", delay=600.0))
+    world.run(10.0)
+    first.client.requests.clear()
+    world.run(10.0)
+    assert first.client.names() == []
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_a_deployment_and_its_rollback_each_apply_their_value_once(
+    world: QueueWorld, shards: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    old, new = (producer(world, shards=shards, max_retries=value) for value in (3, 10))
+    world.run(61.0)
+    for handle in (old, old.client.queue("q", shards=shards, max_retries=3)):
+        handle.now(handle.produce("job"))
+    assert stored(new, "max_retries") == 10
+    assert stored(producer(world, max_retries=3), "max_retries") == 3
+    assert caplog.messages == [f"queue 'q': changed max_retries from {text}" for text in ("3 to 10", "10 to 3")]
+
+
+@pytest.mark.parametrize("updated", [0, 5])
+def test_an_update_lasts_until_the_code_changes_that_setting(world: QueueWorld, updated: int) -> None:
+    update(producer(world, rate=20), rate=updated)
+    assert stored(producer(world, rate=20, lease=7), "rate") == (updated or None)
+    assert stored(producer(world, rate=30), "rate") == 30
+
+
+@pytest.mark.parametrize("name", ["shards", "retention"])
+def test_two_choices_about_the_data_conflict_and_change_nothing(world: QueueWorld, name: str) -> None:
+    first = worker(world, **{name: 1})
+    with pytest.raises(QueueSettingsMismatch, match=f"{name} is 1"):
+        producer(world, max_retries=5, **{name: 2})
+    assert stored(first, "max_retries") == 20
+
+
+def test_old_and_new_code_run_after_an_update_of_the_retention(world: QueueWorld) -> None:
+    update(producer(world, retention=60), retention=120)
+    assert [stored(producer(world, retention=value), "retention") for value in (60, 120, 60)] == [120] * 3
+
+
+@pytest.mark.parametrize(("first", "name", "kept"), [({}, "shards", 1), ({"shards": 2}, "rate", None)])
+def test_a_setting_that_cannot_be_applied_is_logged(
+    world: QueueWorld, first: dict[str, int], name: str, kept: int | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    producer(world, **first)
+    assert stored(producer(world, **{name: 4}), name) == kept
+    assert f"keeps {name}={kept} in place of 4" in caplog.text
+
+
+def test_at_level_1_a_difference_waits_for_level_2(caplog: pytest.LogCaptureFixture) -> None:
+    world = QueueWorld(table=replace(three_nodes(), level=1))
+    worker(world, shards=2)
+    queue = producer(world, max_retries=3)
+    assert stored(queue, "max_retries") == 20
+    assert "until feature level 2 is enabled: max_retries is 20, not 3" in caplog.text
+    with pytest.raises(QueueSettingsMismatch):
+        producer(world, retention=60)
+    world.become(replace(world.table, version=world.table.version + 1, level=2))
+    for _ in range(2):  # the first reply tells the client of the new table
+        queue.now(queue.produce("job"))
+    assert stored(queue, "max_retries") == 3
