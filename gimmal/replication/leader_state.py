@@ -31,7 +31,7 @@ class Progress:
     right. A new epoch starts with a new `Progress`.
     """
 
-    __slots__ = ("aligns_at", "has_diverged", "is_installing", "match", "member", "next", "sent_commit")
+    __slots__ = ("aligns_at", "has_diverged", "is_away", "is_installing", "match", "member", "next", "sent_commit")
 
     def __init__(self, member: Incarnation, guess: int) -> None:
         self.member = member
@@ -46,6 +46,7 @@ class Progress:
         self.sent_commit = 0
         self.is_installing = False  # from when a snapshot is queued until the follower has installed it
         self.has_diverged = False
+        self.is_away = False  # it was fenced while it caught up, and continues if it returns soon
 
     def align(self, common: int) -> None:
         """Truncate the follower's log to the entry `common`, and send the entries after it."""
@@ -122,6 +123,7 @@ class LeaderState:
 
     __slots__ = (
         "_me",
+        "awaits_follower",
         "can_commit",
         "disk",
         "epoch_start",
@@ -158,6 +160,7 @@ class LeaderState:
         self.followers: tuple[Progress, ...] = ()
         self.required_acks: tuple[Progress, ...] = ()  # the followers in the maximal ISR
         self.can_commit = False  # whether the ISR of the table has `min_in_sync` replicas
+        self.awaits_follower = False  # nothing commits for a moment, so that a follower can reach the commit position
 
     def apply_partition_state(self, view: PartitionState) -> None:
         """Apply a newer row of the same leader epoch."""
@@ -178,6 +181,13 @@ class LeaderState:
         self.followers = tuple(self.followers_by_member.values())
         self._update_required_acks()
 
+    def replace(self, progress: Progress) -> None:
+        """Use another `Progress` for one of the followers."""
+        assert progress.member in self.followers_by_member, "only a row adds followers"
+        self.followers_by_member[progress.member] = progress
+        self.followers = tuple(self.followers_by_member.values())
+        self._update_required_acks()
+
     def _update_required_acks(self) -> None:
         """Determine which followers have to acknowledge an entry before it commits."""
         proposed = self.pending_isr.in_sync if self.pending_isr is not None else ()
@@ -189,7 +199,7 @@ class LeaderState:
 
     def committed(self, last: int) -> int:
         """Return the commit position of a log that ends at `last`; 0 while this epoch has committed nothing."""
-        if not self.can_commit:
+        if not self.can_commit or self.awaits_follower:
             return 0
         for progress in self.required_acks:
             if progress.match < last:

@@ -15,6 +15,7 @@ from gimmal.node.data.watches import Watches
 from gimmal.node.data.windows import WindowReaders
 from gimmal.node.leader.component import Component
 from gimmal.node.leader.leadership import Leadership
+from gimmal.node.leader.throttle import Throttle
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.node.pubsub.publisher import Publisher
 from gimmal.node.queues.dates import Since
@@ -57,6 +58,7 @@ class Components:
         self.transactions = self.add(TransactionLeader(leadership, expiry.on_unlocked))
         self.admission = self.add(Admission(leadership, self.memory))
         self.add(Scheduler(leadership, self.admission.admits_work, self.admission.has_room_for))
+        self.throttle = self.add(Throttle(leadership))
         self.add(Since(leadership))
         self.add(Retention(leadership, self.admission.admits_work))
         details = self.add(FailureDetails(leadership, self.memory.room_below))

@@ -7,6 +7,7 @@
     FREE_MEMORY          writes that may fit after the writes under way     `MemoryLimiter` accepts or refuses them
     GROUP_WORK           writes for many groups or large collections        `GroupWork` has room for them
     DECISION_WORK        such COMMITs with participants, before those       the same
+    (CATCH_UP, ...)      a client's writes that outrun a follower           `Throttle` lets them continue
     NEXT_TURN            PUBLISH, once the limit of a turn is used up       a later turn has time for them
 
 Operations with the same condition leave in the order of their arrival. All count towards one memory limit of their
@@ -25,6 +26,7 @@ Condition: TypeAlias = int | str | tuple[object, ...]
 FREE_MEMORY: Final = "free memory"
 GROUP_WORK: Final = "group work"
 DECISION_WORK: Final = "decision work"
+CATCH_UP: Final = "catch up"
 NEXT_TURN: Final = "next turn"
 TO_TAKE: Final = "to take"
 

@@ -18,6 +18,7 @@ from gimmal.hashing import key_slot, partition_of
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.replication.replica import Replica
+from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.store import keys as kv
 from gimmal.types import Command, Incarnation, Instant
 from gimmal.wire import commands
@@ -48,7 +49,13 @@ class DataPlanes:
     The nodes in `replicas`, by default all, begin with a replica of each partition.
     """
 
-    def __init__(self, *names: str, memory: MemoryLimits | None = None, replicas: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self,
+        *names: str,
+        memory: MemoryLimits | None = None,
+        replicas: tuple[str, ...] = (),
+        log_bytes: int = LOG_BYTES,
+    ) -> None:
         names = names or ("n1", "n2", "n3")
         replicas = replicas or names
         self.now = START.seconds
@@ -60,7 +67,7 @@ class DataPlanes:
         self.incarnations = {row.name: Incarnation(row.name, row.incarnation) for row in table.nodes}
         row = PartitionRow(replicas[0], 1, 1, replicas, self.in_sync(*replicas))
         self.table = replace(table, partitions=(row,) * PARTITIONS)
-        self.planes = {name: new_plane(name, memory, random.Random(1), self.instant()) for name in names}
+        self.planes = {name: new_plane(name, memory, random.Random(1), self.instant(), log_bytes) for name in names}
         self.adopt()
 
     def __getitem__(self, name: str) -> DataPlane:

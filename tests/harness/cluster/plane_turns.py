@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
+from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.types import Incarnation, Instant
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Message
@@ -24,9 +25,11 @@ class Outgoing(NamedTuple):
     for_nodes: list[tuple[Incarnation, bytes]]
 
 
-def new_plane(name: str, memory: MemoryLimits | None, rng: Random, now: Instant) -> DataPlane:
+def new_plane(
+    name: str, memory: MemoryLimits | None, rng: Random, now: Instant, log_bytes: int = LOG_BYTES
+) -> DataPlane:
     """Return a data plane whose lease never ends. Tests of leases set another one."""
-    plane = DataPlane(name, memory or MemoryLimits(), rng, now)
+    plane = DataPlane(name, memory or MemoryLimits(), rng, now, log_bytes)
     plane.on_lease(inf)
     return plane
 

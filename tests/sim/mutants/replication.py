@@ -188,7 +188,7 @@ def _aligned_is_enough(original: Any) -> Any:
 def _ended_when_sent(original: Any) -> Any:
     def messages(transfers: SnapshotSender, now: float) -> Any:
         found = original(transfers, now)
-        end(transfers)
+        end(transfers, now)
         return found
 
     end = SnapshotSender._cancel_useless

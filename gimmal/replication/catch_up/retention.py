@@ -1,0 +1,75 @@
+"""Limits the committed entries that the logs of a node keep for followers that are behind.
+
+The logs keep up to `bytes_max` in total. Above that, the longest one loses the older half of its committed entries, so
+that one busy partition does not cost the others their logs. A follower that is further behind needs a snapshot.
+
+A log from which a follower is catching up keeps all that the follower needs. These logs may take another `bytes_max`,
+and half the size of their partitions: that is what slowed writers add during a snapshot. Above this limit too, the
+followers of the longest log have to begin again.
+"""
+
+from collections.abc import Collection
+
+from gimmal.replication.catch_up.tracker import RECEIVED_PER_WRITTEN, CatchUp
+from gimmal.replication.log import LogMemory
+from gimmal.replication.replica import Replica
+
+
+class Retention:
+    """The limits of all logs of a node, which count their entries in `memory`."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.memory = LogMemory()
+        self._bytes_max = bytes_max
+
+    def is_exceeded(self, uncommitted_bytes: int) -> bool:
+        """Return whether the logs may be too long. `shorten` then counts exactly."""
+        return self.memory.size_bytes - uncommitted_bytes > self._bytes_max
+
+    def shorten(self, replicas: Collection[Replica], catch_ups: Collection[CatchUp], uncommitted_bytes: int) -> None:
+        """Compact logs until they are within the limits."""
+        needed = _furthest_behind(catch_ups)
+        for replica, catch_up in needed.items():
+            replica.log.compact(min(_middle(replica), catch_up.needs_after))
+        while True:
+            needed_bytes = sum([_committed_bytes(replica) for replica in needed])
+            self._halve_longest(replicas, needed, uncommitted_bytes + needed_bytes + self._bytes_max)
+            written_bytes = sum([catch_up.state_bytes for catch_up in needed.values()]) // RECEIVED_PER_WRITTEN
+            if not needed or self.memory.size_bytes <= uncommitted_bytes + 2 * self._bytes_max + written_bytes:
+                return
+            longest = max(needed, key=_log_bytes)
+            if longest.log.base < needed[longest].needs_after <= longest.commit:
+                longest.log.compact(needed[longest].needs_after)
+            else:
+                del needed[longest]
+
+    def _halve_longest(self, replicas: Collection[Replica], spared: Collection[Replica], bytes_max: int) -> None:
+        """Halve the longest log that is not spared, until all logs together have at most `bytes_max`."""
+        while self.memory.size_bytes > bytes_max:
+            candidates = [one for one in replicas if one.commit > one.log.base and one not in spared]
+            if not candidates:
+                return
+            longest = max(candidates, key=_log_bytes)
+            longest.log.compact(_middle(longest))
+
+
+def _furthest_behind(catch_ups: Collection[CatchUp]) -> dict[Replica, CatchUp]:
+    """Return the follower that needs most of each log, of those for which it still reaches back far enough."""
+    found: dict[Replica, CatchUp] = {}
+    for catch_up in catch_ups:
+        replica = catch_up.replica
+        if replica.log.base <= catch_up.needs_after <= found.get(replica, catch_up).needs_after:
+            found[replica] = catch_up
+    return found
+
+
+def _middle(replica: Replica) -> int:
+    return (replica.log.base + replica.commit + 1) // 2
+
+
+def _log_bytes(replica: Replica) -> int:
+    return replica.log.size_bytes
+
+
+def _committed_bytes(replica: Replica) -> int:
+    return replica.log.size_bytes - replica.log.bytes_behind(replica.commit)

@@ -1,0 +1,206 @@
+"""Tracks the followers that catch up with this leader, from their first progress until they have all commits.
+
+One partition may have most of the data and most of the writes, because a queue lives in one. These rules let a follower
+catch up nevertheless:
+
+- **The log keeps what the follower needs**, within the limits of `gimmal.replication.catch_up.retention`.
+- **Writers get half of the follower's speed.** After a head start, the log may grow by one byte for every two that the
+  follower has received. `gimmal.node.leader.throttle` delays the writes beyond that. Nobody waits for a follower that
+  makes no progress, or that answers too slowly to stay in the ISR.
+- **Commits wait for the last round trip.** A follower joins the ISR when it has all commits. If it is further away than
+  the others, and the writes never pause, it would always lack the latest ones.
+- **A short fence changes nothing.** The follower gets its `Progress` back, as if the leader had skipped that table.
+- **A follower that keeps refusing entries is aligned again**, because the leader's view of its log must be wrong.
+"""
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from gimmal.replication.append_pipeline import SLOW_AFTER_S
+from gimmal.replication.leader_state import LeaderState, Progress
+from gimmal.replication.replica import Replica
+from gimmal.replication.snapshot_transfer import RESTART_AFTER_S, OutgoingSnapshot, Setbacks
+
+RECEIVED_PER_WRITTEN: Final = 2
+IDLE_AFTER_S: Final = 1.0  # without progress; then writers do not wait for the follower
+AWAY_S_MAX: Final = 15.0
+_AWAIT_AFTER_S: Final = 1.0  # most followers join sooner, in a pause of the writes
+_AWAIT_AFTER_MAX_S: Final = 30.0
+
+
+class CatchUp:
+    """A follower of `replica` that is behind. It begins with `snapshot`, or with the log if that is None."""
+
+    def __init__(self, replica: Replica, progress: Progress, snapshot: OutgoingSnapshot | None, now_s: float) -> None:
+        assert replica.leader_state is not None, "only a leader has followers"
+        self.replica = replica
+        self.leader_state: LeaderState = replica.leader_state
+        self.progress = progress
+        self.snapshot = snapshot  # None once it is installed
+        self.needs_after = progress.match if snapshot is None else snapshot.base
+        self.state_bytes = replica.engine.keys.footprint.size_bytes
+        self.began_at_s = now_s
+        self.refuses_since_s = inf
+        self.away_since_s = inf
+        self.awaited_since_s = inf
+        self.await_at_s = now_s + _AWAIT_AFTER_S
+        self._moved_at_s = -inf
+        self._allowed_bytes = replica.log.appended_bytes
+
+    @property
+    def excess_bytes(self) -> int:
+        """How much more the log has grown than the follower's progress allows."""
+        return self.replica.log.appended_bytes - self._allowed_bytes
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the epoch has ended, the follower has joined the ISR, or it needs a new snapshot."""
+        if self.leader_state is not self.replica.leader_state:
+            return True
+        if self.snapshot is not None:
+            return self.snapshot.is_cancelled
+        return self.progress.is_installing or self.progress in self.leader_state.required_acks
+
+    def is_moving(self, now_s: float) -> bool:
+        """Return whether the follower makes progress, so that it is worth waiting for."""
+        storing_s = self.snapshot.storing_s if self.snapshot is not None else 0.0
+        return now_s - self._moved_at_s < IDLE_AFTER_S + storing_s
+
+    def on_received(self, size_bytes: int, head_start_bytes: int, now_s: float) -> None:
+        """Record that the follower has acknowledged more of the snapshot or the log."""
+        if not self.is_moving(now_s):
+            # Writers would stand still for long if they had to make up for what they wrote during its pause.
+            self._allowed_bytes += max(0, self.excess_bytes - head_start_bytes)
+        self._allowed_bytes += size_bytes // RECEIVED_PER_WRITTEN
+        self._moved_at_s = now_s
+
+
+class CatchUpTracker:
+    """The followers that catch up with the leaders of one node: `active`. They share `head_start_bytes`.
+
+    `on_changed` is called with a replica and the time if it may have something to commit or to send.
+    """
+
+    def __init__(self, head_start_bytes: int, setbacks: Setbacks, on_changed: Callable[[Replica, float], None]) -> None:
+        self.active: Final[dict[Progress, CatchUp]] = {}
+        self._all_head_starts_bytes = head_start_bytes
+        self._setbacks = setbacks
+        self._on_changed = on_changed
+
+    @property
+    def _head_start_bytes(self) -> int:
+        return self._all_head_starts_bytes // len(self.active)
+
+    def outrun_follower(self, replica: Replica, now_s: float) -> str:
+        """Return the name of a follower for which the writers of a partition have to wait now; empty if none."""
+        for progress in replica.leader_state.followers if replica.leader_state is not None else ():
+            catch_up = self.active.get(progress)
+            if catch_up is not None and catch_up.excess_bytes > self._head_start_bytes and catch_up.is_moving(now_s):
+                return progress.member.name
+        return ""
+
+    # -- events -----------------------------------------------------------------------------------------------------
+
+    def on_snapshot_started(
+        self, replica: Replica, progress: Progress, snapshot: OutgoingSnapshot, now_s: float
+    ) -> None:
+        """Begin anew with a follower that gets a snapshot."""
+        before = self.active.get(progress)
+        catch_up = self.active[progress] = CatchUp(replica, progress, snapshot, now_s)
+        if before is not None:
+            catch_up.awaited_since_s = before.awaited_since_s  # `check` ends that: the end of a turn cannot commit
+
+    def on_chunks_received(self, progress: Progress, now_s: float, *, is_prompt: bool) -> None:
+        """Process an acknowledgement of chunks. `is_prompt` says whether the follower is fast enough for the ISR."""
+        catch_up = self.active.get(progress)
+        if catch_up is None or catch_up.snapshot is None:
+            return
+        size_bytes = catch_up.snapshot.take_acknowledged_bytes()
+        if size_bytes and is_prompt:
+            catch_up.on_received(size_bytes, self._head_start_bytes, now_s)
+        if not progress.is_installing:
+            catch_up.snapshot = None
+
+    def on_entries_received(self, replica: Replica, progress: Progress, now_s: float, *, is_prompt: bool) -> None:
+        """Process that `match` of a follower outside the ISR has increased, after it had its chance to join."""
+        if progress.match >= replica.commit:
+            self._end(progress, now_s)
+            return
+        catch_up = self._from_log(replica, progress, now_s)
+        if catch_up is None:
+            return
+        before, catch_up.needs_after, catch_up.refuses_since_s = catch_up.needs_after, progress.match, inf
+        if is_prompt:
+            size_bytes = replica.log.bytes_between(max(before, replica.log.base), progress.match)
+            catch_up.on_received(size_bytes, self._head_start_bytes, now_s)
+            if progress.next > replica.commit and now_s >= catch_up.await_at_s:  # the rest is on its way
+                self._await(catch_up, now_s)
+
+    def on_refused(self, replica: Replica, progress: Progress, now_s: float) -> None:
+        """Process that a follower has refused entries."""
+        catch_up = self._from_log(replica, progress, now_s)
+        if catch_up is None:
+            return
+        catch_up.refuses_since_s = min(catch_up.refuses_since_s, now_s)
+        if now_s - catch_up.refuses_since_s >= RESTART_AFTER_S:
+            self._end(progress, now_s)
+            self._setbacks.add(replica, progress, "it refuses the entries that should continue its log")
+            catch_up.leader_state.replace(Progress(progress.member, catch_up.leader_state.epoch_start))
+            self._on_changed(replica, now_s)
+
+    def on_partition_state(self, replica: Replica, now_s: float) -> None:
+        """Process a newer row of a partition that is led here: followers may be fenced, or back."""
+        for progress, catch_up in self.active.items():
+            if catch_up.replica is not replica or catch_up.is_over:
+                continue
+            if not replica.is_followed_by(progress.member):
+                progress.is_away = True
+                catch_up.away_since_s = min(catch_up.away_since_s, now_s)
+            elif progress.is_away:
+                progress.is_away = False
+                catch_up.away_since_s = catch_up.refuses_since_s = inf
+                progress.rewind()
+                catch_up.leader_state.replace(progress)
+                if catch_up.snapshot is not None:
+                    catch_up.snapshot.resume(now_s)
+
+    def check(self, now_s: float) -> None:
+        """Handle the timeouts. Call it several times a second while a follower is `active`."""
+        for progress, catch_up in list(self.active.items()):
+            if catch_up.is_over or now_s - catch_up.away_since_s >= AWAY_S_MAX:
+                self._end(progress, now_s)
+            elif now_s - catch_up.awaited_since_s >= SLOW_AFTER_S:
+                self._stop_awaiting(catch_up, now_s)
+
+    def _end(self, progress: Progress, now_s: float) -> None:
+        """Stop tracking a follower, if it is `active`."""
+        catch_up = self.active.pop(progress, None)
+        if catch_up is not None:
+            progress.is_away = False
+            self._stop_awaiting(catch_up, now_s)
+
+    def _from_log(self, replica: Replica, progress: Progress, now_s: float) -> CatchUp | None:
+        """Track a follower that is outside the ISR and can catch up from the log. Return None for any other."""
+        leader_state = replica.leader_state
+        if leader_state is None or progress not in leader_state.followers or progress in leader_state.required_acks:
+            return None
+        if progress.is_installing or progress.match < replica.log.base:
+            return None
+        if progress not in self.active:
+            self.active[progress] = CatchUp(replica, progress, None, now_s)
+        return self.active[progress]
+
+    def _await(self, catch_up: CatchUp, now_s: float) -> None:
+        """Stop the commits until a follower has them all. Attempts become rarer, because each one delays clients."""
+        leader_state = catch_up.leader_state
+        if leader_state.pending_isr is None and not leader_state.awaits_follower:
+            leader_state.awaits_follower = True
+            catch_up.awaited_since_s = now_s
+            catch_up.await_at_s = now_s + min(now_s - catch_up.began_at_s, _AWAIT_AFTER_MAX_S)
+
+    def _stop_awaiting(self, catch_up: CatchUp, now_s: float) -> None:
+        if catch_up.awaited_since_s < inf:
+            catch_up.awaited_since_s = inf
+            catch_up.leader_state.awaits_follower = False
+            self._on_changed(catch_up.replica, now_s)

@@ -1,0 +1,97 @@
+"""Writers that are faster than a follower can catch up."""
+
+import pytest
+
+from gimmal.replication import snapshot_transfer
+from gimmal.store import keys as kv
+from gimmal.types import Command
+from gimmal.wire.codec import pack_value
+from gimmal.wire.messages import Refusal
+from tests.harness.cluster.data_planes import DataPlanes, get, home, set_
+
+KEYS = [b"{busy}%d" % number for number in range(100)]
+VALUE = pack_value(bytes(2_000))
+
+
+@pytest.fixture
+def planes(monkeypatch: pytest.MonkeyPatch) -> DataPlanes:
+    """Return nodes of which n3 has begun to receive `KEYS`, at most one in each `step`."""
+    monkeypatch.setattr(snapshot_transfer, "CHUNK_ITEMS", 1)
+    planes = DataPlanes(log_bytes=20_000)
+    planes.run(0.1)
+    planes.fence("n3")
+    planes.change(in_sync=planes.in_sync("n1", "n2"))
+    planes.adopt()
+    planes.call("n1", *writes(len(KEYS)))
+    planes.unfence("n3")
+    planes.adopt()
+    step(planes, 10)
+    return planes
+
+
+def writes(count: int) -> list[Command]:
+    return [set_(key, VALUE) for key in KEYS[:count]]
+
+
+def step(planes: DataPlanes, count: int = 1) -> None:
+    for _ in range(count):
+        planes.now += 0.02
+        planes.deliver()
+
+
+def delayed_write(planes: DataPlanes, milliseconds_left: int = 60_000) -> int:
+    """Get far ahead of n3, and return the number of a write that has to wait."""
+    planes.send("n1", set_(KEYS[0], pack_value(bytes(80_000))))
+    (number,) = planes.send("n1", *writes(1), milliseconds_left=milliseconds_left)
+    step(planes, 5)
+    assert number not in planes.replies
+    return number
+
+
+def logged(planes: DataPlanes) -> str:
+    return "\n".join(text for _, text in planes["n1"].log_lines())
+
+
+def test_a_follower_catches_up_with_one_snapshot_and_no_write_fails(planes: DataPlanes) -> None:
+    for _ in range(40):
+        numbers = planes.send("n1", *writes(5))
+        for _ in range(25):
+            if numbers[-1] not in planes.replies:
+                step(planes)
+        assert all(planes.replies[number] is True for number in numbers)
+    assert planes.replica("n3", KEYS[0]).log.last == planes.replica("n1", KEYS[0]).log.last
+    status = planes["n1"].status()
+    assert (status["snapshots_sent"], status["catch_ups_restarted"]) == (1, 0)
+    assert f"writes slowed: partition {home(get(KEYS[0]))}, until n3 has caught up" in logged(planes)
+
+
+def test_reads_removals_and_other_partitions_do_not_wait(planes: DataPlanes) -> None:
+    delayed = delayed_write(planes)
+    other = next(key for key in (b"a", b"b", b"c") if home(get(key)) != home(get(KEYS[0])))
+    numbers = planes.send("n1", get(KEYS[1]), (kv.DELETE, KEYS[1], None), set_(other))
+    step(planes, 5)
+    assert all(number in planes.replies for number in numbers)
+    assert delayed not in planes.replies
+
+
+def test_a_write_continues_before_it_times_out(planes: DataPlanes) -> None:
+    number = delayed_write(planes, milliseconds_left=400)
+    step(planes, 12)
+    assert planes.replies[number] is True
+
+
+def test_no_write_waits_for_a_follower_without_progress(planes: DataPlanes) -> None:
+    number = delayed_write(planes)
+    planes.cuts.add("n3")
+    planes.run(1.2)
+    assert planes.replies[number] is True
+    assert all(result is True for result in planes.call("n1", *writes(5)))
+    planes.run(12)
+    assert f"catch-up restarted: n3 in partition {home(get(KEYS[0]))}; its snapshot made no progress" in logged(planes)
+
+
+def test_a_delayed_write_follows_the_leadership(planes: DataPlanes) -> None:
+    number = delayed_write(planes)
+    planes.change(leader="n2")
+    planes.adopt()
+    assert planes.replies[number] is Refusal.MOVED
