@@ -56,7 +56,7 @@ def test_a_busy_partition_does_not_cost_the_others_their_logs() -> None:
 
 @pytest.mark.parametrize(("away_s", "continues"), [(12, True), (60, False)])
 def test_a_snapshot_continues_after_a_short_fence(away_s: float, continues: bool) -> None:
-    undisturbed, group = returned(100), returned(100)
+    undisturbed, group = returned(400), returned(400)
     undisturbed.run(1)
     run(group, 1)
     assert behind(group)
@@ -70,6 +70,12 @@ def test_a_snapshot_continues_after_a_short_fence(away_s: float, continues: bool
     group.run(1)
     assert not behind(group)
     assert (group["a"].status()["snapshot_bytes_sent"] == undisturbed["a"].status()["snapshot_bytes_sent"]) == continues
+
+
+def test_a_distant_follower_gets_more_chunks_in_each_round_trip() -> None:
+    group = returned(400)
+    run(group, 2)  # 20 round trips for 100 chunks
+    assert not behind(group)
 
 
 def test_a_malformed_snapshot_blocks_no_other_and_begins_again() -> None:

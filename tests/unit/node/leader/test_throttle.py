@@ -15,8 +15,9 @@ VALUE = pack_value(bytes(2_000))
 
 @pytest.fixture
 def planes(monkeypatch: pytest.MonkeyPatch) -> DataPlanes:
-    """Return nodes of which n3 has begun to receive `KEYS`, at most one in each `step`."""
+    """Return nodes of which n3 has begun to receive `KEYS`, at most two in each `step`."""
     monkeypatch.setattr(snapshot_transfer, "CHUNK_ITEMS", 1)
+    monkeypatch.setattr(snapshot_transfer, "CHUNKS_AHEAD", 1)
     planes = DataPlanes(log_bytes=20_000)
     planes.run(0.1)
     planes.fence("n3")
@@ -41,7 +42,7 @@ def step(planes: DataPlanes, count: int = 1) -> None:
 
 def delayed_write(planes: DataPlanes, milliseconds_left: int = 60_000) -> int:
     """Get far ahead of n3, and return the number of a write that has to wait."""
-    planes.send("n1", set_(KEYS[0], pack_value(bytes(80_000))))
+    planes.send("n1", set_(KEYS[0], pack_value(bytes(100_000))))
     (number,) = planes.send("n1", *writes(1), milliseconds_left=milliseconds_left)
     step(planes, 5)
     assert number not in planes.replies
