@@ -108,6 +108,7 @@ class NodeCore:
         self.control = ControlPlane(config, journal, rng, now.seconds, uuid=uuid, boot_id=boot_id, unix_ms=now.unix_ms)
         memory_limits = MemoryLimits(config.max_entries, config.max_memory, config.policy)
         self.data = DataPlane(config.name, memory_limits, rng, now, log_bytes, config.copy_rate)
+        self.control.lifecycle.meta_client.size_report = self.data.size_report
         self.had_to_leave = False  # whether there were leaderships to transfer when `leave` was called
         self.transport_status: Callable[[], dict[str, int | str]] = dict
         self.meter = meter

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from gimmal.cluster.lease import ANSWERED_WITHIN_S, Lease
 from gimmal.cluster.meta.commands import Outcome, Result
 from gimmal.wire import limits
-from gimmal.wire.peer_messages import BLANK, Heartbeat, HeartbeatReply, MetaReply, MetaRequest, PeerMessage
+from gimmal.wire.peer_messages import BLANK, Heartbeat, HeartbeatReply, MetaReply, MetaRequest, PeerMessage, SizeReport
 
 if TYPE_CHECKING:
     from random import Random
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 HEARTBEAT_EVERY_S: Final = 0.25
 """Several fit into the duration of a lease, so that one may be lost."""
 
+_REPORT_EVERY_S: Final = 1.0
 _LOST_AFTER_S: Final = 1.2
 _REPEAT_AFTER_S: Final = 0.4
 _REFUSED_PAUSE_S: Final = 1.0
@@ -52,12 +53,13 @@ class MetaClient:
     """The client of one node. `addresses` returns the peer addresses to try if the leader is unknown.
 
     `replicas_max` is sent in heartbeats, and `has_replicas` in requests. `voters_behind` is that of the last reply
-    that granted a lease.
+    that granted a lease. `size_report` returns what is sent with a heartbeat once a second, if anything.
     """
 
     def __init__(self, addresses: Callable[[], Sequence[str]], rng: "Random", now: float) -> None:
         self.lease = Lease()
         self.replicas_max = limits.PARTITIONS_MAX
+        self.size_report: Callable[[], SizeReport | None] = lambda: None
         self.has_replicas = False
         self.voters_behind = 0
         self._addresses = addresses
@@ -69,6 +71,7 @@ class MetaClient:
         self._heard_at = now
         self._confirmed_at = -inf
         self._heartbeat_at = inf
+        self._report_at = -inf
         self._unanswered_since = inf  # when the first heartbeat after the last message of the leader was sent
         self._outbox: list[tuple[str, PeerMessage]] = []
 
@@ -129,6 +132,9 @@ class MetaClient:
             self._unanswered_since = min(self._unanswered_since, now)
             unanswered_ms = round(1000 * (now - self._unanswered_since))
             self._send(Heartbeat(*BLANK, number, replicas_max=self.replicas_max, unanswered_ms=unanswered_ms))
+            if self._leader and self._report_at <= now and (report := self.size_report()) is not None:
+                self._report_at = now + _REPORT_EVERY_S
+                self._outbox.append((self._leader, report))
         for number, request in self._request_by_number.items():
             if request.send_at <= now:
                 request.send_at = now + self._rng.uniform(_REPEAT_AFTER_S / 2, _REPEAT_AFTER_S)

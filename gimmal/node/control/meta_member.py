@@ -42,6 +42,7 @@ from gimmal.wire.peer_messages import (
     MetaRequest,
     PeerMessage,
     RaftMessage,
+    SizeReport,
     SuggestTransfers,
 )
 from gimmal.wire.schema import BOOL, NAME, Int
@@ -273,6 +274,12 @@ class MetaMember:
                 self._grant()
                 return
         self._reply_to_heartbeat(PendingHeartbeat(node, message.number, address, 0), leader, is_granted=False)
+
+    def on_size_report(self, message: SizeReport) -> None:
+        """Pass the report of a registered node to the rebalancer, if this node leads."""
+        table = self.group.table
+        if self.is_leader and table is not None and self._row_of(Incarnation(message.sender, message.source)):
+            self.autopilot.rebalancer.sizes.on_report(message.sender, message, table)
 
     def _row_of(self, node: Incarnation) -> NodeRow | None:
         """Return the row of a node if it has this incarnation."""

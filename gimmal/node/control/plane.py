@@ -414,6 +414,7 @@ class ControlPlane:
             messages.VotersFound: (lifecycle.voter_search.on_found, False),
             messages.MetaRequest: (self._on_meta_request, False),
             messages.Heartbeat: (self._on_heartbeat, False),
+            messages.SizeReport: (lambda message, now: self.meta.on_size_report(message), False),
             messages.SuggestTransfers: (self._on_suggest_transfers, False),
             messages.FetchRows: (self._on_fetch_rows, False),
             messages.Rows: (self._on_rows, False),

@@ -53,7 +53,7 @@ from gimmal.wire.messages import (
     TableRows,
     WorkerRequest,
 )
-from gimmal.wire.peer_messages import LogsCompared, PeerMessage
+from gimmal.wire.peer_messages import BLANK, SIZE_REPORT_LEVEL, LogsCompared, PeerMessage, SizeReport
 
 if TYPE_CHECKING:
     from random import Random
@@ -178,6 +178,18 @@ class DataPlane:
             return 0
         count = len(self.serving.replica_manager.replicas) - self._filling_count
         return self.serving.components.memory.replicas_max(count)
+
+    def size_report(self) -> SizeReport | None:
+        """Return the limits of this node and the sizes of the partitions that it leads; None below their level."""
+        if self.table is None or self.table.level < SIZE_REPORT_LEVEL:
+            return None
+        memory_limits, sizes = self._memory_limits, []
+        # Also those that it does not serve yet: they may need a repair first.
+        for partition, replica in self.serving.replica_manager.replicas.items():
+            if replica.leader_state is not None:
+                entries, size_bytes = memory_limits.kept(replica.engine.keys.footprint)
+                sizes.append((partition, entries, size_bytes))
+        return SizeReport(*BLANK, memory_limits.max_entries or 0, memory_limits.max_memory_bytes or 0, tuple(sizes))
 
     def _begin_work(self, now: Instant) -> None:
         self.has_work = True

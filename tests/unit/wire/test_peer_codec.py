@@ -51,6 +51,7 @@ from gimmal.wire.peer_messages import (
     Release,
     Rows,
     Rumor,
+    SizeReport,
     SnapshotAck,
     SnapshotChunk,
     SuggestTransfers,
@@ -139,6 +140,10 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
     "heartbeat reply": (
         HeartbeatReply(*HEADER, 13, "h:7701", True, 2_000, 1),
         "04439ac410000102030405060708090a0b0c0d0e0fcd012c0007a26e310da6683a37373031c3cd07d001",
+    ),
+    "size report": (
+        SizeReport(*HEADER, 0, 2**30, ((3, 40, 9_000), (5, 0, 0))),
+        "044598c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3100ce4000000092930328cd232893050000",
     ),
     "relieve": (
         SuggestTransfers(*HEADER, ((3, 4, 9, "n2"), (5, 1, 2, "n3"))),

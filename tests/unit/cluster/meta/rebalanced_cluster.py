@@ -9,6 +9,7 @@ from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.meta.rebalancer import Rebalancer
 from gimmal.cluster.table import ALIVE
 from gimmal.hashing import Assignment, Member, plan
+from gimmal.wire.peer_messages import BLANK, SizeReport
 from tests.harness.cluster.meta_states import Meta
 
 PARAMETERS = AutopilotParameters()
@@ -25,6 +26,9 @@ class RebalancedCluster(Meta):
         self.now = 100.0
         self.slow: Collection[str] = ()
         self.replicas_max: dict[str, int] = {}
+        self.limits = 0, 0  # keys and bytes, of each node
+        self.kept: dict[int, int] = {}  # by partition: as many keys as bytes
+        self.unreported: Collection[str] = ()  # nodes whose reports are lost
         self.moved = 0
         self.lines: list[str] = []
         self._fenced_since: dict[str, float] = {}
@@ -55,6 +59,7 @@ class RebalancedCluster(Meta):
         for node in self.table.nodes:
             if node.status == ALIVE:
                 self._fenced_since.pop(node.name, None)
+                self._report(node.name)
             else:
                 self._fenced_since.setdefault(node.name, self.now)
         command = self.rebalancer.due_command(self.table, self.replicas_max, self.now)
@@ -70,6 +75,11 @@ class RebalancedCluster(Meta):
         self.lines += [text for _, text in self.rebalancer.take_lines()]
         self.catch_up()
         return command is not None
+
+    def _report(self, name: str) -> None:
+        if name not in self.unreported:
+            sizes = tuple((partition, size, size) for partition, size in self.kept.items())
+            self.rebalancer.sizes.on_report(name, SizeReport(*BLANK, *self.limits, sizes), self.table)
 
     def catch_up(self) -> None:
         """Let all live replicas join their ISR, except those on slow nodes."""

@@ -1,11 +1,12 @@
 """Nodes without room for more replicas, and how they are reported to the leader of the meta group."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from gimmal.hashing import key_slot, partition_of
-from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.data.memory import MemoryLimits, Policy
 from gimmal.wire import messages as client_messages
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.codec import pack_value
@@ -52,3 +53,18 @@ def test_a_node_reports_itself() -> None:
     assert node.status()["entries"] == 1
     node.wait(2)
     assert node.core.control.meta.replicas_max == {"a": 7}, "of 8 partitions"
+    sizes = node.core.control.meta.autopilot.rebalancer.sizes
+    assert sizes.limits == {"a": (1, 0)}
+    assert sorted(entries for entries, _ in sizes.kept.values()) == [0] * 7 + [1]
+
+
+@pytest.mark.parametrize(("policy", "kept"), [("refuse", 1), ("lru", 0)])
+def test_a_node_reports_only_kept_data_and_only_from_feature_level_2_on(policy: Policy, kept: int) -> None:
+    planes = DataPlanes(memory=MemoryLimits(max_entries=9, policy=policy))
+    planes.call("n1", set_(b"k"))
+    planes["n1"].table = replace(planes.table, level=1)
+    assert planes["n1"].size_report() is None
+    planes["n1"].table = replace(planes.table, level=2)
+    report = planes["n1"].size_report()
+    assert report is not None
+    assert sum(entries for _, entries, _ in report.partitions) == kept

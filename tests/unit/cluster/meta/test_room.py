@@ -1,0 +1,68 @@
+"""Moves of partitions that differ in size."""
+
+from dataclasses import replace
+
+import pytest
+
+from gimmal.cluster.meta import commands
+from gimmal.cluster.meta.room import Room, Sizes
+from tests.unit.cluster.meta.rebalanced_cluster import RebalancedCluster
+
+
+def limited(names: str, limits: tuple[int, int] = (0, 1_000)) -> RebalancedCluster:
+    cluster = RebalancedCluster(names, 16)
+    cluster.limits, cluster.kept = limits, dict.fromkeys(range(16), 0)
+    cluster.wait(2)
+    return cluster
+
+
+def waits_for(cluster: RebalancedCluster) -> str:
+    return str(cluster.rebalancer.status()["moves_wait_for"])
+
+
+@pytest.mark.parametrize(("limits", "setting"), [((0, 1_000), "max_memory"), ((1_000, 0), "max_entries")])
+def test_moves_under_way_count_against_the_room_of_a_new_node(limits: tuple[int, int], setting: str) -> None:
+    cluster = limited("abc", limits)
+    cluster.kept, cluster.slow = dict.fromkeys(range(16), 310), "d"
+    cluster.join("d")
+    cluster.wait(10)
+    assert cluster.held()["d"] == 2
+    assert f"93 % of {setting}" in waits_for(cluster)
+
+
+@pytest.mark.parametrize("is_repair", [True, False], ids=["repair", "drain"])
+def test_only_the_partition_that_does_not_fit_waits(is_repair: bool) -> None:
+    cluster = limited("abcd")
+    rows = cluster.table.partitions
+    moved, held = (next(number for number, row in enumerate(rows) if name not in row.replicas) for name in "ad")
+    cluster.kept |= {moved: 600, held: 600}
+    cluster.wait(1)
+    if is_repair:
+        cluster.fence("d")
+        cluster.skip(60)
+    else:
+        cluster.do(commands.SET_WEIGHT, "d", 0, True)
+    cluster.wait(10)
+    assert cluster.held()["a"] == 15
+    assert waits_for(cluster).startswith(f"a is too full for partition {moved}, with which it would use 120 %")
+    cluster.kept[held] = 330
+    cluster.wait(2)
+    assert (cluster.held()["a"], waits_for(cluster)) == (16, "")
+
+
+@pytest.mark.parametrize(("unreported", "reason"), [("d", "d has not reported"), ("abc", "is not known yet")])
+def test_a_new_leader_of_the_meta_group_waits_for_the_reports(unreported: str, reason: str) -> None:
+    cluster = limited("abc")
+    cluster.unreported = unreported
+    cluster.elect()
+    cluster.join("d")
+    assert cluster.wait(10) == 0
+    assert reason in waits_for(cluster)
+    cluster.unreported = ()
+    cluster.wait(2)
+    assert cluster.held()["d"] == 12
+
+
+def test_no_move_waits_for_reports_at_feature_level_1() -> None:
+    table = replace(limited("abc").table, level=1)
+    assert not Room(Sizes(), table).obstacle(0, "d", is_needed=False)
