@@ -18,8 +18,8 @@ from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.store.channels import PUBLISH
 from gimmal.wire import topics
+from gimmal.wire.component_messages import ChannelsLastSent
 from gimmal.wire.messages import Message, Refusal
-from gimmal.wire.peer_messages import ChannelsLastSent
 from tests.harness.cluster.channel_wire import Node, Wire
 from tests.harness.cluster.data_planes import DataPlanes, home
 

@@ -45,6 +45,7 @@ from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.types import Incarnation
 from gimmal.wire import peer_messages as messages
+from gimmal.wire.component_messages import CacheShare, ChannelsLastSent, ConsumersLastSeen, TransactionCommands
 from gimmal.wire.peer_messages import PeerMessage
 
 if TYPE_CHECKING:
@@ -161,7 +162,7 @@ _REQUEST_FENCING_EVERY_S: Final = 1.0
 _LEADERLESS_LOG_AFTER_S: Final = 10.0
 _LEADER_HEARD_WITHIN_S: Final = 1.0
 
-_FROM_LEADERS: Final = (messages.Append, messages.ConsumersLastSeen)
+_FROM_LEADERS: Final = (messages.Append, ConsumersLastSeen)
 """Messages of leaders that wait for this node. With an older table it cannot accept them."""
 
 _Handler = Callable[[Any, float], None]
@@ -394,8 +395,8 @@ class ControlPlane:
         replies = (messages.MetaReply, messages.HeartbeatReply)
         for_replicas = (
             *(messages.Append, messages.AppendAck, messages.Histories, messages.SnapshotChunk, messages.SnapshotAck),
-            *(messages.VerifyLeader, messages.LeaderVerified, messages.ConsumersLastSeen, messages.ChannelsLastSent),
-            *(messages.LogsCompared, messages.TransactionCommands, messages.CacheShare),
+            *(messages.VerifyLeader, messages.LeaderVerified, ConsumersLastSeen, ChannelsLastSent),
+            *(messages.LogsCompared, TransactionCommands, CacheShare),
         )
 
         def passes_to(method: Callable[[Any, float], Sequence[Event]]) -> tuple[_Handler, bool]:

@@ -26,8 +26,9 @@ from gimmal.store.memory.growth import is_pinned
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.types import Command, Incarnation
 from gimmal.wire import commands
+from gimmal.wire.component_messages import CacheShare
 from gimmal.wire.limits import INTEGER_MAX
-from gimmal.wire.peer_messages import BLANK, CacheShare
+from gimmal.wire.peer_messages import BLANK
 
 _STEPS_PER_SHARE: Final = 2  # weights are rounded to halves of the mean, so that small differences do not move keys
 

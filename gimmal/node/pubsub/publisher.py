@@ -18,7 +18,8 @@ from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.replication.replica import Replica
 from gimmal.store.channels import PUBLISH
 from gimmal.types import Incarnation, Operation
-from gimmal.wire.peer_messages import ChannelsLastSent, PeerMessage
+from gimmal.wire.component_messages import ChannelsLastSent
+from gimmal.wire.peer_messages import PeerMessage
 
 SUBSCRIBED_WITHIN_S: Final = 3.0
 """How long clients get to subscribe at a new replica: a second until a heartbeat announces the table, another one if

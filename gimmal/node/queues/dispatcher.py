@@ -33,8 +33,9 @@ from gimmal.store.queues.replay import TRIM
 from gimmal.store.queues.shard import Shard
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
+from gimmal.wire.component_messages import ConsumersLastSeen
 from gimmal.wire.messages import Refusal
-from gimmal.wire.peer_messages import BLANK, ConsumersLastSeen, PeerMessage
+from gimmal.wire.peer_messages import BLANK, PeerMessage
 
 _RETRY_AFTER_S: Final = 0.2
 _TOO_MANY_WAITING: Final = "cannot queue the consume request: too many requests of this client are waiting; retry"

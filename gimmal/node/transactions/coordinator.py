@@ -23,7 +23,8 @@ from gimmal.store.transactions.state import Prepared
 from gimmal.store.transactions.steps import Steps
 from gimmal.types import Command, Incarnation, Instant
 from gimmal.wire import limits
-from gimmal.wire.peer_messages import BLANK, PeerMessage, TransactionCommands
+from gimmal.wire.component_messages import TransactionCommands
+from gimmal.wire.peer_messages import BLANK, PeerMessage
 
 RESEND_AFTER_S: Final = 0.2
 _CHECK_EVERY_S: Final = 0.05

@@ -19,8 +19,8 @@ from gimmal.store.transactions.state import locks_of
 from gimmal.store.transactions.steps import ORDER, REPORT, Steps, outdated_check
 from gimmal.types import Command, Operation
 from gimmal.wire.commands import COMMANDS
+from gimmal.wire.component_messages import TransactionCommands
 from gimmal.wire.messages import Refusal
-from gimmal.wire.peer_messages import TransactionCommands
 
 
 class _CommitTicket(WriteTicket):

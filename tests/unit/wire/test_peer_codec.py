@@ -14,8 +14,9 @@ import gimmal.store.engine  # noqa: F401  (registers the commands that some mess
 from gimmal.cluster.table import Addresses, NodeRow, PartitionRow, Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.types import Incarnation
-from gimmal.wire import limits, peer_messages
+from gimmal.wire import component_messages, limits, peer_messages
 from gimmal.wire.codec import VERSION, decode, encode, frames, pack_tree, pack_value, unpack_tree
+from gimmal.wire.component_messages import CacheShare, ChannelsLastSent, ConsumersLastSeen, TransactionCommands
 from gimmal.wire.messages import FROM_CLIENTS, KINDS, TableRows
 from gimmal.wire.peer_messages import (
     BLANK,
@@ -25,10 +26,7 @@ from gimmal.wire.peer_messages import (
     AppendAck,
     AppendEntries,
     AppendReply,
-    CacheShare,
-    ChannelsLastSent,
     ClusterInfo,
-    ConsumersLastSeen,
     FetchRows,
     FindVoters,
     Genesis,
@@ -55,7 +53,6 @@ from gimmal.wire.peer_messages import (
     SnapshotAck,
     SnapshotChunk,
     SuggestTransfers,
-    TransactionCommands,
     VerifyLeader,
     View,
     ViewDigest,
@@ -244,7 +241,8 @@ def test_golden_bytes(name: str) -> None:
 
 def test_every_kind_has_golden_bytes() -> None:
     assert {encode(message)[1] for message, _ in GOLDEN.values()} == FROM_NODES
-    classes = {member for member in vars(peer_messages).values() if isinstance(member, type)}
+    members = vars(peer_messages) | vars(component_messages)
+    classes = {member for member in members.values() if isinstance(member, type)}
     leaves = {member for member in classes if issubclass(member, PeerMessage) and not member.__subclasses__()}
     assert {KINDS[kind].message_class for kind in FROM_NODES} == leaves
 

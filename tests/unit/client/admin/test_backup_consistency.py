@@ -16,8 +16,8 @@ from gimmal.store.keys import VERSION_BYTES
 from gimmal.store.transactions.backups import PAUSE
 from gimmal.store.transactions.commands import COMMIT
 from gimmal.wire.codec import decode, integer_of
+from gimmal.wire.component_messages import TransactionCommands
 from gimmal.wire.limits import PAUSE_MS_MAX, PAUSES_MAX
-from gimmal.wire.peer_messages import TransactionCommands
 from tests.harness.cluster.fake_network import CLUSTER
 from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
 from tests.harness.cluster.replicated_network import three_replicas

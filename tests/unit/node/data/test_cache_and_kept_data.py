@@ -17,7 +17,7 @@ from gimmal.store.lists import PUSH
 from gimmal.store.queues.commands import PRODUCE
 from gimmal.types import Command
 from gimmal.wire.codec import decode
-from gimmal.wire.peer_messages import CacheShare
+from gimmal.wire.component_messages import CacheShare
 from tests.harness.cluster.fake_network import PEER_DELAY_S, FakeClient
 from tests.harness.cluster.replicated_network import Trio, three_replicas
 from tests.unit.node.data.test_memory import ONE, Leader, lru, refuse

@@ -3,8 +3,8 @@
 import pytest
 
 from gimmal.store.queues import commands as q
+from gimmal.wire.component_messages import ConsumersLastSeen
 from gimmal.wire.messages import KeepAlive, Refusal
-from gimmal.wire.peer_messages import ConsumersLastSeen
 from tests.harness.cluster.data_planes import CLUSTER, home
 from tests.harness.cluster.replicated_queue import ANNA, BEN, SHARD, ReplicatedQueue
 

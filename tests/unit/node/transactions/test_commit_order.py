@@ -17,8 +17,8 @@ from gimmal.store.transactions.commands import COMMIT, FINISH, ID_BYTES
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.commands import size_of
+from gimmal.wire.component_messages import TransactionCommands
 from gimmal.wire.messages import Refusal, Reply, Request
-from gimmal.wire.peer_messages import TransactionCommands
 from tests.harness.cluster.fake_network import DROP, PEER_DELAY_S
 from tests.harness.cluster.queue_world import Handle, QueueClient, QueueWorld, RunningFlow, payloads
 from tests.harness.cluster.replicated_network import three_replicas

@@ -19,8 +19,8 @@ from gimmal.store.queues import commands as queues
 from gimmal.store.transactions.commands import ACK_MARK, COMMIT, ID_BYTES, PREPARE
 from gimmal.types import Command
 from gimmal.wire.codec import decode, encode
+from gimmal.wire.component_messages import TransactionCommands
 from gimmal.wire.messages import Refusal
-from gimmal.wire.peer_messages import TransactionCommands
 from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.fake_network import DROP, PEER_DELAY_S
 from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
