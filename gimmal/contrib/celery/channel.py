@@ -159,7 +159,8 @@ class Channel(virtual.Channel):
             queue = self._topology.queue(name, declaration)
             add = queue.produce if self.confirm_publish else queue.submit
             # Temporary queues carry remote control and events, without which no worker would start on a full node.
-            with nullcontext() if declaration.idle_ttl_s is None else as_worker():
+            is_control = declaration.idle_ttl_s is not None and "task" not in (message.get("headers") or {})
+            with as_worker() if is_control else nullcontext():
                 add(payload, delay=delay_s, expires=expires, priority=priority, dedup_id=dedup_id)
             if not self.confirm_publish:
                 self._unconfirmed[name] = queue

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterator
 
 import dramatiq
+import kombu
 import pytest
 from dramatiq.results import Results
 from taskiq.receiver import Receiver
@@ -38,6 +39,11 @@ def test_celery(url: str) -> None:
         add.apply((1, 2))  # an eager task does not make its caller a worker
         with pytest.raises(gimmal.OutOfMemory):
             add.delay(1, 2)
+
+
+def test_a_task_of_celery_is_refused_also_by_a_temporary_queue(url: str) -> None:
+    with make_app(url, "temporary") as app, pytest.raises(gimmal.OutOfMemory):
+        app.tasks["add"].apply_async((1, 2), queue=kombu.Queue("brief", expires=3600))
 
 
 def test_dramatiq(url: str) -> None:
