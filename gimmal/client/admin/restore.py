@@ -268,12 +268,12 @@ def check_room(needs: Mapping[str, Footprint], statuses: Statuses) -> None:
     for name, status in statuses.items():
         need = needs[name]
         start = f"restore: the backup does not fit, and nothing was changed: node {name} needs"
-        if 0 < status["max_entries"] < need.entries:
+        if 0 < _room(status, "max_entries") < need.entries:
             raise OutOfMemory(
                 f"{start} room for {need.entries:,} keys, and its max_entries is {status['max_entries']:,}. "
                 "Raise the limit, or add nodes"
             )
-        if 0 < status["max_memory_bytes"] < need.size_bytes:
+        if 0 < _room(status, "max_memory_bytes") < need.size_bytes:
             raise OutOfMemory(
                 f"{start} {need.size_bytes:,} bytes, and its max_memory is {status['max_memory_bytes']:,}. "
                 "Raise the limit, or add nodes"
@@ -284,6 +284,11 @@ def check_room(needs: Mapping[str, Footprint], statuses: Statuses) -> None:
                 f"{start} {disk_bytes:,} bytes on its disk, and can use {status['disk_usable_bytes']:,}. "
                 "Free disk space, or add nodes"
             )
+
+
+def _room(status: Mapping[str, int], limit: str) -> int:
+    """Return how much a node can load. That may exceed its limit, because workers may have done so before a backup."""
+    return status[limit] * status.get("restore_percent", 100) // 100  # nodes of 0.2.0 have no such reserve
 
 
 def check_evictions(before: Statuses, after: Statuses) -> None:
@@ -312,7 +317,7 @@ def _wait_until_freed(client: Client, needs: Mapping[str, Footprint], timeout: f
     """Wait until the backup fits beside deleted queues. Nodes free them in batches, and count them until then."""
     give_up_at = time.monotonic() + timeout
     while time.monotonic() < give_up_at and any(
-        0 < status["max_memory_bytes"] < status["memory_bytes"] + needs[name].size_bytes
+        0 < _room(status, "max_memory_bytes") < status["memory_bytes"] + needs[name].size_bytes
         for name, status in _statuses(client, needs, timeout).items()
     ):
         time.sleep(_POLL_EVERY_S)

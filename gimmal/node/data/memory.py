@@ -35,6 +35,7 @@ from gimmal.store.transactions.state import DECISION_BYTES
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.limits import INTEGER_MAX, PARTITIONS_MAX
+from gimmal.wire.messages import WORKER_REQUEST_LEVEL
 
 Policy: TypeAlias = Literal["refuse", "lru"]
 
@@ -45,7 +46,7 @@ WORKER_PERCENT: Final = 110
 _ADDING_MESSAGES: Final = frozenset([PRODUCE, FIRE, PUSH])
 """Lists count, because they are the job queues of packages for Redis."""
 
-_DRAINING: Final = frozenset([DECLARE_FOR_ACK, MOVE, PUT_BACK, MARK_AS_CACHE])
+_DRAINING: Final = frozenset([DECLARE_FOR_ACK, MOVE, PUT_BACK])
 """Writes that need a little memory on the way to freeing more. They count as a worker's, whoever sends them."""
 
 HELD_BYTES_MAX = 16 * 1024 * 1024
@@ -153,6 +154,12 @@ class MemoryLimiter:
         used = self.used
         return min(PARTITIONS_MAX, int(count * _FULL / used)) if used else PARTITIONS_MAX
 
+    @property
+    def restore_percent(self) -> int:
+        """The part of each limit that a backup may take. A restore writes as a worker, but `lru` would evict keys."""
+        has_reserve = self._limits.policy == "refuse" and self._leadership.level >= WORKER_REQUEST_LEVEL
+        return WORKER_MESSAGES_PERCENT if has_reserve else 100
+
     def status(self, footprint: Footprint) -> dict[str, int]:
         """Return the three parts of the node's memory, and how close it is to refusing writes."""
         _, kept_bytes = self._limits.kept(footprint)
@@ -179,7 +186,7 @@ class MemoryLimiter:
         """Return why a write is not accepted, or None if it is. `waited_s` is how long it has waited already."""
         # With `lru`, the keys that a write replaces may be evicted before it is applied.
         added = added_by(_NO_KEYS if self._limits.policy == "lru" else engine.keys, engine.queues, command)
-        if added is None:
+        if added is None or command[0] == MARK_AS_CACHE:  # a mark takes memory, but leaves less kept data
             return None
         percent = ceiling_percent(command, is_worker=is_worker)
         objection = self._compare(added, percent, waited_s, 0)

@@ -531,6 +531,7 @@ class DataPlane:
             "memory_bytes": footprint.size_bytes,
             **self.serving.components.memory.status(footprint),
             "replicas_max": self.replicas_max,
+            "restore_percent": self.serving.components.memory.restore_percent,
             "max_memory_bytes": self._memory_limits.max_memory_bytes or 0,
             "max_entries": self._memory_limits.max_entries or 0,
             **{name: self.counters[name] for name in ("requests", "operations", "moved")},

@@ -14,6 +14,7 @@ import pytest
 from gimmal.client.admin.backup import BackupWriter, back_up
 from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.admin.restore import check_backup, restore_backup
+from gimmal.client.core.workers import as_worker
 from gimmal.client.sync.client import Client
 from gimmal.errors import OutOfMemory
 from gimmal.store.snapshot import HEAD, RECORD, SnapshotReader
@@ -110,16 +111,16 @@ def test_a_malformed_state_is_found_before_anything_is_deleted(tmp_path: Path, m
         assert db.get("key") == 1
 
 
-@pytest.mark.parametrize("policy", ["lru", pytest.param("refuse", marks=pytest.mark.slow)])
-def test_a_backup_that_does_not_fit_deletes_nothing(tmp_path: Path, policy: Any) -> None:
+@pytest.mark.parametrize(("policy", "count"), [("lru", 101), pytest.param("refuse", 106, marks=pytest.mark.slow)])
+def test_a_backup_that_does_not_fit_deletes_nothing(tmp_path: Path, policy: Any, count: int) -> None:
     with (tmp_path / "backup").open("wb") as file:
         writer = BackupWriter(file.write, bytes(16), b"mark", 0)
-        records = [(RECORD, b"%d" % number, bytes(8) + b"\1", 0) for number in range(101)]
-        writer.add(0, 0, 1, pack_tree((0, ((HEAD, 0, 0, 101, 0, 0), *records))))
+        records = [(RECORD, b"%d" % number, bytes(8) + b"\1", 0) for number in range(count)]
+        writer.add(0, 0, 1, pack_tree((0, ((HEAD, 0, 0, count, 0, 0), *records))))
         writer.finish(1)
     with LocalCluster(1, partitions=4, max_entries=100, policy=policy) as cluster, cluster.connect() as db:
         db.set("key", 1)
-        with pytest.raises(OutOfMemory, match="n1 needs room for 101 keys, and its max_entries is 100"):
+        with pytest.raises(OutOfMemory, match=f"n1 needs room for {count} keys, and its max_entries is 100"):
             restore_backup(db, tmp_path / "backup", 30.0, replace=True)
         assert list(db.scan()) == ["key"]
 
@@ -188,3 +189,15 @@ def test_the_backup_of_a_full_node_is_restored_within_the_same_limit(tmp_path: P
         back_up(db, tmp_path / "file", 30.0)
         restore_backup(db, tmp_path / "file", 30.0, replace=True)
         assert (db.count("kept:"), db.llen("{a}jobs")) == (kept, 1_500)
+
+
+def test_a_backup_is_restored_although_workers_have_exceeded_the_limit(tmp_path: Path) -> None:
+    with LocalCluster(nodes=1, partitions=2, max_memory=1_000_000) as cluster, cluster.connect(timeout=30) as db:
+        with as_worker(), suppress(OutOfMemory):
+            db.set("result:{b}", bytes(700_000))
+            while True:
+                db.rpush("{a}jobs", *range(50))
+        length = db.llen("{a}jobs")
+        back_up(db, tmp_path / "file", 30.0)
+        restore_backup(db, tmp_path / "file", 30.0, replace=True)
+        assert (db.exists("result:{b}"), db.llen("{a}jobs")) == (True, length)

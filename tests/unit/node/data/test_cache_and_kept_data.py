@@ -94,9 +94,10 @@ def test_the_status_divides_the_memory() -> None:
     assert 30 <= status["kept_percent"] < 40
 
 
-def test_marking_keys_makes_room_on_a_full_node() -> None:
+@pytest.mark.parametrize("size_bytes", [LIMIT_BYTES - 200, 2 * LIMIT_BYTES], ids=["full", "limit was lowered"])
+def test_marking_keys_makes_room_on_a_full_node(size_bytes: int) -> None:
     leader = refuse(size_bytes=LIMIT_BYTES)
-    leader.set(b"a", bytes(LIMIT_BYTES - 200))
+    leader.commit(leader.home(b"a"), (kv.SET, b"a", bytes(size_bytes), 0, 0, None))
     assert leader.write(MARK_AS_CACHE, b"a") is leader.set(b"b", PAGE) is True
 
 
@@ -195,3 +196,11 @@ def test_no_share_is_sent_to_nodes_that_may_not_know_that_message() -> None:
     trio.run(1.0)
     assert of_each_node(trio, "entries")[2] > 5
     assert CacheShare not in kinds
+
+
+@pytest.mark.parametrize(("policy", "level", "percent"), [("refuse", 2, 105), ("refuse", 1, 100), ("lru", 2, 100)])
+def test_a_restore_gets_the_reserve_only_if_nothing_is_refused_or_lost(
+    policy: Policy, level: int, percent: int
+) -> None:
+    trio = Trio(table=replace(three_replicas(), level=level), memory={"n1": MemoryLimits(5, None, policy)})
+    assert of_each_node(trio, "restore_percent")[0] == percent

@@ -312,7 +312,7 @@ def test_the_gets_of_transactions_are_hits_and_misses_too(core: DataPlane) -> No
 def test_the_status_has_all_facts(core: DataPlane) -> None:
     execute(core, set_(b"k"), set_(b"l", ttl_ms=500), get(b"k"))
     status = status_of(core, later(7.9))
-    assert status.pop("memory_bytes") > 2 * record_bytes(b"k", NEW + ONE)
+    assert status.pop("memory_bytes") == status.pop("kept_key_bytes") > 2 * record_bytes(b"k", NEW + ONE)
     assert status.pop("log_bytes") > 0
     assert status.pop("unread_bytes") > 0
     counts = {"partitions_led": PARTITIONS, "partitions_held": PARTITIONS, "entries": 2, "operations": 3, "requests": 1}
@@ -325,6 +325,8 @@ def test_the_status_has_all_facts(core: DataPlane) -> None:
         **dict.fromkeys(("replicas_filling", "replicas_to_send", "bytes_to_send", "snapshot_bytes_sent"), 0),
         **dict.fromkeys(("writes_slowed", "catch_ups_restarted"), 0),
         "replicas_max": limits.PARTITIONS_MAX,
+        "restore_percent": 105,
+        **dict.fromkeys(("cache_bytes", "queue_bytes", "kept_percent", "evicted_marked"), 0),
         "hits": 1,
         **dict.fromkeys(("misses", "consumes_waiting", "watches_waiting"), 0),
         **dict.fromkeys(("transactions_prepared", "transactions_oldest_s"), 0),
