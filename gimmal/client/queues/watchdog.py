@@ -135,9 +135,12 @@ class Watchdog:
             threading.Thread(target=self._report, args=arguments, name="gimmal-time-limit", daemon=True).start()
 
     def _log(self, level: int, attempt: Attempt, event: str) -> None:
-        text = "consumer of queue %r: message %s, attempt %d: handler %s %g s, at:\n%s"
-        message, stack = attempt.message, attempt.stack().rstrip()
-        logger.log(level, text, self._shards.name, message.id, message.attempts, event, self._limit_s, stack)
+        """Log an event with the handler's stack as `stack_info`: in the text, its line breaks would be escaped."""
+        if logger.isEnabledFor(level):
+            text = "consumer of queue %r: message %s, attempt %d: handler %s %g s"
+            arguments = self._shards.name, attempt.message.id, attempt.message.attempts, event, self._limit_s
+            stack = f"Stack (most recent call last):\n{attempt.stack().rstrip()}"
+            logger.handle(logger.makeRecord(logger.name, level, __file__, 0, text, arguments, None, sinfo=stack))
 
     def _report(self, on_time_limit: Callable[[Message], object], attempt: Attempt, grace_s: float) -> None:
         """Call `on_time_limit` unless the handler stops. It may exit the process, so wait for the nack first."""
