@@ -10,6 +10,7 @@ nav:
       - how-to/installation.md
       - Develop:
           - how-to/local-store.md
+          - how-to/jobs.md
           - how-to/workers.md
           - how-to/*.md
       - Operate:
@@ -27,6 +28,7 @@ nav:
       - reference/client.md
       - reference/keys.md
       - reference/collections.md
+      - reference/jobs.md
       - reference/queues.md
       - reference/transactions.md
       - reference/channels.md

@@ -101,6 +101,9 @@ GROUPS: Final = (
         (
             "docker/long",
             "integration/faults/test_soak.py",
+            "integration/worker/test_deployment.py",
+            "integration/worker/test_worker.py::test_a_job_that_holds_the_gil_ends_with_its_process",
+            "integration/worker/test_worker.py::test_the_schedule_of_the_code_that_stays_wins",
             "integration/cluster/test_rebalancing.py::test_nodes_fail_at_each_step_of_a_move",
             "integration/storage/test_backup.py::test_many_keys_are_backed_up_under_load",
             "integration/storage/test_log_size.py",

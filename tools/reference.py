@@ -34,7 +34,7 @@ PAGES = Path(__file__).resolve().parent.parent / "docs" / "reference"
 
 _RESULTS = (cluster_info.Cluster, cluster_info.NodeInfo, cluster_info.PartitionInfo, deliveries.QueueSummary)
 """Classes that calls return, and that `gimmal` does not export."""
-_CONSTRUCTED = ("LocalCluster", "CounterLedger")
+_CONSTRUCTED = ("App", "LocalCluster", "CounterLedger")
 """The classes that users construct with arguments."""
 
 

@@ -12,7 +12,7 @@ CONNECTION: Final = "Connection"
 GENERAL: Final = "General"
 
 COMMANDS_BY_SUBJECT: Final = {
-    "Run": ("dev", "node", "redis", "demo"),
+    "Run": ("worker", "dev", "node", "redis", "demo"),
     "Keys and values": ("get", "set", "del", "incr", "ttl", "keys", "count", "watch", "type", "collection"),
     "Queues and channels": ("queue", "queues", "publish", "subscribe"),
     "Inspect a cluster": ("status", "health", "doctor", "verify"),

@@ -304,13 +304,14 @@ _ClientsByLoop: TypeAlias = dict[asyncio.AbstractEventLoop, tuple[_Clients, Asyn
 _clients_by_loop: Final = PerProcess[_ClientsByLoop](dict)
 
 
-async def shared_async(url: str) -> AsyncClient:
+async def shared_async(url: str | None = None) -> AsyncClient:
     """Return the running event loop's shared client for a URL. This is `gimmal.shared` for asyncio.
 
     The first call connects, and so does a call after the client was closed. The client is closed at the end of
     `asyncio.run`. The call raises the same errors as `gimmal.connect_async`, and fails fast during an outage, as
     `gimmal.shared` does.
     """
+    url = url_from_environment() if url is None else url
     loop, clients_by_loop = asyncio.get_running_loop(), _clients_by_loop.get()
     if loop not in clients_by_loop:
         for closed in [other for other in list(clients_by_loop) if other.is_closed()]:

@@ -25,7 +25,7 @@ from gimmal.node.config import SETTINGS, NodeConfig, load_config
 COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "get"]
 COMMANDS += ["set", "del", "incr", "ttl", "watch", "type", "count", "publish"]
 COMMANDS += ["subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor"]
-COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys"]
+COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys", "worker"]
 
 QUEUE_COMMANDS = [
     "produce",

@@ -1,0 +1,74 @@
+"""Jobs that behave and jobs that do not. Those that wait continue when the file of their payload exists."""
+
+import asyncio
+import ctypes
+import os
+import subprocess
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import gimmal
+
+app = gimmal.App()
+
+
+@app.job
+def deposit(payment: "Payment", message: gimmal.Message) -> None:
+    if payment.cents < 0:
+        raise gimmal.Reject("negative")
+    with app.db.transaction() as tx:
+        tx.incr("balance", payment.cents)
+        tx.ack(message)
+
+
+@dataclass
+class Payment:
+    cents: int
+
+
+@app.job
+async def forward(payment: Payment, message: gimmal.Message) -> None:
+    async with (await app.db_async()).transaction() as tx:
+        tx.produce(await deposit.queue_async(), payment)
+        tx.ack(message)
+
+
+@app.job
+def wait(file: Path) -> None:
+    print("waiting for a file")
+    while not file.exists():
+        time.sleep(0.02)
+
+
+@app.job
+async def wait_async(file: Path) -> None:
+    print("waiting for a file")
+    while not file.exists():
+        await asyncio.sleep(0.02)
+
+
+@app.periodic(every=float(os.environ.get("EVERY_S", "0.1")))
+def tick() -> None:
+    wait(Path("tick"))
+
+
+@app.job(max_lost_consumers=1)
+def crash(status: int) -> None:
+    os._exit(status)
+
+
+@app.job(time_limit=0.2, max_retries=1)
+def hang(file: Path) -> None:
+    with subprocess.Popen(["sleep", "600"]) as command:
+        file.write_text(str(command.pid))
+
+
+@app.job(time_limit=0.2, max_retries=1)
+async def block_loop(seconds: int) -> None:
+    time.sleep(seconds)
+
+
+@app.job(time_limit=0.2, max_lost_consumers=1)
+def hold_gil(seconds: int) -> None:
+    ctypes.PyDLL(None).sleep(seconds)

@@ -1,0 +1,174 @@
+"""`gimmal worker` with real processes, on a local store."""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import gimmal
+from gimmal.testing import LocalCluster
+from tests.integration.waiting import PATIENCE_S, state_of, wait_until
+from tests.integration.worker import jobs
+from tests.integration.worker.workers import Worker
+
+pytestmark = pytest.mark.slow
+
+Start = Callable[..., Worker]
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    jobs.app.url = f"gimmal://{tmp_path_factory.mktemp('state')}?timeout=30"
+    with jobs.app.db:
+        yield jobs.app.url
+
+
+@pytest.fixture
+def start(url: str, tmp_path: Path) -> Start:
+    for queue in jobs.app.db.queues():
+        jobs.app.db.queue(queue.name).delete()
+    return partial(Worker, tmp_path, url, f"{jobs.__name__}:app")
+
+
+def wait_for_state(job: gimmal.Job[Any, ..., Any], job_id: str, state: str) -> None:
+    wait_until(lambda: job.status(job_id).state == state, f"{job} is {state}", 2 * PATIENCE_S)
+
+
+def test_jobs_get_typed_payloads_and_are_logged(start: Start) -> None:
+    with start("--only=deposit", "--only=forward", "--processes=2") as worker:
+        rejected = jobs.deposit.enqueue(jobs.Payment(-1))
+        forwarded = asyncio.run(jobs.forward.enqueue_async(jobs.Payment(30)))
+        worker.wait_for("process ready: deposit, forward\n", 2)
+        worker.wait_for(r"job deposit \S+ completed: attempt 1, [\d.]+ s")
+        worker.wait_for(f"job deposit {rejected} raised Reject")
+        wait_for_state(jobs.deposit, rejected, "dead")
+        assert asyncio.run(jobs.forward.status_async(forwarded)).state == "completed"
+        assert jobs.app.db.get("balance") == 30
+
+
+@pytest.mark.parametrize("how", ["terminate", "kill"])
+def test_running_jobs_finish_when_the_supervisor_is_stopped(how: str, start: Start, tmp_path: Path) -> None:
+    ids = {job: job.enqueue(tmp_path / "go") for job in (jobs.wait, jobs.wait_async)}
+    with start("--only=wait", "--only=wait_async") as worker:
+        worker.wait_for("waiting for a file|process ready", 3)
+        getattr(worker.process, how)()
+        worker.wait_for("process stopping")
+        later = jobs.wait.enqueue(tmp_path)
+        (tmp_path / "go").touch()
+        assert worker.process.wait(PATIENCE_S) == (0 if how == "terminate" else -9)
+    for job, job_id in ids.items():
+        wait_for_state(job, job_id, "completed")
+    wait_for_state(jobs.wait, later, "waiting")
+
+
+def test_jobs_that_outlast_the_shutdown_timeout_return_without_a_failure(start: Start, tmp_path: Path) -> None:
+    ids = {job: job.enqueue(tmp_path / "never") for job in (jobs.wait, jobs.wait_async)}
+    with start("--only=wait", "--only=wait_async", "--shutdown-timeout=0") as worker:
+        worker.wait_for("waiting for a file", 2)
+        assert worker.stop() == 0
+    for job, job_id in ids.items():
+        wait_for_state(job, job_id, "waiting")
+        assert job.queue.peek()[0].retry_count == 0
+
+
+def test_a_second_signal_kills_the_jobs(start: Start, tmp_path: Path) -> None:
+    def has_exited() -> bool:
+        worker.process.terminate()
+        return worker.process.poll() is not None
+
+    jobs.wait.enqueue(tmp_path / "never")
+    with start("--only=wait", "--shutdown-timeout=600") as worker:
+        worker.wait_for("waiting for a file")
+        wait_until(has_exited, "the worker has exited")
+        assert worker.process.returncode == 1
+
+
+def test_a_hung_thread_costs_its_process_but_no_other_job(start: Start, tmp_path: Path) -> None:
+    other = jobs.wait.enqueue(tmp_path / "go")
+    with start("--only=wait", "--only=hang", "--shutdown-timeout=0") as worker:
+        worker.wait_for("waiting for a file|process ready", 2)
+        wait_for_state(jobs.hang, jobs.hang.enqueue(tmp_path / "pid"), "dead")
+        worker.wait_for("process ready", 2)
+        (tmp_path / "go").touch()
+        worker.wait_for(f"job wait {other} completed: attempt 1,")
+        worker.wait_for(r"process \d+ exited: status 0")
+        wait_until(lambda: not state_of(int((tmp_path / "pid").read_text())), "the job's command is killed")
+
+
+def test_a_job_that_blocks_the_event_loop_fails_with_its_stack(start: Start) -> None:
+    job_id = jobs.block_loop.enqueue(600)
+    with start("--only=block_loop") as worker:
+        wait_for_state(jobs.block_loop, job_id, "dead")
+        assert "time limit" in str(jobs.block_loop.status(job_id).last_error)
+        worker.wait_for("in block_loop")
+        worker.wait_for(r"process \d+ exited")
+
+
+def test_a_job_that_holds_the_gil_ends_with_its_process(start: Start) -> None:
+    job_id = jobs.hold_gil.enqueue(600)
+    with start("--only=hold_gil") as worker:
+        wait_for_state(jobs.hold_gil, job_id, "dead")
+        worker.wait_for("in hold_gil")
+
+
+def test_a_crashed_process_is_replaced_even_if_the_next_ones_fail_at_import(url: str, tmp_path: Path) -> None:
+    program = f"import os\nassert not os.path.exists('broken')\nfrom {jobs.__name__} import app\nos.mkdir('broken')"
+    (tmp_path / "fragile.py").write_text(program)
+    jobs.crash.enqueue(7)
+    with Worker(tmp_path, url, "fragile", "--only=crash", "--only=deposit") as worker:
+        worker.wait_for("exited: status 7")
+        worker.wait_for("exited: status 1", 2)
+        (tmp_path / "broken").rmdir()
+        wait_for_state(jobs.deposit, jobs.deposit.enqueue(jobs.Payment(0)), "completed")
+
+
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [
+        ("1 / 0", "ZeroDivisionError"),
+        ("app = None", "has no gimmal.App with the name 'app'"),
+        ("app.periodic(cron='daily')(lambda: None)", "InvalidArgument"),
+        ("app.job(lambda _: None, concurrency=0)", "concurrency must"),
+    ],
+)
+def test_an_application_that_cannot_start_ends_the_worker(line: str, text: str, url: str, tmp_path: Path) -> None:
+    (tmp_path / "wrong.py").write_text(f"import gimmal\napp = gimmal.App()\n{line}")
+    with Worker(tmp_path, url, "wrong") as worker:
+        assert worker.process.wait(PATIENCE_S) == 1
+        assert text in worker.log
+
+
+def test_it_waits_for_the_cluster_until_it_is_up_or_sigterm_arrives(tmp_path: Path) -> None:
+    with LocalCluster(nodes=1, partitions=16) as cluster:
+        cluster.pause("n1")
+        start = partial(Worker, tmp_path, f"gimmal://{cluster.seeds}?timeout=0.5", jobs.__name__, "--only=deposit")
+        with start() as patient, start() as stopped:
+            patient.wait_for("waiting for the store")
+            stopped.wait_for("waiting for the store")
+            assert stopped.stop() == 0
+            cluster.resume("n1")
+            patient.wait_for("process ready")
+
+
+def test_periodic_runs_neither_overlap_nor_pile_up(start: Start, tmp_path: Path) -> None:
+    queue = jobs.app.db.queue("tick.periodic")
+    with start("--only=tick") as worker:
+        worker.wait_for("waiting for a file")
+        later = time.time() + 0.5
+        wait_until(lambda: queue.schedules()["tick"] > later, "more times have passed")
+        assert len(queue.peek()) == 1
+        (tmp_path / "tick").touch()
+        worker.wait_for(r"job tick \S+ completed", 2)
+
+
+def test_the_schedule_of_the_code_that_stays_wins(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "tick").touch()
+    with start("--only=tick") as new:
+        new.wait_for("schedule set")
+        with start("--only=tick", EVERY_S="86400") as old:
+            old.wait_for("schedule set")
+        new.wait_for(r"job tick \S+ completed", new.log.count("completed") + 3)
