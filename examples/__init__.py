@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-URL = os.environ.get("GIMMAL_URL", f"gimmal://{Path('state').resolve()}")
+URL = os.environ.setdefault("GIMMAL_URL", f"gimmal://{Path('state').resolve()}")
 """A cluster, or by default the store of `gimmal.open("state")`."""
 
 PORT = os.environ.get("PORT", "8000")

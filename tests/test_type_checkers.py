@@ -12,6 +12,7 @@ from tests import doc_pages
 
 ROOT = doc_pages.ROOT
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs/tutorial").glob("*.md")), ROOT / "docs/how-to/types.md"]
+PAGES += [ROOT / "docs/how-to/jobs.md"]
 
 USES = """
 from dataclasses import dataclass
@@ -68,6 +69,31 @@ async def tasks(db: gimmal.AsyncClient) -> None:
     await emails.start_consumer("c", count_later)  # refused
     async with db.transaction() as tx:
         assert_type(await tx.hget("k", "field", type=Email), Email | None)
+
+app = gimmal.App()
+
+@app.job
+def deliver(email: Email) -> int:
+    return 1
+
+@app.job(max_retries=5, time_limit=30)
+async def archive(email: Email, message: gimmal.Message) -> None: ...
+
+@app.periodic(every=60)
+def clean_up() -> None: ...
+
+async def jobs(tx: gimmal.Transaction) -> None:
+    assert_type(deliver(Email("ada")), int)
+    assert_type(archive.enqueue(Email("ada"), delay=5), str)
+    assert_type(await archive.queue_async(), gimmal.AsyncQueue[Email])
+    clean_up()
+    clean_up(7)  # refused
+    deliver.enqueue("ada")  # refused
+    deliver.enqueue(Email("ada"), dealy=5)  # refused
+    await archive.enqueue_async(7)  # refused
+    await archive(Email("ada"))  # refused
+    tx.produce(deliver.queue, 7)  # refused
+    app.job(max_retries="many")  # refused
 """
 
 Errors = list[tuple[str, int, str]]
@@ -79,8 +105,8 @@ def scripts_of(page: Path) -> dict[str, str]:
     blocks_by_file: dict[str, list[doc_pages.Block]] = {}
     for block in doc_pages.blocks_of(page.read_text(encoding="utf-8")):
         if block.tag == "python":
-            name = re.sub(r"\W", "_", f"page_{page.stem}_{Path(block.file).stem}")
-            blocks_by_file.setdefault(f"{name}.py", []).append(block)
+            name = block.file or re.sub(r"\W", "_", f"page_{page.stem}") + ".py"  # files may import each other
+            blocks_by_file.setdefault(name, []).append(block)
     return {name: doc_pages.script_of(blocks) for name, blocks in blocks_by_file.items()}
 
 
@@ -107,6 +133,7 @@ def scripts_in(directory: Path) -> list[str]:
 def test_it_reports_only_the_wrong_payloads(checker: Callable[[Path], Errors], tmp_path: Path) -> None:
     for page in PAGES:
         for name, script in scripts_of(page).items():
+            assert not (tmp_path / name).exists()
             (tmp_path / name).write_text(script)
     assert len(scripts_in(tmp_path)) >= 5
     (tmp_path / "uses.py").write_text(USES)

@@ -1,33 +1,16 @@
-"""The HTTP service: it puts jobs into a queue, and waits for their results."""
+"""The HTTP service: it enqueues jobs, and reports on them."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Annotated
-from uuid import UUID, uuid4
 
-from fastapi import Body, Depends, FastAPI, HTTPException, Query, Request
+from fastapi import Body, Depends, FastAPI, HTTPException, Request
 
 import gimmal
-from examples import URL
+from examples.fastapi_worker import jobs
 
 JOBS_PER_MINUTE = 20
 
-
-@asynccontextmanager
-async def lifespan(_: FastAPI) -> AsyncIterator[dict[str, gimmal.AsyncClient]]:
-    """Share one client among all requests: it sends their calls together."""
-    async with gimmal.connect_async(URL) as db:
-        yield {"db": db}
-
-
-async def client_of(request: Request) -> gimmal.AsyncClient:
-    """Return the client of `lifespan`."""
-    db: gimmal.AsyncClient = request.state.db
-    return db
-
-
-Db = Annotated[gimmal.AsyncClient, Depends(client_of)]
-app = FastAPI(title="Word counter", lifespan=lifespan)
+Db = Annotated[gimmal.AsyncClient, Depends(jobs.app.db_async)]  # one client sends the calls of all requests together
+app = FastAPI(title="Word counter")
 
 
 @app.post("/jobs", status_code=202)
@@ -38,15 +21,19 @@ async def add_job(
     address = request.client.host if request.client else ""
     if await db.incr(f"jobs-of:{address}", ttl=60) > JOBS_PER_MINUTE:
         raise HTTPException(429, "too many jobs: try again in a minute")
-    job_id = str(uuid4())
-    await db.queue("texts").produce({"id": job_id, "text": text})
-    return {"id": job_id}
+    return {"id": await jobs.count_words.enqueue_async(text)}
 
 
 @app.get("/jobs/{job_id}")
-async def get_result(job_id: UUID, db: Db, wait: Annotated[float, Query(gt=0, le=60)] = 10) -> dict[str, int]:
-    """Return the result of a job as soon as it exists, within `wait` seconds."""
-    async for change in db.watch(f"result:{job_id}", timeout=wait):
-        if change.value is not None:
-            return {"words": change.value}
-    raise HTTPException(404, "no result yet")
+async def get_job(job_id: str, db: Db) -> dict[str, object]:
+    """Return the state, progress and result of a job. One that has failed for good has the state "dead"."""
+    status = await jobs.count_words.status_async(job_id)
+    words = await db.get(f"result:{job_id}")
+    if status.state == "unknown" and words is None:
+        raise HTTPException(404, "no such job")
+    return {
+        "state": status.state if words is None else "completed",  # the result may outlast what the queue remembers
+        "progress": await db.get(f"progress:{job_id}", 0.0),
+        "words": words,
+        "error": status.last_error,
+    }

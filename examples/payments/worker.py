@@ -1,38 +1,34 @@
-"""Books the payments of the bank that the command line names."""
+"""The job that books the payments of the bank in the variable BANK."""
 
-import sys
+import os
 import time
+from typing import Any
+from uuid import uuid4
 
 import gimmal
-from examples import URL
+
+BANK = os.environ.setdefault("BANK", f"bank-{uuid4().hex[:8]}")  # the workers inherit it
+
+app = gimmal.App()
 
 
-def book(tx: gimmal.Transaction, bank: str, message: gimmal.Message) -> None:
+def book(tx: gimmal.Transaction, payment: dict[str, Any], message: gimmal.Message) -> None:
     """Apply a payment, produce its receipt and acknowledge it: all of this, or nothing.
 
     If the payer's balance changes before the commit, this function runs again.
     """
-    payment = message.payload
-    payer, payee = f"{bank}:account:{payment['from']}", f"{bank}:account:{payment['to']}"
+    payer, payee = f"{BANK}:account:{payment['from']}", f"{BANK}:account:{payment['to']}"
     balance = tx.get(payer)
     is_covered = balance >= payment["cents"]
     if is_covered:
         tx.set(payer, balance - payment["cents"])
         tx.incr(payee, payment["cents"])
-    tx.produce(f"{bank}:receipts", {**payment, "is_paid": is_covered})
+    tx.produce(f"{BANK}:receipts", {**payment, "is_paid": is_covered, "process": os.getpid()})
     tx.ack(message)
 
 
-def main(bank: str) -> None:
-    """Book payments until the process is killed."""
-    with gimmal.connect(URL) as db:
-
-        def handle(message: gimmal.Message) -> None:
-            time.sleep(0.02)  # stands for work that may be repeated, such as a check for fraud
-            db.transact(lambda tx: book(tx, bank, message))
-
-        db.queue(f"{bank}:payments").start_consumer(None, handle, pass_message=True).join()
-
-
-if __name__ == "__main__":
-    main(sys.argv[1])
+@app.job(name=f"{BANK}:payments", concurrency=1)
+def pay(payment: dict[str, Any], message: gimmal.Message) -> None:
+    """Check a payment, and book it."""
+    time.sleep(0.02)  # stands for work that may be repeated, such as a check for fraud
+    app.db.transact(lambda tx: book(tx, payment, message))

@@ -7,11 +7,12 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -62,6 +63,11 @@ class Browser:
         except OSError:
             return 0, ""
 
+    def wait_for(self, path: str, state: str) -> Any:
+        """Return the JSON of a job, once it has this state."""
+        wait_until(lambda: json.loads(self.open(path)[1])["state"] == state, f"{path} is {state}", 60)
+        return json.loads(self.open(path)[1])
+
 
 @contextmanager
 def serving(example: str, environment: dict[str, str], directory: Path) -> Iterator[Browser]:
@@ -93,9 +99,39 @@ def test_the_fastapi_service_counts_words_up_to_its_limit(environment: dict[str,
         job = json.dumps({"text": "to be or not"})
         status, reply = browser.open("/jobs", job, "json")
         assert status == 202
-        assert browser.open(f"/jobs/{json.loads(reply)['id']}?wait=60") == (200, '{"words":4}')
-        assert browser.open(f"/jobs/{'0' * 32}?wait=0.2")[0] == 404
+        done = browser.wait_for(f"/jobs/{json.loads(reply)['id']}", "completed")
+        assert (done["progress"], done["words"]) == (1.0, 4)
+        _, reply = browser.open("/jobs", json.dumps({"text": "to be\n\0"}), "json")
+        failed = browser.wait_for(f"/jobs/{json.loads(reply)['id']}", "dead")
+        assert (failed["progress"], failed["words"]) == (0.5, None)
+        assert "line 2 is not text" in failed["error"]
+        assert browser.open("/jobs/0-999999")[0] == browser.open("/jobs/nonsense")[0] == 404
         assert 429 in [browser.open("/jobs", job, "json")[0] for _ in range(41)]  # a new minute may begin
+
+
+def test_a_report_shows_its_result_or_that_it_has_failed(environment: dict[str, str], tmp_path: Path) -> None:
+    def start(pages: int) -> str:
+        return f"/reports/{json.loads(browser.open(f'/reports?pages={pages}', '')[1])}"
+
+    def kill_its_process() -> bool:
+        for message in db.queue("build").peek(status="in_progress"):
+            with suppress(ProcessLookupError):
+                os.kill(int(str(message.consumer).rpartition("-")[2]), signal.SIGKILL)
+        return "failed" in browser.open(deadly)[1]
+
+    with serving("reports", environment, tmp_path) as browser:
+        good, bad = start(2), start(0)
+        assert browser.wait_for(good, "completed").items() >= {"progress": 2, "result": 50}.items()
+        assert "ZeroDivisionError" in browser.wait_for(bad, "failed")["error"]
+        assert browser.open("/reports/nonsense")[0] == 404
+        if "GIMMAL_URL" not in environment:  # once is enough
+            with gimmal.open(tmp_path / "state", timeout=30) as db:
+                deadly = start(10_000)
+                wait_until(kill_its_process, "the report has failed", 90)
+
+
+def test_the_reports_example_stays_short() -> None:
+    assert sum(map(bool, (ROOT / "examples/reports/app.py").read_text(encoding="utf-8").splitlines())) < 30
 
 
 def test_each_payment_is_booked_once(environment: dict[str, str], tmp_path: Path) -> None:
