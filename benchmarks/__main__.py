@@ -1,4 +1,4 @@
-"""Runs the suites about workers, keys, queues, structures, channels, production, storage, security and the gateway."""
+"""Runs the suites that compare the speed of gimmal with that of other systems."""
 
 import sys
 
@@ -9,7 +9,8 @@ from benchmarks.harness.command import main
 from benchmarks.keys import rows as keys
 from benchmarks.queues import rows as queues
 from benchmarks.workers import rows as workers
+from benchmarks.workers import runners as jobs
 
 if __name__ == "__main__":
-    default = [workers.SUITE, keys.SUITE, queues.SUITE, structures.SUITE, channels.SUITE, production.SUITE]
+    default = [jobs.SUITE, workers.SUITE, keys.SUITE, queues.SUITE, structures.SUITE, channels.SUITE, production.SUITE]
     sys.exit(main(default, further=[storage.SUITE, security.SUITE, gateway.SUITE]))

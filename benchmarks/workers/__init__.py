@@ -1,1 +1,1 @@
-"""The suite about workers: `start_consumer` beside JetStream, and Celery beside Redis."""
+"""The suite about workers: `start_consumer` beside JetStream, and `gimmal worker` and Celery beside Redis."""

@@ -1,0 +1,69 @@
+"""The suite about jobs: `gimmal worker` beside the workers of RQ and dramatiq on Redis."""
+
+import os
+import sys
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+
+import dramatiq
+from dramatiq.brokers.redis import RedisBroker
+
+import gimmal
+from benchmarks.gateway.jobs import connect_rq, count, gate
+from benchmarks.harness.rows import Row, Session, Suite, System
+from benchmarks.processes import spawn
+from benchmarks.servers import Gimmal, RedisServer
+from benchmarks.workers.tasks import PROCESSES, Board, Sender, WorkOff
+
+NOTES = """\
+Each worker has two processes, which count as clients, and its default number of threads. Jobs do nothing, and are not
+logged. gimmal has three replicas in memory. RQ and dramatiq use one Redis server without persistence. Two settings
+favour them: RQ runs `SimpleWorker`, which does not fork for each job, and dramatiq polls within 10 ms, not 1 s."""
+
+app = gimmal.App(os.environ.get("BENCHMARK_URL"))
+
+
+@app.job
+def run(path: str) -> None:
+    """Count the job. Each one waits at the gate, because a process has several threads, and prefetches."""
+    gate(path)
+    count(path)
+
+
+def set_up_dramatiq(url: str | None = None) -> "dramatiq.Actor[[str], None]":
+    """Create the broker, and return the actor."""
+    dramatiq.set_broker(RedisBroker(url=url or os.environ["BENCHMARK_URL"]))
+    return dramatiq.actor(run)
+
+
+async def connect_gimmal_worker(session: Session) -> Sender:
+    """Start `gimmal worker`, and return the sender."""
+    app.url = session.servers.url
+    session.stack.enter_context(app.db)
+    return _start(session, f"gimmal worker {__name__}:app --quiet", run.enqueue)
+
+
+async def connect_dramatiq(session: Session) -> Sender:
+    """Start the worker of dramatiq, and return the sender."""
+    actor = set_up_dramatiq(session.servers.url)
+    return _start(session, f"dramatiq {__name__}:set_up_dramatiq", actor.send)
+
+
+def _start(session: Session, command: str, send: Callable[[str], object]) -> Sender:
+    path = f"{session.stack.enter_context(tempfile.TemporaryDirectory())}/board"
+    board = Board(path)
+    python = "env", f"BENCHMARK_URL={session.servers.url}", "dramatiq_worker_timeout=10", sys.executable
+    pid = spawn(session.stack, [*python, "-m", *command.split(), f"--processes={PROCESSES}"])
+    session.stack.callback(board.set_gate, is_closed=False)
+    tasks = {"count": SimpleNamespace(delay=partial(send, path)), "gate": SimpleNamespace(delay=lambda: None)}
+    return Sender(tasks, board, pid)
+
+
+SYSTEMS = [
+    System("gimmal", Gimmal(), connect_gimmal_worker),
+    System("rq", RedisServer(), partial(connect_rq, workers=PROCESSES)),
+    System("dramatiq", RedisServer(), connect_dramatiq),
+]
+SUITE = Suite("jobs", (Row("worker", "worker with a backlog", WorkOff(), SYSTEMS),), NOTES)
