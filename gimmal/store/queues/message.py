@@ -181,18 +181,22 @@ class Delivery:
     @property
     def failures(self) -> list[Failure]:
         """The failures that have details, the oldest first."""
+        return [Failure(*fields) for fields in self._failure_fields()]
+
+    def _failure_fields(self) -> list[Any]:
+        """Return the failures as plain tuples, which are several times faster to make."""
         if not self._history:
             return []
         own_texts, rows = unpack_tree(self._history)
         texts: list[bytes] = [*STANDARD_TEXTS, *own_texts]
-        failures: list[Failure] = []
+        failures: list[Any] = []
         at_ms = 0
         for consumer, cause, text, time_bits in rows:
             at_ms ^= time_bits
-            failures.append(Failure(texts[consumer], CAUSES[cause], texts[text], at_ms))
+            failures.append((texts[consumer], CAUSES[cause], texts[text], at_ms))
         return failures
 
-    def set_failures(self, failures: Sequence[Failure]) -> None:
+    def set_failures(self, failures: Sequence[tuple[bytes, str, bytes, int]]) -> None:
         """Replace the failures. Equal names and texts are stored once."""
         places = _STANDARD_PLACES.copy()
         rows: list[Any] = []
@@ -211,7 +215,7 @@ class Delivery:
             self.lost += 1
         else:
             self.retries += 1
-        kept = [*self.failures, failure]
+        kept = [*self._failure_fields(), failure]
         if len(kept) > limits.FAILURES_MAX:
             del kept[1]
         self.set_failures(kept)
