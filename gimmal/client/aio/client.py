@@ -64,13 +64,14 @@ class AsyncClient(AsyncOperations, ProcessBound):
 
     def __init__(
         self,
-        seeds: str | Iterable[str],
+        seeds: str | Iterable[str] | None = None,
         *,
         timeout: Duration | None = None,
         network: str | None = None,
         serializer: Serializer | None = None,
         key_file: KeySource = None,
     ) -> None:
+        seeds = url_from_environment() if seeds is None else seeds
         self._seeds, self._timeout, self._network, self._key = options_of(seeds, timeout, network, key_file)
         self._store = LocalStore.of(seeds, key_file)
         self._values = Values(serializer)
@@ -283,7 +284,6 @@ def connect_async(
     The client connects when you enter the block, or when you `await` it. The arguments and errors are the same as for
     `gimmal.connect`.
     """
-    seeds = url_from_environment() if seeds is None else seeds
     return AsyncClient(seeds, timeout=timeout, network=network, serializer=serializer, key_file=key_file)
 
 
