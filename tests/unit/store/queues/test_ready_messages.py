@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.store.queues import ordering
-from gimmal.store.queues.ordering import ReadyMessages, ready_numbers
+from gimmal.store.queues.ordering import MessageGroups, ReadyMessages, ready_numbers
 
 STEPS = st.tuples(st.sampled_from(["add", "add", "add", "remove", "take"]), st.integers(1, 30))
 
@@ -43,3 +43,21 @@ def test_a_removal_moves_few_numbers_also_in_a_long_queue(order: int) -> None:
         ready.add(number, 0)
     (blocks,) = ready.freeze()
     assert max(map(len, blocks)) <= 1_000, "a removal shifts the rest of its block, so expiry would be quadratic"
+
+
+@pytest.mark.source_only
+@pytest.mark.parametrize("per_key", [2, 500])
+def test_the_oldest_message_behind_a_group_key_is_found_without_a_search(per_key: int) -> None:
+    compared: list[int] = []
+
+    class Number(int):
+        def __lt__(self, other: int) -> bool:
+            compared.append(other)
+            return int(self) < int(other)
+
+    message_groups = MessageGroups()
+    for number in range(1_000, 2_000):
+        message_groups.add(b"%d" % (number // per_key), Number(number))
+    compared.clear()
+    assert message_groups.oldest_waiting() == 1_001
+    assert len(compared) < 20
