@@ -29,7 +29,7 @@ _TOO_MANY_ATTEMPTS: Final = 0xFF >> _ENDING_BITS
 
 BLOCK_LENGTH: Final = 128
 BLOCKS_MAX: Final = limits.ENDINGS_MAX // BLOCK_LENGTH
-BLOCK_BYTES: Final = 360
+BLOCK_BYTES: Final = 380
 """Memory of a block of `Endings`. It is less than a settled message frees, so an ACK never needs room."""
 
 _NUMBER: Final = struct.Struct(">Q")
