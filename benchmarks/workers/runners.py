@@ -20,7 +20,8 @@ from benchmarks.workers.tasks import PROCESSES, Board, Sender, WorkOff
 NOTES = """\
 Each worker has two processes, which count as clients, and its default number of threads. Jobs do nothing, and are not
 logged. gimmal has three replicas in memory. RQ and dramatiq use one Redis server without persistence. Two settings
-favour them: RQ runs `SimpleWorker`, which does not fork for each job, and dramatiq polls within 10 ms, not 1 s."""
+favour them: RQ runs `SimpleWorker`, which does not fork for each job, and dramatiq polls within 10 ms, not 1 s.
+While the backlog is sent, their first jobs wait, and the queue of gimmal is paused."""
 
 app = gimmal.App(os.environ.get("BENCHMARK_URL"))
 
@@ -30,6 +31,13 @@ def run(path: str) -> None:
     """Count the job. Each one waits at the gate, because a process has several threads, and prefetches."""
     gate(path)
     count(path)
+
+
+class _PausingBoard(Board):
+    """Pauses the queue instead of closing the gate. A consumer takes waiting jobs for slow, and stops prefetching."""
+
+    def set_gate(self, *, is_closed: bool) -> None:
+        (run.queue.pause if is_closed else run.queue.resume)()
 
 
 def set_up_dramatiq(url: str | None = None) -> "dramatiq.Actor[[str], None]":
@@ -42,23 +50,22 @@ async def connect_gimmal_worker(session: Session) -> Sender:
     """Start `gimmal worker`, and return the sender."""
     app.url = session.servers.url
     session.stack.enter_context(app.db)
-    return _start(session, f"gimmal worker {__name__}:app --quiet", run.enqueue)
+    return _start(session, f"gimmal worker {__name__}:app --quiet", run.enqueue, _PausingBoard)
 
 
 async def connect_dramatiq(session: Session) -> Sender:
     """Start the worker of dramatiq, and return the sender."""
     actor = set_up_dramatiq(session.servers.url)
-    return _start(session, f"dramatiq {__name__}:set_up_dramatiq", actor.send)
+    return _start(session, f"dramatiq {__name__}:set_up_dramatiq", actor.send, Board)
 
 
-def _start(session: Session, command: str, send: Callable[[str], object]) -> Sender:
+def _start(session: Session, command: str, send: Callable[[str], object], kind: type[Board]) -> Sender:
     path = f"{session.stack.enter_context(tempfile.TemporaryDirectory())}/board"
-    board = Board(path)
     python = "env", f"BENCHMARK_URL={session.servers.url}", "dramatiq_worker_timeout=10", sys.executable
     pid = spawn(session.stack, [*python, "-m", *command.split(), f"--processes={PROCESSES}"])
-    session.stack.callback(board.set_gate, is_closed=False)
+    session.stack.callback(Board(path).set_gate, is_closed=False)
     tasks = {"count": SimpleNamespace(delay=partial(send, path)), "gate": SimpleNamespace(delay=lambda: None)}
-    return Sender(tasks, board, pid)
+    return Sender(tasks, kind(path), pid)
 
 
 SYSTEMS = [
