@@ -88,6 +88,7 @@ def _loss_of(node: "NodeReport", row: "NodeInfo", report: "ClusterReport") -> Lo
     voters = {other.name for other in report.nodes if other.row is not None and other.row.role}
     voters_left = len((alive & voters) - {name, *voters_without_log(report)})
     copy_bytes = row.partitions_held * replica_bytes(report)
+    kept_bytes = row.partitions_held * replica_bytes(report, with_cache=False)
     others = [other for other in report.nodes if other.row is not None and other.name in alive - {name}]
     receivers = [other for other in others if other.row is not None and other.row.weight]
     return Loss(
@@ -97,7 +98,7 @@ def _loss_of(node: "NodeReport", row: "NodeInfo", report: "ClusterReport") -> Lo
         majority_lost=voters_left < len(cluster.voters) // 2 + 1,
         copy_bytes=copy_bytes,
         copy_s=_copy_s(copy_bytes, _sharing(len(receivers), cluster)),
-        obstacle=_obstacle(receivers, copy_bytes, cluster.replication_factor) if copy_bytes or row.weight else "",
+        obstacle=_obstacle(receivers, kept_bytes, cluster.replication_factor) if copy_bytes or row.weight else "",
     )
 
 
@@ -113,7 +114,7 @@ def _lack_of_room(nodes: "list[NodeReport]", copy_bytes: int) -> str:
     limits = [int(node.status.get("max_memory_bytes", 0)) for node in nodes]
     if not all(limits):
         return ""
-    used = [int(node.status["memory_bytes"]) for node in nodes]
+    used = [_kept_bytes(node) for node in nodes]
     room = sum(max(0, int(_FULL * limit) - size) for limit, size in zip(limits, used, strict=True))
     if room >= copy_bytes:
         return ""
@@ -123,15 +124,21 @@ def _lack_of_room(nodes: "list[NodeReport]", copy_bytes: int) -> str:
 def why_not_drained(name: str, report: "ClusterReport") -> str:
     """Return why the other nodes have no room for the replicas of a node, or an empty text."""
     others = [node for node in report.nodes if node.name != name and node.row is not None and node.row.weight]
-    held = sum(int(node.status.get("memory_bytes", 0)) for node in report.nodes if node.name == name)
+    held = sum(_kept_bytes(node) for node in report.nodes if node.name == name)
     return _lack_of_room([node for node in others if node.row is not None and _is_alive(node.row)], held)
 
 
-def replica_bytes(report: "ClusterReport") -> int:
+def _kept_bytes(node: "NodeReport") -> int:
+    """Return the memory of a node without its cache, which needs no room because it can be evicted."""
+    return int(node.status.get("memory_bytes", 0)) - int(node.status.get("cache_bytes", 0))
+
+
+def replica_bytes(report: "ClusterReport", *, with_cache: bool = True) -> int:
     """Return the mean size of a replica on the nodes that replied."""
-    nodes = [node.status for node in report.nodes if node.status.get("partitions_held")]
-    held = sum(int(status["partitions_held"]) for status in nodes)
-    return sum(int(status["memory_bytes"]) for status in nodes) // held if held else 0
+    nodes = [node for node in report.nodes if node.status.get("partitions_held")]
+    held = sum(int(node.status["partitions_held"]) for node in nodes)
+    size_bytes = sum(int(node.status["memory_bytes"]) if with_cache else _kept_bytes(node) for node in nodes)
+    return size_bytes // held if held else 0
 
 
 def _is_alive(row: "NodeInfo") -> bool:

@@ -164,6 +164,13 @@ def test_a_drain_needs_room_on_the_other_nodes(meta: Meta, capsys: pytest.Captur
     assert meta.sent == []
 
 
+def test_cache_needs_no_room_in_a_drain(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
+    meta.status = {"max_memory_bytes": 4 * MIB, "cache_bytes": 2 * MIB}
+    meta.reply = (Outcome.REFUSED, 0, "add a node")
+    run(capsys, "drain", "n3")
+    assert meta.sent == [(commands.SET_WEIGHT, "n3", 0, False)]
+
+
 def test_a_drain_continues_after_its_timeout(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
     meta.clusters = [replace(DRAINING, rebalancing="none")]
     text = "n4 has 1 replica and a vote left; the drain continues"
@@ -332,6 +339,10 @@ def test_each_of_four_nodes_may_fail(monkeypatch: pytest.MonkeyPatch, capsys: py
     assert lines[0].endswith("in about 3 s")
     _, lines = diagnosed(monkeypatch, capsys, four, max_memory_bytes=130 * MIB)
     assert lines[0].endswith("no: the other nodes have room for 117.0 MiB of 120.0 MiB")
+    _, lines = diagnosed(
+        monkeypatch, capsys, four, max_memory_bytes=100 * MIB, memory_bytes=100 * MIB, cache_bytes=50 * MIB
+    )
+    assert "in about" in lines[0], "cache can be evicted"
 
 
 def test_only_the_neighbours_share_the_replicas_of_a_lost_node(
