@@ -18,6 +18,8 @@ _FULL_PERCENT: Final = 90
 _FULL_IF_NEEDED_PERCENT: Final = 95
 """How far a move may fill a node. A backlog alone can take 90 %, and a repair or a drain must be able to move it."""
 
+_UNEVEN_FACTOR: Final = 4
+
 
 class Sizes:
     """The latest reports, as (keys, bytes): `limits` by node, in which 0 is no limit, and `kept` by partition."""
@@ -25,6 +27,12 @@ class Sizes:
     def __init__(self) -> None:
         self.limits: dict[str, tuple[int, int]] = {}
         self.kept: dict[int, tuple[int, int]] = {}
+
+    @property
+    def are_uneven(self) -> bool:
+        """Whether a partition has so many more bytes than the mean that the number of replicas says little."""
+        sizes = [size_bytes for _, size_bytes in self.kept.values()]
+        return max(sizes, default=0) * len(sizes) > _UNEVEN_FACTOR * sum(sizes)
 
     def on_report(self, name: str, report: SizeReport, table: Table) -> None:
         """Record the report of a node. It counts only for the partitions that the node still leads."""
@@ -71,7 +79,7 @@ class Room:
             ("max_memory", max_bytes, self._bytes[name], size_bytes),
             ("max_entries", max_entries, self._entries[name], entries),
         ):
-            if limit and added and 100 * (used + added) > percent * limit:
+            if limit and (added or not is_needed) and 100 * (used + added) > percent * limit:
                 return (
                     f"{name} is too full for partition {partition}, with which it would use "
                     f"{100 * (used + added) / limit:.0f} % of {setting}; remove data, or raise that limit"

@@ -47,7 +47,7 @@ class Throttle(Component):
         if replica is None or not spec.is_write:
             return False
         writer, follower = (partition, caller.peer), self._outrun_follower(partition)
-        if not follower and writer not in self._due_at_s:  # the writes of a client keep their order
+        if not follower and writer not in self._due_at_s:  # a client's writes that add data keep their order
             return False
         if frees_or_keeps(replica.engine.keys, replica.engine.queues, command):
             return False

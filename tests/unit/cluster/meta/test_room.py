@@ -66,3 +66,26 @@ def test_a_new_leader_of_the_meta_group_waits_for_the_reports(unreported: str, r
 def test_no_move_waits_for_reports_at_feature_level_1() -> None:
     table = replace(limited("abc").table, level=1)
     assert not Room(Sizes(), table).obstacle(0, "d", is_needed=False)
+
+
+@pytest.mark.parametrize(
+    ("largest", "replicas_max", "held"), [(900, 4, 16), (2, 4, 4), (900, 0, 0)], ids=["backlog", "even", "full disk"]
+)
+def test_uneven_sizes_replace_the_estimate_of_a_node(largest: int, replicas_max: int, held: int) -> None:
+    cluster = limited("abc")
+    cluster.kept = dict.fromkeys(range(16), 1) | {0: largest}
+    cluster.replicas_max["d"] = replicas_max
+    cluster.fence("c")
+    cluster.join("d")
+    cluster.skip(60)
+    cluster.wait(10)
+    assert cluster.held().get("d", 0) == held
+
+
+def test_a_full_node_gets_an_empty_partition_only_if_that_is_needed() -> None:
+    cluster = limited("abc")
+    cluster.kept[0] = 1_000
+    cluster.wait(1)
+    room = Room(cluster.rebalancer.sizes, cluster.table)
+    assert not room.obstacle(1, "a", is_needed=True)
+    assert "too full" in room.obstacle(1, "a", is_needed=False)
