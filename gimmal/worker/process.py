@@ -7,6 +7,7 @@ no more jobs, finishes those that can finish, and exits.
 
 import asyncio
 import faulthandler
+import inspect
 import json
 import logging
 import math
@@ -18,8 +19,9 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from importlib import import_module
 from typing import Any, Final, TypeAlias, TypeVar
@@ -36,12 +38,26 @@ _DECLARE_EVERY_S: Final = 30.0
 _BLOCKED_WARNING_S: Final = 5.0
 _CLOSE_WITHIN_S: Final = 2.0
 
+_THREAD_CALLS: Final = ContextVar[set[Future[Any]]]("thread_calls")
+"""The unfinished calls that the current attempt of an `async` job has passed to `_Executor`."""
+
+
+class _Executor(ThreadPoolExecutor):
+    """The threads of `asyncio.to_thread`. All coroutines share them, so a few calls that hang would stop them all."""
+
+    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        call, calls = super().submit(function, *args, **kwargs), _THREAD_CALLS.get(set())
+        calls.add(call)
+        call.add_done_callback(calls.discard)
+        return call
+
 
 class _EventLoop:
     """An event loop in a thread, which the main thread can ask for how long it has been blocked."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
+        self._loop.set_default_executor(_Executor(thread_name_prefix="asyncio"))
         self._thread = threading.Thread(target=self._loop.run_forever, name="gimmal-event-loop", daemon=True)
         self._beat()
         self._thread.start()
@@ -159,11 +175,18 @@ class _Process:
 
         def handle(message: gimmal.Message) -> object:
             with self._attempt(job, message):
-                return job._handle(message)
+                result = job._handle(message)  # a plain decorator can hide that the function is `async`
+                return self._loop.submit(result).result() if inspect.iscoroutine(result) else result
 
         async def handle_async(message: gimmal.Message) -> object:
-            with self._attempt(job, message):
-                return await job._handle(message)
+            _THREAD_CALLS.set(calls := set[Future[Any]]())
+            try:
+                with self._attempt(job, message):
+                    return await job._handle(message)
+            except asyncio.CancelledError:
+                if any(call.running() for call in calls.copy()):
+                    self._retire(f"job {job.name} {message.id} hangs in a thread")
+                raise
 
         async def start_async() -> None:
             self._async_db, queue = await self._app.db_async(), await job.queue_async()

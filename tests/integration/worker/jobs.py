@@ -69,6 +69,17 @@ async def block_loop(seconds: int) -> None:
     time.sleep(seconds)
 
 
+@app.job(time_limit=0.2)
+async def hang_in_thread(file: Path) -> None:
+    await asyncio.to_thread(wait, file)
+
+
+@app.job(max_retries=1)
+def decorated(payment: Payment, message: gimmal.Message) -> object:
+    """Return a coroutine, as the wrapper of a plain decorator does."""
+    return forward(payment, message)
+
+
 @app.job(time_limit=0.2, max_lost_consumers=1)
 def hold_gil(seconds: int) -> None:
     ctypes.PyDLL(None).sleep(seconds)

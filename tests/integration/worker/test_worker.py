@@ -99,6 +99,20 @@ def test_a_hung_thread_costs_its_process_but_no_other_job(start: Start, tmp_path
         wait_until(lambda: not state_of(int((tmp_path / "pid").read_text())), "the job's command is killed")
 
 
+def test_a_thread_that_a_cancelled_coroutine_leaves_costs_its_process(start: Start, tmp_path: Path) -> None:
+    job_id = jobs.hang_in_thread.enqueue(tmp_path / "go")
+    with start("--only=hang_in_thread") as worker:
+        worker.wait_for(f"process cannot continue: job hang_in_thread {job_id} hangs")
+        (tmp_path / "go").touch()
+
+
+def test_a_coroutine_behind_a_plain_decorator_runs(start: Start) -> None:
+    job_id = jobs.decorated.enqueue(jobs.Payment(5))
+    with start("--only=decorated"):
+        wait_until(lambda: jobs.decorated.status(job_id).state in ("completed", "dead"), "the job has ended")
+    assert [message.payload for message in jobs.deposit.queue.peek()] == [jobs.Payment(5)]
+
+
 def test_a_job_that_blocks_the_event_loop_fails_with_its_stack(start: Start) -> None:
     job_id = jobs.block_loop.enqueue(600)
     with start("--only=block_loop") as worker:
