@@ -19,5 +19,5 @@ async def count_words(text: str, message: gimmal.Message) -> None:
             raise gimmal.Reject(f"line {number} is not text")  # another attempt would not help
         await asyncio.sleep(0.05)  # stands for slow work
         words += len(line.split())
-        await db.set(f"progress:{message.id}", number / len(lines), ttl=KEEP_S)
-    await db.set(f"result:{message.id}", words, ttl=KEEP_S)
+        await db.set(f"words:progress:{message.id}", number / len(lines), ttl=KEEP_S)
+    await db.set(f"words:result:{message.id}", words, ttl=KEEP_S)

@@ -28,12 +28,12 @@ async def add_job(
 async def get_job(job_id: str, db: Db) -> dict[str, object]:
     """Return the state, progress and result of a job. One that has failed for good has the state "dead"."""
     status = await jobs.count_words.status_async(job_id)
-    words = await db.get(f"result:{job_id}")
+    words = await db.get(f"words:result:{job_id}")
     if status.state == "unknown" and words is None:
         raise HTTPException(404, "no such job")
     return {
         "state": status.state if words is None else "completed",  # the result may outlast what the queue remembers
-        "progress": await db.get(f"progress:{job_id}", 0.0),
+        "progress": await db.get(f"words:progress:{job_id}", 0.0),
         "words": words,
         "error": status.last_error,
     }
