@@ -6,14 +6,13 @@ network drops messages. Both ends detect that later. Clogged and slow links dela
 it succeeds; the node sees a new connection as another peer.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
-from gimmal.client.flows import Flow
 from gimmal.errors import GimmalError, RemoteProtocolError
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import FROM_CLIENTS, TO_CLIENTS, Message
@@ -71,7 +70,7 @@ class ClientMachine:
         return f"{self.name}.sim"
 
 
-def resume(flow: Flow[None], done: Call[Any] | None) -> object:
+def resume(flow: Generator[object, Any, None], done: Call[Any] | None) -> object:
     """Give a flow the outcome of the call that is `done`, or start it. Return its next step."""
     try:
         outcome = None if done is None else done.outcome()

@@ -146,6 +146,7 @@ class SegmentDisk:
     def __init__(self, rng: Random) -> None:
         self.calls_left = NEVER
         self.disk_bytes = NEVER
+        self._foreign_bytes = 0  # of other programs
         self._rng = rng
         self._files: dict[int, _File] = {}
         self._deleted: dict[int, _File] = {}  # the folder was not synced since
@@ -206,7 +207,11 @@ class SegmentDisk:
         return Path("data/unreadable-1")
 
     def space(self) -> tuple[int, int]:
-        return max(0, self.disk_bytes - self.size_bytes()), self.disk_bytes
+        return max(0, self.disk_bytes - self._foreign_bytes - self.size_bytes()), self.disk_bytes
+
+    def leave_free(self, free_bytes: int) -> None:
+        """Let other programs use all space but this."""
+        self._foreign_bytes = max(0, self.disk_bytes - self.size_bytes() - free_bytes)
 
     def size_bytes(self) -> int:
         return sum(len(file.content) for file in self._files.values())

@@ -28,6 +28,7 @@ _CANDIDATES: Final = range(1, 1_001)
 
 _ANY, _QUEUES, _CHANNELS, _TRANSACTIONS = "any", "queues", "channels", "transactions"
 _HALF_HEAL, _MAY_LOSE, _WORK_SET, _LISTS = "half heal", "may lose", "work set", "lists"
+_EVICTIONS: Final = kinds.MARKED, kinds.LRU, kinds.LRU_BY_ENTRIES
 
 _EVENTS_BY_FEATURE: Final = {
     _ANY: (
@@ -67,6 +68,9 @@ _EVENTS_BY_FEATURE: Final = {
         *("list_items_put_back", "list_items_put_back_late"),
     ),
     kinds.FULL_NODES: ("transactions_without_memory",),
+    kinds.EVICTION: ("cache_hits", *(f"cache_misses_{eviction}" for eviction in _EVICTIONS)),
+    kinds.BACKLOG: ("full_backlogs_drained",),
+    kinds.FULL_DISKS: ("refused_OutOfDisk", "writes_without_space", "backlog_handlers_failed"),
     _HALF_HEAL: ("half_heals",),
     _MAY_LOSE: ("partitions_lost",),
     kinds.LOSS: ("messages_lost",),
@@ -105,10 +109,12 @@ _EVENTS_BY_FEATURE: Final = {
 """The events, by the feature of a plan that makes them likely. A search prefers the plans that it needs."""
 
 _CLOCK_FAULTS: Final = kinds.WRONG_CLOCK, kinds.STEPPED_CLOCKS, kinds.STOPPED_CLOCK
+_LIMITS: Final = kinds.EVICTION, kinds.BACKLOG, kinds.FULL_DISKS
 RARE_FAULTS: Final = (
     *(kinds.CRASH_IN_WRITE, kinds.DAMAGE, kinds.OUTAGE, kinds.NEW_ADDRESS, kinds.LONE_FIRST),
     *kinds.DISASTERS,
     *_CLOCK_FAULTS,
+    *_LIMITS,
 )
 """Faults that wait for a healthy cluster, or strike once in one of several ways. A search would take minutes."""
 
@@ -142,6 +148,10 @@ def _plan_with_only(kind: str, seed: int) -> kinds.Plan:
     plan = replace(kinds.short_plan(seed), kinds=(), weights={}, heal_at=heal_at)
     if kind == kinds.CRASH_IN_WRITE:  # other crashes make the voters write their journals
         return replace(plan, kinds=(kind, kinds.CRASH), weights={kind: 3.0, kinds.CRASH: 1.0}, fault_every_s=0.7)
+    if kind in _LIMITS:
+        drawn = [kind, kinds.BACKLOG] if kind == kinds.FULL_DISKS else [kind]  # its handlers meet the full disks
+        eviction = _EVICTIONS[seed % len(_EVICTIONS)] if kind == kinds.EVICTION else kinds.MARKED
+        return kinds.with_limits(replace(plan, heal_at=14.0), drawn, eviction)
     if kind in _CLOCK_FAULTS:
         return kinds.with_clock_faults(plan, [kind])
     return kinds.with_rare_faults(plan, [kind], Random(seed))
@@ -187,7 +197,7 @@ def _run(seed: int) -> Counter[str]:
 def _cost(plan: kinds.Plan) -> int:
     """Return a rough measure of the CPU time that the schedule of a plan takes."""
     extras = plan.has_queues, plan.has_channels, plan.has_transactions, plan.has_lists, plan.conditions.uses_codec
-    return len(plan.machines) + sum(extras)
+    return len(plan.machines) + sum(extras) + sum(kind in plan.kinds for kind in _LIMITS)
 
 
 def _likely_events(plan: kinds.Plan) -> frozenset[str]:

@@ -9,6 +9,7 @@ from typing import Final
 from gimmal.cluster.meta.parameters import LOST_AFTER_S
 from gimmal.cluster.table import Table
 from gimmal.node.core import NodeCore
+from gimmal.node.data.memory import MemoryLimits
 from gimmal.replication.replica_manager import LOG_BYTES
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.disk import Disk
@@ -41,7 +42,7 @@ class Settings:
     zone: str = ""
     log_bytes: int = LOG_BYTES
     lost_after_s: float = LOST_AFTER_S
-    max_memory: int | None = None
+    limits: MemoryLimits = field(default_factory=MemoryLimits)
 
 
 @dataclass(slots=True)

@@ -91,6 +91,7 @@ class Intruders:
             expect=0,
             is_durable=self._world.rng.random() < 0.5,
             lost_after_s=self._plan.lost_after_s,
+            limits=self._plan.limits,
         )
         all_addresses = tuple(machine.address for machine in self._world.hosts if machine.group == HOME)
         victim.settings = replace(victim.settings, seeds=tuple(dict.fromkeys((*self._plan.seeds, *all_addresses))))

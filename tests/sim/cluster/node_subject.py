@@ -206,7 +206,9 @@ def start_node(host: "Host", journal: bytes, rng: Random, now: Instant) -> tuple
         data_dir=Path("data") if settings.is_durable else None,
         storage="memory" if host.stored_log is None else "disk",
         lost_after_s=settings.lost_after_s,
-        max_memory=settings.max_memory,
+        max_memory=settings.limits.max_memory_bytes,
+        max_entries=settings.limits.max_entries,
+        policy=settings.limits.policy,
     )
     core = NodeCore(config, journal, rng, now, uuid=host.uuid, log_bytes=settings.log_bytes)
     if host.stored_log is not None:

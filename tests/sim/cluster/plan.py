@@ -17,6 +17,7 @@ from random import Random
 from typing import Final
 
 from gimmal.cluster.meta.parameters import LOST_AFTER_S
+from gimmal.node.data.memory import MemoryLimits
 from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.version import FIRST_LEVEL
 from tests.sim.cluster.network import NetworkConditions
@@ -31,7 +32,7 @@ DRAIN, LOSE, FACTOR = "drain", "lose", "factor"
 ISOLATE_LEADER, IMPOSTOR, FOREIGNER, LATE_JOINER = "isolate_leader", "impostor", "foreigner", "late_joiner"
 PARTIAL, NEW_ADDRESS, DAMAGE, LONE_FIRST = "partial_partition", "new_address", "damage", "lone_first"
 BROKEN_LINKS: Final = "broken_links"
-FULL_NODES: Final = "full_nodes"
+FULL_NODES, FULL_DISKS, EVICTION, BACKLOG = "full_nodes", "full_disks", "eviction", "backlog"
 WRONG_CLOCK, STEPPED_CLOCKS, STOPPED_CLOCK = "wrong_clock", "stepped_clocks", "stopped_clock"
 ONLY_SENDS, OUTAGE = "only_sends", "outage"
 DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER = "disks_lost", "journals_damaged", "old_voter"
@@ -73,6 +74,20 @@ _ROUTINE_SHARES: Final = {
     EARLIER_LEVEL: 0.3,
 }
 """The same for what also happens in a cluster without faults: `tests/sim/cluster/routine`."""
+
+_LIMIT_SHARES: Final = {EVICTION: 0.15, BACKLOG: 0.1, FULL_DISKS: 0.1}
+"""The same for what fills memory and disks: `tests/sim/cluster/limits`. Half of the backlogs also get a cache."""
+
+MARKED, LRU, LRU_BY_ENTRIES = "marked", "lru", "lru_by_entries"
+"""What nodes evict: only marked keys, as by default, or all keys, at `max_memory` or at `max_entries`."""
+
+_MAX_MEMORY: Final = 1_500_000
+_MAX_MEMORY_WITH_LISTS: Final = 6_000_000
+"""The other workloads need about a tenth of this at most. So they can finish when the backlog has drained, and the
+nodes differ by less than the reserve of the workers: a leader admits messages without regard to fuller followers."""
+_MAX_ENTRIES: Final = 40
+_ROOMY: Final = MemoryLimits(max_memory_bytes=1 << 30)
+"""Limits that are never reached. Without any, nodes would not count their memory."""
 
 DISASTERS: Final = (DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER)
 """Faults that the meta group does not survive. A schedule has one at most, and ends with the way out."""
@@ -136,6 +151,8 @@ class Plan:
     chunk_bytes: int | None = None  # of snapshots and backups; None keeps the value of the product
     rewrite_bytes: int | None = None  # from which the log on a disk is rewritten; likewise
     feature_level: int | None = None  # that the nodes support; likewise
+    limits: MemoryLimits = field(default_factory=MemoryLimits)  # of each node
+    eviction: str = MARKED
     lost_after_s: float = LOST_AFTER_S
     may_lose: bool = False
     sync_s: float = 0.0005
@@ -153,6 +170,11 @@ class Plan:
     def has_logs(self) -> bool:
         """Whether any machine stores its replicas."""
         return any(machine.stores_replicas for machine in self.machines)
+
+    @property
+    def evicts_all_keys(self) -> bool:
+        """Whether any key but a lock may disappear."""
+        return self.eviction != MARKED
 
     @property
     def has_receipts(self) -> bool:
@@ -193,7 +215,37 @@ def draw_plan(seed: int) -> Plan:
     plan = replace(plan, has_lists=Random(f"lists {_LISTS_STREAM} {seed}").random() < _LISTS_SHARE)
     routine = [kind for kind, share in _ROUTINE_SHARES.items() if Random(f"with {kind} {seed}").random() < share]
     plan = with_routine(plan, routine)
-    return with_workers(plan) if Random(f"workers {_WORKERS_STREAM} {seed}").random() < _WORKERS_SHARE else plan
+    plan = with_workers(plan) if Random(f"workers {_WORKERS_STREAM} {seed}").random() < _WORKERS_SHARE else plan
+    return _draw_limits(plan)
+
+
+def _draw_limits(plan: Plan) -> Plan:
+    rng = Random(f"limits {plan.seed}")
+    drawn = {kind for kind, share in _LIMIT_SHARES.items() if rng.random() < share}
+    if BACKLOG in drawn and rng.random() < 0.5:
+        drawn.add(EVICTION)
+    evictions = [] if EARLIER_LEVEL in plan.kinds else [MARKED, MARKED]  # the first level has no marks
+    evictions += [] if plan.has_receipts else [LRU, LRU_BY_ENTRIES]  # an evicted receipt would count as lost
+    if EVICTION in drawn and evictions:
+        return with_limits(plan, sorted(drawn), rng.choice(evictions))
+    return with_limits(plan, sorted(drawn - {EVICTION}))
+
+
+def with_limits(plan: Plan, drawn: list[str], eviction: str = MARKED) -> Plan:
+    """Add a cache, a backlog or full disks to a plan, and the limits and machines that they need."""
+    if FULL_DISKS in drawn:
+        machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in plan.machines)
+        plan = replace(plan, machines=machines)
+    if BACKLOG in drawn:  # nobody could drain a lost partition, and its incomplete replicas would keep their nodes full
+        plan = replace(plan, may_lose=False)
+    if EVICTION in drawn or BACKLOG in drawn:
+        limits = MemoryLimits(
+            max_entries=_MAX_ENTRIES if eviction == LRU_BY_ENTRIES else None,
+            max_memory_bytes=_MAX_MEMORY_WITH_LISTS if plan.has_lists else _MAX_MEMORY,
+            policy="refuse" if eviction == MARKED else "lru",
+        )
+        plan = replace(plan, limits=limits, eviction=eviction)
+    return replace(plan, kinds=(*plan.kinds, *drawn))
 
 
 def with_routine(plan: Plan, drawn: list[str]) -> Plan:
@@ -209,9 +261,8 @@ def with_routine(plan: Plan, drawn: list[str]) -> Plan:
 
 
 def with_workers(plan: Plan) -> Plan:
-    """Add transactions that empty a set. Nodes also get full, unless queues are checked: their schedules would skip."""
-    kinds = plan.kinds if plan.has_queues else (*plan.kinds, FULL_NODES)
-    return replace(plan, kinds=kinds, has_transactions=True, has_work_set=True)
+    """Add transactions that empty a set, and nodes that are full from time to time."""
+    return replace(plan, kinds=(*plan.kinds, FULL_NODES), limits=_ROOMY, has_transactions=True, has_work_set=True)
 
 
 def draw_common_plan(seed: int) -> Plan:

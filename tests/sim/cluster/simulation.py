@@ -15,7 +15,11 @@ from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.faults import Cut, Faults
 from tests.sim.cluster.host import HOME, Host, Settings
 from tests.sim.cluster.intruders import Intruders
+from tests.sim.cluster.limits.backlog_workload import DRAINS, BacklogWorkload
+from tests.sim.cluster.limits.cache_workload import MAKES_ROOM, CacheWorkload
+from tests.sim.cluster.limits.full_disks import FullDisks
 from tests.sim.cluster.list_workload import ListWorkload
+from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.plan import Plan, draw_plan
 from tests.sim.cluster.queue_workload import QueueWorkload
@@ -31,7 +35,7 @@ from tests.sim.cluster.routine.rewrites import Rewrites
 from tests.sim.cluster.routine.shutdowns import Shutdowns
 from tests.sim.cluster.timing.clock_faults import ClockFaults
 from tests.sim.cluster.timing.time_checks import AGREED, TimeChecks
-from tests.sim.cluster.transactions.full_nodes import ROOMY_BYTES, FullNodes
+from tests.sim.cluster.transactions.full_nodes import FullNodes
 from tests.sim.cluster.transactions.workload import UNLOCKED, TransactionWorkload
 from tests.sim.cluster.workload import Workload, partition_of
 from tests.sim.cluster.world import World
@@ -47,6 +51,7 @@ _PLANNED_IN_S: Final = 4.0  # the meta group waits 3 s for more nodes to join
 _ENDS_IN_S: Final = 12.0
 _AUDIT_EVERY_S: Final = 1.0
 _DRAINED_IN_S: Final = 20.0
+_BACKLOG_DRAINS_IN_S: Final = 120.0  # the cluster first has to recover, and a job may be postponed for a minute
 _BACKED_UP_IN_S: Final = 120.0  # with small chunks, it may make a thousand calls
 _REPORTED_IN_S: Final = 15.0
 _DELIVERED_IN_S: Final = 8.0
@@ -77,6 +82,9 @@ class Simulation:
         self.channels = ChannelWorkload(self.world, plan, self.clients)
         self.transactions = TransactionWorkload(self.world, plan, self.clients)
         self.lists = ListWorkload(self.world, plan, self.clients)
+        self.cache = CacheWorkload(self.world, plan, self.clients)
+        self.backlog = BacklogWorkload(self.world, plan, self.clients)
+        self.full_disks = FullDisks(self.world, plan)
         self.full_nodes = FullNodes(self.world, plan)
         self.rewrites = Rewrites(self.world, plan)
         self.late_writes = LateWrites(self.world, plan)
@@ -100,6 +108,8 @@ class Simulation:
         self.world.checks.replicas.may_return = self.budget.has_displaced_replica
         self._data_bytes = 0  # the most that a node has held
         self._clock_rng = Random(f"clocks {plan.seed}")
+        for partition in range(PARTITIONS) if plan.evicts_all_keys else ():
+            self._allow_eviction(partition)
         for machine in plan.machines:
             host = self._host(machine)
             self.world.attach(host)
@@ -116,7 +126,7 @@ class Simulation:
             zone=machine.zone,
             log_bytes=self.plan.log_bytes,
             lost_after_s=self.plan.lost_after_s,
-            max_memory=ROOMY_BYTES if kinds.FULL_NODES in self.plan.kinds else None,
+            limits=self.plan.limits,
         )
         rng = self._clock_rng
         rate = 1 + rng.uniform(-self.plan.drift, self.plan.drift)
@@ -131,9 +141,15 @@ class Simulation:
         self._allow_loss(partition)
 
     def _allow_loss(self, partition: int) -> None:
-        self.workload.allow_loss(partition)
+        self._allow_eviction(partition)
         self.queues.allow_loss(partition)
         self.channels.allow_loss(partition)
+        self.cache.allow_loss(partition)
+        self.backlog.is_suspended = True
+
+    def _allow_eviction(self, partition: int) -> None:
+        """Allow the loss of keys in the workloads that do not expect eviction."""
+        self.workload.allow_loss(partition)
         self.times.allow_loss(partition)
         self.lists.allow_loss(partition)
         self.transactions.is_suspended = True
@@ -143,6 +159,7 @@ class Simulation:
         self.clients.on_crash(host)
         self.channels.on_crash(host)
         self.late_writes.on_crash(host)
+        self.full_disks.on_crash(host)
 
     def run(self) -> Counter[str]:
         """Run the whole schedule.
@@ -165,7 +182,12 @@ class Simulation:
         self.faults.heal()
         self.second_clusters.dissolve()
         self.operator.begin_repairs()
+        # Full nodes get no replicas, so the time for the recovery begins when they have room.
+        self._eventually(DRAINS, _BACKLOG_DRAINS_IN_S + self._copy_s(), self.backlog.unfinished)
+        if kinds.FULL_DISKS in plan.kinds:
+            self._eventually("recovery", plan.settles_in_s + self._copy_s(), lambda: without_room(world))
         self._await_health("recovery", plan.settles_in_s, self.shutdowns.unfinished)
+        self._eventually(MAKES_ROOM, _ENDS_IN_S, self.cache.above_limits)
         if plan.batches:
             self._await_client()
         if kinds.BROKEN_LINKS in plan.kinds and plan.batches:
@@ -197,6 +219,9 @@ class Simulation:
         self.channels.begin()
         self.transactions.begin()
         self.lists.begin()
+        self.cache.begin()
+        self.backlog.begin()
+        self.full_disks.begin()
         self.full_nodes.begin()
         self.rewrites.begin()
         self.late_writes.begin()
@@ -232,11 +257,11 @@ class Simulation:
         self._eventually(check, within_s + self._copy_s(), lambda: find_unmet() + unmet_conditions(self.world))
 
     def _copy_s(self) -> float:
-        """Return how long a node may need to copy its replicas: each small chunk takes a round trip with syncs."""
+        """Return how long a node may need to copy its replicas: each small chunk takes a sync at both ends."""
         plan = self.plan
         if plan.chunk_bytes is None:
             return 0.0
-        return self._data_bytes / plan.chunk_bytes * 2 * (plan.sync_s + plan.conditions.delay_mean_s)
+        return self._data_bytes / plan.chunk_bytes * 2 * plan.sync_s
 
     def _check_end(self) -> None:
         """Check that the cluster has all data and is at rest. Some schedules then time an outage."""
@@ -286,6 +311,7 @@ class Simulation:
             expect=0,
             is_durable=False,
             lost_after_s=self.plan.lost_after_s,  # it may come to lead the meta group
+            limits=self.plan.limits,
         )
         new_host = Host(settings, HostClock(0.0, 0, 1.0))
         world.attach(new_host)
@@ -342,6 +368,8 @@ class Simulation:
         for operation in found:
             if operation.outcome == DONE:
                 workload.history.key(operation.key).at_end(operation.result)
+        self.cache.read_everything()
+        self._eventually("calls end", _ENDS_IN_S, self.cache.unfinished)
         if self.plan.has_transactions:
             self._eventually(UNLOCKED, _ENDS_IN_S, self.transactions.left_behind)
             self.transactions.check_state()

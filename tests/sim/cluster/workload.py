@@ -40,6 +40,11 @@ def partition_of(key: str) -> int:
     return key_slot(encode_key(key)) // (SLOTS // PARTITIONS)
 
 
+def queue_call(code: int, shard: bytes, *arguments: Any) -> Call[Any]:
+    """Return the call of one command on a shard of a queue."""
+    return Call([(partition_of(shard.decode()), (code, shard, *arguments))], lambda results: results[0])
+
+
 class Workload:
     """The clients of one schedule and their pending calls."""
 

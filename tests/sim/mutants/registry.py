@@ -13,6 +13,7 @@ from tests.sim.mutants.backups import BACKUPS
 from tests.sim.mutants.channels import CHANNELS
 from tests.sim.mutants.cluster import CLUSTER
 from tests.sim.mutants.leases import LEASES
+from tests.sim.mutants.memory import MEMORY
 from tests.sim.mutants.mutant import Mutant
 from tests.sim.mutants.queues import QUEUES
 from tests.sim.mutants.reads import READS
@@ -81,6 +82,7 @@ GROUPS: Final = (
     Group("Reads", READS, run_cluster),
     Group("Transactions", TRANSACTIONS, run_cluster),
     Group("Backups", BACKUPS, run_cluster),
+    Group("Memory", MEMORY, run_cluster),
 )
 MUTANTS: Final = {mutant.name: mutant for group in GROUPS for mutant in group.mutants}
 GROUP_OF: Final = {mutant.name: group for group in GROUPS for mutant in group.mutants}

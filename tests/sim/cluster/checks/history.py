@@ -4,6 +4,7 @@
 - Claim (set if absent, never deleted): one client succeeds at most, and its value stays.
 - Register: a read returns a value that was written and not refused, and no value older than an acknowledged write that
   had ended before the read began; versions increase.
+- Evictable key: a register that may also be missing if its last write was one of cache.
 - Expiring key: a read returns a value that was written, or none.
 
 Refused operations are not applied. Operations with an unknown outcome may be applied at any time after their start.
@@ -19,6 +20,9 @@ from typing import Any, Final
 from tests.sim.violation import Violation
 
 SET, DELETE, ADD, CLAIM, READ = "set", "delete", "add", "claim", "read"
+SET_CACHE: Final = "set as cache"
+
+KEPT: Final = "kept data never disappears"
 
 PENDING, DONE, REFUSED, UNKNOWN = "pending", "done", "refused", "unknown"
 _NEVER: Final = float("inf")
@@ -255,12 +259,29 @@ class ExpiringHistory(RegisterHistory):
     may_expire = True
 
 
+class EvictableHistory(RegisterHistory):
+    """A register of which each write is either cache or kept data. One of cache also counts as a delete."""
+
+    def on_begin(self, operation: Operation) -> None:
+        if operation.kind != READ:
+            self._writes[operation.argument] = operation
+        if operation.kind == SET_CACHE:
+            self._deletes.append(operation)
+
+    def is_stale(self, operation: Operation, why: str) -> None:
+        if operation.result is None:
+            self.violated(KEPT, operation, why)
+        super().is_stale(operation, why)
+
+
 HISTORIES: Final[dict[str, type[KeyHistory]]] = {
     "counter": CounterHistory,
     "claim": ClaimHistory,
     "register": RegisterHistory,
     "deleted": RegisterHistory,
     "fleeting": ExpiringHistory,
+    "cache": EvictableHistory,
+    "lock": EvictableHistory,
 }
 """The kind of a key, by its prefix before the colon."""
 

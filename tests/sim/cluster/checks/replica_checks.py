@@ -151,6 +151,9 @@ class ReplicaChecks:
 
     def _compare(self, host: "Host", inspector: "Inspector", before: "ReplicaState", state: "ReplicaState") -> None:
         where = f"partition {state.partition} at {host.name}"
+        if before.last and not state.last and host.settings.limits.is_limited:
+            self._counts["replicas_emptied"] += 1  # to make room for a snapshot; `audit` checks that it was not needed
+            return
         if state.commit < before.commit or (state.epoch, state.version) < (before.epoch, before.version):
             raise Violation("commit index and epoch are monotonic", f"{where}: {before} became {state}")
         if state.last < before.commit:

@@ -1,7 +1,7 @@
 """Writes to the log that end after their turn, as in the thread of `gimmal.node.storage.flusher`.
 
 The node keeps running while its disk syncs. Later writes wait in its memory, and share the next sync. A crash loses
-those, and may lose any part of the writes that are being synced.
+those, and may lose any part of the writes that are being synced. While the disk is full, the writes are repeated.
 """
 
 from functools import partial
@@ -9,6 +9,8 @@ from random import Random
 from typing import Final
 
 from gimmal.node.core import NodeCore
+from gimmal.node.storage.files import DiskFull
+from gimmal.node.storage.flusher import RETRY_AFTER_S
 from gimmal.replication.disk_stream import DiskWrite
 from gimmal.types import Instant
 from tests.sim.cluster import plan as kinds
@@ -27,11 +29,13 @@ class LateWrites:
         self._plan = plan
         self._rng = Random(f"syncs {plan.seed}")
         self._late_share = self._rng.choice((0.3, 1.0))  # a node changes between its event loop and its thread
+        if kinds.FULL_DISKS in plan.kinds:
+            self._late_share = 1.0  # any write may have to wait for space
         self._waiting: dict[Host, list[DiskWrite]] = {}  # has the machines whose disk is syncing
 
     def begin(self) -> None:
         """Let the threads take writes from now on."""
-        if kinds.LATE_WRITES in self._plan.kinds:
+        if kinds.LATE_WRITES in self._plan.kinds or kinds.FULL_DISKS in self._plan.kinds:
             self._world.defer_write = self._defer
 
     def on_crash(self, host: Host) -> None:
@@ -49,9 +53,14 @@ class LateWrites:
         world, core, takes_s = self._world, host.core, self._draw_sync_s()
         assert core is not None
         assert host.stored_log is not None
-        for write in writes:
-            host.stored_log.write(core.control.cluster, write)
-        self._waiting[host] = []
+        self._waiting.setdefault(host, [])
+        try:
+            for write in writes:
+                host.stored_log.write(core.control.cluster, write)
+        except DiskFull:
+            world.counts["writes_without_space"] += 1
+            world.plan_in(RETRY_AFTER_S, lambda: self._begin_sync(host, writes) if host.core is core else None)
+            return
         world.counts["late_writes"] += len(writes)
         end_sync = partial(self._end_sync, host, takes_s)
         world.plan_in(takes_s, lambda: world.call_in_turn(host, end_sync) if host.core is core else None)

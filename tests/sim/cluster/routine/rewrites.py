@@ -28,7 +28,7 @@ class Rewrites:
 
     def begin(self) -> None:
         """Schedule the first reports; they schedule the next ones."""
-        if kinds.REWRITES in self._plan.kinds:
+        if kinds.REWRITES in self._plan.kinds or kinds.FULL_DISKS in self._plan.kinds:
             self._world.plan_in(_REPORT_EVERY_S, self._report_all)
 
     def _report_all(self) -> None:

@@ -3,17 +3,14 @@
 Data that fills a real limit would make each snapshot large. So the limit of a node is lowered to what it uses instead.
 """
 
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from gimmal.node.data.memory import MemoryLimits
 from tests.sim.cluster import plan as kinds
 
 if TYPE_CHECKING:
     from tests.sim.cluster.world import World
-
-ROOMY_BYTES: Final = 1 << 30
-"""The `max_memory` of the nodes in such a schedule. Without any, they would not count their memory."""
 
 _FIRST_AT_S: Final = 6.0
 _CHANGE_EVERY_S: Final = 3.0
@@ -38,10 +35,10 @@ class FullNodes:
         full_share = rng.choice((0.0, 0.5, 1.0)) if left_s > 0 else 0.0
         for host in world.hosts:
             if host.core is not None:
-                serving, limit_bytes = host.core.data.serving, ROOMY_BYTES
+                serving, limit_bytes = host.core.data.serving, self._plan.limits.max_memory_bytes
                 if rng.random() < full_share:
                     limit_bytes = 1 + int(serving.replica_manager.footprint.size_bytes * rng.choice(_FILLED))
                     world.note(f"{host.name} has a memory limit of {limit_bytes} bytes")
-                serving.components.memory._limits = MemoryLimits(max_memory_bytes=limit_bytes)
+                serving.components.memory._limits = replace(self._plan.limits, max_memory_bytes=limit_bytes)
         if left_s > 0:
             world.plan_in(min(left_s + 0.001, rng.expovariate(1 / _CHANGE_EVERY_S)), self._change)

@@ -29,7 +29,6 @@ from gimmal.store.engine import Engine
 from gimmal.store.queues import commands as q
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.testing import ConsistencyViolation, TransactionLedger, TransactionResult
-from gimmal.types import Command
 from gimmal.wire.codec import integer_of
 from gimmal.wire.queue_settings import given_of
 from tests.sim.cluster.checks.history import DONE, REFUSED, UNKNOWN
@@ -37,7 +36,7 @@ from tests.sim.cluster.checks.liveness import members
 from tests.sim.cluster.client import resume
 from tests.sim.cluster.host import HOME
 from tests.sim.cluster.node_subject import PARTITIONS
-from tests.sim.cluster.workload import partition_of
+from tests.sim.cluster.workload import partition_of, queue_call
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
@@ -286,18 +285,18 @@ class TransactionWorkload:
 
     def _order(self) -> Flow[None]:
         for shard in (_ORDERS, _RECEIPTS):
-            yield _queue_call(q.DECLARE, shard, given_of(lease=1_500, backoff=0, max_retries=100))
+            yield queue_call(q.DECLARE, shard, given_of(lease=1_500, backoff=0, max_retries=100))
         order = self._name("paid:")
-        yield _queue_call(q.PRODUCE, _ORDERS, (0, 0, 0), ((order.encode(), b"", b""),))
+        yield queue_call(q.PRODUCE, _ORDERS, (0, 0, 0), ((order.encode(), b"", b""),))
 
     def _pay(self) -> Flow[None]:
         """Acknowledge an order, transfer money, and produce a receipt. A second try must not pay again."""
         client = self._rng.randbytes(q.CLIENT_BYTES)
-        rows = yield _queue_call(q.CONSUME, _ORDERS, _GROUP, (client, b"payer"), 1, (1, 0, 0, 0))
+        rows = yield queue_call(q.CONSUME, _ORDERS, _GROUP, (client, b"payer"), 1, (1, 0, 0, 0))
         for number, token, *_, order in rows * self._rng.choice((1, 2)):
             amounts = {**self._draw_amounts(), order.decode(): 1}
-            receipt = _queue_call(q.PRODUCE, _RECEIPTS, (0, 0, 0), ((order, self._rng.choice((b"", b"lane")), b""),))
-            ack = _queue_call(q.ACK, _ORDERS, _GROUP, client, ((number, token),))
+            receipt = queue_call(q.PRODUCE, _RECEIPTS, (0, 0, 0), ((order, self._rng.choice((b"", b"lane")), b""),))
+            ack = queue_call(q.ACK, _ORDERS, _GROUP, client, ((number, token),))
             yield from self._commit(
                 {**amounts, _ORDERS: 1, _RECEIPTS: 1}, *self._increments(amounts), receipt, ack, order=order
             )
@@ -370,8 +369,3 @@ class TransactionWorkload:
 
 def _outcome_of(error: GimmalError) -> str:
     return UNKNOWN if isinstance(error, OperationTimeout) and error.maybe_applied else REFUSED
-
-
-def _queue_call(code: int, shard: bytes, *arguments: Any) -> Call[Any]:
-    command: Command = code, shard, *arguments
-    return Call([(partition_of(shard.decode()), command)], lambda results: results[0])
