@@ -9,7 +9,7 @@ from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.budget import Budget
 from tests.sim.cluster.channel_workload import ChannelWorkload
 from tests.sim.cluster.checks.history import DONE
-from tests.sim.cluster.checks.liveness import members, unmet_conditions, without_room
+from tests.sim.cluster.checks.liveness import members, unmet_conditions, with_extended_timeouts, without_room
 from tests.sim.cluster.client import Clients
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.faults import Cut, Faults
@@ -411,6 +411,9 @@ class Simulation:
     def _half_heal(self) -> None:
         """Heal all faults but one: one machine can only send or only receive. The others must keep their leader."""
         world, plan = self.world, self.plan
+        if with_extended_timeouts(world):  # a leader would rightly outlast its isolation, or be replaced late
+            self.faults.heal()
+            self._eventually("recovery", plan.settles_in_s, lambda: with_extended_timeouts(world))
         self.intruders.remove_duplicates()
         hosts = members(world)
         if len({host.name for host in hosts}) < len(hosts):

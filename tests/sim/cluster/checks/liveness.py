@@ -51,6 +51,12 @@ def without_room(world: "World") -> list[str]:
     return [f"{host.name} has no room for replicas" for host in full]
 
 
+def with_extended_timeouts(world: "World") -> list[str]:
+    """Return a condition for each node that waits longer for the other voters, because its disk has stalled."""
+    slow = [host for host in members(world) if host.core is not None and host.core.control.meta.disk_grace.seconds]
+    return [f"{host.name} has extended its timeouts" for host in slow]
+
+
 def _has_wanted_voters(table: Table) -> bool:
     """Return whether the voters are as many as wanted, and alive.
 
