@@ -80,7 +80,7 @@ define(
 )
 
 
-# -- eviction: gimmal.node.data -----------------------------------------------------------------------------
+# -- memory: gimmal.node.data -------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
@@ -93,3 +93,13 @@ class CacheShare(PeerMessage):
 
 
 define(CacheShare, 150, FROM_NODES, partitions=NUMBERS, entries_max=NATURAL, bytes_max=NATURAL)
+
+
+@dataclass(slots=True)
+class KeptData(PeerMessage):
+    """From a nearly full follower to its leaders: its kept data as a part of `max_memory`. 0 ends the report."""
+
+    percent: int
+
+
+define(KeptData, 151, FROM_NODES, percent=NATURAL)

@@ -45,7 +45,13 @@ from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.types import Incarnation
 from gimmal.wire import peer_messages as messages
-from gimmal.wire.component_messages import CacheShare, ChannelsLastSent, ConsumersLastSeen, TransactionCommands
+from gimmal.wire.component_messages import (
+    CacheShare,
+    ChannelsLastSent,
+    ConsumersLastSeen,
+    KeptData,
+    TransactionCommands,
+)
 from gimmal.wire.peer_messages import PeerMessage
 
 if TYPE_CHECKING:
@@ -396,7 +402,7 @@ class ControlPlane:
         for_replicas = (
             *(messages.Append, messages.AppendAck, messages.Histories, messages.SnapshotChunk, messages.SnapshotAck),
             *(messages.VerifyLeader, messages.LeaderVerified, ConsumersLastSeen, ChannelsLastSent),
-            *(messages.LogsCompared, TransactionCommands, CacheShare),
+            *(messages.LogsCompared, TransactionCommands, CacheShare, KeptData),
         )
 
         def passes_to(method: Callable[[Any, float], Sequence[Event]]) -> tuple[_Handler, bool]:

@@ -52,7 +52,7 @@ class Components:
         memory_usage = leadership.replica_manager.memory_usage or MemoryUsage()
         expiry = self.add(Expiry(leadership))
         self.add(SessionKeeper(leadership, rng))
-        self.memory = MemoryLimiter(leadership, memory_limits, memory_usage)
+        self.memory = self.add(MemoryLimiter(leadership, memory_limits, memory_usage))
         self.eviction = self.add(Eviction(leadership, self.memory, memory_usage))
         # Transactions come before the admission, so that one which cannot succeed does not count as work.
         self.transactions = self.add(TransactionLeader(leadership, expiry.on_unlocked))

@@ -13,12 +13,17 @@ keys have taken the rest. A write that adds nothing, such as a delete or an ACK,
 
 The limits apply to all replicas on the node, also to those of other leaders. Writes under way count too. If the
 decision depends on them, a write waits for their end. Decisions 0016 and 0045 have the reasons.
+
+In a larger cluster, nodes have different replicas. So a nearly full node reports its kept data to its leaders, which
+apply the ceilings of non-workers to that too. A node can still find itself above its limit when it returns, or starts
+with a lower one. The ceilings of workers then rise by that excess, because otherwise nothing could drain.
 """
 
 from dataclasses import dataclass
-from math import inf
-from typing import Final, Literal, NamedTuple, TypeAlias
+from math import ceil, inf
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from gimmal.node.leader.component import Component
 from gimmal.node.leader.leadership import Leadership
 from gimmal.store.cache import MARK_AS_CACHE
 from gimmal.store.engine import Engine
@@ -32,10 +37,12 @@ from gimmal.store.queues.commands import DECLARE_FOR_ACK, PRODUCE
 from gimmal.store.queues.schedules import FIRE
 from gimmal.store.transactions.commands import ACK_MARK, COMMIT
 from gimmal.store.transactions.state import DECISION_BYTES
-from gimmal.types import Command
+from gimmal.types import Command, Incarnation
 from gimmal.wire.commands import COMMANDS
+from gimmal.wire.component_messages import KeptData
 from gimmal.wire.limits import INTEGER_MAX, PARTITIONS_MAX
 from gimmal.wire.messages import WORKER_REQUEST_LEVEL
+from gimmal.wire.peer_messages import BLANK
 
 Policy: TypeAlias = Literal["refuse", "lru"]
 
@@ -60,6 +67,10 @@ _SHARE_WAIT_S_MAX: Final = 5.0
 
 _FULL: Final = 0.9
 """A node that uses more of a limit gets no more replicas: it needs the rest for new data."""
+
+_KEPT_DATA_LEVEL: Final = 2
+_REPORT_EVERY_S: Final = 1.0
+_REPORT_VALID_S: Final = 3.0
 
 _TURN_MS: Final = 100
 """Length of the turns in which leaders use up the rest of a limit, one after the other. A write that is accepted in the
@@ -123,15 +134,21 @@ def ceiling_percent(command: Command, *, is_worker: bool) -> int:
     return MESSAGES_PERCENT if adds_messages else 100
 
 
-class MemoryLimiter:
+class MemoryLimiter(Component):
     """Applies the rule to the writes of one leader."""
 
     def __init__(self, leadership: Leadership, limits: MemoryLimits, memory_usage: MemoryUsage) -> None:
-        self._leadership = leadership
+        super().__init__(leadership)
+        self.receives = [KeptData]
         self._limits = limits
         self._memory_usage = memory_usage
         self._me = leadership.me.name
         self.is_limited = limits.is_limited
+        # The least kept data that a write has met since a replica last became in sync. Admitted writes never raise it.
+        self._inherited_bytes = INTEGER_MAX
+        self._report_by_follower: dict[str, tuple[int, float]] = {}  # a percentage, and until when it is valid
+        self._reported_percent = 0  # 0 while this node has room for all writes
+        self._report_at_s = inf
 
     @property
     def limits(self) -> MemoryLimits:
@@ -157,10 +174,10 @@ class MemoryLimiter:
     @property
     def restore_percent(self) -> int:
         """The part of each limit that a backup may take. A restore writes as a worker, but `lru` would evict keys."""
-        has_reserve = self._limits.policy == "refuse" and self._leadership.level >= WORKER_REQUEST_LEVEL
+        has_reserve = self._limits.policy == "refuse" and self.leadership.level >= WORKER_REQUEST_LEVEL
         return WORKER_MESSAGES_PERCENT if has_reserve else 100
 
-    def status(self, footprint: Footprint) -> dict[str, int]:
+    def parts_of(self, footprint: Footprint) -> dict[str, int]:
         """Return the three parts of the node's memory, and how close it is to refusing writes."""
         _, kept_bytes = self._limits.kept(footprint)
         return {
@@ -181,9 +198,18 @@ class MemoryLimiter:
     # -- the rule -------------------------------------------------------------------------------------------------
 
     def objection_to(
-        self, engine: Engine, command: Command, waited_s: float = 0.0, *, is_worker: bool = False
+        self,
+        engine: Engine,
+        command: Command,
+        waited_s: float = 0.0,
+        *,
+        is_worker: bool = False,
+        replicas: tuple[Incarnation, ...] = (),
     ) -> Objection | None:
-        """Return why a write is not accepted, or None if it is. `waited_s` is how long it has waited already."""
+        """Return why a write is not accepted, or None if it is.
+
+        `waited_s` is how long it has waited already, and `replicas` are the nodes that would store it.
+        """
         # With `lru`, the keys that a write replaces may be evicted before it is applied.
         added = added_by(_NO_KEYS if self._limits.policy == "lru" else engine.keys, engine.queues, command)
         if added is None or command[0] == MARK_AS_CACHE:  # a mark takes memory, but leaves less kept data
@@ -192,6 +218,10 @@ class MemoryLimiter:
         objection = self._compare(added, percent, waited_s, 0)
         if objection is not None and COMMANDS[command[0]].has_steps and self._may_hold_more(command):
             objection = self._compare_steps(engine, command, added, percent, waited_s)
+        if objection is None and self._report_by_follower and percent <= 100:
+            objection = self._compare_followers(replicas, percent, waited_s)
+            if objection is not None and self._adds_no_kept_data(engine, command, added):
+                objection = None
         if objection is not None:
             return Objection(objection.reason + _backlog(engine.queues, command), objection.may_wait)
         if waited_s < WAIT_S_MAX and self._is_eviction_behind():
@@ -212,8 +242,12 @@ class MemoryLimiter:
                 text = f"the node has reached max_entries: it holds {kept_entries} of {limits.max_entries} keys"
                 return self._object(text + " that it may not evict", percent, room, waited_s)
         if limits.max_memory_bytes is not None and added.size_bytes > 0:
+            self._inherited_bytes = min(self._inherited_bytes, kept_bytes + upcoming_bytes)
             if percent > 100:  # many workers that return would else take their own room, with their write sessions
                 excused_bytes += usage.total.counted_session_bytes
+                # Each restart could add another reserve, so the excess is bounded by what a machine has to spare.
+                excess_bytes = max(0, self._inherited_bytes - limits.max_memory_bytes)
+                excused_bytes += min(excess_bytes, limits.max_memory_bytes * 2 // 3)
             room = _ceiling(limits.max_memory_bytes, percent) + excused_bytes - kept_bytes - added.size_bytes
             reserved = own_bytes + new_bytes if new_bytes else 0
             if not self._fits(added.size_bytes, rest=room - upcoming_bytes, reserved=reserved, waited_s=waited_s):
@@ -236,7 +270,7 @@ class MemoryLimiter:
         leaders = self._memory_usage.by_leader
         if rest >= reserved * (len(leaders) - 1):
             return True
-        turn, passed_ms = divmod(self._leadership.now.unix_ms, _TURN_MS)
+        turn, passed_ms = divmod(self.leadership.now.unix_ms, _TURN_MS)
         has_turn = passed_ms < _TURN_MS // 2 and sorted(leaders)[turn % len(leaders)] == self._me
         return rest + reserved < needed * len(leaders) and (
             has_turn or (waited_s >= WAIT_S_MAX and reserved == needed)  # with many leaders, its turn may be far away
@@ -264,6 +298,51 @@ class MemoryLimiter:
             > max(limits.max_memory_bytes, kept_bytes) + _EXCESS_BYTES_MAX
         )
 
+    # -- nodes with different replicas ----------------------------------------------------------------------------
+
+    def on_in_sync(self) -> None:
+        """Record that a replica has become in sync. It may have brought data for which this node had no room."""
+        self._inherited_bytes = INTEGER_MAX
+
+    def tick(self) -> None:
+        """Report to the leaders of this node's replicas while it is nearly full, and once more when that ends."""
+        limit_bytes = self._limits.max_memory_bytes
+        if limit_bytes is None or self.leadership.level < _KEPT_DATA_LEVEL:
+            return
+        now_s, replica_manager = self.leadership.now.seconds, self.leadership.replica_manager
+        percent = ceil(100 * self._limits.kept(self._memory_usage.total)[1] / limit_bytes)
+        percent = percent if percent > MESSAGES_PERCENT else 0
+        if percent == self._reported_percent and now_s < self._report_at_s:
+            return
+        self._reported_percent, self._report_at_s = percent, now_s + _REPORT_EVERY_S if percent else inf
+        leaders = [one.view.leader for one in replica_manager.replicas.values() if one.view is not None]
+        for leader in dict.fromkeys(leaders):
+            if leader is not None and leader.name != self._me:
+                replica_manager.send(leader, KeptData(*BLANK, percent))
+
+    def next_deadline(self) -> float:
+        return self._report_at_s
+
+    def receive(self, message: Any) -> None:
+        if message.percent:
+            self._report_by_follower[message.sender] = message.percent, self.leadership.now.seconds + _REPORT_VALID_S
+        else:
+            self._report_by_follower.pop(message.sender, None)
+
+    def _compare_followers(self, replicas: tuple[Incarnation, ...], percent: int, waited_s: float) -> Objection | None:
+        """Return an objection if a follower is above a ceiling. The write waits, because its report may be old."""
+        for member in replicas:
+            reported, until_s = self._report_by_follower.get(member.name, (0, 0.0))
+            if reported > percent and self.leadership.now.seconds < until_s:
+                text = f"its follower {member.name} is full: it keeps {reported} % of its max_memory"
+                return Objection(text, waited_s < WAIT_S_MAX)
+        return None
+
+    def _adds_no_kept_data(self, engine: Engine, command: Command, added: Footprint) -> bool:
+        if COMMANDS[command[0]].has_steps:
+            return adds_nothing(engine.keys, engine.queues, self.leadership.now.unix_ms, command[-1])
+        return self._limits.kept(added) == (0, 0)
+
     # -- transactions ---------------------------------------------------------------------------------------------
 
     def _compare_steps(
@@ -275,14 +354,14 @@ class MemoryLimiter:
         prepared could fill the node and then all wait for each other.
         """
         steps = command[-1]
-        if adds_nothing(engine.keys, engine.queues, self._leadership.now.unix_ms, steps):
+        if adds_nothing(engine.keys, engine.queues, self.leadership.now.unix_ms, steps):
             return None
         _, data_bytes = growth_of_steps(engine.keys, engine.queues, steps)
         return self._compare(added, percent, waited_s, self.bookkeeping_bytes() + added.size_bytes - data_bytes)
 
     def _may_hold_more(self, command: Command) -> bool:
         """Return whether the bookkeeping is within its own limit. A COMMIT ends PREPAREs, so they do not stop it."""
-        states = [replica.engine.transactions for replica in self._leadership.served.values()]
+        states = [replica.engine.transactions for replica in self.leadership.served.values()]
         if command[0] == COMMIT:
             return sum([len(state.decisions) for state in states]) * DECISION_BYTES < HELD_BYTES_MAX
         return sum([state.held_bytes for state in states]) < HELD_BYTES_MAX
@@ -290,7 +369,7 @@ class MemoryLimiter:
     def bookkeeping_bytes(self) -> int:
         """Return the memory that transactions take on this node, and will not keep."""
         size_bytes = 0
-        for replica in self._leadership.replica_manager.replicas.values():
+        for replica in self.leadership.replica_manager.replicas.values():
             engine, state = replica.engine, replica.engine.transactions
             size_bytes += state.held_bytes + len(state.decisions) * DECISION_BYTES
             for prepared in state.prepared.values():

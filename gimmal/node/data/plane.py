@@ -529,7 +529,7 @@ class DataPlane:
             "replicas_filling": self._filling_count,
             "entries": footprint.entries,
             "memory_bytes": footprint.size_bytes,
-            **self.serving.components.memory.status(footprint),
+            **self.serving.components.memory.parts_of(footprint),
             "replicas_max": self.replicas_max,
             "restore_percent": self.serving.components.memory.restore_percent,
             "max_memory_bytes": self._memory_limits.max_memory_bytes or 0,

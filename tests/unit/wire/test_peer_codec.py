@@ -16,7 +16,13 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.types import Incarnation
 from gimmal.wire import component_messages, limits, peer_messages
 from gimmal.wire.codec import VERSION, decode, encode, frames, pack_tree, pack_value, unpack_tree
-from gimmal.wire.component_messages import CacheShare, ChannelsLastSent, ConsumersLastSeen, TransactionCommands
+from gimmal.wire.component_messages import (
+    CacheShare,
+    ChannelsLastSent,
+    ConsumersLastSeen,
+    KeptData,
+    TransactionCommands,
+)
 from gimmal.wire.messages import FROM_CLIENTS, KINDS, TableRows
 from gimmal.wire.peer_messages import (
     BLANK,
@@ -215,6 +221,7 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
         ConsumersLastSeen(*HEADER, 3, 2, ((UUID, 1_500),)),
         "047798c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3103029192c410101112131415161718191a1b1c1d1e1fcd05dc",
     ),
+    "kept data": (KeptData(*HEADER, 93), "049796c410000102030405060708090a0b0c0d0e0fcd012c0007a26e315d"),
     "cache share": (
         CacheShare(*HEADER, (3, 4), 100, 4096),
         "049698c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3192030464cd1000",

@@ -8,7 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gimmal.client.commands import Commands
 from gimmal.client.core.calls import GatherCall
+from gimmal.errors import OutOfMemory
 from gimmal.node.data.memory import MemoryLimits, Policy
 from gimmal.store import keys as kv
 from gimmal.store.cache import MARK_AS_CACHE, SET_CACHE, SET_MANY_CACHE
@@ -17,7 +19,7 @@ from gimmal.store.lists import PUSH
 from gimmal.store.queues.commands import PRODUCE
 from gimmal.types import Command
 from gimmal.wire.codec import decode
-from gimmal.wire.component_messages import CacheShare
+from gimmal.wire.component_messages import CacheShare, KeptData
 from tests.harness.cluster.fake_network import PEER_DELAY_S, FakeClient
 from tests.harness.cluster.replicated_network import Trio, three_replicas
 from tests.unit.node.data.test_memory import ONE, Leader, lru, refuse
@@ -77,6 +79,16 @@ def test_producers_are_refused_first_and_the_results_of_workers_last(job: Comman
     assert leader.footprint.size_bytes <= 1.1 * LIMIT_BYTES
 
 
+def test_workers_have_one_reserve_above_the_excess_that_a_replica_has_brought() -> None:
+    leader = refuse(size_bytes=LIMIT_BYTES)
+    leader.set(b"a")
+    leader.commit(leader.home(b"b"), (kv.SET, b"b", bytes(LIMIT_BYTES * 13 // 10), 0, 0, None))
+    leader.memory.on_in_sync()
+    assert fill(leader) == 0
+    assert fill(leader, is_worker=True) >= 2
+    assert leader.footprint.size_bytes < 1.41 * LIMIT_BYTES
+
+
 def test_a_plain_set_of_a_cache_key_counts_as_new_kept_data() -> None:
     leader = refuse(size_bytes=LIMIT_BYTES)
     fill(leader)
@@ -89,7 +101,7 @@ def test_the_status_divides_the_memory() -> None:
     leader.write(SET_CACHE, b"a", bytes(40_000), 0, 0, None)
     leader.set(b"b", bytes(10_000))
     leader.produce(b"q", bytes(20_000))
-    status = leader.memory.status(leader.footprint)
+    status = leader.memory.parts_of(leader.footprint)
     assert [status[name] // 10_000 for name in ("cache_bytes", "kept_key_bytes", "queue_bytes")] == [4, 1, 2]
     assert 30 <= status["kept_percent"] < 40
 
@@ -181,8 +193,31 @@ def test_leaders_evict_for_a_follower_that_has_less_room_than_they(policy: Polic
     assert 0.9 * LIMIT_BYTES < of_each_node(trio, "memory_bytes")[2] <= LIMIT_BYTES
 
 
+def test_a_leader_refuses_what_a_follower_has_no_room_for_until_it_has() -> None:
+    roomy, tight = MemoryLimits(None, 10 * LIMIT_BYTES), MemoryLimits(None, LIMIT_BYTES)
+    trio = Trio(memory={"n1": roomy, "n2": roomy, "n3": tight})
+    trio.become(trio.with_leaders(dict.fromkeys(range(len(trio.table.partitions)), "n1")))
+    client = trio.connect()
+
+    def run(method: Any, *arguments: Any) -> Any:
+        outcome = client.call(method, *arguments)
+        trio.run(4.0)  # longer than one report is valid
+        return outcome.result()
+
+    def add_job(_: Commands) -> GatherCall:
+        return GatherCall([(trio.partition("list"), push(b"list"))])
+
+    assert run(Commands.set, "ballast", bytes(LIMIT_BYTES * 92 // 100))
+    (error,) = run(add_job)
+    assert isinstance(error, OutOfMemory)
+    assert "follower n3 is full" in str(error)
+    assert run(Commands.set, "login", 1)
+    assert run(Commands.delete, "ballast")
+    assert run(add_job) == [1]
+
+
 def test_no_share_is_sent_to_nodes_that_may_not_know_that_message() -> None:
-    trio = Trio(table=replace(three_replicas(), level=1), memory={"n3": MemoryLimits(5, None, "lru")})
+    trio = Trio(table=replace(three_replicas(), level=1), memory={"n3": MemoryLimits(5, 100, "lru")})
     kinds = set[type]()
 
     def fate(address: str, frame: bytes) -> float:
@@ -192,10 +227,10 @@ def test_no_share_is_sent_to_nodes_that_may_not_know_that_message() -> None:
     trio.peer_fate = fate
     client = trio.connect()
     for number in range(30):
-        client.incr(f"key{number}")
+        client.incr(f"lock:{number}" if number % 2 else f"key{number}")
     trio.run(1.0)
     assert of_each_node(trio, "entries")[2] > 5
-    assert CacheShare not in kinds
+    assert kinds.isdisjoint([CacheShare, KeptData])
 
 
 @pytest.mark.parametrize(("policy", "level", "percent"), [("refuse", 2, 105), ("refuse", 1, 100), ("lru", 2, 100)])
