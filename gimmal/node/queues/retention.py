@@ -1,4 +1,4 @@
-"""Drops the messages that a queue has retained for replay, when their time has passed."""
+"""Drops the messages that a queue has retained for replay, and its dedup ids, when their time has passed."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -7,23 +7,24 @@ from gimmal.node.leader.component import Component, codes_of
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.timers import Timers
 from gimmal.store.queues.commands import PART
-from gimmal.store.queues.replay import TRIM
+from gimmal.store.queues.replay import TRIM, TRIM_DEDUP_IDS
 from gimmal.store.queues.shard import Shard
 from gimmal.types import Command
 from gimmal.wire import limits
+from gimmal.wire.commands import COMMANDS
 
 _TRIM_AFTER_MS: Final = 250
 """Delay of TRIM, so that one entry covers many messages. In a busy queue, PRODUCE drops them before."""
 
 
 class Retention(Component):
-    """Proposes TRIM. `admit(partition, count)` returns whether this turn has time to drop so many messages."""
+    """Proposes both trims. `admit(partition, count)` returns whether this turn has time to drop so many items."""
 
     def __init__(self, leadership: Leadership, admit: Callable[[int, int], bool]) -> None:
         super().__init__(leadership)
         self.follows = codes_of(PART)
         self._admit = admit
-        self._checks: Timers[tuple[int, bytes]] = Timers()  # by (partition, shard), in Unix milliseconds
+        self._checks: Timers[tuple[int, bytes, int]] = Timers()  # by (partition, shard, code), in Unix milliseconds
 
     def on_led(self, partition: int) -> None:
         for key, shard in self.leadership.queues[partition].shards.items():
@@ -32,14 +33,15 @@ class Retention(Component):
     def on_committed(self, partition: int, command: Command, result: Any) -> None:
         key = command[1]
         shard = self.leadership.queues[partition].shards.get(key)
-        if shard is not None and shard.retained is not None:
+        if shard is not None and (shard.retained is not None or len(shard.dedup)):
             self._watch(partition, key, shard)
 
     def _watch(self, partition: int, key: bytes, shard: Shard) -> None:
-        """Schedule a check for the oldest retained message of a shard, unless an earlier one is scheduled."""
-        until_ms = shard.retained_until_ms()
-        if until_ms is not None:
-            self._checks.set_by((partition, key), until_ms + _TRIM_AFTER_MS)
+        """Schedule a check for the oldest item of each kind, unless an earlier one is scheduled."""
+        for code in (TRIM, TRIM_DEDUP_IDS):
+            until_ms = _due_ms(shard, code)
+            if until_ms is not None and COMMANDS[code].level <= self.leadership.level:
+                self._checks.set_by((partition, key, code), until_ms + _TRIM_AFTER_MS)
 
     def next_deadline(self) -> float:
         return self.leadership.deadline_at(self._checks.next_at)
@@ -50,13 +52,23 @@ class Retention(Component):
         now_ms = leadership.now.unix_ms
         if self._checks.next_at > now_ms:
             return
-        for (partition, key), _ in self._checks.take_due(now_ms):
+        for (partition, key, code), _ in self._checks.take_due(now_ms):
             queues = leadership.queues.get(partition)
             shard = queues.shards.get(key) if queues is not None else None
-            until_ms = shard.retained_until_ms() if shard is not None else None
+            until_ms = _due_ms(shard, code) if shard is not None else None
             if shard is None or until_ms is None:
                 continue
-            self._checks.set_by((partition, key), max(until_ms, now_ms) + _TRIM_AFTER_MS)
-            count = min(shard.retained_count, limits.TRIMMED_MAX)
+            self._checks.set_by((partition, key, code), max(until_ms, now_ms) + _TRIM_AFTER_MS)
+            count = min(shard.retained_count if code == TRIM else len(shard.dedup), limits.TRIMMED_MAX)
             if until_ms <= now_ms and leadership.is_writable(partition) and self._admit(partition, count):
-                leadership.propose(partition, (TRIM, key))
+                leadership.propose(partition, (code, key))
+
+
+def _due_ms(shard: Shard, code: int) -> int | None:
+    """Return from when on a trim has something to drop; None if the shard has nothing of its kind."""
+    if code == TRIM:
+        return shard.retained_until_ms()
+    if not len(shard.dedup):
+        return None
+    _, until_ms = shard.dedup.original_of(shard.dedup.oldest())
+    return until_ms

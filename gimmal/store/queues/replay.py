@@ -12,6 +12,7 @@ from gimmal.store.queues.retained import RetainedMessages
 from gimmal.store.queues.shard import Queues
 from gimmal.types import Command
 from gimmal.wire import limits, permissions
+from gimmal.wire.commands import since
 from gimmal.wire.messages import Refusal
 from gimmal.wire.schema import NATURAL, Int
 
@@ -56,6 +57,17 @@ def _trim(queues: Queues, seq: int, now_ms: int, command: Command) -> int:
 
 
 TRIM: Final = PART.internal(156, "retention ended (timer)", _trim, SHARD)
+
+
+def _trim_dedup_ids(queues: Queues, seq: int, now_ms: int, command: Command) -> None:
+    """Drop expired dedup ids. PRODUCE does that too, but a node that they have filled accepts none."""
+    _, key = command
+    if key in queues.shards:
+        queues.shards[key].forget_old(now_ms)
+
+
+TRIM_DEDUP_IDS: Final = PART.internal(75, "dedup ids expired (timer)", _trim_dedup_ids, SHARD)
+since(2, TRIM_DEDUP_IDS)
 
 
 def _read(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Refused:

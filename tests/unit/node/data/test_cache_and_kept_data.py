@@ -16,10 +16,12 @@ from gimmal.store import keys as kv
 from gimmal.store.cache import MARK_AS_CACHE, SET_CACHE, SET_MANY_CACHE
 from gimmal.store.footprint import Footprint
 from gimmal.store.lists import PUSH
-from gimmal.store.queues.commands import PRODUCE
+from gimmal.store.queues.commands import DECLARE, PRODUCE
 from gimmal.types import Command
 from gimmal.wire.codec import decode
 from gimmal.wire.component_messages import CacheShare, KeptData
+from gimmal.wire.limits import DEDUP_MS
+from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.fake_network import PEER_DELAY_S, FakeClient
 from tests.harness.cluster.replicated_network import Trio, three_replicas
 from tests.unit.node.data.test_memory import ONE, Leader, lru, refuse
@@ -214,6 +216,17 @@ def test_a_leader_refuses_what_a_follower_has_no_room_for_until_it_has() -> None
     assert run(Commands.set, "login", 1)
     assert run(Commands.delete, "ballast")
     assert run(add_job) == [1]
+
+
+def test_dedup_ids_are_freed_without_a_further_message() -> None:
+    trio = Trio()
+    shard, partition = b"{q/0}", trio.partition("{q/0}")
+    commands = (DECLARE, shard, given_of()), (PRODUCE, shard, (0, 0, 0), ((ONE, b"", bytes(1_000)),))
+    trio.connect().call(lambda _: GatherCall([(partition, command) for command in commands]))
+    trio.run(DEDUP_MS / 1000 - 1.0)
+    before = min(of_each_node(trio, "queue_bytes"))
+    trio.run(3.0)
+    assert max(of_each_node(trio, "queue_bytes")) < before - 1_000
 
 
 def test_no_share_is_sent_to_nodes_that_may_not_know_that_message() -> None:
