@@ -195,14 +195,14 @@ class StoredNode:
             self.blocked_s += self.disk_s
         return True
 
-    def ask(self, command: Command, session: int = 0, number: int = 0, partition: int = 0) -> Any:
+    def ask(self, command: Command, session: int = 0, number: int = 0, partition: int = 0, epoch: int = 0) -> Any:
         """Return the result of an operation; "nothing" if it has none yet. A retry has the same session and number."""
         self.asked += 1
         number = number or self.asked
         self.answers.pop(number, None)
         for key in commands.keys_of(command):
             partition = partition_of(key_slot(key), PARTITIONS)
-        operation = (number, partition, 0, session, 0, command)
+        operation = (number, partition, epoch, session, 0, command)
         self.core.receive(b"peer", Request(self.core.control.cluster, 0, 0, 1, 0, 5_000, (operation,)), self.instant())
         self.turn()
         return self.answers.get(number, "nothing")

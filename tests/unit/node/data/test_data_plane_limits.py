@@ -11,6 +11,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.store import keys as kv
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.peek import PEEK
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command, Instant
 from gimmal.wire import limits
@@ -88,12 +89,12 @@ def test_reads_of_queues_share_the_budget_of_scans(core: DataPlane, monkeypatch:
     core.drain()
     messages = tuple((b"x", b"one by one", b"") for _ in range(31))
     execute(core, (queue_commands.DECLARE, b"q", (None,) * 9), (queue_commands.PRODUCE, b"q", (0, 0, 0), messages))
-    stats = queue_commands.QUEUE_STATS, b"q", b"default"
-    core.receive(b"peer", request(*[stats] * 9), START)
+    peek = PEEK, b"q", b"default", None, 0, 30
+    core.receive(b"peer", request(*[peek] * 9), START)
     ((_, reply),) = core.drain()
     assert isinstance(reply, Reply)
     assert (len(reply.results), len(reply.refusals)) == (4, 5)
-    engine = core.serving.replica_manager.replicas[home(stats)].engine
+    engine = core.serving.replica_manager.replicas[home(peek)].engine
     assert engine.item_count >= 2 * 31, "the digest has several steps"
 
 

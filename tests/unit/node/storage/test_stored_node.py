@@ -484,7 +484,7 @@ def test_a_disk_without_any_space_refuses_all_that_needs_the_log_at_once() -> No
     node.segments.disk_bytes = node.segments.size_bytes()
     node.wait(1.5)
     for command in ((OPEN_SESSION,), (kv.DELETE, b"0", None), consume, (kv.GET, b"expired")):
-        assert node.ask(command) == Refusal.OUT_OF_DISK
+        assert node.ask(command, epoch=node.core.data.serving.served[0].epoch) == Refusal.OUT_OF_DISK
     assert "delete data" not in str(node.core.data.status()["disk_refusal"])
     assert node.ask((kv.EXISTS, b"0")) is True
     node.segments.disk_bytes += 100_000
