@@ -74,6 +74,7 @@ KEY_WRITES: tuple[Command, ...] = (
 _CANDIDATES = 200
 _EXAMPLES = 4
 _ALL = slice(None)
+_CONSUMER_NAME_BYTES = 4
 _NO_LIMIT = 10**9
 
 OF_CLIENTS = [spec for spec in specs() if not spec.is_internal]
@@ -418,6 +419,11 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
         excess_bytes = before.size_bytes // 10 if ceiling_percent(command, is_worker=False) > 100 else 0
         if spec.has_steps and adds_nothing(target.engine.keys, target.engine.queues, 0, command[-1]):
             excess_bytes = size_bytes  # only until the transaction ends
+        if spec.name.startswith(("nack", "release")):
+            # These cannot be refused. They keep the name of the consumer, and the error text unless the node is full.
+            _, _, _, _, receipts, *options = command
+            excess_bytes = len(receipts) * _CONSUMER_NAME_BYTES
+            size_bytes = excess_bytes + len(receipts) * len(pack_tree(tuple(options)))
         target.send(command)
         after = usage_of(target.engine)
         assert after.entries - before.entries <= max(0, entries)
