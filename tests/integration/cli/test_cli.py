@@ -262,7 +262,9 @@ def test_wrong_arguments_are_one_line_and_status_2(gimmal: Shell, words: list[st
 def test_status_shows_every_node(gimmal: Shell, gimmal_cluster: LocalCluster) -> None:
     status, output, _ = gimmal("status", "--wide")
     assert status == 0
-    heading, *rows, last = output.splitlines()
+    heading, *lines, last = output.splitlines()
+    rows, memory = lines[:3], lines[3:]
+    assert [" of cache, " in line for line in memory] == [True] * 3
     assert heading.split()[:4] == ["node", "client", "address", "state"]
     assert [row.split()[:3] + row.split()[4:5] for row in rows] == [
         [name, address, "serving", "256/256"] for name, address in gimmal_cluster.addresses.items()
