@@ -107,6 +107,13 @@ GROUPS: Final = (
             "integration/cluster/test_rebalancing.py::test_nodes_fail_at_each_step_of_a_move",
             "integration/storage/test_backup.py::test_many_keys_are_backed_up_under_load",
             "integration/storage/test_log_size.py",
+            "integration/storage/test_memory.py::test_nodes_send_receive_and_load_a_long_queue_within_their_memory",
+            "integration/security/test_floods.py::test_replies_of_write_sessions",
+            "integration/security/test_floods.py::test_subscriptions_to_unknown_topics",
+            "integration/test_rolling_upgrade.py::"
+            "test_a_new_write_works_only_after_the_upgrade_and_the_step_of_the_operator",
+            "unit/node/storage/test_earlier_data.py::test_the_files_of_the_next_release_are_complete",
+            "contrib/task_queues/test_celery_workers.py::test_each_body_is_sent_once_while_workers_and_nodes_fail",
             "integration/storage/test_restarts.py::test_many_keys_are_loaded",
             "contrib/gateway/test_gateway_packages.py",
             "contrib/test_applications.py",
