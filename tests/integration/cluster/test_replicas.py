@@ -7,6 +7,7 @@ import pytest
 
 from gimmal import errors
 from gimmal.cli import main
+from gimmal.client.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S, wait_until
 
@@ -104,6 +105,10 @@ def test_what_all_copies_have_lost_is_said_and_never_guessed(capfd: pytest.Captu
                 client.get("key")
             with pytest.raises(errors.DataLost):
                 client.set("key", "another")
+        addresses = cluster.addresses.values()
+        wait_until(  # the last one to register learns that a moment after the others
+            lambda: all(ask_status(one, PATIENCE_S)["state"] == "serving" for one in addresses), "all nodes serve"
+        )
         assert main(["recover", *seeds]) == 1
         assert main(["recover", "--accept-loss", *seeds]) == 0
         capfd.readouterr()
