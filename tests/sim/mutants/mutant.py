@@ -47,4 +47,4 @@ class Mutant:
 
 def always(result: object) -> Callable[[Any], Any]:
     """Return a change that lets a function return `result` for all arguments."""
-    return lambda original: lambda *_: result
+    return lambda original: lambda *_, **__: result
