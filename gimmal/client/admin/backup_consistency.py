@@ -10,7 +10,7 @@ from typing import Any, Final
 from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.core.calls import Call, GatherCall
 from gimmal.client.flows import Flow, intercepted
-from gimmal.errors import Overloaded
+from gimmal.errors import OperationTimeout, Unavailable
 from gimmal.store.transactions.backups import DECIDED, PAUSE
 from gimmal.wire.limits import PAUSE_MS_MAX
 
@@ -71,9 +71,11 @@ class Pause:
         give_up_at_s = self._clock() + timeout
         while True:
             yield from self._renew()
+            call = _decisions(self._partitions, must_be_finished=True)
+            call.max_timeout_s = _RENEW_AFTER_S  # because the pause would end during a long wait
             try:
-                return (yield _decisions(self._partitions, must_be_finished=True))
-            except Overloaded:
+                return (yield call)
+            except (Unavailable, OperationTimeout):
                 if self._clock() >= give_up_at_s:
                     raise
 

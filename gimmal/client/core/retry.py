@@ -1,22 +1,12 @@
-"""Counts the attempts of each operation, and computes the pause before the next one.
+"""Decides when an operation is sent again. It is retried until its deadline, however many attempts that takes.
 
-Most operations succeed at the first attempt and have no record here.
+The pauses between attempts double, and have jitter. They grow to 8 s if the node is overloaded or does not reply,
+because each attempt adds to its work. After other refusals they grow only to 1 s, so that a call continues soon after
+an outage. The last attempt leaves time for its reply, because a write without one has an unknown outcome.
 
-- An operation has ten attempts. Only a call with more than 5 s left can get extra ones.
-- A refusal proves that an attempt was not applied, but not which one. An operation is *uncertain* if it was sent again
-  without a refusal, or if its leader was replaced before the operation was committed. It stays uncertain until there
-  are as many refusals as attempts.
-- Pauses after refusals are random ("full jitter"), up to 10 ms at first and up to 1 s later. After five attempts, if
-  the reason may last longer (no leader, too few in-sync replicas), the remaining attempts are spread over the time
-  left. For an overloaded node, these pauses double instead, because most overloads are short. The last attempt then
-  comes after more than a third of the timeout.
-- A long timeout must not make a short outage long, and not every outage ends with a new table: a leader may just get
-  its lease back. So while more than 5 s are left, such a spread pause is shortened to 1 s, and the operation gets an
-  extra attempt. For an overloaded node, it is shortened to the time that the call has waited, if that is longer.
-- While more than 5 s are left, a read also gets an extra attempt when it is sent again. A write does not, because each
-  attempt that is not refused is logged.
-- When a partition gets a new leader, or more in-sync replicas, its operations get one more early attempt,
-  because the client may learn of that before the leader does.
+A refusal proves that an attempt was not applied, but not which one. So a write is *uncertain* if it was sent again
+without a refusal, until there are as many refusals as attempts. It also is if its leader was replaced before the
+commit. Most operations succeed at the first attempt, and have no record here.
 
 `ACTION_BY_REFUSAL` maps the refusals of nodes to retries and errors. `ErrorBuilder` builds the errors of operations
 that have no result. An error names the operation, its partition and its leader, then the reason, then what to do.
@@ -66,33 +56,24 @@ if TYPE_CHECKING:
     from random import Random
 
 
-ATTEMPTS_MAX: Final = 10
-_QUICK_ATTEMPTS: Final = 5
-_PAUSE_FIRST_S: Final = 0.01
+LATE_AFTER_S: Final = 1.0
+"""How long the client waits for a reply before it first sends an operation again."""
+_PAUSE_FIRST_S: Final = 0.02
 _PAUSE_MAX_S: Final = 1.0
-_LAST_REPLY_S: Final = 1.0
-"""With extra attempts, the last one has this long for its reply. A write without one would have an unknown outcome."""
-_NO_EXTRA_WITHIN_S: Final = 5.0
-"""No extra attempt is granted within this time before the deadline. It equals the default timeout."""
+_BUSY_PAUSE_MAX_S: Final = 8.0
 
 
 class Attempts:
-    """The attempts of one operation: their number, the last refusal, and whether the outcome is uncertain.
-
-    `extra_attempts` are those that it may have beyond `ATTEMPTS_MAX`; `resends` are those of them that a read got for a
-    missing reply. Its last attempt does not count as late before `late_from`. `sent_to` is the node that has a message
-    to publish, if the table has changed since.
-    """
+    """The attempts of one operation: their number, their backoff, and whether the outcome is uncertain."""
 
     __slots__ = (
         "_index",
         "_receipt",
         "_refused",
         "attempts",
-        "extra_attempts",
         "is_uncertain",
         "late_from",
-        "quick_attempts",
+        "pauses",
         "resends",
         "sent_to",
         "why",
@@ -100,31 +81,14 @@ class Attempts:
 
     def __init__(self) -> None:
         self.attempts = 1
-        self.extra_attempts = 0
         self.is_uncertain = False
-        self.late_from = -math.inf
-        self.quick_attempts = _QUICK_ATTEMPTS
-        self.resends = 0
-        self.sent_to: NodeRow | None = None
-        self.why: GimmalError | None = None
+        self.late_from = -math.inf  # until then the last attempt waits for its reply, even if its call is late
+        self.pauses = 0  # doublings of the pause after a refusal
+        self.resends = 0  # doublings of the wait for a reply
+        self.sent_to: NodeRow | None = None  # the node that has a message to publish, if the table has changed since
+        self.why: GimmalError | None = None  # the last refusal
         self._refused = 0
         self._receipt = self._index = 0  # of the last refusal: the receipt of its Reply, and its place there
-
-    @property
-    def attempts_left(self) -> int:
-        """The number of attempts that may still follow."""
-        return ATTEMPTS_MAX + self.extra_attempts - self.attempts
-
-    def may_retry(self, left_s: float) -> bool:
-        """Return whether another attempt may follow a refusal, `left_s` seconds before the deadline."""
-        return self.attempts_left > 0 and (not self.extra_attempts or left_s > _LAST_REPLY_S)
-
-    def grant_extra(self, left_s: float) -> bool:
-        """Allow one more attempt if the deadline, `left_s` seconds from now, is far enough. Return whether it is."""
-        if left_s <= _NO_EXTRA_WITHIN_S:
-            return False
-        self.extra_attempts += 1
-        return True
 
     def is_new_refusal(self, receipt: int, index: int) -> bool:
         """Return False if a refusal was seen before: after an interrupt, the client handles the same Reply again.
@@ -144,11 +108,6 @@ class Attempts:
         """
         self.is_uncertain = self.attempts - is_waiting - self._refused > 1
         self._refused += is_attempt_over
-
-    def renew(self) -> None:
-        """Allow as many further attempts as a new operation has. Earlier ones may still be applied."""
-        self._refused -= self.attempts - 1
-        self.attempts, self.extra_attempts, self.quick_attempts = 1, 0, _QUICK_ATTEMPTS
 
 
 class Retries:
@@ -175,42 +134,35 @@ class Retries:
         record = self.record_by_number.get(number)
         return record.attempts if record is not None else 1
 
-    def set_late_from(self, number: int, late_from: float) -> None:
-        """Set until when an operation with extra attempts waits for its reply, even if its call is late.
-
-        Such an operation has often just been sent when its call is late, and resends would use up its attempts.
-        """
-        record = self.record_by_number.get(number)
-        if record is not None and record.extra_attempts:
-            record.late_from = late_from
-
-    def is_late(self, number: int, now: float) -> bool:
-        """Return whether the last attempt of an operation has had time for its reply, if its call is late."""
-        record = self.record_by_number.get(number)
-        return record is None or record.late_from <= now
-
-    def on_partition_improved(self, number: int) -> None:
-        """Allow a short pause after the next refusal of an operation: its leader may not have the new table yet."""
+    def restart_backoff(self, number: int) -> None:
+        """Return to short pauses, because the reason for the long ones may have ended."""
         record = self.record_by_number.get(number)
         if record is not None:
-            record.quick_attempts = max(record.quick_attempts, record.attempts + 1)
+            record.pauses = record.resends = 0
+            record.late_from = -math.inf
 
-    def plan_pause_s(self, record: Attempts, action: "RetryAction", waited_s: float, left_s: float) -> float:
-        """Return the pause before the next attempt in seconds, and grant an extra attempt if it was shortened.
+    def on_resent(self, record: Attempts, call: Call[Any], now: float) -> None:
+        """Count an attempt that follows one without a reply, and give it more time than that one had."""
+        record.attempts += 1
+        record.resends += 1
+        wait_s = backoff_s(record.resends, LATE_AFTER_S, _BUSY_PAUSE_MAX_S, self._rng)
+        record.late_from = self._before_deadline(call, wait_s, now)
 
-        The call began `waited_s` ago, and ends after `left_s`.
-        """
-        pause_s = self._rng.uniform(0, backoff_s(record.attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S))
-        if action is not RetryAction.BLOCKED and record.quick_attempts <= record.attempts and record.attempts_left > 0:
-            shares = 1 << record.attempts_left if action is RetryAction.OVERLOADED else record.attempts_left
-            share_s = left_s / shares
-            longest_s = max(_PAUSE_MAX_S, waited_s) if action is RetryAction.OVERLOADED else _PAUSE_MAX_S
-            if share_s > longest_s and action is not RetryAction.FINAL_ALONE and record.grant_extra(left_s):
-                share_s = longest_s
-            pause_s = max(pause_s, self._rng.uniform(0.5, 1.0) * share_s)
-        if action is RetryAction.FINAL_ALONE:  # meanwhile, the replies to other attempts may arrive
-            pause_s = max(pause_s, min(waited_s, left_s / 2))
-        return min(pause_s, left_s - _LAST_REPLY_S) if record.extra_attempts else pause_s
+    def retry_at(self, record: Attempts, call: Call[Any], action: "RetryAction", now: float) -> float:
+        """Return when to repeat a refused operation; infinity if no time is left for that."""
+        longest_s = _BUSY_PAUSE_MAX_S if action is RetryAction.OVERLOADED else _PAUSE_MAX_S
+        pause_s = backoff_s(record.pauses, _PAUSE_FIRST_S, longest_s, self._rng)
+        if action is RetryAction.FINAL_ALONE:  # it only waits for the replies to earlier attempts, which are slow
+            pause_s = max(pause_s, call.timeout - (call.deadline - now))
+        record.pauses += 1
+        return self._before_deadline(call, pause_s, now)
+
+    def _before_deadline(self, call: Call[Any], pause_s: float, now: float) -> float:
+        """Return the end of a pause, shortened so that a reply can arrive in time; infinity if it is too late."""
+        reply_s = min(LATE_AFTER_S, call.timeout / 10)
+        last_until = call.deadline - reply_s
+        last_from = last_until - reply_s / 2  # a range, so that calls that began together do not return together
+        return min(now + pause_s, self._rng.uniform(last_from, last_until)) if now < last_from else math.inf
 
     def forget_finished(self, under_way: Container[int]) -> None:
         """Drop the records of operations that are not under way."""

@@ -82,7 +82,7 @@ class Load:
         enough = sum(self.counted) + COUNTERS
         wait_until(lambda: sum(self.counted) >= enough, "increments are acknowledged", 2 * _CALL_S)
 
-    # A call has ten attempts. If all nodes end each time, its result is unknown.
+    # If the nodes exit during each attempt of a call, its result is unknown.
 
     def _count(self, client: Client, at: int) -> None:
         try:

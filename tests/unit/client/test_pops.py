@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from gimmal.client import pops
-from gimmal.client.core import retry
 from gimmal.errors import ClientClosed, OperationTimeout, OutOfMemory, TypeMismatch, WrongType
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.watches import WAKES_ALL_AFTER_S
@@ -187,11 +186,7 @@ def test_a_pop_that_has_timed_out_is_not_applied_later(world: QueueWorld, db: Si
     assert (run(world, db.lrange("k", 0, -1)), db.client.sent_operations(lists.PUT_BACK)) == ([1, 2], [])
 
 
-@pytest.mark.source_only
-def test_a_sequel_does_not_use_up_its_attempts(
-    world: QueueWorld, db: SimulatedClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(retry, "ATTEMPTS_MAX", 2)
+def test_a_sequel_outlasts_an_outage(world: QueueWorld, db: SimulatedClient) -> None:
     run(world, db.rpush("k", 1))
     lose_replies(world, lists.POP, 6.0)
     start_pop(db)

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from gimmal.client.commands import Commands
-from gimmal.client.core.retry import ATTEMPTS_MAX
 from gimmal.cluster.table import Addresses
 from gimmal.errors import (
     ClientClosed,
@@ -291,26 +290,26 @@ def test_a_late_write_is_sent_again_with_growing_pauses(world: World) -> None:
             world.run(0.1)
             sent_at += [world.now] * (len(client.sent(Request)) - count)
         waits.append([later - earlier for earlier, later in pairwise(sent_at)])
-        assert client.core.counters["resent_writes"] == len(sent_at) - 1 < ATTEMPTS_MAX
+        assert client.core.counters["resent_writes"] == len(sent_at) - 1
     assert all(wait[0] == pytest.approx(1.0, abs=0.15) for wait in waits)
     means = [sum(column) / len(column) for column in zip(*waits, strict=False)]
     assert means[0] < means[1] < means[2] < means[3]
     assert max(map(max, waits)) < 9.2
 
 
-def test_a_read_in_flight_is_sent_again_each_second(world: World) -> None:
+def test_a_read_in_flight_is_sent_again_until_it_has_a_reply(world: World) -> None:
     client = world.connect()
     world.fate = only_towards(Reply, DROP)
     outcome, hopeless = client.get("key", timeout=60.0), client.get("other", timeout=3.5)
     world.run(4.5)
     assert type(hopeless.error()) is OperationTimeout
     assert hopeless.error().maybe_applied is False  # type: ignore[attr-defined]
-    assert client.core.counters["resent_reads"] == 4 + 3
+    resent = client.core.counters["resent_reads"]
     world.fate = lambda address, message: 0.001
-    world.run(1.0)
+    world.run(8.1)
     assert outcome.result() is None
     world.run(60.0)
-    assert client.core.counters["resent_reads"] == 5 + 3
+    assert client.core.counters["resent_reads"] == resent + 1
 
 
 def test_a_read_with_a_long_timeout_outlasts_lost_replies_with_growing_pauses(world: World) -> None:
@@ -318,7 +317,7 @@ def test_a_read_with_a_long_timeout_outlasts_lost_replies_with_growing_pauses(wo
     world.fate = only_towards(Reply, DROP)
     outcome = client.get("key", timeout=60.0)
     world.run(45.0)
-    assert ATTEMPTS_MAX < len(client.sent(Request)) < 30
+    assert len(client.sent(Request)) < 15
     world.fate = lambda address, message: 0.001
     world.run(8.1)
     assert outcome.result() is None

@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 
-from gimmal.client.core.retry import ATTEMPTS_MAX
 from gimmal.cluster.table import ALIVE
 from gimmal.errors import NotEnoughReplicas, OperationTimeout, Overloaded, Unavailable
 from gimmal.store import keys as kv
@@ -377,7 +376,7 @@ def test_a_write_survives_the_failure_of_its_leader(trio: Trio) -> None:
     assert {trio.value(key) for key in keys} == {3}
 
 
-def test_a_write_is_sent_at_most_ten_times(trio: Trio) -> None:
+def test_a_write_without_replies_is_applied_once(trio: Trio) -> None:
     client = client_with_counters(trio, "key")
     trio.fate = only_towards(Reply, DROP)
     outcome = client.incr("key", timeout=60.0)
@@ -386,13 +385,13 @@ def test_a_write_is_sent_at_most_ten_times(trio: Trio) -> None:
     assert isinstance(error, OperationTimeout)
     assert error.maybe_applied
     assert outcome.ended_at == [pytest.approx(outcome.started_at + 60.0)]
-    assert 5 < len(client.operations(kv.INCR)) <= ATTEMPTS_MAX
+    assert 5 < len(client.operations(kv.INCR)) < 20
     assert f"in {len(client.operations(kv.INCR))} attempts; it was sent and may have been applied" in str(error)
     assert trio.value("key") == 2
 
 
 @pytest.mark.slow
-def test_a_write_with_ever_new_leaders_is_sent_at_most_ten_times(trio: Trio) -> None:
+def test_a_write_outlasts_ever_new_leaders(trio: Trio) -> None:
     client = client_with_counters(trio, "key")
     trio.fate = only_towards(Reply, DROP)
     outcome = client.incr("key", timeout=60.0)
@@ -400,10 +399,9 @@ def test_a_write_with_ever_new_leaders_is_sent_at_most_ten_times(trio: Trio) -> 
         trio.run(0.1)
         trio.become(trio.with_leaders(other_leader(trio, "key")))
         client.core.receive("h1:1", TableRows(CLUSTER, 1, 0, trio.table.version, trio.table.to_wire()), trio.now)
-    trio.run(60.0)
-    assert isinstance(outcome.error(), OperationTimeout)
-    assert len(client.operations(kv.INCR)) == ATTEMPTS_MAX
-    assert trio.value("key") == 2
+    trio.fate = lambda address, message: 0.001
+    trio.run(3.0)
+    assert outcome.result() == trio.value("key") == 2
 
 
 # -- refusals -----------------------------------------------------------------------------------------------
@@ -418,8 +416,7 @@ def test_not_enough_replicas_is_retried_until_the_deadline(*, is_write: bool, tr
     error = outcome.error()
     assert type(error) is NotEnoughReplicas
     assert "nothing was applied: retry" in str(error)
-    assert 3.0 < outcome.ended_at[0] - outcome.started_at <= 5.0
-    assert len(client.sent(Request)) == ATTEMPTS_MAX
+    assert 4.0 < outcome.ended_at[0] - outcome.started_at <= 5.0
     trio.refuse = lambda number: None
     after = client.incr("key")
     trio.run(1.0)

@@ -1,7 +1,6 @@
 """The client core with several networks, refusals and malformed messages."""
 
 import random
-from collections import Counter
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any
@@ -9,7 +8,6 @@ from typing import Any
 import pytest
 
 from gimmal.client.commands import Commands
-from gimmal.client.core.retry import ATTEMPTS_MAX, Retries, RetryAction
 from gimmal.cluster.table import Addresses, Table
 from gimmal.errors import (
     ConfigError,
@@ -130,8 +128,7 @@ def test_requests_to_an_overloaded_node_are_retried_with_growing_pauses(world: W
         assert isinstance(error, Overloaded)
         assert "incr 'key'" in str(error)
         assert f"node {world.table.partitions[world.partition('key')].leader} at " in str(error)
-        assert len(sent_at) == ATTEMPTS_MAX == 10
-        pauses.append([later - earlier for earlier, later in pairwise(sent_at)])
+        pauses.append([later - earlier for earlier, later in pairwise(sent_at[:9])])
     means = [sum(column) / len(pauses) for column in zip(*pauses, strict=True)]
     assert means[0] < 0.03
     assert means[4] > 3 * means[0]
@@ -167,16 +164,16 @@ def test_a_long_timeout_does_not_delay_a_call_after_an_outage(refusal: Refusal, 
         outcomes = [client.incr("key", timeout=60.0), client.get("other", timeout=60.0)]
         world.run(outage_s)
         world.refuse = lambda number: None
-        world.run(0.01 + max(1.0, outage_s if refusal is Refusal.OVERLOADED else 0.0))
+        world.run(0.01 + (min(8.0, 3 * outage_s) if refusal is Refusal.OVERLOADED else 1.0))
         assert [outcome.result() for outcome in outcomes] == [1, None], f"seed {seed}"
 
 
 @pytest.mark.parametrize(
     ("refusal", "error_type", "attempts_max"),
     [
-        (Refusal.NOT_ENOUGH_REPLICAS, NotEnoughReplicas, ATTEMPTS_MAX + 2 * 60),  # pauses of at least half a second
-        (Refusal.MOVED, NoRoute, ATTEMPTS_MAX + 2 * 60),
-        (Refusal.OVERLOADED, Overloaded, 2 * ATTEMPTS_MAX),  # growing pauses
+        (Refusal.NOT_ENOUGH_REPLICAS, NotEnoughReplicas, 2 * 60),  # pauses of at least half a second
+        (Refusal.MOVED, NoRoute, 2 * 60),
+        (Refusal.OVERLOADED, Overloaded, 25),  # growing pauses
     ],
 )
 def test_a_write_that_is_refused_for_a_long_timeout_fails_as_not_applied(
@@ -188,13 +185,13 @@ def test_a_write_that_is_refused_for_a_long_timeout_fails_as_not_applied(
     outcome = client.incr("key", timeout=60.0)
     world.run(60.1)
     assert type(outcome.error()) is error_type
-    assert outcome.ended_at[0] - outcome.started_at > 20.0
-    assert ATTEMPTS_MAX <= len(client.sent(Request)) - requests_before <= attempts_max
+    assert outcome.ended_at[0] - outcome.started_at > 58.0
+    assert len(client.sent(Request)) - requests_before <= attempts_max
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_write", [True, False])
-def test_slow_refusals_do_not_use_up_the_attempts_of_a_long_timeout(*, is_write: bool) -> None:
+def test_slow_refusals_do_not_make_the_outcome_unknown(*, is_write: bool) -> None:
     """An attempt is in flight for much of the time, also when the call is late. That must not cause a resend."""
     for seed in range(10):
         world = World(seed)
@@ -208,7 +205,7 @@ def test_slow_refusals_do_not_use_up_the_attempts_of_a_long_timeout(*, is_write:
 
 
 @pytest.mark.parametrize("is_write", [True, False])
-def test_an_extra_attempt_is_sent_again_at_once_if_its_connection_is_replaced(*, is_write: bool, world: World) -> None:
+def test_a_retry_is_sent_again_at_once_if_its_connection_is_replaced(*, is_write: bool, world: World) -> None:
     client = world.writer()
     world.refuse = lambda number: Refusal.NOT_ENOUGH_REPLICAS
     outcome = client.incr("key", timeout=60.0) if is_write else client.get("key", timeout=60.0)
@@ -230,38 +227,45 @@ def test_a_read_is_sent_again_after_a_second_however_long_it_was_refused(world: 
     outcome = client.get("key", timeout=60.0)
     world.run(30.0)
     world.refuse, world.fate = lambda number: None, only_towards(Request, DROP)
-    world.run(3.0)
+    world.run(1.0)
     world.fate = lambda address, message: 0.001
     world.run(1.1)
     assert outcome.result() is None
 
 
-def test_a_renewed_operation_spreads_its_attempts_again() -> None:
-    """Otherwise a sequel uses them up before its next renewal, and the items of a failed pop are lost."""
-    retries = Retries(random.Random(0))
-    record = retries.record(1)
-    record.attempts = record.extra_attempts = 20
-    retries.on_partition_improved(1)
-    record.renew()
-    for _ in range(2 * ATTEMPTS_MAX):
-        retries.plan_pause_s(record, RetryAction.SHORT, 20.0, 40.0)
-        record.attempts += 1
-    assert record.attempts_left > 0
+@pytest.mark.parametrize("refusal", [Refusal.OVERLOADED, Refusal.LOCKED, Refusal.NOT_ENOUGH_REPLICAS, None])
+@pytest.mark.parametrize(("outage_s", "timeout"), [(4.0, 5.0), (58.0, 60.0)])
+def test_writes_are_applied_once_if_an_outage_ends_shortly_before_their_timeout(
+    refusal: Refusal | None, outage_s: float, timeout: float
+) -> None:
+    world = World(table=three_nodes(partitions=1))
+    client = world.writer()
+    world.refuse, world.fate = lambda number: refusal, only_towards(Reply, 0.001 if refusal else DROP)
+    outcomes = [client.incr("key", timeout=timeout) for _ in range(5)]
+    world.run(outage_s)
+    world.refuse, world.fate = lambda number: None, lambda address, message: 0.001
+    world.run(timeout - outage_s)
+    assert sorted(outcome.result() for outcome in outcomes) == [1, 2, 3, 4, 5]
 
 
-def test_each_operation_of_a_call_has_ten_attempts(world: World) -> None:
-    client = world.connect()
-    refused: Counter[int] = Counter()
+@pytest.mark.slow
+def test_retries_do_not_prolong_an_overload() -> None:
+    """Refusals cost the node time too. If callers returned each second, it would never again do anything else."""
+    world = World(table=three_nodes(partitions=1))
+    client = world.writer()
+    write_s, refusal_s, backlog_max_s = 0.1, 0.01, 0.5
+    busy_until = world.now
 
     def refuse(number: int) -> Refusal | None:
-        refused[number] += 1
-        return Refusal.OVERLOADED if refused[number] < ATTEMPTS_MAX else None
+        nonlocal busy_until
+        is_full = busy_until > world.now + backlog_max_s
+        busy_until = max(busy_until, world.now) + (refusal_s if is_full else write_s)
+        return Refusal.OVERLOADED if is_full else None
 
     world.refuse = refuse
-    outcome = client.call(Commands.set_many, {f"key{i}": i for i in range(1_000)}, None, timeout=60.0)
-    world.run(60.0)
-    assert outcome.result() == 1_000
-    assert set(refused.values()) == {ATTEMPTS_MAX}
+    outcomes = [client.incr("key", timeout=60.0) for _ in range(100)]
+    world.run(45.0)
+    assert sorted(outcome.result() for outcome in outcomes) == list(range(1, 101))
 
 
 def test_a_write_is_known_as_not_applied_if_each_attempt_was_refused(world: World) -> None:
