@@ -7,14 +7,16 @@ A waiter watches the key until it does not exist, and then tries again. Waiters 
 """
 
 import asyncio
+import math
 import time
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from gimmal.client.arguments import ProcessBound
 from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.core.calls import Call
-from gimmal.client.flows import AsyncFlowRunner, Flow
+from gimmal.client.flows import BACKGROUND_TIMEOUT_S, AsyncFlowRunner, Flow
 from gimmal.client.keys import claims
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.numbers import Duration, seconds
@@ -25,6 +27,10 @@ T = TypeVar("T")
 _PREFIX: Final = b"lock:"
 _WATCH_S: Final = 10.0
 """The longest wait of one request. A waiter notices an outage after it, and raises the error."""
+
+_ACQUIRED: Final = ContextVar[tuple[tuple[bytes, int], ...]]("gimmal_acquired_locks", default=())
+"""The key and token of the latest locks that were acquired in this context. Helpers of a holder inherit them."""
+_ACQUIRED_MAX: Final = 32
 
 
 class AsyncLock(ProcessBound):
@@ -37,9 +43,10 @@ class AsyncLock(ProcessBound):
     without noticing. If that could do harm, pass `token` to the resource that the lock protects, and have the resource
     refuse any token that is lower than one it has seen.
 
-    A task can also release or extend a lock that another one has acquired through this object. That is refused
-    once a holder has lost its lease, because the call could then release the next holder's lock. It is also refused
-    while a `release` that got no reply has not been repeated.
+    A task can also release or extend a lock that another one has acquired through this object. If it has inherited
+    the holder's `contextvars`, as with `shield` or `to_thread` of asyncio, it acts for that holder. Otherwise the call
+    is refused if it could be meant for an earlier holder: once a holder has lost its lease, and for 30 s after a
+    `release` that got no reply and may be repeated.
 
     Example:
         ```python
@@ -63,7 +70,7 @@ class AsyncLock(ProcessBound):
         self._timeout = seconds("timeout", timeout, may_be_infinite=True)
         self._token_by_holder: dict[object, int] = {}
         self._has_lost_holder = False
-        self._releasing: set[int] = set()  # the tokens whose `release` has had no reply
+        self._releasing: dict[int, float] = {}  # tokens whose `release` has no reply, and until when it may be repeated
 
     async def __aenter__(self) -> Self:
         if not await self.acquire():
@@ -75,7 +82,7 @@ class AsyncLock(ProcessBound):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        token = self._token_by_holder.get(self._holder(), 0)
+        token = self._token_of_caller()
         try:
             await self.release()
         except GimmalError:
@@ -94,8 +101,8 @@ class AsyncLock(ProcessBound):
         Raises:
             StaleLease: the lock was not acquired with this object, or was released.
         """
-        token = self._token_by_holder.get(self._holder())
-        if token is None:
+        token = self._token_of_caller()
+        if not token:
             raise StaleLease(f"lock {self.name!r} is not held here: acquire it first")
         return token
 
@@ -122,8 +129,9 @@ class AsyncLock(ProcessBound):
         wait_s = self._timeout if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
         token = await self._run_flow(self._claim(time.monotonic() + wait_s), None, extra_s=wait_s)
         if token:
-            self._has_lost_holder |= not self._releasing.issuperset(self._token_by_holder.copy().values())
+            self._has_lost_holder |= any(held not in self._releasing for held in self._token_by_holder.copy().values())
             self._token_by_holder[asyncio.current_task()] = token
+            _ACQUIRED.set((*_ACQUIRED.get(), (self._key, token))[-_ACQUIRED_MAX:])
         return bool(token)
 
     def _claim(self, give_up_at: float) -> Flow[int]:
@@ -140,19 +148,20 @@ class AsyncLock(ProcessBound):
         """Release the lock.
 
         If the call is interrupted or nodes do not reply, the client keeps trying in the background, and you may call
-        `release` again. That second call cannot tell whether the lease had expired, so it never raises `StaleLease`.
+        `release` again within 30 s. That call cannot tell whether the lease had expired, so it does not report that.
 
         Raises:
             StaleLease: you do not hold the lock, or its lease had expired, so that others may have held it meanwhile.
         """
         token = self.token
         is_repeated = token in self._releasing
-        self._releasing.add(token)
+        self._releasing[token] = math.inf
         try:
             is_deleted = await self._run_flow(claims.free(self._commands, self._key, token), None)
         except BaseException:
             if self._token_by_holder.get(asyncio.current_task()) != token:
                 self._disown(token)
+            self._releasing[token] = time.monotonic() + BACKGROUND_TIMEOUT_S
             raise
         self._forget(token)
         if not is_deleted and not is_repeated:
@@ -161,14 +170,14 @@ class AsyncLock(ProcessBound):
     def _disown(self, token: int) -> None:
         """Keep a token apart from its holder: if that acquires again, a repeated release must not free the new lock."""
         self._forget(token)
-        self._releasing.add(token)
+        self._releasing[token] = math.inf
         self._token_by_holder[object()] = token
 
     def _forget(self, token: int) -> None:
         for holder, held in self._token_by_holder.copy().items():
             if held == token:
                 self._token_by_holder.pop(holder, None)
-        self._releasing.discard(token)
+        self._releasing.pop(token, None)
 
     async def extend(self, lease: Duration | None = None) -> None:
         """Make the lease run out `lease` seconds from now. The default is the `lease` given to `db.lock`.
@@ -180,12 +189,16 @@ class AsyncLock(ProcessBound):
         if not await self._call(self._commands.expire(self._key, lease_s, self.token)):
             raise self._lost()
 
-    def _holder(self) -> object:
-        """Return the holder that a call is about: this task, or the only one that there is."""
-        holder: object = asyncio.current_task()
-        if holder not in self._token_by_holder and len(self._token_by_holder) == 1 and not self._has_lost_holder:
-            (holder,) = self._token_by_holder
-        return holder
+    def _token_of_caller(self) -> int:
+        """Return the token that a call is about: that of its task, of its context, or the only one. 0 if unclear."""
+        token_by_holder = self._token_by_holder.copy()
+        tokens = list(token_by_holder.values())
+        own = token_by_holder.get(asyncio.current_task()) or dict(_ACQUIRED.get()).get(self._key, 0)
+        if own in tokens:
+            return own
+        if len(tokens) > 1:
+            tokens = [token for token in tokens if time.monotonic() < self._releasing.get(token, math.inf)]
+        return tokens[0] if len(tokens) == 1 and not self._has_lost_holder else 0
 
     def _lost(self) -> StaleLease:
         return StaleLease(f"lock {self.name!r}: its lease has expired, and others may hold it; use a longer lease")

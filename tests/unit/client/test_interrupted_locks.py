@@ -2,6 +2,8 @@
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -97,3 +99,33 @@ def test_the_repeated_release_of_another_thread_leaves_the_next_lock(*, acquires
             other.submit(first.lock.release).result()
     assert not second.lock.acquire()
     first.lock.release()
+
+
+def test_helpers_with_the_context_of_a_holder_release_its_lock_after_a_release_without_a_reply() -> None:
+    """`asyncio.shield(lock.release())` is such a helper."""
+    world = QueueWorld()
+    first, second = Holder(world), Holder(world)
+    assert first.lock.acquire()
+    earlier = copy_context()
+    with ThreadPoolExecutor(1) as helper:
+        first.without_a_reply(lambda: helper.submit(earlier.run, first.lock.release).result(), Reply, DROP)
+        assert first.lock.acquire()
+        helper.submit(copy_context().run, first.lock.release).result()
+        assert first.lock.acquire()
+        helper.submit(earlier.run, first.lock.release).result()
+    assert not second.lock.acquire(), "the repeated release has left the lock of the next holder"
+
+
+def test_any_thread_can_release_again_if_a_release_without_a_reply_is_not_repeated(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = QueueWorld()
+    monkeypatch.setattr("gimmal.client.sync.lock.time", SimpleNamespace(monotonic=lambda: world.now))
+    first, second = Holder(world), Holder(world)
+    assert first.lock.acquire()
+    with ThreadPoolExecutor(1) as other:
+        first.without_a_reply(lambda: other.submit(first.lock.release).result(), Reply, DROP)
+        world.run(31.0)
+        assert first.lock.acquire()
+        other.submit(first.lock.release).result()
+    assert second.lock.acquire()
