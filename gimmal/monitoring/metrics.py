@@ -66,6 +66,8 @@ _FROM_STATUS: Final = {
     "partitions_held": ("replicas", "Replicas on the node."),
     "partitions_under_replicated": ("partitions_under_replicated", "Partitions here that lack an in-sync replica."),
     "replicas_diverged": ("replicas_diverged", "Replicas here with acknowledged writes that their leader lacks."),
+    "writes_slowed": ("writes_slowed_total", "Writes that have waited for a follower that was catching up."),
+    "catch_ups_restarted": ("catch_ups_restarted_total", "Times that a follower had to begin its catch-up again."),
     "without_leader": ("partitions_without_leader", "Partitions of the cluster that have no leader."),
     "lost": ("partitions_lost", "Partitions of the cluster that have lost all complete replicas."),
     "uncommitted_bytes": ("uncommitted_bytes", "Writes that wait for followers or the disk."),

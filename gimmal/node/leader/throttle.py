@@ -1,8 +1,8 @@
 """Slows the writers of a partition while they outrun a follower that catches up.
 
 `gimmal.replication.catch_up.tracker` decides when that is. A write that adds data then waits in the `Purgatory`, and
-the clients take turns as the follower advances. Reads, deletions, and what consumers need to take and settle messages
-never wait.
+the clients take turns as the follower advances. A deletion waits only behind an earlier write of its client, so that
+their order stays. Reads never wait, nor do the commands of consumers, whose leases would expire meanwhile.
 
 A write must not fail because of this. So it continues in any case when half of its time has passed.
 """
@@ -16,8 +16,10 @@ from gimmal.node.leader.component import Component
 from gimmal.node.leader.leadership import Leadership, Resumed
 from gimmal.node.leader.purgatory import CATCH_UP
 from gimmal.store.memory.growth import frees_or_keeps
+from gimmal.store.transactions.commands import ABORT
 from gimmal.types import Operation
-from gimmal.wire.commands import COMMANDS
+from gimmal.wire import permissions
+from gimmal.wire.commands import COMMANDS, Spec
 
 _WAIT_S_MAX: Final = 5.0
 _TRANSACTION_WAIT_S_MAX: Final = 0.25  # it may hold locks in other partitions, which have a deadline
@@ -47,14 +49,14 @@ class Throttle(Component):
         if replica is None or not spec.is_write:
             return False
         writer, follower = (partition, caller.peer), self._outrun_follower(partition)
-        if not follower and writer not in self._due_at_s:  # a client's writes that add data keep their order
-            return False
-        if frees_or_keeps(replica.engine.keys, replica.engine.queues, command):
+        is_behind = writer in self._due_at_s and not _settles(spec)
+        if not is_behind and (not follower or frees_or_keeps(replica.engine.keys, replica.engine.queues, command)):
             return False
         if not leadership.purgatory.add_once((CATCH_UP, partition, caller.peer), caller, operation, now_s):
             leadership.refuse.overloaded(caller, number, _TOO_MANY)
             return True
-        wait_s = min((caller.deadline_s - now_s) / 2, _TRANSACTION_WAIT_S_MAX if spec.has_steps else _WAIT_S_MAX)
+        may_hold_locks = spec.has_steps or spec.code == ABORT
+        wait_s = min((caller.deadline_s - now_s) / 2, _TRANSACTION_WAIT_S_MAX if may_hold_locks else _WAIT_S_MAX)
         self._due_at_s[writer] = min(self._due_at_s.get(writer, math.inf), now_s + wait_s)
         self._slowed_count += 1
         if follower and leadership.event_log.allows(f"slowed for {follower}", now_s):
@@ -95,3 +97,8 @@ class Throttle(Component):
 
     def status(self) -> dict[str, int]:
         return {"writes_slowed": self._slowed_count}
+
+
+def _settles(spec: Spec) -> bool:
+    """Return whether a write ends or extends deliveries, such as ACK."""
+    return spec.growth is None and spec.permissions == (permissions.CONSUME,)

@@ -4,6 +4,7 @@ import pytest
 
 from gimmal.replication import snapshot_transfer
 from gimmal.store import keys as kv
+from gimmal.store.queues.commands import ACK
 from gimmal.types import Command
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
@@ -66,13 +67,24 @@ def test_a_follower_catches_up_with_one_snapshot_and_no_write_fails(planes: Data
     assert f"writes slowed: partition {home(get(KEYS[0]))}, until n3 has caught up" in logged(planes)
 
 
-def test_reads_removals_and_other_partitions_do_not_wait(planes: DataPlanes) -> None:
+def test_reads_acks_and_other_partitions_do_not_wait(planes: DataPlanes) -> None:
     delayed = delayed_write(planes)
     other = next(key for key in (b"a", b"b", b"c") if home(get(key)) != home(get(KEYS[0])))
-    numbers = planes.send("n1", get(KEYS[1]), (kv.DELETE, KEYS[1], None), set_(other))
+    ack = ACK, b"{busy}", b"default", bytes(16), ((1, 1),)
+    numbers = planes.send("n1", get(KEYS[1]), ack, set_(other))
     step(planes, 5)
     assert all(number in planes.replies for number in numbers)
     assert delayed not in planes.replies
+
+
+def test_a_removal_waits_only_behind_a_write_of_its_client(planes: DataPlanes) -> None:
+    ahead = set_(KEYS[2], pack_value(bytes(100_000)))
+    _, alone, _, behind = planes.send("n1", ahead, (kv.DELETE, KEYS[1], None), *writes(1), (kv.DELETE, KEYS[0], None))
+    step(planes, 5)
+    assert alone in planes.replies
+    assert behind not in planes.replies
+    planes.run(3.0)
+    assert planes.call("n1", get(KEYS[0])) == [None]
 
 
 def test_a_write_continues_before_it_times_out(planes: DataPlanes) -> None:
