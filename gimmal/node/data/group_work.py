@@ -20,7 +20,7 @@ from gimmal.store.queues.commands import PRODUCE
 from gimmal.store.transactions.commands import COMMIT, PREPARE
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS, keys_of
+from gimmal.wire.commands import COMMANDS, keys_of, steps_of
 
 _NAMING_MEMBERS: Final = with_variants(PUT_MEMBERS, REMOVE_MEMBERS, PUSH, PUT_BACK)
 
@@ -57,8 +57,9 @@ class GroupWork:
         if command[0] in COSTLY:
             return command, costly_work(replica.engine.keys, command)
         if command[0] != PRODUCE:
-            works = [self.batch_of(replica, step)[1] for step in command[-1] if step[0] == PRODUCE or step[0] in COSTLY]
-            works.append(change_work(sum([COMMANDS[step[0]].step_count(step) for step in command[-1]])))
+            steps = steps_of(command)
+            works = [self.batch_of(replica, step)[1] for step in steps if step[0] == PRODUCE or step[0] in COSTLY]
+            works.append(change_work(sum([COMMANDS[step[0]].step_count(step) for step in steps])))
             if replica.engine.keys.collections:
                 works.append(trial_work(replica.engine.keys, keys_of(command)))
             return command, sum(works)

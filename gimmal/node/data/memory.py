@@ -38,7 +38,7 @@ from gimmal.store.queues.schedules import FIRE
 from gimmal.store.transactions.commands import ACK_MARK, COMMIT
 from gimmal.store.transactions.state import DECISION_BYTES
 from gimmal.types import Command, Incarnation
-from gimmal.wire.commands import COMMANDS
+from gimmal.wire.commands import COMMANDS, steps_of
 from gimmal.wire.component_messages import KeptData
 from gimmal.wire.limits import INTEGER_MAX, PARTITIONS_MAX
 from gimmal.wire.messages import WORKER_REQUEST_LEVEL
@@ -125,7 +125,7 @@ def ceiling_percent(command: Command, *, is_worker: bool) -> int:
     if COMMANDS[command[0]].has_steps:
         transaction: bytes = command[1]
         is_worker = is_worker or transaction.startswith(ACK_MARK)
-        adds_messages = any(step[0] in _ADDING_MESSAGES for step in command[-1])
+        adds_messages = any(step[0] in _ADDING_MESSAGES for step in steps_of(command))
     else:
         is_worker = is_worker or command[0] in _DRAINING
         adds_messages = command[0] in _ADDING_MESSAGES
@@ -340,7 +340,7 @@ class MemoryLimiter(Component):
 
     def _adds_no_kept_data(self, engine: Engine, command: Command, added: Footprint) -> bool:
         if COMMANDS[command[0]].has_steps:
-            return adds_nothing(engine.keys, engine.queues, self.leadership.now.unix_ms, command[-1])
+            return adds_nothing(engine.keys, engine.queues, self.leadership.now.unix_ms, steps_of(command))
         return self._limits.kept(added) == (0, 0)
 
     # -- transactions ---------------------------------------------------------------------------------------------
@@ -353,7 +353,7 @@ class MemoryLimiter(Component):
         Their *bookkeeping*, the locks and decisions, ends with them. If it counted, transactions that each have a part
         prepared could fill the node and then all wait for each other.
         """
-        steps = command[-1]
+        steps = steps_of(command)
         if adds_nothing(engine.keys, engine.queues, self.leadership.now.unix_ms, steps):
             return None
         _, data_bytes = growth_of_steps(engine.keys, engine.queues, steps)

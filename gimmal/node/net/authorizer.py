@@ -17,7 +17,7 @@ from gimmal.security.access import Client
 from gimmal.security.curve import CLIENTS, SUBSCRIBERS
 from gimmal.types import Command, Instant, Operation
 from gimmal.wire.codec import encode
-from gimmal.wire.commands import COMMANDS
+from gimmal.wire.commands import COMMANDS, steps_of
 from gimmal.wire.messages import (
     Disconnect,
     ErrorCode,
@@ -135,7 +135,7 @@ class Authorizer:
             return f"it needs both read and write permission: {self._explain(client, (READ, *spec.permissions))}"
         if not spec.has_steps:
             return self._explain(client, spec.permissions)
-        step = next(step for step in command[-1] if not client.may(step))
+        step = next(step for step in steps_of(command) if not client.may(step))
         spec = COMMANDS[step[0]]
         key = client.forbidden_foreign_key(step)
         action, name, permissions = (

@@ -18,7 +18,7 @@ from gimmal.store.transactions.reservations import RESERVE, TOKEN_BYTES
 from gimmal.store.transactions.state import locks_of
 from gimmal.store.transactions.steps import ORDER, REPORT, Steps, outdated_check
 from gimmal.types import Command, Operation
-from gimmal.wire.commands import COMMANDS
+from gimmal.wire.commands import COMMANDS, steps_of
 from gimmal.wire.component_messages import TransactionCommands
 from gimmal.wire.messages import Refusal
 
@@ -69,7 +69,7 @@ class TransactionLeader(Component):
         """
         replies, peer, command = self.leadership.replies, write.caller.peer, write.command
         if command[0] == PREPARE and not write.is_retry:
-            failure = outdated_check(write.replica.engine.keys, command[-1])
+            failure = outdated_check(write.replica.engine.keys, steps_of(command))
             if failure is not None:
                 replies.add(peer, write.number, vote_against(*failure))
                 return False

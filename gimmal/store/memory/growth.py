@@ -12,7 +12,7 @@ from gimmal.store.queues.commands import CREATE_GROUP, DECLARE, DECLARE_FOR_ACK
 from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.types import Command
-from gimmal.wire.commands import COMMANDS
+from gimmal.wire.commands import COMMANDS, steps_of
 
 _DECLARING: Final = frozenset([CHOOSE, DECLARE_SIBLING, DECLARE, DECLARE_FOR_ACK, CREATE_GROUP, CREATE_GROUP_SINCE])
 """What each new worker sends before it consumes."""
@@ -26,7 +26,7 @@ def growth(keys: Keys, queues: Queues, command: Command) -> tuple[int, int]:
     if spec.part is kv.PART:
         return spec.growth(keys, command)
     _, size_bytes = spec.growth(queues, command)
-    entries, of_steps = growth_of_steps(keys, queues, command[-1]) if spec.has_steps else (0, 0)
+    entries, of_steps = growth_of_steps(keys, queues, steps_of(command)) if spec.has_steps else (0, 0)
     return entries, size_bytes + of_steps  # only keys count as entries
 
 
@@ -89,7 +89,7 @@ def frees_or_keeps(keys: Keys, queues: Queues, command: Command) -> bool:
     """
     spec = COMMANDS[command[0]]
     if spec.has_steps:
-        return all(frees_or_keeps(keys, queues, step) for step in command[-1])
+        return all(frees_or_keeps(keys, queues, step) for step in steps_of(command))
     if spec.growth is None or command[0] == PUT_BACK:
         return True
     return command[0] in _DECLARING and growth(keys, queues, command) == (0, 0)

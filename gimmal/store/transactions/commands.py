@@ -19,7 +19,7 @@ from gimmal.store.transactions.state import DECISION_BYTES, PAUSED, Prepared, Tr
 from gimmal.store.transactions.steps import apply_steps, try_steps
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import STEPS, Name, Part
+from gimmal.wire.commands import STEPS, Name, Part, steps_of
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import ANY_WRITE
 from gimmal.wire.schema import BOOL, NATURAL, Bytes, Int, Many
@@ -66,12 +66,12 @@ def _prepare(state: Transactions, seq: int, now_ms: int, command: Command) -> Vo
 
 
 def _prepare_growth(state: Any, command: Command) -> tuple[int, int]:
-    return 0, prepared_bytes(command[-1])
+    return 0, prepared_bytes(steps_of(command))
 
 
 def _has_no_ack(command: Command) -> bool:
     """No lock keeps a delivery valid, so an ACK belongs to the COMMIT."""
-    return all(step[0] != ACK for step in command[-1])
+    return all(step[0] != ACK for step in steps_of(command))
 
 
 _PREPARE: Final = ID, PARTITION, Int(1, limits.TRANSACTION_HOLD_MS_MAX), BOOL, STEPS

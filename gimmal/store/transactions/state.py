@@ -16,7 +16,7 @@ from gimmal.store.queues.shard import PER_GROUP_BYTES
 from gimmal.store.transactions.steps import ORDER, Steps, message_counts
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS, ENTRY_BYTES, size_of
+from gimmal.wire.commands import COMMANDS, ENTRY_BYTES, size_of, steps_of
 from gimmal.wire.messages import Refusal
 
 Lock: TypeAlias = bytes | tuple[bytes, bytes]
@@ -161,7 +161,7 @@ def locks_of(commands: Steps) -> list[Lock]:
 
 def locks_needed_by(command: Command) -> list[Lock]:
     """Return the locks that a command needs, or that its steps need."""
-    return locks_of(command[-1] if COMMANDS[command[0]].has_steps else (command,))
+    return locks_of(steps_of(command) if COMMANDS[command[0]].has_steps else (command,))
 
 
 def first_locked(locks: Mapping[Lock, bytes], command: Command) -> Lock | None:
