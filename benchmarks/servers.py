@@ -107,10 +107,10 @@ class Gateway:
         """Start the nodes and the gateway."""
         nodes = Gimmal(fsync="always").start(stack)
         (port,) = free_ports(1)
-        options = {"seeds": nodes.url, "listen": f"{LOOPBACK}:{port}", "one-partition": 1}
+        options = {"seeds": nodes.url, "listen": f"{LOOPBACK}:{port}"}
         pid = spawn(stack, [sys.executable, "-m", "gimmal", "redis", *_flags(options)])
         wait_for_ports(port)
-        return Servers([*nodes.pids, pid], [port], f"redis://{LOOPBACK}:{port}/1")
+        return Servers([*nodes.pids, pid], [port], f"redis://{LOOPBACK}:{port}")
 
 
 def _redis_command(stack: ExitStack, port: int, settings: Mapping[str, object]) -> list[str]:

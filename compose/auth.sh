@@ -19,7 +19,7 @@ chmod 2750 nodes # a file that is replaced on the host gets the group of this di
 if [ -n "${WITH_GATEWAY:-}" ]; then
     mkdir -p gateway
     cd gateway
-    # Databases from 1 on. Database 0 has the keys of gimmal's own clients.
+    # All databases, but not the keys of gimmal's own clients.
     [ -e redis.key ] ||
         gimmal auth new redis --read 'redis-db:*' --write 'redis-db:*' --publish '*' --subscribe '*' >/dev/null
     [ -s password ] || python3 -c 'import secrets; print(secrets.token_hex(24))' >password

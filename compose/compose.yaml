@@ -129,7 +129,7 @@ services:
   redis:
     <<: *container
     profiles: [redis]
-    command: [redis, "--listen=0.0.0.0:6379", --password-file=/etc/gimmal/password, --one-partition=1]
+    command: [redis, "--listen=0.0.0.0:6379", --password-file=/etc/gimmal/password]
     environment:
       GIMMAL_URL: node1,node2,node3
       GIMMAL_KEY_FILE: /etc/gimmal/redis.key

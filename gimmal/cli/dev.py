@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from gimmal.cli.app import DEFAULT_ADDRESS, Json, app, counted, print_json, print_problem, print_table, print_text
-from gimmal.cli.redis import LOG_FORMAT, CacheDatabases, OnePartition
+from gimmal.cli.redis import LOG_FORMAT, CacheDatabases, OnePartition, ShareKeys, Spread
 from gimmal.errors import ConfigError
 from gimmal.node.config import CLUSTER_KEY, load_config, parse_host, variables_by_setting
 from gimmal.system.endpoints import look_up
@@ -76,6 +76,8 @@ def dev(
         bool, typer.Option("--redis", help=f"Also serve Redis clients, on port {_REDIS_PORT} or else a free one.")
     ] = False,
     one_partition: OnePartition = None,
+    spread: Spread = None,
+    share_keys: ShareKeys = False,
     cache: CacheDatabases = None,
     as_json: Json = False,
 ) -> None:
@@ -87,10 +89,13 @@ def dev(
     from gimmal.testing import LocalCluster  # noqa: PLC0415 - see gimmal.cli
 
     if not redis:
-        _refuse_gateway_options({"--one-partition": one_partition, "--cache": cache})
+        _refuse_gateway_options(
+            {"--one-partition": one_partition, "--spread": spread, "--share-keys": share_keys, "--cache": cache}
+        )
     nodes, settings = _node_count(nodes, data_dir), _node_settings()
     first = _first_address(listen, nodes)
-    gateway = _gateway_settings(listen or DEFAULT_ADDRESS, one_partition or [], cache or []) if redis else None
+    databases = {"in_one_partition": one_partition or (), "spread": spread or (), "cache_databases": cache or ()}
+    gateway = _gateway_settings(listen or DEFAULT_ADDRESS, shares_keys=share_keys, **databases) if redis else None
     for number in stop_signals():
         signal.signal(number, signal.default_int_handler)
     try:
@@ -128,7 +133,7 @@ def _first_address(listen: str | None, nodes: int) -> str | None:
     return None
 
 
-def _gateway_settings(first_node: str, in_one_partition: list[int], cache_databases: list[int]) -> "Settings":
+def _gateway_settings(first_node: str, **options: Any) -> "Settings":
     """Return the settings of a gateway on the host of the nodes. Raise ConfigError if it could not start."""
     from gimmal.gateway.lua.interpreters import find_lupa  # noqa: PLC0415 - see gimmal.cli
     from gimmal.gateway.settings import Settings  # noqa: PLC0415
@@ -142,7 +147,7 @@ def _gateway_settings(first_node: str, in_one_partition: list[int], cache_databa
         with socket.create_server((endpoint.address[0], 0), family=endpoint.family) as free:
             port = free.getsockname()[1]
         print_problem(f"{endpoint} is in use, so the gateway takes another port: give Redis clients the URL below")
-    return Settings(listen=f"{host}:{port}", in_one_partition=in_one_partition, cache_databases=cache_databases)
+    return Settings(listen=f"{host}:{port}", **options)
 
 
 def _serve_redis(
@@ -199,7 +204,7 @@ def _node_count(wanted: int | None, data_dir: Path | None) -> int:
 
 
 def _print_cluster(cluster: "LocalCluster", data_dir: Path | None, gateway: str | None, *, as_json: bool) -> None:
-    redis_url = gateway and f"redis://{gateway}/1"
+    redis_url = gateway and f"redis://{gateway}/0"
     rows = [(name, cluster.addresses[name], cluster.urls[name], pid) for name, pid in cluster.pids.items()]
     if as_json:
         nodes = [dict(zip(("name", "address", "url", "pid"), row, strict=True)) for row in rows]

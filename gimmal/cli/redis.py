@@ -19,9 +19,14 @@ OnePartition = Annotated[
     list[int] | None,
     typer.Option(
         metavar="DATABASE",
-        help="Keep this Redis database in one partition, for fast and large transactions. Repeat for each.",
+        help="Keep this Redis database in one partition, as a new cluster does by default. Repeat for each.",
     ),
 ]
+Spread = Annotated[
+    list[int] | None,
+    typer.Option(metavar="DATABASE", help="Spread this Redis database over all nodes. Repeat for each."),
+]
+ShareKeys = Annotated[bool, typer.Option("--share-keys", help="Give Redis database 0 the keys of Python clients.")]
 CacheDatabases = Annotated[
     list[int] | None,
     typer.Option(metavar="DATABASE", help="Let full nodes evict the keys of this Redis database. Repeat for each."),
@@ -49,6 +54,8 @@ def redis(
         ),
     ] = None,
     one_partition: OnePartition = None,
+    spread: Spread = None,
+    share_keys: ShareKeys = False,
     cache: CacheDatabases = None,
     max_clients: Annotated[
         int, typer.Option(min=1, metavar="NUMBER", help="Maximum number of open connections.")
@@ -90,6 +97,8 @@ def redis(
         clients_max=max_clients,
         gateway_by_node=dict(map(_node_and_address, gateway or [])),
         in_one_partition=one_partition or (),
+        spread=spread or (),
+        shares_keys=share_keys,
         cache_databases=cache or (),
     )
     print_address = partial(_print_address, as_json=as_json)

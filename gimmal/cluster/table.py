@@ -189,6 +189,11 @@ class Table:
     def __post_init__(self) -> None:
         object.__setattr__(self, "_row_by_name", {row.name: row for row in self.nodes})
 
+    @property
+    def first_level(self) -> int:
+        """The feature level at which the cluster began. Decision 0054 says why it is no field of its own."""
+        return FIRST_LEVEL + self.first_number % limits.NUMBERS_PER_MS
+
     def node(self, name: str) -> NodeRow | None:
         """Return the row of a node, or None."""
         return self._row_by_name.get(name)

@@ -1,10 +1,10 @@
 """The numbered databases of Redis, and scans of their keys.
 
-Database 0 has the keys of the cluster under their own names, and shares them with Python clients. A database from 1 on
-is a prefix of keys, which depends on its layout (`gimmal.gateway.layouts`). No key is in two databases.
+A database is a prefix of keys, which depends on its layout (`gimmal.gateway.layouts`). No key is in two databases.
 
-    spread           redis-db:1:NAME                 it has no braces, so hash tags keep their meaning
     one partition    redis-db:1:{redis-db:1}NAME     the first hash tag of a key decides its partition
+    spread           redis-db:1:NAME                 it has no braces, so hash tags keep their meaning
+    shared           NAME                            only database 0; these are the keys of Python clients
 
 A scan has a position in each partition, which does not fit into a cursor of 64 bits. So the gateway keeps it, for all
 connections: a client with a pool continues on any of them. Cursors are random, so that other gateways refuse them.
@@ -15,6 +15,8 @@ import re
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import StrEnum
+from functools import cached_property
 from typing import Any, Final
 
 from gimmal.client.aio.client import AsyncClient
@@ -30,23 +32,33 @@ _RESERVED: Final = b"redis-db:"
 _LAYOUT_KEY: Final = re.compile(rb"redis-db:(\d+):")
 
 
+class Layout(StrEnum):
+    """Where the keys of a database are. The values are stored in the cluster."""
+
+    ONE_PARTITION = "one-partition"
+    SPREAD = "spread"
+    SHARED = "shared"
+
+
 @dataclass(frozen=True)
 class Database:
     """The keys that a connection uses after SELECT."""
 
     db: AsyncClient
     number: int = 0
-    is_in_one_partition: bool = False
+    layout: Layout = Layout.ONE_PARTITION
 
     @property
     def layout_key(self) -> bytes:
         """The key with the layout. Each key of the database starts with it, so one permission covers them all."""
-        return b"%b%d:" % (_RESERVED, self.number) if self.number else b""
+        return b"%b%d:" % (_RESERVED, self.number)
 
-    @property
+    @cached_property
     def prefix(self) -> bytes:
         """What the cluster has before the name of each key."""
-        return self.layout_key + (b"{%b%d}" % (_RESERVED, self.number) if self.is_in_one_partition else b"")
+        if self.layout is Layout.ONE_PARTITION:
+            return b"%b{%b%d}" % (self.layout_key, _RESERVED, self.number)
+        return self.layout_key if self.layout is Layout.SPREAD else b""
 
     def key_of(self, name: bytes) -> bytes:
         """Return the key in the cluster for a name that a client sends. Raises ReplyError."""
@@ -62,14 +74,17 @@ class Database:
     def name_of(self, key: bytes) -> bytes | None:
         """Return the name for a key of the cluster; None if it is not in this database."""
         name = key.removeprefix(self.prefix)
-        reserved = b"{%b" % _RESERVED if self.number else _RESERVED
+        reserved = b"{%b" % _RESERVED if self.prefix else _RESERVED
         return name if name and key.startswith(self.prefix) and not name.startswith(reserved) else None
 
     async def count(self) -> int:
         """Return the number of keys."""
-        if self.number:
-            return await self.db.count(self.prefix)
-        return max(0, await self.db.count() - await self.db.count(_RESERVED))  # keys can be added between the two
+        count = await self.db.count(self.prefix)
+        if self.layout is Layout.SHARED:
+            count -= await self.db.count(_RESERVED)
+        elif self.layout is Layout.SPREAD:
+            count -= await self.db.exists(self.layout_key)
+        return max(0, count)  # keys can be added between the two calls
 
     async def is_empty(self) -> bool:
         """Return whether it has no key. Unlike `count`, this is also right while its layout changes."""
@@ -80,10 +95,15 @@ class Database:
 
     async def clear(self) -> None:
         """Delete all keys."""
-        if self.number:
+        if self.layout is Layout.ONE_PARTITION:
             await self.db.delete_prefix(self.prefix)
-        else:  # no prefix has only the keys of database 0
-            await _delete_where(self.db, lambda key: not key.startswith(_RESERVED))
+        else:  # the prefix also covers the key of the layout
+            await _delete_where(self.db, self.prefix, lambda key: self.name_of(key) is not None)
+
+
+def is_shared(key: bytes) -> bool:
+    """Return whether a key is one of gimmal's own clients."""
+    return not key.startswith(_RESERVED)
 
 
 def number_of(key: bytes) -> int:
@@ -92,14 +112,15 @@ def number_of(key: bytes) -> int:
     return 0 if found is None else int(found[1])
 
 
-async def clear_all(db: AsyncClient) -> None:
-    """Delete the keys of all databases, and keep their layouts."""
-    await _delete_where(db, lambda key: not _LAYOUT_KEY.fullmatch(key))
+async def clear_all(first: Database) -> None:
+    """Delete the keys of database 0, which is `first`, and of all others. Their layouts stay."""
+    prefix = b"" if first.layout is Layout.SHARED else _RESERVED
+    await _delete_where(first.db, prefix, lambda key: not _LAYOUT_KEY.fullmatch(key))
 
 
-async def _delete_where(db: AsyncClient, is_deleted: Callable[[bytes], bool]) -> None:
+async def _delete_where(db: AsyncClient, prefix: bytes, is_deleted: Callable[[bytes], bool]) -> None:
     page: list[bytes] = []
-    async for key in db.scan(b""):
+    async for key in db.scan(prefix):
         if is_deleted(key):
             page.append(key)
         if len(page) == PAGE_KEYS_MAX:

@@ -131,7 +131,7 @@ async def _check_layouts(work: Work) -> None:
     """
     for number, database in work.databases.items():
         try:
-            if number and await work.connection.shared.layouts.database(number) != database:
+            if await work.connection.shared.layouts.database(number) != database:
                 work.connection.disconnect(f"the layout of database {number} has changed during a command")
         except (errors.GimmalError, ReplyError) as error:
             if work.written:

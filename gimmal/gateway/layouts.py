@@ -1,18 +1,16 @@
-"""Keeps the layout of each database the same in all gateways: spread over all partitions, or in one.
+"""Keeps the layout of each database the same in all gateways. Decision 0054 has the reasons.
 
-The layout is stored in the cluster, in the key `Database.layout_key`, which no Redis client can name:
+The first gateway that uses a database stores its layout in the key `Database.layout_key`, which no Redis client can
+name, and no node evicts. A gateway uses what it has read for `LEASE_S`, and checks that again after each command. To
+change a layout, a gateway stores `changing`, waits until all leases have ended, and only then makes sure that the
+database is empty. So no write that was acknowledged is left in the other layout.
 
-    no key           spread
-    one-partition    in one partition
-    changing         a gateway is changing it; this expires if that gateway fails
+A database can have keys but no stored layout, for example after a Python client has deleted that. A gateway then
+recognises the layout by most keys. A few may be in the other layout: those of writes that arrived after a change, and
+were not acknowledged.
 
-A gateway uses what it has read for `LEASE_S`, and checks that again after each command. To change a layout, a gateway
-stores `changing`, waits until all leases have ended, and only then makes sure that the database is empty. So no write
-that was acknowledged is left in the other layout.
-
-A Python client can delete the key, and a node of 0.2.0 can evict it. A gateway then recognises the layout by most keys
-of the database. A few may be in the other layout: those of writes that arrived after a change, and were not
-acknowledged.
+A cluster that began with 0.2.0 keeps the defaults of that release: database 0 is shared, and the others are spread.
+`spread` is not stored there, because gateways of 0.2.0 know that layout only as a missing key.
 """
 
 import asyncio
@@ -21,12 +19,13 @@ from collections import defaultdict
 from typing import Final
 
 from gimmal.client.aio.client import AsyncClient
-from gimmal.gateway.databases import Database
-from gimmal.gateway.resp import ReplyError
+from gimmal.errors import CommandError, PermissionDenied
+from gimmal.gateway.databases import Database, Layout
+from gimmal.gateway.resp import ReplyError, Unsupported
+from gimmal.version import FIRST_LEVEL
 
 LEASE_S: Final = 1.0
 
-_ONE_PARTITION: Final = "one-partition"
 _CHANGING: Final = "changing"
 _CHANGE_S_MAX: Final = 15.0
 _CLOCK_RATES_MARGIN: Final = 1.1
@@ -38,7 +37,8 @@ class Layouts:
 
     def __init__(self, db: AsyncClient) -> None:
         self._db = db
-        self._leases = {0: (Database(db), float("inf"))}  # each database, with the time until which it is valid
+        self._databases: dict[int, Database] = {}
+        self._lease_ends: dict[int, float] = {}
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def database(self, number: int) -> Database:
@@ -48,45 +48,71 @@ class Layouts:
             async with self._locks[number]:
                 while not self._is_valid(number, asked_at):
                     await self._read(number)
-        return self._leases[number][0]
+        return self._databases[number]
 
     def _is_valid(self, number: int, now: float) -> bool:
-        return number in self._leases and now < self._leases[number][1]
+        return number in self._lease_ends and now < self._lease_ends[number]
+
+    def _default(self, number: int) -> Layout:
+        table = self._db._current_core().table
+        assert table is not None, "a connected client has a table"
+        if table.first_level > FIRST_LEVEL:
+            return Layout.ONE_PARTITION
+        return Layout.SPREAD if number else Layout.SHARED
+
+    def _is_stored(self, database: Database) -> bool:
+        return not database.layout == self._default(database.number) == Layout.SPREAD
 
     async def _read(self, number: int) -> None:
-        spread, in_one = Database(self._db, number), Database(self._db, number, is_in_one_partition=True)
+        default = Database(self._db, number, self._default(number))
         until = time.monotonic() + LEASE_S
-        layout = await self._db.get(spread.layout_key)
+        try:
+            layout = await self._db.get(default.layout_key) or await self._choose(default)
+        except PermissionDenied:
+            if default.layout is not Layout.SHARED:
+                raise
+            layout = Layout.SHARED  # credentials that were made for 0.2.0 need not cover the key
         if layout == _CHANGING:
             await asyncio.sleep(_POLL_S)
-            return
-        if layout not in (None, _ONE_PARTITION):
-            raise ReplyError(f"ERR the key {spread.layout_key.decode()} holds no layout: remove it with `gimmal del`")
-        # A gateway in steady use has seen each change, so only the others have to count keys.
-        was_spread = self._is_valid(number, time.monotonic() - LEASE_S) and self._leases[number][0] == spread
-        if layout is None and not was_spread and await _has_most_keys(in_one, spread):
-            layout = _ONE_PARTITION
-            await self._db.set(spread.layout_key, layout, nx=True)
-        self._leases[number] = (in_one if layout == _ONE_PARTITION else spread), until
+        elif layout in list(Layout):
+            self._databases[number], self._lease_ends[number] = Database(self._db, number, Layout(layout)), until
+        else:
+            raise Unsupported(f"ERR the key {default.layout_key.decode()} holds no layout: remove it with `gimmal del`")
 
-    async def change(self, number: int, *, is_in_one_partition: bool) -> None:
-        """Give a database a layout, unless it has it already. Raises ReplyError unless the database is empty."""
-        if not number and is_in_one_partition:
-            raise ReplyError("ERR database 0 is always spread, because Python clients share its keys: use 1 or above")
-        wanted = Database(self._db, number, is_in_one_partition)
+    async def _choose(self, default: Database) -> str:
+        """Store and return the layout of a database that has none; `_CHANGING` if another gateway was faster."""
+        known = self._databases.get(default.number, default)
+        if known == default and self._is_valid(default.number, time.monotonic() - LEASE_S):
+            chosen = default  # a gateway in steady use has seen each change, so it need not count keys
+        else:
+            chosen = await _by_most_keys(self._db, default.number) or (known if self._is_stored(default) else default)
+        try:
+            if self._is_stored(chosen) and not await self._db.set(chosen.layout_key, chosen.layout.value, nx=True):
+                return _CHANGING
+        except CommandError:  # a full node, or credentials that may only read
+            if chosen != default and (chosen.layout is Layout.SHARED or await chosen.is_empty()):
+                raise  # other gateways would choose another layout
+        return chosen.layout
+
+    async def change(self, number: int, layout: Layout) -> None:
+        """Give a database a layout, unless it has it already. Raises ReplyError if that would strand keys."""
+        if number and layout is Layout.SHARED:
+            raise ReplyError("ERR only database 0 can share its keys with gimmal's own clients")
+        wanted = Database(self._db, number, layout)
+        self._databases.setdefault(number, wanted)  # so a new database gets it at once
         while (present := await self.database(number)) != wanted:
-            if not await present.is_empty():
+            if not await _may_leave(present):
                 raise ReplyError(
                     f"ERR cannot change the layout of database {number}, because it has keys: use another database, "
                     "or empty this one with FLUSHDB"
                 )
             await self._try_change(present, wanted)
-            self._leases.pop(number, None)
+            self._lease_ends.pop(number, None)
 
     async def _try_change(self, present: Database, wanted: Database) -> None:
         db, key = self._db, present.layout_key
         layout, version = await db.get_versioned(key) or (None, 0)
-        if layout != (_ONE_PARTITION if present.is_in_one_partition else None):
+        if (layout or self._default(present.number)) != present.layout:
             return
         if not await db.set(key, _CHANGING, ttl=_CHANGE_S_MAX, if_version=version):
             return
@@ -94,12 +120,21 @@ class Layouts:
         if layout != _CHANGING:
             return
         await asyncio.sleep(LEASE_S * _CLOCK_RATES_MARGIN)
-        if (wanted if await present.is_empty() else present).is_in_one_partition:
-            await db.set(key, _ONE_PARTITION, if_version=version)
+        chosen = wanted if await _may_leave(present) else present
+        if self._is_stored(chosen):
+            await db.set(key, chosen.layout.value, if_version=version)
         else:
             await db.delete(key, if_version=version)
 
 
-async def _has_most_keys(in_one: Database, spread: Database) -> bool:
-    count = await in_one.count()
-    return count > 0 and 2 * count > await spread.count()  # the prefix of `spread` covers both layouts
+async def _may_leave(database: Database) -> bool:
+    """Return whether a change of the layout strands no key. Shared keys stay with gimmal's own clients."""
+    return database.layout is Layout.SHARED or await database.is_empty()
+
+
+async def _by_most_keys(db: AsyncClient, number: int) -> Database | None:
+    """Return a database in the layout that most of its keys have; None if it has none."""
+    spread, in_one = Database(db, number, Layout.SPREAD), Database(db, number, Layout.ONE_PARTITION)
+    if await in_one.is_empty():
+        return None if await spread.is_empty() else spread
+    return in_one if 2 * await in_one.count() > await spread.count() else spread  # the second count covers both

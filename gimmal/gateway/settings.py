@@ -7,7 +7,7 @@ from typing import Final
 
 from gimmal.client.options import parse_seeds
 from gimmal.errors import ConfigError
-from gimmal.gateway.databases import DATABASES
+from gimmal.gateway.databases import DATABASES, Layout
 from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up
 
 _PASSWORD_BYTES: Final = range(16, 513)
@@ -24,6 +24,8 @@ class Settings:
     clients_max: int = 1_000
     gateway_by_node: Mapping[str, str] = field(default_factory=dict)
     in_one_partition: Sequence[int] = ()
+    spread: Sequence[int] = ()
+    shares_keys: bool = False
     cache_databases: Sequence[int] = ()
 
     def __post_init__(self) -> None:
@@ -34,11 +36,19 @@ class Settings:
                 "cannot use credentials without a password: every user of this machine would get their permissions. "
                 "Use --password-file or GIMMAL_REDIS_PASSWORD, or --insecure if all users are trusted"
             )
-        for option, numbers in (("--one-partition", self.in_one_partition), ("--cache", self.cache_databases)):
-            if not all(0 < number < DATABASES for number in numbers):
-                raise ConfigError(f"cannot use {option}: it takes a database from 1 to {DATABASES - 1}")
+        for number in (*self.layouts, *self.cache_databases):
+            if not 0 <= number < DATABASES:
+                raise ConfigError(f"cannot use database {number}: the numbers are 0 to {DATABASES - 1}")
+        if len(self.layouts) < len(set(self.in_one_partition)) + len(set(self.spread)) + self.shares_keys:
+            raise ConfigError("cannot give a database two layouts: use --one-partition, --spread or --share-keys")
         for address in (self.listen, *self.gateway_by_node.values()):
             host_and_port(address)
+
+    @property
+    def layouts(self) -> dict[int, Layout]:
+        """The layouts that the options demand, by database."""
+        layouts = dict.fromkeys(self.in_one_partition, Layout.ONE_PARTITION) | dict.fromkeys(self.spread, Layout.SPREAD)
+        return layouts | ({0: Layout.SHARED} if self.shares_keys else {})
 
     def endpoint(self) -> Endpoint:
         """Return the endpoint to listen on. Raises ConfigError if other machines could use it without a password."""

@@ -25,7 +25,7 @@ from gimmal.client.transactions.commit import (
 from gimmal.client.transactions.stamps import validation
 from gimmal.client.transactions.view import View
 from gimmal.gateway.connection import Connection
-from gimmal.gateway.databases import Database, number_of
+from gimmal.gateway.databases import Database, is_shared, number_of
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_text
 from gimmal.gateway.resp import REQUEST_BYTES_MAX, WORD_OVERHEAD_BYTES, NoArray, Reply, ReplyError
@@ -101,7 +101,7 @@ class Work:
 
     def is_cache(self, key: bytes) -> bool:
         """Return whether a key is in a database that the operator has declared as cache."""
-        return number_of(key) in self.connection.settings.cache_databases
+        return number_of(key) in self.connection.settings.cache_databases and not is_shared(key)
 
     def isolate(self) -> None:
         """Make a plain command a transaction. A handler calls this before reads on which its writes depend."""

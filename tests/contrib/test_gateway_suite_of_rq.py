@@ -81,7 +81,7 @@ def run_with_repeats(tests: Collection[str], log: Path) -> tuple[dict[str, str],
 def test_the_suite_of_rq_passes(tmp_path: Path, report: Callable[[str], None]) -> None:
     with (
         LocalCluster(nodes=1, partitions=4) as cluster,
-        gateway(cluster.seeds, "--one-partition=4", "--one-partition=5", port=PORT),
+        gateway(cluster.seeds, port=PORT),
     ):
         outcomes, repeated = run_with_repeats(["tests"], tmp_path / "gateway.log")
     with redis_server(PORT):

@@ -92,6 +92,9 @@ def test_a_data_directory_loads_takes_writes_and_survives_two_restarts(release: 
         write_and_restart(cluster, release, tmp_path)
         with cluster.connect(timeout=PATIENCE_S) as db:
             assert db.get_many(TRANSFER) == {key: unpack_value(value) for key, value in TRANSFER.items()}
+            table = db._current_core().table
+            assert table is not None
+            assert (table.first_level == 1) == (release.name == "0.2.0"), "the layouts of the gateway depend on it"
 
 
 @pytest.mark.slow

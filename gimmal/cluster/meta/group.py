@@ -32,7 +32,7 @@ from gimmal.cluster.raft import (
 from gimmal.cluster.raft import Event as RaftEvent
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
-from gimmal.version import not_enabled
+from gimmal.version import FIRST_LEVEL, not_enabled
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import AppendEntries, InstallSnapshot, RaftMessage
 
@@ -85,9 +85,10 @@ def genesis(configuration: Configuration, bootstrap: tuple[Any, ...], unix_ms: i
         ValueError: the command is not a valid BOOTSTRAP.
     """
     state = MetaState()
-    state.first_number = min(max(0, unix_ms) * limits.NUMBERS_PER_MS, limits.FIRST_NUMBER_MAX)
     if apply(state, GENESIS_INDEX, bootstrap).outcome != Outcome.DONE:
         raise ValueError("cannot bootstrap a cluster: malformed BOOTSTRAP command")
+    first_ms = min(max(0, unix_ms), limits.FIRST_NUMBER_MAX // limits.NUMBERS_PER_MS)
+    state.first_number = first_ms * limits.NUMBERS_PER_MS + state.level - FIRST_LEVEL  # see `Table.first_level`
     state.on_configuration(GENESIS_INDEX, configuration.voters)
     return Snapshot(GENESIS_INDEX, GENESIS_TERM, configuration, state.to_wire())
 

@@ -6,7 +6,7 @@ from typing import Final
 
 import gimmal
 from gimmal.gateway.connection import Connection
-from gimmal.gateway.databases import DATABASES
+from gimmal.gateway.databases import DATABASES, Layout
 from gimmal.gateway.resp import OK, Reply, ReplyError
 from gimmal.gateway.words import integer, options_of
 from gimmal.gateway.work import Work
@@ -78,9 +78,9 @@ async def layout(work: Work, wanted: bytes | None = None) -> Reply:
     """Return the layout of the selected database, after changing it if one is given."""
     layouts = work.connection.shared.layouts
     if wanted is not None:
-        options = options_of([wanted], (b"ONE-PARTITION", b"SPREAD"), ())
-        await layouts.change(work.database_number, is_in_one_partition=b"ONE-PARTITION" in options)
-    return "ONE-PARTITION" if (await layouts.database(work.database_number)).is_in_one_partition else "SPREAD"
+        (name,) = options_of([wanted], [one.upper().encode() for one in Layout], ())
+        await layouts.change(work.database_number, Layout(name.decode().lower()))
+    return (await layouts.database(work.database_number)).layout.upper()
 
 
 async def ping(work: Work, message: bytes | None = None) -> Reply:

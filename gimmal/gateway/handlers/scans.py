@@ -87,9 +87,9 @@ async def flushdb(work: Work, *rest: bytes) -> Outcome:
 
 
 async def flushall(work: Work, *rest: bytes) -> Reply:
-    """Delete all keys of the cluster."""
+    """Delete the keys of all databases."""
     options_of(rest, (b"SYNC", b"ASYNC"), ())
-    await clear_all(work.connection.db)
+    await clear_all(await work.database(0))
     return OK
 
 

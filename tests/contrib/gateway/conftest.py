@@ -18,7 +18,8 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def port(cluster: LocalCluster) -> Iterator[int]:
-    with gateway(cluster.seeds) as port:
+    """Database 0 is shared, so that tests can use its keys from Python. It and database 1 use all partitions."""
+    with gateway(cluster.seeds, "--share-keys", "--spread=1") as port:
         yield port
 
 

@@ -17,7 +17,7 @@ from redis.exceptions import LockNotOwnedError
 
 import gimmal
 from gimmal.cli import main
-from gimmal.gateway.databases import PAGE_KEYS_MAX, SCANS_MAX, Database
+from gimmal.gateway.databases import PAGE_KEYS_MAX, SCANS_MAX, Database, Layout
 from gimmal.gateway.handlers import channels
 from gimmal.gateway.outcomes import error_text
 from gimmal.gateway.settings import Settings
@@ -265,11 +265,11 @@ def test_each_database_has_its_own_keys(cluster: LocalCluster, port: int, client
         client.flushdb()
         assert [each.dbsize() for each in (client, one, eleven)] == [0, 0, 2]
         one.flushall()
-        assert db.count() == 0
+        assert all(re.fullmatch(r"redis-db:\d+:", key) for key in db.scan())
 
 
-def test_a_hash_tag_has_the_same_slot_in_each_database() -> None:
-    assert key_slot(Database(mock.Mock(), 7).key_of(b"cart{42}")) == key_slot(b"user{42}")
+def test_a_hash_tag_has_the_same_slot_in_each_spread_database() -> None:
+    assert key_slot(Database(mock.Mock(), 7, Layout.SPREAD).key_of(b"cart{42}")) == key_slot(b"user{42}")
 
 
 def test_replies_and_batches_are_limited(client: Any) -> None:
@@ -362,8 +362,9 @@ def test_clients_without_the_password_can_do_nothing(cluster: LocalCluster, monk
 def test_clients_have_the_permissions_of_the_gateway(tmp_path: Path) -> None:
     (file := tmp_path / "password").write_text(f"{PASSWORD}\n", encoding="utf-8")
     with LocalCluster(nodes=1, partitions=16, auth=True) as cluster:
-        key = cluster.new_key_file("gateway", read=["page:*", "redis-db:1:*"], write=["page:*", "redis-db:1:*"])
-        with gateway(f"gimmal://{cluster.seeds}/?key_file={key}", f"--password-file={file}") as port:
+        allowed = ["page:*", "redis-db:0:*", "redis-db:1:*"]
+        key = cluster.new_key_file("gateway", read=allowed, write=allowed)
+        with gateway(f"gimmal://{cluster.seeds}/?key_file={key}", f"--password-file={file}", "--share-keys") as port:
             replies = exchange(port, requests(f"AUTH {PASSWORD}; SET page:1 a; GET secret; FLUSHDB"))
             script = f"AUTH {PASSWORD}; SELECT 1; SET a 1; DBSIZE; FLUSHDB; KEYS *; FLUSHALL; SELECT 2; GET a"
             in_databases = re.sub(r" [^|]*", "", exchange(port, requests(script)))
@@ -377,7 +378,7 @@ def test_a_cluster_client_routes_to_leaders_and_continues_after_a_failure() -> N
         ports = dict(zip(cluster.names, free_ports(3), strict=True))
         options = [f"--gateway={name}=127.0.0.1:{port}" for name, port in ports.items()]
         for port in ports.values():
-            stack.enter_context(gateway(cluster.seeds, *options, port=port))
+            stack.enter_context(gateway(cluster.seeds, "--share-keys", *options, port=port))
         client: Any = stack.enter_context(redis.RedisCluster("127.0.0.1", ports["n1"], socket_timeout=60))
         keys = [f"k{number}" for number in range(20)]
 

@@ -21,7 +21,6 @@ from tests.integration.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
 PREFIX_BY_DATABASE = {1: "redis-db:1:", 2: "redis-db:2:{redis-db:2}"}
-IN_ONE = "--one-partition=2"
 CLIENTS = 8
 SOURCES = [f"todo:{number}" for number in range(4)]
 PATIENCE_S = 600
@@ -44,7 +43,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def ports(cluster: LocalCluster) -> Iterator[tuple[int, int]]:
-    with gateway(cluster.seeds, IN_ONE) as one, gateway(cluster.seeds) as other:
+    with gateway(cluster.seeds, "--spread=1") as one, gateway(cluster.seeds) as other:
         yield one, other
 
 

@@ -16,7 +16,7 @@ SCRIPT = "redis.call(unpack(ARGV, 2)); return redis.call('set', KEYS[1], ARGV[1]
 
 @pytest.fixture(scope="module")
 def port() -> Iterator[int]:
-    with small_node() as url, gateway(url, "--one-partition=1") as port:
+    with small_node() as url, gateway(url, "--spread=0") as port:
         for number in (0, 1):
             with connect(port, db=number) as client:
                 client.rpush("wait", *range(20))
@@ -55,3 +55,8 @@ def test_a_connection_may_write_a_little_after_a_pop(client: Any) -> None:
     assert client.set(uuid4().hex, RESULT)
     with pytest.raises(redis.OutOfMemoryError):
         client.set(uuid4().hex, 5 * RESULT)
+
+
+def test_a_new_database_can_be_read_although_its_layout_cannot_be_stored(port: int) -> None:
+    with connect(port, db=2) as client:
+        assert client.get("a") is None

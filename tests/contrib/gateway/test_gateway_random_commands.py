@@ -162,7 +162,7 @@ def ports() -> Iterator[tuple[int, int]]:
     with (
         redis_server() as port,
         LocalCluster(1, partitions=16) as cluster,
-        gateway(cluster.seeds, f"--one-partition={IN_ONE}") as other,
+        gateway(cluster.seeds, f"--spread={SPREAD}") as other,
     ):
         yield port, other
 

@@ -15,7 +15,6 @@ import redis
 
 import gimmal
 from gimmal.gateway import dispatch, execution
-from gimmal.gateway.layouts import Layouts
 from gimmal.gateway.server import run_gateway
 from gimmal.gateway.settings import Settings
 from gimmal.store.keys import SET
@@ -31,9 +30,9 @@ KEYS = [f"k{number}" for number in range(200)]
 
 
 @pytest.fixture(scope="module")
-def other_port(cluster: LocalCluster) -> Iterator[int]:
-    with gateway(cluster.seeds, f"--one-partition={IN_ONE}", f"--cache={CACHE}") as port:
-        yield port
+def other_port(cluster: LocalCluster, port: int) -> Iterator[int]:
+    with gateway(cluster.seeds, f"--cache={CACHE}") as other:
+        yield other
 
 
 @pytest.fixture(params=[0, IN_ONE], ids=["spread", "one partition"])
@@ -186,7 +185,7 @@ def test_a_plain_command_with_too_many_bytes_for_a_transaction_is_applied_in_par
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("save", "load"), [(["export"], ["import"]), (["backup", "-"], ["restore", "-"])])
+@pytest.mark.parametrize(("save", "load"), [(["export"], ["import"]), (["backup", "-"], ["restore", "-", "--replace"])])
 def test_streams_are_saved_with_their_last_ids(save: list[str], load: list[str]) -> None:
     with LocalCluster(nodes=1, partitions=4) as cluster, gateway(cluster.seeds) as port, connect(port) as client:
 
@@ -259,16 +258,16 @@ def test_gateways_agree_on_a_layout_that_changes_only_while_empty(port: int, oth
     with connect(port, db=5) as one, connect(other_port, db=5) as other, raw(other_port) as blocked:
         other.set("a", 1)
         with pytest.raises(redis.ResponseError, match="has keys"):
-            one.execute_command("GIMMAL", "LAYOUT", "ONE-PARTITION")
+            one.execute_command("GIMMAL", "LAYOUT", "SPREAD")
         other.flushdb()
         blocked.sendall(requests("SELECT 5; BLPOP jobs 0"))
         assert blocked.recv(100) == b"+OK\r\n"
-        assert one.execute_command("GIMMAL", "LAYOUT", "ONE-PARTITION") == b"ONE-PARTITION"
+        assert one.execute_command("GIMMAL", "LAYOUT", "SPREAD") == b"SPREAD"
         assert blocked.recv(100) == b"", "it would wait for a key of the other layout"
         client.flushall()
         other.set("a", 2)
         assert (one.get("a"), one.keys(), one.dbsize()) == (b"2", [b"a"], 1)
-    assert_replies(port, "GIMMAL LAYOUT ONE-PARTITION; GIMMAL LAYOUT", "-ERR database 0...|+SPREAD")
+    assert_replies(port, "SELECT 5; GIMMAL LAYOUT SHARED; GIMMAL LAYOUT", "+OK|-ERR only database 0...|+SPREAD")
 
 
 @pytest.mark.slow
@@ -278,37 +277,17 @@ def test_a_write_during_a_change_of_the_layout_is_kept(cluster: LocalCluster, po
         one, other = (stack.enter_context(connect(each, db=6)) for each in (port, other_port))
         pool = stack.enter_context(ThreadPoolExecutor(1))
         assert other.get("a") is None  # so its gateway has a lease of the old layout
-        changing = pool.submit(one.execute_command, "GIMMAL", "LAYOUT", "ONE-PARTITION")
-        wait_until(lambda: db.exists("redis-db:6:"), "the change has begun")
+        changing = pool.submit(one.execute_command, "GIMMAL", "LAYOUT", "SPREAD")
+        wait_until(lambda: changing.done() or db.get("redis-db:6:") == "changing", "the change has begun")
         other.set("a", 1)
         changing.exception()
         assert (one.get("a"), other.get("a")) == (b"1", b"1")
 
 
-def test_a_layout_survives_the_loss_of_its_key(cluster: LocalCluster, other_port: int, client: Any) -> None:
-    async def check() -> None:
-        async with gimmal.connect_async(cluster.seeds, timeout=30) as db:
-            await db.delete(f"redis-db:{IN_ONE}:")
-            assert (await Layouts(db).database(IN_ONE)).is_in_one_partition
-
-    with connect(other_port, db=IN_ONE) as in_one:
-        in_one.set("a", 1)
-    asyncio.run(check())
-
-
-def test_a_late_write_to_the_other_layout_does_not_bring_it_back(cluster: LocalCluster, client: Any) -> None:
-    async def check() -> None:
-        async with gimmal.connect_async(cluster.seeds, timeout=30) as db:
-            await db.set_many({"redis-db:7:{redis-db:7}late": 1, "redis-db:7:a": 1, "redis-db:7:b": 1})
-            assert not (await Layouts(db).database(7)).is_in_one_partition
-
-    asyncio.run(check())
-
-
 def test_a_key_that_was_watched_in_another_layout_counts_as_changed(port: int, client: Any) -> None:
     with connect(port, db=8) as one, connect(port, db=8) as other, one.pipeline() as block:
         block.watch("a")
-        other.execute_command("GIMMAL", "LAYOUT", "ONE-PARTITION")
+        other.execute_command("GIMMAL", "LAYOUT", "SPREAD")
         other.set("a", 1)
         block.multi()
         with pytest.raises(redis.WatchError):
@@ -351,12 +330,10 @@ def test_all_keys_of_a_cache_database_are_marked_and_no_others(
             one.sadd("written in parts", *range(limits.MEMBERS_MAX + 1))
     with cluster.connect(timeout=30) as db:
         for number in (CACHE, CACHE + 1):
-            assert [db.is_cache(key) for key in db.scan(f"redis-db:{number}:")] == [number == CACHE] * 17
+            assert [db.is_cache(key) for key in db.scan(f"redis-db:{number}:{{")] == [number == CACHE] * 17
 
 
-def test_a_cache_database_is_refused_if_it_is_shared_or_cannot_be_marked() -> None:
-    with pytest.raises(gimmal.ConfigError, match="cannot use --cache: it takes a database from 1"):
-        Settings(listen="127.0.0.1:6379", cache_databases=[0])
+def test_a_cache_database_is_refused_if_it_cannot_be_marked() -> None:
     db = mock.AsyncMock(is_cache=mock.AsyncMock(side_effect=gimmal.FeatureNotEnabled("level 2")))
     with pytest.raises(gimmal.ConfigError, match="cannot use --cache: level 2"):
         asyncio.run(run_gateway(db, Settings(listen="127.0.0.1:6379", cache_databases=[1]), pytest.fail))

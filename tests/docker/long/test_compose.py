@@ -178,12 +178,11 @@ def test_the_gateway_is_optional_and_has_its_own_key_and_a_password(project: Pro
     wait_until(lambda: "serving Redis clients" in project.run("--profile", "redis", "logs", "redis"))
     password = (project.secrets / "gateway/password").read_text().strip()
     connect = partial(redis.Redis, "127.0.0.1", project.redis_port, socket_timeout=CALL_S)
-    with connect(db=1, password=password) as client:
+    with connect(password=password) as client:
         assert client.execute_command("GIMMAL", "LAYOUT") == b"ONE-PARTITION"
         assert client.eval("return redis.call('rpush', 'jobs', 'first')", 0) == 1
         assert (client.blpop(["jobs"]), client.publish("news", "hello")) == ((b"jobs", b"first"), 0)
-    with connect(db=0, password=password) as client, pytest.raises(redis.exceptions.NoPermissionError):
-        client.get("greeting")
+        assert client.get("greeting") is None
     with connect() as stranger, pytest.raises(redis.AuthenticationError):
         stranger.ping()
     files = project.run("--profile", "redis", "exec", "-T", "redis", "ls", "/etc/gimmal")

@@ -101,11 +101,11 @@ def test_the_nodes_have_the_settings_of_the_environment_and_start_again_after_a_
 @pytest.mark.slow
 def test_redis_clients_are_served_while_a_killed_node_returns() -> None:
     host = unused_host()
-    with dev("--json", "--redis", "--one-partition=1", "--listen", host, "--restart-after=0") as process:
+    with dev("--json", "--redis", "--spread=0", "--listen", host, "--restart-after=0") as process:
         started = next_event(process)
-        assert started["redis"] == f"redis://{host}:6379/1"
+        assert started["redis"] == f"redis://{host}:6379/0"
         with redis.Redis.from_url(started["redis"], socket_timeout=PATIENCE_S) as client:
-            assert client.execute_command("GIMMAL", "LAYOUT") == b"ONE-PARTITION"
+            assert client.execute_command("GIMMAL", "LAYOUT") == b"SPREAD"
             assert client.eval("return redis.call('incr', 'visits')", 0) == 1
             os.kill(started["nodes"][0]["pid"], signal.SIGKILL)
             assert [next_event(process)["name"], next_event(process)["name"]] == ["n1", "n1"]
@@ -166,7 +166,8 @@ def default_port_in_use() -> Iterator[None]:
         ("--listen 0.0.0.0", "it is not a loopback address"),
         ("--one-partition 1", "cannot use --one-partition without --redis"),
         ("--cache 1", "cannot use --cache without --redis"),
-        ("--redis --one-partition 0", "it takes a database from 1 to 255"),
+        ("--redis --one-partition 256", "the numbers are 0 to 255"),
+        ("--redis --spread 0 --share-keys", "two layouts"),
         ("--listen 7700", "expected HOST or HOST:PORT"),
         ("--listen 127.0.0.1:65520", "3 nodes need ports up to 65543"),
         ("--listen {taken}", "cannot listen on {taken}: it is in use"),
