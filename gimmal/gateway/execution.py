@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from gimmal import errors
 from gimmal.client.keys.watch import KeyWatch
-from gimmal.client.transactions.commit import PlacedStep, TooManyPartitions
+from gimmal.client.transactions.commit import PlacedStep
 from gimmal.client.transactions.reservations import Reservation
 from gimmal.client.transactions.stamps import validation
 from gimmal.gateway.connection import Connection
@@ -104,24 +104,15 @@ async def _attempt(work: Work, requests: Sequence[Request], reservation: Reserva
         # Reads that do not fit together may have misled a script. But one that never ends must not run again and again.
         if is_first and not await work.has_right_reads():
             raise errors.Conflict("a key has changed since it was read") from None
-        raise (error if isinstance(error, ScriptAborted) else _over_limit(error, work)) from None
+        raise (
+            error if isinstance(error, ScriptAborted) else Unsupported(f"ERR nothing was applied, because {error}")
+        ) from None
     await _check_layouts(work)
     return [reply() for reply in replies]
 
 
 def _size_of(outcome: Outcome) -> int:
     return 0 if isinstance(outcome, Writes | Publication | Blocked) else len(encode(outcome, 2))
-
-
-def _over_limit(error: errors.GimmalError, work: Work) -> ReplyError:
-    text = str(error)
-    if isinstance(error, TooManyPartitions):
-        number = work.database_number or 1
-        text = (
-            f"{text.partition(':')[0]}: use a database from 1 on that is in one partition "
-            f"(`gimmal redis --one-partition {number}`), or give the keys the same {{tag}}"
-        )
-    return Unsupported(f"ERR nothing was applied, because {text}")
 
 
 async def _check_layouts(work: Work) -> None:

@@ -18,8 +18,6 @@ from gimmal.client.flows import Flow
 from gimmal.client.transactions.commit import (
     PlacedStep,
     TooManyBytes,
-    TooManyPartitions,
-    TooManySteps,
     commit_with_results,
 )
 from gimmal.client.transactions.stamps import validation
@@ -32,16 +30,18 @@ from gimmal.gateway.resp import REQUEST_BYTES_MAX, WORD_OVERHEAD_BYTES, NoArray,
 from gimmal.security.escaping import escaped
 from gimmal.store.cache import as_cache
 from gimmal.store.channels import PUBLISH
+from gimmal.store.keys import CHECK
 from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command
+from gimmal.version import FIRST_LEVEL
 from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS, size_of
+from gimmal.wire.commands import fit_level_1, size_of, step_bytes
 
 _T = TypeVar("_T")
 
 logger = logging.getLogger("gimmal.gateway")
 
-OVER_LIMIT: Final = TooManySteps, TooManyPartitions, TooManyBytes, ScriptAborted
+OVER_LIMIT: Final = TooManyBytes, ScriptAborted
 """These end a whole block or script, and nothing of it is applied."""
 
 _OF_ONE_COMMAND: Final = (
@@ -57,8 +57,9 @@ _JOB_BYTES_MAX: Final = 16 * 1024
 """Redis has no command that ends a job. So after a pop, a connection is a worker until it has written this much."""
 
 _WRITE_BYTES_MIN: Final = 256
+_PART_WRITES_MAX: Final = 1_000
 
-_REPORT: Final = REPORT, b""
+_REPORT: Final = REPORT, bytes(limits.KEY_BYTES_MAX)
 """Stands for the step that a commit adds in each partition."""
 
 
@@ -99,6 +100,12 @@ class Work:
             self.databases[number] = await self.connection.shared.layouts.database(number)
         return self.databases[number]
 
+    @property
+    def is_at_level_1(self) -> bool:
+        """Whether the cluster still has the limits and the steps of release 0.2.0."""
+        table = self.connection.db._current_core().table
+        return table is None or table.level == FIRST_LEVEL
+
     def is_cache(self, key: bytes) -> bool:
         """Return whether a key is in a database that the operator has declared as cache."""
         return number_of(key) in self.connection.settings.cache_databases and not is_shared(key)
@@ -109,7 +116,9 @@ class Work:
 
     def isolate_reads(self, keys: Collection[bytes]) -> None:
         """Let the reads of several keys see one moment, unless a plain command has too many for a transaction."""
-        if 1 < len(keys) < limits.TRANSACTION_STEPS_MAX:
+        size_bytes = sum([step_bytes((CHECK, key, 0)) for key in keys]) + step_bytes(_REPORT)
+        is_allowed = len(keys) < limits.LEVEL_1_STEPS_MAX or not self.is_at_level_1
+        if len(keys) > 1 and size_bytes <= limits.TRANSACTION_BYTES_MAX and is_allowed:
             self._isolated()
 
     async def read(self, read: Call[_T] | Flow[_T]) -> _T:
@@ -187,10 +196,13 @@ class Work:
 
     def _fit(self, commands: Collection[Command]) -> bool:
         steps = [*commands, _REPORT]
-        step_count = sum([COMMANDS[step[0]].step_count(step) for step in steps])
-        if step_count > limits.TRANSACTION_STEPS_MAX or sum(map(size_of, steps)) > limits.TRANSACTION_BYTES_MAX:
-            return len(commands) == 1
-        return len({self.commands.part(command)[0] for command in commands}) <= limits.TRANSACTION_PARTITIONS_MAX
+        if len(commands) == 1:
+            return True
+        if self.is_at_level_1:
+            partitions = {self.commands.part(command)[0] for command in commands}
+            if len(partitions) > limits.LEVEL_1_PARTITIONS_MAX or not fit_level_1(steps):
+                return False
+        return sum(map(step_bytes, steps)) <= limits.TRANSACTION_BYTES_MAX
 
     # -- the end ----------------------------------------------------------------------------------------------
 
@@ -275,7 +287,7 @@ def _independent(commands: Iterable[Command]) -> Iterator[list[Command]]:
     """Yield the commands in order, in groups with different keys. Those of one group may be applied in any order."""
     by_key: dict[bytes, Command] = {}
     for command in commands:
-        if command[1] in by_key or len(by_key) == limits.TRANSACTION_STEPS_MAX:
+        if command[1] in by_key or len(by_key) == _PART_WRITES_MAX:
             yield list(by_key.values())
             by_key = {}
         by_key[command[1]] = command

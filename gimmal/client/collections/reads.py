@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from gimmal.client.arguments import name_text
-from gimmal.client.collections.writes import encode_member
+from gimmal.client.collections.writes import encode_member, item_batches
 from gimmal.client.commands import Commands, encode_key
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow
@@ -150,7 +150,7 @@ def stored_values(commands: Commands, key: object, kind: int, names: Iterable[ob
     data, wanted = encode_key(key), tuple(map(encode_member, names))
     found: list[bytes | None] = []
     while batch := wanted[len(found) : len(found) + limits.MEMBERS_MAX]:
-        found += yield commands.one((members.GET_MEMBERS, data, kind, batch))
+        found += yield commands.one((members.GET_MEMBERS, data, kind, next(item_batches(batch, limits.PAGE_BYTES_MAX))))
     return found
 
 

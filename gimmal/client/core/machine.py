@@ -26,11 +26,12 @@ from gimmal.client.core.sequels import Sequels
 from gimmal.client.core.table_refresh import RefreshWaiters, TableRefresh
 from gimmal.cluster.table import NodeRow, Table
 from gimmal.compilation import mypyc_attr
-from gimmal.errors import ClientClosed, GimmalError, RemoteProtocolError
+from gimmal.errors import ClientClosed, FeatureNotEnabled, GimmalError, RemoteProtocolError
 from gimmal.store.sessions import END_SESSION
 from gimmal.types import Operation
+from gimmal.version import FIRST_LEVEL, not_enabled
 from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS
+from gimmal.wire.commands import COMMANDS, excess_at_level_1
 from gimmal.wire.messages import (
     WORKER_REQUEST_LEVEL,
     Disconnect,
@@ -123,8 +124,13 @@ class ClientCore:
     # -- calls ------------------------------------------------------------------------------------------------
 
     def start(self, call: Call[Any], timeout: float, now: float) -> None:
-        """Start a call. Its operations leave with the next `drain`."""
+        """Start a call. Its operations leave with the next `drain`.
+
+        Raises:
+            FeatureNotEnabled: an operation exceeds a limit of a node of release 0.2.0. Nothing is sent.
+        """
         self._now = now
+        self._check_earlier_limits(call, now)
         if isinstance(call, PrepareCall) and not self._may_prepare(call, timeout, now):
             return
         if self.recent_reads.is_used:
@@ -166,6 +172,17 @@ class ClientCore:
                 routes[partition][0].is_watched = True
         if not call.parts:
             self._wait_for_table(call, now)
+
+    def _check_earlier_limits(self, call: Call[Any], now: float) -> None:
+        """A node of 0.2.0 cannot refuse such an operation: it takes the whole request for malformed."""
+        table = self.table
+        if table is None or table.level > FIRST_LEVEL:
+            return
+        for _, command in call.parts:
+            excess = excess_at_level_1(command)
+            if excess and any(node.max_level == FIRST_LEVEL for node in table.nodes):
+                self._table_refresh.request_now(now)  # the nodes may have been upgraded since
+                raise FeatureNotEnabled(f"{call.name}: {not_enabled(excess, 2, table.level)}")
 
     def _wait_for_table(self, call: Call[Any], now: float) -> None:
         self._refresh_waiters.add(call, now)

@@ -15,10 +15,9 @@ from collections import Counter
 from typing import Final
 
 from gimmal.client.core.calls import Permit, PrepareCall
-from gimmal.wire import limits
 
 _PER_LOCK_MAX: Final = 16
-_STEPS_MAX: Final = 4 * limits.TRANSACTION_STEPS_MAX
+_STEPS_MAX: Final = 4_000
 _WAITS_FOR_SHARE: Final = 2 / 3
 
 _COUNTS_FOR_S: Final = 2.0

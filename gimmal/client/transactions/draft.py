@@ -10,7 +10,7 @@ from gimmal.client.flows import Flow
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_of
 from gimmal.client.queues.settle import revoked
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
-from gimmal.client.transactions.commit import PlacedStep, TooManySteps, check_size, commit, not_applied
+from gimmal.client.transactions.commit import PlacedStep, check_size, commit, not_applied
 from gimmal.errors import (
     ClientClosed,
     Conflict,
@@ -27,8 +27,7 @@ from gimmal.store.queues.commands import ACK, PRODUCE
 from gimmal.store.queues.peek import FIND_MESSAGES
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.types import Command
-from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS, size_of
+from gimmal.wire.commands import step_bytes
 
 _NOT_FROM_READS: Final = Conflict, Unavailable, OperationTimeout, ClientClosed, DataLost, StaleLease
 """Errors that say nothing about the values of keys."""
@@ -67,7 +66,6 @@ class Draft:
         self._writes: list[PlacedStep] = []
         self._messages: list[_Message] = []
         self._acks: dict[Receipt, QueueShards] = {}
-        self._count = 0
         self._size_bytes = 0
 
     @property
@@ -124,10 +122,9 @@ class Draft:
         self._reserve(step)
 
     def _reserve(self, step: Command) -> None:
-        count, size_bytes = self._count + COMMANDS[step[0]].step_count(step), self._size_bytes + size_of(step)
-        check_step_count(count)
+        size_bytes = self._size_bytes + step_bytes(step)
         check_size(size_bytes)
-        self._count, self._size_bytes = count, size_bytes
+        self._size_bytes = size_bytes
 
     def commit(self, new_id: Callable[[], bytes]) -> Flow[None]:
         """Apply all steps or none. Queues are declared first, and again if one was deleted."""
@@ -212,12 +209,6 @@ def _find_ids(lookups: _Lookups) -> Flow[None]:
                 result._outcome = f"{shard}-{reply[index]}"
             else:
                 result._outcome = GimmalError("its queue does not remember it any more")
-
-
-def check_step_count(count: int) -> None:
-    """Raise InvalidArgument if a transaction cannot have so many steps."""
-    if count > limits.TRANSACTION_STEPS_MAX:
-        raise TooManySteps(f"a transaction can have at most {limits.TRANSACTION_STEPS_MAX:,} steps: use several")
 
 
 def _ack_arguments(receipt: Receipt) -> tuple[object, ...]:

@@ -7,12 +7,12 @@ from itertools import zip_longest
 
 from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key, ttl_to_ms
-from gimmal.client.transactions.draft import check_step_count
+from gimmal.client.transactions.commit import check_size
 from gimmal.client.transactions.stamps import stamped
 from gimmal.gateway.handlers.members import putting
 from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, Reply, ReplyError
-from gimmal.gateway.words import one_of, options_of, seconds_until
+from gimmal.gateway.words import one_of, options_of, portions, seconds_until
 from gimmal.gateway.work import Work
 from gimmal.store import keys as kv
 from gimmal.store.collection import LIST, SCORE_BYTES, SORTED_SET
@@ -65,10 +65,11 @@ async def rename(work: Work, source: bytes, destination: bytes, *, nx: bool = Fa
 
 
 async def _copy_of_members(work: Work, source: bytes, kind: int, destination: bytes) -> Sequence[Command]:
-    check_step_count(await work.read(reads.count(work.commands, source, kind)))  # before a large key is fetched
+    count = await work.read(reads.count(work.commands, source, kind))
+    check_size(count * limits.MEMBER_BYTES_MIN)  # before a large key is fetched
     sort_keys, values = await work.read(reads.stored_items(work.commands, source, kind, reads.ALL))
     if kind == LIST:
-        return [(PUSH, destination, tuple(values), 0, True, False)]
+        return [(PUSH, destination, tuple(part), 0, True, False) for part in portions(values)]
     if kind == SORTED_SET:
         pairs = [(sort_key[SCORE_BYTES:], sort_key[:SCORE_BYTES]) for sort_key in sort_keys]
     else:

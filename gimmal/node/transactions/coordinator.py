@@ -44,7 +44,7 @@ class _Decided:
     """A transaction that has committed here. `reply` is the ticket and the result of its last COMMIT, until sent."""
 
     participants: tuple[int, ...]
-    unfinished: list[int]
+    unfinished: set[int]
     resend_at_s: float
     reply: tuple[WriteTicket, Any] | None = None
 
@@ -70,7 +70,7 @@ class Coordinator:
         for transaction, prepared in state.prepared.items():
             self._waiting[partition, transaction] = _Waiting(prepared)
         for transaction, participants in state.decisions.items():
-            self._decided[partition, transaction] = _Decided(participants, list(participants), -math.inf)
+            self._decided[partition, transaction] = _Decided(participants, set(participants), -math.inf)
         if state.prepared or state.decisions:
             self.check_at_s = -math.inf
 
@@ -111,7 +111,7 @@ class Coordinator:
         elif code == COMMIT and not result[0]:
             _, participants, steps = arguments
             if participants:
-                decided = self._decided[place] = _Decided(participants, list(participants), now_s + RESEND_AFTER_S)
+                decided = self._decided[place] = _Decided(participants, set(participants), now_s + RESEND_AFTER_S)
                 self._send_finish(place, decided)
             return tuple(steps)
         elif code == RESOLVE and result:
@@ -159,7 +159,7 @@ class Coordinator:
 
     def _send_finish(self, place: tuple[int, bytes], decided: _Decided) -> None:
         home, transaction = place
-        for partition in tuple(decided.unfinished):
+        for partition in sorted(decided.unfinished):
             self.send(partition, (FINISH, transaction, home))
 
     def receive(self, message: TransactionCommands) -> None:
@@ -178,7 +178,7 @@ class Coordinator:
         _, transaction, finished = command
         decided = self._decided.get((partition, transaction))
         if decided is not None and decided.unfinished:
-            decided.unfinished = [one for one in decided.unfinished if one not in finished]
+            decided.unfinished.difference_update(finished)
             if not decided.unfinished:
                 self._reply(decided)
                 self._propose(partition, (FORGET, transaction, decided.participants))

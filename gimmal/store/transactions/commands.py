@@ -15,14 +15,14 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import ACK
-from gimmal.store.transactions.state import DECISION_BYTES, PAUSED, Prepared, Transactions, prepared_bytes
+from gimmal.store.transactions.state import PAUSED, Prepared, Transactions, decision_bytes, prepared_bytes
 from gimmal.store.transactions.steps import apply_steps, try_steps
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import STEPS, Name, Part, steps_of
+from gimmal.wire.commands import STEPS, Name, Part, TransactionList, steps_of
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import ANY_WRITE
-from gimmal.wire.schema import BOOL, NATURAL, Bytes, Int, Many
+from gimmal.wire.schema import BOOL, NATURAL, Bytes, Int
 
 Vote: TypeAlias = tuple[int, int, bytes]
 """The result of PREPARE and COMMIT: (0, deadline in Unix ms, `Trial.results`), or (refusal, step, reason)."""
@@ -33,7 +33,9 @@ ID_BYTES: Final = 16
 ACK_MARK: Final = b"ack:"
 ID: Final = Name(ID_BYTES, ID_BYTES)
 PARTITION: Final = Int(0, limits.PARTITIONS_MAX - 1)
-PARTICIPANTS: Final = Many(PARTITION, low=0, high=limits.TRANSACTION_PARTITIONS_MAX)
+PARTICIPANTS: Final = TransactionList(
+    PARTITION, low=0, high=limits.PARTITIONS_MAX, level_1_high=limits.LEVEL_1_PARTITIONS_MAX
+)
 
 _ID_IN_USE: Final = Refused(Refusal.INVALID, "another transaction has the same id")
 _TOO_LATE: Final = Refused(Refusal.TOO_LATE, "the deadline of the transaction has passed")
@@ -105,7 +107,7 @@ def _commit(state: Transactions, seq: int, now_ms: int, command: Command) -> Vot
 
 
 def _commit_growth(state: Any, command: Command) -> tuple[int, int]:
-    return 0, DECISION_BYTES if command[3] else 0
+    return 0, decision_bytes(named_partitions(command))
 
 
 COMMIT: Final = PART.write(
@@ -152,7 +154,8 @@ FINISH: Final = PART.internal(100, "finish (leader)", _finish, ID, PARTITION)
 def _forget(state: Transactions, seq: int, now_ms: int, command: Command) -> bool:
     """Remove participants that have finished from a decision. Return whether none is left."""
     _, transaction, finished = command
-    left = tuple([partition for partition in state.decisions.get(transaction, ()) if partition not in finished])
+    done = set(finished)
+    left = tuple([partition for partition in state.decisions.get(transaction, ()) if partition not in done])
     state.set_decision(transaction, left)
     return not left
 

@@ -9,15 +9,15 @@ from typing import Final
 
 from gimmal.store.keys import PART
 from gimmal.wire import limits
-from gimmal.wire.commands import KEY, Name
+from gimmal.wire.commands import KEY, Name, TransactionList
 from gimmal.wire.permissions import WRITE
-from gimmal.wire.schema import Int, Many
+from gimmal.wire.schema import Int
 
 TOKEN_BYTES: Final = 8
 """A token is random. The transactions whose ids begin with it may write the reserved keys."""
 
 _TOKEN: Final = Name(TOKEN_BYTES, TOKEN_BYTES)
-_KEYS: Final = Many(KEY, high=limits.TRANSACTION_STEPS_MAX)
+_KEYS: Final = TransactionList(KEY)
 _HOLD_MS: Final = Int(0, limits.TRANSACTION_HOLD_MS_MAX)
 
 RESERVE: Final = PART.on_leader(192, "reserve keys", _TOKEN, _KEYS, _HOLD_MS, permission=WRITE)

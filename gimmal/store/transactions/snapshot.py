@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from gimmal.store.transactions.commands import ID, PARTICIPANTS, PARTITION
-from gimmal.store.transactions.state import DECISION_BYTES, Prepared, Transactions, prepared_bytes
+from gimmal.store.transactions.state import Prepared, Transactions, decision_bytes, prepared_bytes
 from gimmal.wire.commands import STEPS
 from gimmal.wire.messages import Wire
 from gimmal.wire.schema import NATURAL, POSITIVE, Row
@@ -45,7 +45,7 @@ class FrozenTransactions:
         for transaction, prepared in self.prepared.items():
             yield (PREPARED, transaction, *prepared), prepared_bytes(prepared.steps)
         for transaction, participants in self.decisions.items():
-            yield (DECISION, transaction, participants), DECISION_BYTES
+            yield (DECISION, transaction, participants), decision_bytes(participants)
         if self.decided_last:
             yield (DECIDED, self.decided_last), _NUMBERS_BYTES
         for backup, until_ms in self.pauses.items():

@@ -14,10 +14,9 @@ from gimmal.store import lists, members
 from gimmal.store.changes import Changes, RecentKeys
 from gimmal.store.keys import PART, Keys, Refused
 from gimmal.types import Command
-from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS, KEY, as_step
+from gimmal.wire.commands import COMMANDS, KEY, TransactionList, as_step
 from gimmal.wire.permissions import READ, WRITE
-from gimmal.wire.schema import NATURAL, Many
+from gimmal.wire.schema import NATURAL
 
 Stamp: TypeAlias = tuple[int, int]
 
@@ -76,7 +75,7 @@ def _validate(keys: Keys, now_ms: int, command: Command) -> bool:
     return all(is_unchanged(keys, now_ms, check) for check in checks)
 
 
-_STAMPS: Final = Many(KEY, NATURAL, NATURAL, high=limits.TRANSACTION_STEPS_MAX)
+_STAMPS: Final = TransactionList(KEY, NATURAL, NATURAL)
 VALIDATE: Final = PART.read(193, "validate stamps", _validate, _STAMPS, permission=READ)
 
 

@@ -4,6 +4,7 @@ A lock is a key, or (shard, group key) of a message: messages with one group key
 So do the messages of transactions with a common key in another partition: their lock is (b"", key), of `ORDER`.
 """
 
+import math
 from collections.abc import Mapping
 from typing import Final, NamedTuple, TypeAlias
 
@@ -25,7 +26,9 @@ LOCKED: Final = Refused(Refusal.LOCKED, "a transaction has locked the key")
 PAUSED: Final = Refused(Refusal.PAUSED, "a backup with --consistent has paused transactions over several partitions")
 
 DECISION_BYTES: Final = 2 * ENTRY_BYTES
-"""Approximate memory of a decision with the most participants, with the leader's record of it."""
+"""Approximate memory of a decision with up to `_PARTICIPANTS_PER_UNIT` participants, with the leader's record."""
+
+_PARTICIPANTS_PER_UNIT: Final = 32
 
 
 class Prepared(NamedTuple):
@@ -100,12 +103,11 @@ class Transactions:
 
     def set_decision(self, transaction: bytes, participants: tuple[int, ...]) -> None:
         """Store the participants that a committed transaction waits for. Without any, drop its decision."""
-        count = len(self.decisions)
+        self.keys.footprint.pin(decision_bytes(participants) - decision_bytes(self.decisions.get(transaction, ())))
         if participants:
             self.decisions[transaction] = participants
         else:
             self.decisions.pop(transaction, None)
-        self.keys.footprint.pin((len(self.decisions) - count) * DECISION_BYTES)
 
     def is_paused(self, now_ms: int) -> bool:
         """Return whether a backup forbids new decisions."""
@@ -138,6 +140,11 @@ class Transactions:
 def refuse_locked(state: object, seq: int, now_ms: int, command: Command) -> Refused:
     """The handler of each write that `Transactions.blocks`."""
     return LOCKED
+
+
+def decision_bytes(participants: tuple[int, ...]) -> int:
+    """Return the approximate memory of a decision; 0 without participants."""
+    return DECISION_BYTES * math.ceil(len(participants) / _PARTICIPANTS_PER_UNIT)
 
 
 def prepared_bytes(steps: Steps) -> int:

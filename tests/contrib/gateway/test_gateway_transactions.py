@@ -141,20 +141,11 @@ def test_blocked_commands_continue_after_a_write(port: int, client: Any) -> None
     assert exchange(port, requests("BZPOPMIN board 0")).startswith("-ERR the client has closed")
 
 
-def test_a_limit_applies_nothing_and_names_the_option(port: int, other_port: int, client: Any) -> None:
-    def set_all(target: Any, keys: list[str]) -> Any:
-        block = target.pipeline()
-        for key in keys:
-            block.set(key, 1)
-        return block.execute()
-
-    with pytest.raises(redis.ResponseError, match=r"nothing was applied.*--one-partition 1"):
-        set_all(client, KEYS)
-    with connect(port, db=IN_ONE) as in_one:
-        with pytest.raises(redis.ResponseError, match=r"nothing was applied.*1,000 steps"):
-            set_all(in_one, KEYS * 5)
-        assert (client.dbsize(), in_one.dbsize()) == (0, 0)
-        assert all(set_all(in_one, (KEYS * 5)[1:]))
+def test_a_block_may_use_all_partitions(client: Any) -> None:
+    block = client.pipeline()
+    for key in KEYS * 6:
+        block.incr(key)
+    assert block.execute() == [count for count in range(1, 7) for _ in KEYS]
 
 
 def test_plain_commands_that_exceed_a_transaction_are_applied_in_parts(client: Any) -> None:
@@ -166,15 +157,11 @@ def test_plain_commands_that_exceed_a_transaction_are_applied_in_parts(client: A
     assert sorted(int(field) for field, _ in client.hscan_iter("hash")) == list(range(1_500))
 
 
-def test_rename_copies_only_what_fits_into_a_transaction(client: Any) -> None:
-    client.rpush("a", *range(997))
+def test_rename_copies_a_list_of_several_writes_to_another_partition(client: Any) -> None:
+    client.rpush("a", *range(1_500))
     client.expire("a", 900)
-    with pytest.raises(redis.ResponseError, match=r"nothing was applied.*1,000 steps"):
-        client.rename("a", "b")
-    assert (client.llen("a"), client.exists("b")) == (997, 0)
-    client.ltrim("a", 0, 989)
     client.rename("a", "b")
-    assert (client.exists("a"), client.llen("b"), client.ttl("b") > 0) == (0, 990, True)
+    assert (client.exists("a"), client.llen("b"), client.ttl("b") > 0) == (0, 1_500, True)
 
 
 def test_a_plain_command_with_too_many_bytes_for_a_transaction_is_applied_in_parts(client: Any) -> None:

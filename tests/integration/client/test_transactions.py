@@ -188,8 +188,6 @@ def test_misuse_is_refused_before_anything_is_sent(db: Client, names: list[str])
         db.transaction().set(names[0], 1)
     with db.transaction() as tx:
         tx.delete(names[0])
-        with pytest.raises(InvalidArgument, match="at most 1,000 steps"):
-            tx.sadd(names[1], *map(str, range(1_000)))
         with pytest.raises(TypeError, match="pass_message"):
             tx.ack("payload")  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument, match="not open"):

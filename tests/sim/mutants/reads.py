@@ -144,7 +144,7 @@ READS: Final = (
     ),
     of_test(
         "a read may have any number of keys",
-        (view, "check_step_count", always(None)),
+        (view, "check_size", always(None)),
         reads.test_a_read_of_too_many_keys_is_refused_before_it_is_sent,
     ),
     of_test(

@@ -119,7 +119,7 @@ def test_insertions_that_zigzag_keep_short_positions(db: Direct, before: int, af
 @pytest.mark.slow
 def test_two_neighbours_that_converge_for_ever_leave_room(db: Direct, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only two positions are long, so renumbering many items would save nothing."""
-    monkeypatch.setattr(limits, "MEMBER_BYTES_MAX", 512)
+    monkeypatch.setattr(limits, "POSITION_BYTES_MAX", 512)
     db.rpush("k", *["before"] * 300, -1, 0, *["after"] * 300)
     for number in range(1, 4_200):
         assert zigzag(db, number) == 603
@@ -127,7 +127,7 @@ def test_two_neighbours_that_converge_for_ever_leave_room(db: Direct, monkeypatc
 
 
 def test_an_insertion_without_any_position_is_refused(db: Direct, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "MEMBER_BYTES_MAX", 16)
+    monkeypatch.setattr(limits, "POSITION_BYTES_MAX", 16)
     monkeypatch.setattr(positions, "spread", lambda *_: [])
     db.rpush("k", "first", 0)
     last = [outcome_of(zigzag, db, number) for number in range(1, 100)].index(TooLarge)

@@ -203,13 +203,15 @@ def test_a_snapshot_has_locks_and_decisions_and_a_backup_has_neither(partition: 
     assert before.keys.footprint == Footprint()
 
 
-def test_steps_are_limited_in_number_and_size() -> None:
+def test_steps_are_limited_by_their_size() -> None:
     def accepts(*steps: Command) -> bool:
         return is_request((COMMIT, ID, 0, (), steps))
 
-    half = members.REMOVE_MEMBERS, b"k", SET, (b"m",) * (limits.TRANSACTION_STEPS_MAX // 2)
+    many = members.REMOVE_MEMBERS, b"k", SET, (b"m",) * 1_000
+    long_key = kv.DELETE, bytes(limits.KEY_BYTES_MAX), None
     largest = kv.SET, b"k", bytes(limits.VALUE_BYTES_MAX), 0, 0, None
-    assert (accepts(half, half), accepts(half, half, INCR)) == (True, False)
+    assert (accepts(*[many] * 25), accepts(*[many] * 100)) == (True, False)
+    assert not accepts(*[long_key] * (limits.MESSAGE_BYTES_MAX // limits.KEY_BYTES_MAX))
     assert (accepts(largest), accepts(largest, largest)) == (True, False)
     assert not accepts((COMMIT, ID, 0, (), (INCR,)))
 

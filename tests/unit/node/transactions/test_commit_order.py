@@ -16,7 +16,7 @@ from gimmal.store.queues.commands import PRODUCE
 from gimmal.store.transactions.commands import COMMIT, FINISH, ID_BYTES
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.commands import size_of
+from gimmal.wire.commands import step_bytes
 from gimmal.wire.component_messages import TransactionCommands
 from gimmal.wire.messages import Refusal, Reply, Request
 from tests.harness.cluster.fake_network import DROP, PEER_DELAY_S
@@ -192,9 +192,9 @@ def test_an_undecided_transaction_delays_no_messages_without_its_keys(world: Que
     assert (payloads(queue.now(queue.consume(most=3))), undecided.is_done) == (["plain", "other key"], False)
 
 
-def test_the_keys_that_order_messages_count_for_the_size_of_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_keys_that_order_messages_count_for_the_step_bytes_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a node would refuse the request as malformed."""
     steps = [(0, (PRODUCE, b"{q/0}", (0, 0, 0), ((b"message", b"", b""),))), (1, (CHECK, bytes(1_000), 0))]
-    monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", sum(size_of(step) for _, step in steps))
+    monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", sum(step_bytes(step) for _, step in steps))
     with pytest.raises(TooLarge):
         plan_of(steps)

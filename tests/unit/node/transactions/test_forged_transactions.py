@@ -64,7 +64,7 @@ def test_forged_commands_leave_no_lock_and_equal_replicas(seed: int) -> None:
 def test_the_largest_transaction_fits_into_the_frames_of_clients_and_leaders() -> None:
     world = QueueWorld(table=three_replicas(8))
     client, (low, high) = world.client(), keys_in(world, 0, 7)
-    steps, count = Steps(client).incr(high), limits.TRANSACTION_STEPS_MAX - 1
+    steps, count = Steps(client).incr(high), 999
     for number in range(count):
         steps.produce(f"{{{low}}}".ljust(limits.QUEUE_NAME_BYTES_MAX), bytes(15_100), str(number))
     running = steps.commit()

@@ -11,7 +11,7 @@ import pytest
 
 from gimmal import AsyncTransaction
 from gimmal.client.aio import transaction
-from gimmal.errors import CommandError, Conflict, InvalidArgument, NotAnInteger, OperationTimeout, WrongType
+from gimmal.errors import CommandError, Conflict, NotAnInteger, OperationTimeout, TooLarge, WrongType
 from gimmal.store.transactions.commands import COMMIT
 from gimmal.wire import limits
 from gimmal.wire.codec import encode
@@ -77,7 +77,7 @@ def test_a_key_that_is_read_is_one_step_with_its_strictest_check(
             await getattr(tx, read)("trial")
         await db.persist("trial")
 
-    monkeypatch.setattr(limits, "TRANSACTION_STEPS_MAX", 1)
+    monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", limits.STEP_BYTES_MIN)
     with pytest.raises(Conflict):
         attempt(db, use)
 
@@ -90,12 +90,14 @@ def test_a_second_read_of_a_changed_key_is_a_conflict_at_once(db: SimulatedClien
         run(world, tx.smembers("k"))
 
 
-def test_a_read_of_too_many_keys_is_refused_before_it_is_sent(db: SimulatedClient) -> None:
-    """With their stamps, the values would be more items than a reply may have."""
+def test_a_read_of_too_many_keys_is_refused_before_it_is_sent(
+    db: SimulatedClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", 2 * limits.STEP_BYTES_MIN)
 
     async def use(tx: AsyncTransaction) -> None:
-        with pytest.raises(InvalidArgument, match="at most 1,000 steps"):
-            await tx.get_many([f"{{tag}}{number}" for number in range(limits.TRANSACTION_STEPS_MAX + 1)])
+        with pytest.raises(TooLarge):
+            await tx.get_many(["a", "b", "c"])
         assert not db.client.requests_sent()
 
     attempt(db, use)
