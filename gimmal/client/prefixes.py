@@ -35,17 +35,17 @@ class Sweep:
         self._first_of_each_leader = core.first_of_each_leader
         partitions, slot = len(core.table.partitions), prefix_slot(prefix)
         visited = range(partitions) if slot is None else [partition_of(slot, partitions)]
-        self._cursor_by_partition = dict.fromkeys(visited, _START)
+        self.cursor_by_partition = dict.fromkeys(visited, _START)
         self._asked: dict[int, tuple[int, int]] = {}  # the cursors of `next_call`
 
     @property
     def is_open(self) -> bool:
         """Whether there are partitions left."""
-        return bool(self._cursor_by_partition)
+        return bool(self.cursor_by_partition)
 
     def next_call(self) -> Call[list[Any]]:
         """Return the call for the next pages."""
-        cursors = self._cursor_by_partition
+        cursors = self.cursor_by_partition
         self._asked = {number: cursors[number] for number in self._first_of_each_leader(cursors)}
         return Call([(number, (self._code, self._prefix, *cursor)) for number, cursor in self._asked.items()], list)
 
@@ -55,7 +55,7 @@ class Sweep:
         After a change of leaders, two nodes may return the same page. Only the first one counts.
         """
         taken = []
-        cursors = self._cursor_by_partition
+        cursors = self.cursor_by_partition
         for (asked, cursor), (finished, pages) in zip(self._asked.items(), results, strict=True):
             for partition in finished:
                 if cursors.get(partition) == (cursor if partition == asked else _START):

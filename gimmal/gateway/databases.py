@@ -10,24 +10,27 @@ A scan has a position in each partition, which does not fit into a cursor of 64 
 connections: a client with a pool continues on any of them. Cursors are random, so that other gateways refuse them.
 """
 
-import asyncio
 import re
 import secrets
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from gimmal.client.aio.client import AsyncClient
-from gimmal.gateway.resp import ReplyError, shown
+from gimmal.client.prefixes import Sweep
+from gimmal.gateway.resp import WORD_OVERHEAD_BYTES, Unsupported, shown
 from gimmal.node.pubsub.patterns import Patterns
+from gimmal.store.keys import SCAN
 from gimmal.wire import limits
 
 DATABASES: Final = 256
-SCANS_MAX: Final = 128
+CURSORS_BYTES_MAX: Final = 64 * 2**20
 PAGE_KEYS_MAX: Final = 1_000
-_CURSOR_MAX: Final = 2**53 - 1  # exact in JavaScript
+_CURSOR_MAX: Final = 10**14 - 1  # Lua prints it exactly
+_CURSOR_BYTES: Final = 512  # without its position
 _RESERVED: Final = b"redis-db:"
 _LAYOUT_KEY: Final = re.compile(rb"redis-db:(\d+):")
 
@@ -63,11 +66,12 @@ class Database:
     def key_of(self, name: bytes) -> bytes:
         """Return the key in the cluster for a name that a client sends. Raises ReplyError."""
         if not name:
-            raise ReplyError("ERR cannot use a key with an empty name")
+            raise Unsupported("ERR cannot use a key with an empty name")
         if self.name_of(key := self.prefix + name) is None:
-            raise ReplyError(
+            raise Unsupported(
                 f"ERR cannot use the key '{shown(name)}' in database {self.number}: its start is reserved for other "
-                "databases; use SELECT, or another name"
+                "databases; use SELECT, or another name",
+                kind="reserved name",
             )
         return key
 
@@ -134,7 +138,7 @@ class Pattern:
 
     def __init__(self, text: bytes) -> None:
         if len(text) > limits.CHANNEL_BYTES_MAX:
-            raise ReplyError(f"ERR cannot use the pattern: it exceeds {limits.CHANNEL_BYTES_MAX} bytes")
+            raise Unsupported(f"ERR cannot use the pattern: it exceeds {limits.CHANNEL_BYTES_MAX} bytes")
         self.start = re.split(rb"[*?\[\\]", text)[0]
         self._patterns = Patterns[bytes]()
         self._patterns.add(text, text)
@@ -144,51 +148,60 @@ class Pattern:
         return bool(self._patterns.matching(name))
 
 
-class Scan:
-    """The names in a database that match a pattern. The nodes compare its literal start, and the gateway the rest."""
+class ScanPosition(NamedTuple):
+    """Where a scan of a database continues: with names that were fetched already, and then in each open partition."""
 
-    def __init__(self, database: Database, pattern: Pattern) -> None:
-        self.is_finished = False
-        self._database = database
-        self._pattern = pattern
-        self._keys = database.db.scan(database.prefix + pattern.start)
+    names: list[bytes]
+    cursor_by_partition: dict[int, tuple[int, int]]
 
-    async def next_page(self, count: int) -> list[bytes]:
-        """Examine up to `count` more keys, and return the names of those that match."""
-        await asyncio.sleep(0)  # other connections run between pages, also if the keys have arrived
-        page = []
-        for _ in range(min(count, PAGE_KEYS_MAX)):
-            key = await anext(self._keys, None)
-            if key is None:
-                self.is_finished = True
-                break
-            name = self._database.name_of(key)
-            if name is not None and self._pattern.matches(name):
-                page.append(name)
-        return page
+    @property
+    def size_bytes(self) -> int:
+        """About how much memory it takes."""
+        return sum(map(len, self.names)) + (len(self.names) + len(self.cursor_by_partition)) * WORD_OVERHEAD_BYTES
+
+
+async def scan_page(
+    database: Database, pattern: Pattern, position: ScanPosition | None, names_max: int = limits.SCAN_EXAMINED_MAX
+) -> tuple[list[bytes], ScanPosition | None]:
+    """Return matching names, and the position after them. None stands for both the start and the end of a scan.
+
+    The nodes compare the literal start of the pattern, and the gateway the rest.
+    """
+    sweep, names = Sweep(SCAN, database.prefix + pattern.start, database.db._current_core()), []
+    if position is not None:
+        names, sweep.cursor_by_partition = position.names, position.cursor_by_partition.copy()
+    if not names:
+        pages = sweep.take(await database.db._run(sweep.next_call(), None))
+        names = [name for _, keys in pages for name in map(database.name_of, keys) if name and pattern.matches(name)]
+    rest = ScanPosition(names[names_max:], sweep.cursor_by_partition)
+    return names[:names_max], rest if rest.names or sweep.is_open else None
 
 
 class Cursors:
-    """The positions of up to `SCANS_MAX` unfinished scans; then the longest idle one is dropped.
+    """The latest positions of scans. A cursor stays valid after its use, because clients and transactions retry.
 
     The `subject` of a scan is its database, or the key of its collection.
     """
 
     def __init__(self) -> None:
-        self._scan_by_cursor: dict[int, tuple[Database | bytes, Any]] = {}
+        self._scan_by_cursor: OrderedDict[int, tuple[Database | bytes, Any, int]] = OrderedDict()
+        self._size_bytes = 0
 
-    def keep(self, subject: Database | bytes, position: object) -> int:
-        """Return a cursor that continues a scan once."""
-        if len(self._scan_by_cursor) == SCANS_MAX:
-            del self._scan_by_cursor[next(iter(self._scan_by_cursor))]
+    def keep(self, subject: Database | bytes, position: object, size_bytes: int) -> int:
+        """Return a new cursor for a position. Beyond `CURSORS_BYTES_MAX`, the oldest cursors are dropped."""
         cursor = 1 + secrets.randbelow(_CURSOR_MAX)
-        self._scan_by_cursor[cursor] = subject, position
+        self._scan_by_cursor[cursor] = subject, position, size_bytes
+        self._size_bytes += size_bytes
+        while self._size_bytes + len(self._scan_by_cursor) * _CURSOR_BYTES > CURSORS_BYTES_MAX:
+            _, (_, _, dropped_bytes) = self._scan_by_cursor.popitem(last=False)
+            self._size_bytes -= dropped_bytes
         return cursor
 
-    def take(self, cursor: int, subject: Database | bytes) -> Any:
-        """Remove and return the position of a cursor."""
+    def position_of(self, cursor: int, subject: Database | bytes) -> Any:
+        """Return the position of a cursor."""
         if cursor not in self._scan_by_cursor:
-            raise ReplyError("ERR invalid cursor: it was used, has expired or is from another gateway; restart at 0")
-        if self._scan_by_cursor[cursor][0] != subject:
-            raise ReplyError("ERR invalid cursor: it is from another database or key; restart at 0")
-        return self._scan_by_cursor.pop(cursor)[1]
+            raise Unsupported("ERR invalid cursor: it has expired or is from another gateway; restart at 0")
+        its_subject, position, _ = self._scan_by_cursor[cursor]
+        if its_subject != subject:
+            raise Unsupported("ERR invalid cursor: it is from another database or key; restart at 0")
+        return position

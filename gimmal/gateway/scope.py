@@ -10,6 +10,7 @@ from typing import Final
 
 from gimmal.gateway.handlers import (
     channels,
+    combinations,
     handshake,
     hashes,
     keys,
@@ -142,6 +143,7 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"PSETEX": Command(partial(strings.setex, b"PX"), _FIRST),
     b"MGET": Command(strings.mget, _ALL),
     b"MSET": Command(strings.mset, _PAIRS),
+    b"MSETNX": Command(strings.msetnx, _PAIRS),
     b"INCR": Command(partial(strings.incr, 1), _FIRST),
     b"DECR": Command(partial(strings.incr, -1), _FIRST),
     b"INCRBY": Command(partial(strings.incrby, 1), _FIRST),
@@ -167,9 +169,16 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"SMISMEMBER": Command(sets.smismember, _FIRST),
     b"SMEMBERS": Command(sets.smembers, _FIRST),
     b"SCARD": Command(partial(members.count, SET), _FIRST),
-    b"SUNION": Command(partial(sets.combine, set.union), _ALL),
-    b"SINTER": Command(partial(sets.combine, set.intersection), _ALL),
-    b"SDIFF": Command(partial(sets.combine, set.difference), _ALL),
+    b"SUNION": Command(partial(combinations.sets, set.union), _ALL),
+    b"SINTER": Command(partial(combinations.sets, set.intersection), _ALL),
+    b"SDIFF": Command(partial(combinations.sets, set.difference), _ALL),
+    b"SUNIONSTORE": Command(partial(combinations.store_sets, set.union), _ALL),
+    b"SINTERSTORE": Command(partial(combinations.store_sets, set.intersection), _ALL),
+    b"SDIFFSTORE": Command(partial(combinations.store_sets, set.difference), _ALL),
+    b"SINTERCARD": Command(partial(combinations.intercard, SET)),
+    b"SPOP": Command(sets.spop, _FIRST),
+    b"SRANDMEMBER": Command(sets.srandmember, _FIRST),
+    b"SMOVE": Command(sets.smove, _FIRST_TWO),
     b"SSCAN": Command(partial(scans.scan_members, SET), _FIRST),
     b"ZADD": Command(sorted_sets.zadd, _FIRST),
     b"ZINCRBY": Command(sorted_sets.zincrby, _FIRST),
@@ -190,6 +199,21 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"ZPOPMAX": Command(partial(sorted_sets.zpop, desc=True), _FIRST),
     b"BZPOPMIN": Command(partial(sorted_sets.bzpop, desc=False), _ALL_BUT_LAST),
     b"BZPOPMAX": Command(partial(sorted_sets.bzpop, desc=True), _ALL_BUT_LAST),
+    b"ZMPOP": Command(sorted_sets.zmpop),
+    b"BZMPOP": Command(sorted_sets.bzmpop),
+    b"ZRANDMEMBER": Command(sorted_sets.zrandmember, _FIRST),
+    b"ZRANGEBYLEX": Command(partial(sorted_sets.zrange_with, (b"BYLEX",)), _FIRST),
+    b"ZREVRANGEBYLEX": Command(partial(sorted_sets.zrange_with, (b"BYLEX", b"REV")), _FIRST),
+    b"ZLEXCOUNT": Command(sorted_sets.zlexcount, _FIRST),
+    b"ZREMRANGEBYLEX": Command(sorted_sets.zremrangebylex, _FIRST),
+    b"ZRANGESTORE": Command(sorted_sets.zrangestore, _FIRST_TWO),
+    b"ZUNION": Command(partial(combinations.sorted_sets, set.union)),
+    b"ZINTER": Command(partial(combinations.sorted_sets, set.intersection)),
+    b"ZDIFF": Command(partial(combinations.sorted_sets, set.difference)),
+    b"ZUNIONSTORE": Command(partial(combinations.store_sorted_sets, set.union), _FIRST),
+    b"ZINTERSTORE": Command(partial(combinations.store_sorted_sets, set.intersection), _FIRST),
+    b"ZDIFFSTORE": Command(partial(combinations.store_sorted_sets, set.difference), _FIRST),
+    b"ZINTERCARD": Command(partial(combinations.intercard, SORTED_SET)),
     b"ZSCAN": Command(partial(scans.scan_members, SORTED_SET), _FIRST),
     b"LPUSH": Command(partial(lists.push, is_right=False), _FIRST),
     b"RPUSH": Command(partial(lists.push, is_right=True), _FIRST),
@@ -257,6 +281,7 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"AUTH": Command(handshake.auth, use=Use.NOT_IN_SCRIPTS),
     b"HELLO": Command(handshake.hello, use=Use.PLAIN),
     b"INFO": Command(handshake.info),
+    b"CONFIG GET": Command(handshake.config_get, use=Use.NOT_IN_SCRIPTS),
     b"SELECT": Command(handshake.select),
     b"GIMMAL LAYOUT": Command(handshake.layout, use=Use.PLAIN),
     b"PING": Command(handshake.ping),
@@ -276,7 +301,7 @@ COMMANDS: Final[dict[bytes, Command]] = {
 BLOCK_COMMANDS: Final = (b"MULTI", b"EXEC", b"DISCARD")
 """These have no handler: `dispatch` executes them."""
 
-_WITH_SUBCOMMANDS: Final = (b"CLIENT", b"CLUSTER", b"COMMAND", b"GIMMAL", b"SCRIPT")
+_WITH_SUBCOMMANDS: Final = (b"CLIENT", b"CLUSTER", b"COMMAND", b"CONFIG", b"GIMMAL", b"SCRIPT")
 _OF_GROUPS: Final = (b"XACK", b"XAUTOCLAIM", b"XCLAIM", b"XGROUP", b"XINFO", b"XPENDING", b"XREADGROUP")
 _OF_FUNCTIONS: Final = (b"FCALL", b"FCALL_RO", b"FUNCTION")
 

@@ -131,6 +131,13 @@ def options_of(words: Iterable[bytes], flags: Collection[bytes], named: Collecti
     return options
 
 
+def end_and_count(words: Sequence[bytes], *ends: bytes) -> tuple[bytes, int]:
+    """Return the arguments after the keys of LMPOP or ZMPOP: one of the ends, and the COUNT."""
+    if not 1 <= len(words) <= 3 or words[0].upper() not in ends:
+        raise ReplyError(f"ERR syntax error: expected {b' or '.join(ends).decode()}, and at most one COUNT")
+    return words[0].upper(), at_least(1, options_of(words[1:], (), (b"COUNT",)).get(b"COUNT", b"1"), "count")
+
+
 def one_of(options: Collection[bytes], *names: bytes) -> bytes | None:
     """Return the given one of options that exclude each other, or None."""
     given = [name for name in names if name in options]

@@ -27,6 +27,7 @@ from gimmal.gateway.databases import Database, is_shared, number_of
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_text
 from gimmal.gateway.resp import REQUEST_BYTES_MAX, WORD_OVERHEAD_BYTES, NoArray, Reply, ReplyError
+from gimmal.gateway.words import at_least
 from gimmal.security.escaping import escaped
 from gimmal.store.cache import as_cache
 from gimmal.store.channels import PUBLISH
@@ -109,6 +110,12 @@ class Work:
     def is_cache(self, key: bytes) -> bool:
         """Return whether a key is in a database that the operator has declared as cache."""
         return number_of(key) in self.connection.settings.cache_databases and not is_shared(key)
+
+    async def counted_keys(self, count: bytes, *words: bytes) -> tuple[list[bytes], tuple[bytes, ...]]:
+        """Return the keys of a command that gives their number first, and the arguments after them."""
+        if (number := at_least(1, count, "numkeys")) > len(words):
+            raise ReplyError("ERR syntax error: there are fewer keys than numkeys")
+        return list(map((await self.database()).key_of, words[:number])), words[number:]
 
     def isolate(self) -> None:
         """Make a plain command a transaction. A handler calls this before reads on which its writes depend."""

@@ -38,7 +38,7 @@ DIFFERENT = {
     "Linked LMOVEs": _LATER,
     "PUSH resulting from BRPOPLPUSH affect WATCH": _LATER,
     "EVAL - Scripts can't run b* command": "a blocking command in a script is tried once",
-    "EVAL - JSON smoke test": "cjson has no settings",
+    "EVAL - JSON smoke test": "cjson lacks some settings",
     "EVAL - cmsgpack pack/unpack smoke test": "a script may run for 5 seconds, which a busy machine exceeds here",
     "SCRIPTING FLUSH ASYNC": "INFO does not count scripts",
     "Script return recursive object": "a reply has at most 100 levels",

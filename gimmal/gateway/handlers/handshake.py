@@ -2,11 +2,12 @@
 
 import hmac
 import re
+import time
 from typing import Final
 
 import gimmal
 from gimmal.gateway.connection import Connection
-from gimmal.gateway.databases import DATABASES, Layout
+from gimmal.gateway.databases import DATABASES, Layout, Pattern
 from gimmal.gateway.resp import OK, Reply, ReplyError
 from gimmal.gateway.words import integer, options_of
 from gimmal.gateway.work import Work
@@ -14,6 +15,7 @@ from gimmal.gateway.work import Work
 NOT_AUTHENTICATED: Final = "NOAUTH Authentication required."
 
 _REDIS_VERSION: Final = b"7.0.0"  # clients choose their commands by it
+_POLICIES: Final = {"refuse": "noeviction", "lru": "allkeys-lru"}
 _USER: Final = b"default"
 
 
@@ -53,17 +55,45 @@ async def hello(work: Work, version: bytes | None = None, *rest: bytes) -> Reply
 
 async def info(work: Work, *sections: bytes) -> Reply:
     """Return the fields that clients read, whichever sections they request. It counts the clients of this gateway."""
-    connections = work.connection.shared.tasks
-    return "\r\n".join(
-        (
-            f"# Server\r\nredis_version:{_REDIS_VERSION.decode()}",
-            f"gimmal_version:{gimmal.__version__}\r\narch_bits:64",
-            f"# Clients\r\nconnected_clients:{len(connections)}",
-            f"blocked_clients:{sum(connection.is_blocked for connection in connections)}",
-            "# Persistence\r\nloading:0\r\n# Replication\r\nrole:master",
-            f"# Cluster\r\ncluster_enabled:{bool(work.connection.settings.gateway_by_node):d}\r\n",
-        )
-    ).encode()
+    shared, is_cluster = work.connection.shared, bool(work.connection.settings.gateway_by_node)
+    uptime_s = int(time.monotonic() - shared.started_at)
+    lines = (
+        f"# Server\r\nredis_version:{_REDIS_VERSION.decode()}\r\ngimmal_version:{gimmal.__version__}",
+        f"redis_mode:{'cluster' if is_cluster else 'standalone'}\r\narch_bits:64",
+        f"uptime_in_seconds:{uptime_s}\r\nuptime_in_days:{uptime_s // 86_400}",
+        f"# Clients\r\nconnected_clients:{len(shared.tasks)}",
+        f"blocked_clients:{sum(connection.is_blocked for connection in shared.tasks)}\r\n# Memory",
+        *[f"{name}:{value}" for name, value in (await _memory(work)).items()],
+        f"# Persistence\r\nloading:0\r\n# Stats\r\ngimmal_refusals:{shared.refusal_count}",
+        f"# Replication\r\nrole:master\r\n# Cluster\r\ncluster_enabled:{is_cluster:d}\r\n",
+    )
+    return "\r\n".join(lines).encode()
+
+
+async def _memory(work: Work) -> dict[str, object]:
+    """Return the memory of the fullest node, and the policy of the selected database, as far as they are known."""
+    status = await work.connection.shared.node_status()
+    policy = "lru" if work.database_number in work.connection.settings.cache_databases else status.get("policy")
+    fields: dict[str, object] = {"maxmemory_policy": _POLICIES.get(str(policy), "unknown")}
+    for name, source in ("used_memory", "memory_bytes"), ("maxmemory", "max_memory_bytes"):
+        if source in status:
+            fields |= {name: status[source], f"{name}_human": f"{int(status[source]) / 2**20:.2f}M"}
+    return fields
+
+
+async def config_get(work: Work, pattern: bytes, *more: bytes) -> Reply:
+    """Return the matching settings, of those that packages check."""
+    memory, patterns = await _memory(work), [Pattern(one.lower()) for one in (pattern, *more)]
+    settings = {
+        b"maxmemory": memory.get("maxmemory"),
+        b"maxmemory-policy": memory["maxmemory_policy"],
+        b"maxclients": work.connection.settings.clients_max,
+        b"databases": DATABASES,
+        b"timeout": 0,
+        b"notify-keyspace-events": "",
+    }
+    names = [name for name in settings if any(one.matches(name) for one in patterns)]
+    return {name: str(settings[name]).encode() for name in names if settings[name] is not None}
 
 
 async def select(work: Work, database: bytes) -> Reply:

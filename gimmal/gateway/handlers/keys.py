@@ -31,6 +31,11 @@ def expiry(key: bytes, seconds: float) -> Command:
     return deletion(key) if seconds <= 0 else (kv.SET_TTL, encode_key(key), ttl_to_ms(seconds), None)
 
 
+def replacing(key: bytes, kind: int, pairs: Sequence[tuple[bytes, bytes]]) -> Writes:
+    """Return the writes that replace a key by a collection. The reply is the number of its members."""
+    return then(len(pairs), deletion(key), *putting(key, kind, pairs).commands)
+
+
 async def delete(work: Work, key: bytes, *more: bytes) -> Outcome:
     """Delete keys and return how many existed."""
     return Writes(list(map(deletion, dict.fromkeys((key, *more)))), sum, is_divisible=True)

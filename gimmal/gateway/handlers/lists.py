@@ -15,7 +15,17 @@ from gimmal.client.collections.reads import Window
 from gimmal.gateway.execution import while_connected
 from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError
-from gimmal.gateway.words import WRONG_TYPE, at_least, integer, options_of, portions, value_of, wait_seconds, word_of
+from gimmal.gateway.words import (
+    WRONG_TYPE,
+    at_least,
+    end_and_count,
+    integer,
+    options_of,
+    portions,
+    value_of,
+    wait_seconds,
+    word_of,
+)
 from gimmal.gateway.work import Work
 from gimmal.store.collection import LIST
 from gimmal.store.lists import PUSH
@@ -116,16 +126,10 @@ async def blmpop(work: Work, timeout: bytes, key_count: bytes, key: bytes, secon
 
 
 async def _pop_many(work: Work, arguments: tuple[bytes, ...], timeout: bytes | None) -> Outcome:
-    end_at = 1 + at_least(1, arguments[0], "numkeys")
-    if end_at >= len(arguments):
-        raise ReplyError("ERR syntax error: expected LEFT or RIGHT after the keys")
-    if len(arguments) > end_at + 3:
-        raise ReplyError("ERR syntax error: only one COUNT may follow LEFT or RIGHT")
-    is_right = _end(arguments[end_at]) == "RIGHT"
-    count = at_least(1, options_of(arguments[end_at + 1 :], (), (b"COUNT",)).get(b"COUNT", b"1"), "count")
-    keys = list(map((await work.database()).key_of, arguments[1:end_at]))
+    keys, rest = await work.counted_keys(*arguments)
+    end, count = end_and_count(rest, b"LEFT", b"RIGHT")
     wait_s = 0.0 if timeout is None else wait_seconds(timeout)
-    name, words, commands = await _pop(work, keys, count, wait_s, is_right=is_right)
+    name, words, commands = await _pop(work, keys, count, wait_s, is_right=end == b"RIGHT")
     return then([name, words] if words else NoArray(), *commands)
 
 

@@ -2,14 +2,17 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import groupby
+from random import SystemRandom
 
 from gimmal.client.collections import reads, writes
 from gimmal.client.collections.reads import Window
 from gimmal.gateway.outcomes import Outcome, Writes
-from gimmal.gateway.resp import Reply
+from gimmal.gateway.resp import REPLY_BYTES_MAX, WORD_OVERHEAD_BYTES, Reply, too_large
 from gimmal.gateway.words import portions
 from gimmal.gateway.work import Work
 from gimmal.store.collection import SCORE_BYTES, SORTED_SET
+from gimmal.wire import limits
 
 
 def putting(key: bytes, kind: int, pairs: Sequence[tuple[bytes, bytes]], flags: int = 0) -> Writes:
@@ -25,6 +28,23 @@ def removing(key: bytes, kind: int, names: Sequence[bytes]) -> Writes:
 async def remove(kind: int, work: Work, key: bytes, member: bytes, *more: bytes) -> Outcome:
     """Remove members and return how many existed."""
     return replace(removing(key, kind, (member, *more)), may_remove_job=kind == SORTED_SET)
+
+
+async def drawn(work: Work, key: bytes, kind: int, wanted: int) -> list[bytes]:
+    """Return the sort keys of up to `wanted` random members. With a negative number, members may repeat."""
+    if -wanted * WORD_OVERHEAD_BYTES > REPLY_BYTES_MAX:
+        raise too_large()
+    work.isolate()
+    all_ranks, rng = range(await work.read(reads.count(work.commands, key, kind))), SystemRandom()
+    if not all_ranks:
+        return []
+    ranks = rng.choices(all_ranks, k=-wanted) if wanted < 0 else rng.sample(all_ranks, min(wanted, len(all_ranks)))
+    by_rank: dict[int, bytes] = {}
+    for _, group in groupby(sorted(ranks), lambda rank: rank // limits.MEMBERS_MAX):  # one read for neighbours
+        near = list(group)
+        sort_keys, _ = await work.read(reads.stored_items(work.commands, key, kind, reads.by_rank(near[0], near[-1])))
+        by_rank.update(enumerate(sort_keys, near[0]))
+    return [by_rank[rank] for rank in ranks if rank in by_rank]  # one is missing only before a conflict
 
 
 async def count(kind: int, work: Work, key: bytes) -> Reply:

@@ -1,8 +1,7 @@
 """Commands that find keys or members by a pattern, and those on whole databases.
 
-In a block or a script, a scan returns everything in its first page, because a repeated attempt could not use its cursor
-again. The keys that it finds include the writes of its transaction. But a key that another client adds or deletes
-meanwhile causes no conflict.
+In a block or a script, the keys that a scan finds include the writes of its transaction. But a key that another client
+adds or deletes meanwhile causes no conflict.
 """
 
 import asyncio
@@ -10,7 +9,7 @@ from collections.abc import Sequence
 
 from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key
-from gimmal.gateway.databases import PAGE_KEYS_MAX, Pattern, Scan, clear_all
+from gimmal.gateway.databases import Pattern, clear_all, scan_page
 from gimmal.gateway.handlers.keys import deletion, exists, type_
 from gimmal.gateway.outcomes import Outcome, then
 from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, WORD_OVERHEAD_BYTES, Reply, ReplyError, digits_of, too_large
@@ -18,6 +17,8 @@ from gimmal.gateway.words import integer, options_of, word_of
 from gimmal.gateway.work import Work
 from gimmal.store import members
 from gimmal.store.collection import HASH, SCORE_BYTES, SORTED_SET, score_of
+from gimmal.wire import limits
+from gimmal.wire.commands import keys_of
 
 
 def _arguments(cursor: bytes, rest: Sequence[bytes], *more: bytes) -> tuple[int, Pattern, int, dict[bytes, bytes]]:
@@ -31,15 +32,15 @@ def _arguments(cursor: bytes, rest: Sequence[bytes], *more: bytes) -> tuple[int,
 
 
 async def scan(work: Work, cursor: bytes, *rest: bytes) -> Reply:
-    """Return the next cursor and a page of keys. A scan keeps the pattern of its first call."""
+    """Return the next cursor and a page of keys."""
     number, pattern, count, options = _arguments(cursor, rest, b"TYPE")
     database, cursors = await work.database(), work.connection.shared.cursors
-    if work.is_plain:
-        current: Scan = cursors.take(number, database) if number else Scan(database, pattern)
-        page = await current.next_page(count)
-        number = 0 if current.is_finished else cursors.keep(database, current)
-    else:
-        page, number = await _names(work, pattern), 0
+    # COUNT is a hint. A whole page of a node leaves the least to keep, but a script may work on each name.
+    names_max = limits.SCAN_EXAMINED_MAX if work.is_plain else count
+    position = cursors.position_of(number, database) if number else None
+    page, position = await scan_page(database, pattern, position, names_max)
+    page = await _after_writes(work, page, None if number else pattern)
+    number = 0 if position is None else cursors.keep(database, position, position.size_bytes)
     if b"TYPE" in options:
         found = await asyncio.gather(*[type_(work, database.key_of(name)) for name in page], return_exceptions=True)
         if error := next((one for one in found if isinstance(one, BaseException)), None):
@@ -56,15 +57,22 @@ async def keys(work: Work, pattern: bytes) -> Reply:
 
 async def _names(work: Work, pattern: Pattern) -> list[bytes]:
     database = await work.database()
-    current, found, size = Scan(database, pattern), set[bytes](), 0
-    while not current.is_finished:
-        page = await current.next_page(PAGE_KEYS_MAX)
+    position, found, size = None, list[bytes](), 0
+    while True:
+        page, position = await scan_page(database, pattern, position)
         size += sum(len(key) + WORD_OVERHEAD_BYTES for key in page)
         if size > REPLY_BYTES_MAX:
             raise too_large()
-        found.update(page)
-    for key in dict.fromkeys(command[1] for command in work.written):
-        if (name := database.name_of(key)) is not None and pattern.matches(name):
+        found += page
+        if position is None:
+            return await _after_writes(work, found, pattern)
+
+
+async def _after_writes(work: Work, names: list[bytes], added: Pattern | None) -> list[bytes]:
+    """Return names without those that the transaction has deleted, and with its new ones that match `added`."""
+    database, found = await work.database(), set(names)
+    for key in dict.fromkeys(key for command in work.written for key in keys_of(command)):
+        if (name := database.name_of(key)) is not None and (name in found or (added and added.matches(name))):
             found.discard(name)
             if await exists(work, key):
                 found.add(name)
@@ -97,14 +105,17 @@ async def scan_members(kind: int, work: Work, key: bytes, cursor: bytes, *rest: 
     """Return the next cursor and up to 1,000 members of a collection, each followed by its value or score."""
     number, pattern, _, _ = _arguments(cursor, rest)  # as in Redis, COUNT is only a hint
     cursors = work.connection.shared.cursors
+    low = cursors.position_of(number, key) if number else b""
     if work.is_plain:
-        low = cursors.take(number, key) if number else b""
         has_more, names, values = await work.read(work.commands.one((members.SCAN_MEMBERS, encode_key(key), kind, low)))
-        number = cursors.keep(key, names[-1] + b"\0") if has_more else 0
+    elif kind == SORTED_SET:  # a transaction reads it by scores, which may change between two pages
+        values, _ = await work.read(reads.stored_items(work.commands, key, kind, reads.ALL))
+        has_more, names = False, [sort_key[SCORE_BYTES:] for sort_key in values]
     else:
-        (names, values), number = await work.read(reads.stored_items(work.commands, key, kind, reads.ALL)), 0
-        if kind == SORTED_SET:
-            names, values = [sort_key[SCORE_BYTES:] for sort_key in names], names
+        window = reads.Window(low, stop=limits.MEMBERS_MAX)
+        names, values = await work.read(reads.stored_items(work.commands, key, kind, window))
+        has_more = len(names) == limits.MEMBERS_MAX
+    number = cursors.keep(key, names[-1] + b"\0", len(key) + len(names[-1])) if has_more else 0
     page: list[Reply] = []
     for index, name in enumerate(names):
         if pattern.matches(name):

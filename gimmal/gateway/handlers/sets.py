@@ -1,11 +1,10 @@
 """Commands on sets."""
 
-from collections.abc import Callable
-
 from gimmal.client.collections import reads
-from gimmal.gateway.handlers.members import putting
-from gimmal.gateway.outcomes import Outcome
+from gimmal.gateway.handlers.members import drawn, putting, removing
+from gimmal.gateway.outcomes import Outcome, then
 from gimmal.gateway.resp import Reply, Unordered
+from gimmal.gateway.words import at_least, integer
 from gimmal.gateway.work import Work
 from gimmal.store.collection import SET
 
@@ -26,20 +25,35 @@ async def sismember(work: Work, key: bytes, member: bytes) -> Reply:
     return (await smismember(work, key, member))[0]
 
 
-async def _members(work: Work, key: bytes) -> list[bytes]:
+async def members_of(work: Work, key: bytes) -> list[bytes]:
+    """Return all members in the order of their names."""
     names, _ = await work.read(reads.stored_items(work.commands, key, SET, reads.ALL))
     return names
 
 
 async def smembers(work: Work, key: bytes) -> Reply:
     """Return all members."""
-    return Unordered(await _members(work, key))
+    return Unordered(await members_of(work, key))
 
 
-async def combine(operation: Callable[..., set[bytes]], work: Work, key: bytes, *more: bytes) -> Reply:
-    """Return the union, the intersection or the difference of sets."""
-    work.isolate_reads((key, *more))
-    found = set(await _members(work, key))
-    for name in more:
-        found = operation(found, await _members(work, name))
-    return Unordered(sorted(found))
+async def srandmember(work: Work, key: bytes, count: bytes | None = None) -> Reply:
+    """Return a random member, or an array of `count`."""
+    names = await drawn(work, key, SET, 1 if count is None else integer(count))
+    return next(iter(names), None) if count is None else names
+
+
+async def spop(work: Work, key: bytes, count: bytes | None = None) -> Outcome:
+    """Remove and return a random member, or up to `count`."""
+    if names := await drawn(work, key, SET, 1 if count is None else at_least(0, count, "value")):
+        work.on_pop()
+    return then(next(iter(names), None) if count is None else Unordered(names), *removing(key, SET, names).commands)
+
+
+async def smove(work: Work, source: bytes, destination: bytes, member: bytes) -> Outcome:
+    """Move a member to another set; return 0 if the source lacks it."""
+    work.isolate()
+    if await work.read(reads.count(work.commands, source, SET)):
+        await work.read(reads.count(work.commands, destination, SET))  # checks its type
+    if not (is_found := await sismember(work, source, member)) or source == destination:
+        return is_found
+    return then(1, *removing(source, SET, [member]).commands, *putting(destination, SET, [(member, b"")]).commands)

@@ -1,6 +1,6 @@
 """Commands on sorted sets."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -8,17 +8,18 @@ from typing import Final
 from gimmal import errors
 from gimmal.client.collections import reads, writes
 from gimmal.client.collections.reads import Window
-from gimmal.gateway.handlers.members import putting, remove_window, removing
+from gimmal.gateway.handlers.keys import replacing
+from gimmal.gateway.handlers.members import drawn, putting, remove_window, removing
 from gimmal.gateway.outcomes import Blocked, Outcome, Writes
-from gimmal.gateway.resp import Reply, ReplyError
-from gimmal.gateway.words import at_least, integer, one_of, options_of, score, wait_seconds
+from gimmal.gateway.resp import NoArray, Reply, ReplyError
+from gimmal.gateway.words import at_least, end_and_count, integer, one_of, options_of, score, wait_seconds
 from gimmal.gateway.work import Work
 from gimmal.store.collection import SCORE_BYTES, SORTED_SET, pack_score, score_of
 from gimmal.wire import limits
 
 _ZADD_OPTIONS: Final = (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR")
 
-_Scored = list[tuple[bytes, float]]
+Scored = list[tuple[bytes, float]]
 
 
 async def zadd(work: Work, key: bytes, first: bytes, second: bytes, *more: bytes) -> Outcome:
@@ -71,6 +72,19 @@ async def zrank(work: Work, key: bytes, member: bytes, *rest: bytes, desc: bool 
     return found if found is None or with_score else found[0]
 
 
+async def zrandmember(work: Work, key: bytes, count: bytes | None = None, *rest: bytes) -> Reply:
+    """Return a random member, or an array of `count`."""
+    flags = options_of(rest, (b"WITHSCORES",), ())
+    sort_keys = await drawn(work, key, SORTED_SET, 1 if count is None else integer(count))
+    found = [(sort_key[SCORE_BYTES:], score_of(sort_key)) for sort_key in sort_keys]
+    return next((member for member, _ in found), None) if count is None else range_reply(work, found, flags)
+
+
+def storing(key: bytes, found: Scored) -> Writes:
+    """Return the writes that replace a key by a sorted set."""
+    return replacing(key, SORTED_SET, [(member, pack_score(number)) for member, number in found])
+
+
 # -- ranges -----------------------------------------------------------------------------------------------------
 
 
@@ -84,13 +98,39 @@ def _by_score(low: bytes, high: bytes) -> Window:
     return Window(bound(low, is_above=low.startswith(b"(")), bound(high, is_above=not high.startswith(b"(")))
 
 
-async def _scored(work: Work, key: bytes, window: Window) -> _Scored:
+async def _by_name(work: Work, key: bytes, low: bytes, high: bytes) -> Window:
+    """Return the window between two names. As in Redis, this assumes that all members have the same score."""
+    if not all(word in (b"-", b"+") or word.startswith((b"(", b"[")) for word in (low, high)):
+        raise ReplyError("ERR min or max not valid string range item")
+    work.isolate()
+    packed = b"".join([pack_score(number) for _, number in await scored(work, key, Window(stop=1))])
+
+    def bound(word: bytes, *, is_above: bool) -> bytes:
+        return {b"-": b"", b"+": b"\xff" * SCORE_BYTES}.get(word, packed + word[1:] + (b"\0" if is_above else b""))
+
+    return Window(bound(low, is_above=low.startswith(b"(")), bound(high, is_above=high.startswith(b"[")))
+
+
+async def scored(work: Work, key: bytes, window: Window) -> Scored:
+    """Return the members in a window with their scores."""
     sort_keys, _ = await work.read(reads.stored_items(work.commands, key, SORTED_SET, window))
     return [(sort_key[SCORE_BYTES:], score_of(sort_key)) for sort_key in sort_keys]
 
 
-def _with_scores(found: _Scored, *, is_nested: bool) -> Reply:
+def _with_scores(found: Scored, *, is_nested: bool) -> Reply:
     return found if is_nested else [part for pair in found for part in pair]
+
+
+def range_reply(work: Work, found: Scored, flags: Collection[bytes]) -> Reply:
+    """Return members, with their scores if the flags have WITHSCORES."""
+    if b"WITHSCORES" not in flags:
+        return [member for member, _ in found]
+    return _with_scores(found, is_nested=work.protocol == 3)
+
+
+async def zlexcount(work: Work, key: bytes, low: bytes, high: bytes) -> Reply:
+    """Return the number of members in a range of names."""
+    return await work.read(reads.count(work.commands, key, SORTED_SET, await _by_name(work, key, low, high)))
 
 
 async def zcount(work: Work, key: bytes, low: bytes, high: bytes) -> Reply:
@@ -99,22 +139,35 @@ async def zcount(work: Work, key: bytes, low: bytes, high: bytes) -> Reply:
 
 
 async def zrange(work: Work, key: bytes, first: bytes, last: bytes, *rest: bytes) -> Reply:
-    """Return the members in a range of ranks, or with BYSCORE of scores. With REV, `first` is the highest."""
-    flags, limit = _range_options(rest, b"BYSCORE", b"REV")
-    return await _range(work, key, first, last, flags, limit)
+    """Return the members in a range of ranks, scores (BYSCORE) or names (BYLEX). With REV, `first` is the highest."""
+    flags, limit = _range_options(rest, b"BYSCORE", b"BYLEX", b"REV", b"WITHSCORES")
+    return range_reply(work, await _range(work, key, first, last, flags, limit), flags)
+
+
+async def zrangestore(work: Work, destination: bytes, key: bytes, first: bytes, last: bytes, *rest: bytes) -> Outcome:
+    """Replace a key by a range of a sorted set, and return its size."""
+    work.isolate()
+    flags, limit = _range_options(rest, b"BYSCORE", b"BYLEX", b"REV")
+    return storing(destination, await _range(work, key, first, last, flags, limit))
 
 
 async def zrange_with(
     implied: tuple[bytes, ...], work: Work, key: bytes, first: bytes, last: bytes, *rest: bytes
 ) -> Reply:
     """Execute one of the older forms of ZRANGE, whose name implies options."""
-    flags, limit = _range_options(rest)
-    return await _range(work, key, first, last, {*flags, *implied}, limit)
+    flags, limit = _range_options(rest, b"WITHSCORES")
+    return range_reply(work, await _range(work, key, first, last, {*flags, *implied}, limit), flags)
 
 
 async def zremrangebyscore(work: Work, key: bytes, low: bytes, high: bytes) -> Outcome:
     """Remove the members in a range of scores and return their number."""
     return await remove_window(work, key, SORTED_SET, _by_score(low, high))
+
+
+async def zremrangebylex(work: Work, key: bytes, low: bytes, high: bytes) -> Outcome:
+    """Remove the members in a range of names and return their number."""
+    found = await scored(work, key, await _by_name(work, key, low, high))
+    return removing(key, SORTED_SET, [member for member, _ in found])
 
 
 async def zremrangebyrank(work: Work, key: bytes, first: bytes, last: bytes) -> Outcome:
@@ -132,33 +185,33 @@ def _range_options(words: Iterable[bytes], *allowed: bytes) -> tuple[set[bytes],
                 raise ReplyError("ERR syntax error: option 'LIMIT' needs an offset and a count")
             limit = integer(offset), integer(count)
         else:
-            flags.update(options_of([word], (b"WITHSCORES", *allowed), ()))
+            flags.update(options_of([word], allowed, ()))
     return flags, limit
 
 
 async def _range(
     work: Work, key: bytes, first: bytes, last: bytes, flags: set[bytes], limit: tuple[int, int] | None
-) -> Reply:
+) -> Scored:
     desc = b"REV" in flags
-    if b"BYSCORE" in flags:
+    one_of(flags, b"BYLEX", b"WITHSCORES")
+    if order := one_of(flags, b"BYSCORE", b"BYLEX"):
         offset, count = limit or (0, -1)
         offset, count = (0, 0) if offset < 0 else (offset, count)  # as in Redis, this selects nothing
         stop = None if count < 0 else min(offset + count, limits.INTEGER_MAX)
-        window = _by_score(*((last, first) if desc else (first, last)))._replace(start=offset, stop=stop)
+        low, high = (last, first) if desc else (first, last)
+        window = _by_score(low, high) if order == b"BYSCORE" else await _by_name(work, key, low, high)
+        window = window._replace(start=offset, stop=stop)
     elif limit is None:
         window = reads.by_rank(integer(first), integer(last))
     else:
-        raise ReplyError("ERR syntax error, LIMIT is only supported in combination with BYSCORE")
-    found = await _scored(work, key, window._replace(is_reverse=desc))
-    if b"WITHSCORES" not in flags:
-        return [member for member, _ in found]
-    return _with_scores(found, is_nested=work.protocol == 3)
+        raise ReplyError("ERR syntax error, LIMIT is only supported in combination with BYSCORE or BYLEX")
+    return await scored(work, key, window._replace(is_reverse=desc))
 
 
 # -- pops -------------------------------------------------------------------------------------------------------
 
 
-def _popping(work: Work, key: bytes, found: _Scored, reply: Reply) -> Writes:
+def _popping(work: Work, key: bytes, found: Scored, reply: Reply) -> Writes:
     if found:
         work.on_pop()
     return replace(removing(key, SORTED_SET, [member for member, _ in found]), reply=lambda _: reply)
@@ -168,7 +221,7 @@ async def zpop(work: Work, key: bytes, count: bytes | None = None, *, desc: bool
     """Remove and return the members with the lowest scores, or with the highest."""
     wanted = 1 if count is None else at_least(0, count, "value")
     work.isolate()
-    found = await _scored(work, key, Window(stop=wanted, is_reverse=desc))
+    found = await scored(work, key, Window(stop=wanted, is_reverse=desc))
     return _popping(work, key, found, _with_scores(found, is_nested=count is not None and work.protocol == 3))
 
 
@@ -178,9 +231,22 @@ async def bzpop(work: Work, key: bytes, second: bytes, *more: bytes, desc: bool)
     return Blocked(words[:-1], partial(_pop_first, words[:-1], desc=desc), wait_seconds(words[-1]))
 
 
-async def _pop_first(keys: Sequence[bytes], work: Work, *, desc: bool) -> Outcome:
+async def zmpop(work: Work, key_count: bytes, key: bytes, second: bytes, *more: bytes) -> Outcome:
+    """Return the first of several keys that has members, and an array of those that are removed."""
+    return await (await bzmpop(work, b"0", key_count, key, second, *more)).attempt(work) or NoArray()
+
+
+async def bzmpop(work: Work, timeout: bytes, key_count: bytes, key: bytes, second: bytes, *more: bytes) -> Blocked:
+    """Wait for members; otherwise as ZMPOP."""
+    keys, rest = await work.counted_keys(key_count, key, second, *more)
+    end, count = end_and_count(rest, b"MIN", b"MAX")
+    return Blocked(keys, partial(_pop_first, keys, desc=end == b"MAX", count=count), wait_seconds(timeout))
+
+
+async def _pop_first(keys: Sequence[bytes], work: Work, *, desc: bool, count: int | None = None) -> Outcome:
     work.isolate()
     for key in keys:
-        if found := await _scored(work, key, Window(stop=1, is_reverse=desc)):
-            return _popping(work, key, found, [(await work.database()).name_of(key), *found[0]])
+        if found := await scored(work, key, Window(stop=count or 1, is_reverse=desc)):
+            name = (await work.database()).name_of(key)
+            return _popping(work, key, found, [name, found] if count else [name, *found[0]])
     return None

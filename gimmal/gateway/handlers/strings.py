@@ -7,7 +7,7 @@ from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key
 from gimmal.client.core.calls import Call
 from gimmal.errors import WrongType
-from gimmal.gateway.handlers.keys import deletion, expiry
+from gimmal.gateway.handlers.keys import deletion, exists, expiry
 from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, Reply, ReplyError
 from gimmal.gateway.words import (
@@ -100,10 +100,17 @@ async def setnx(work: Work, key: bytes, word: bytes) -> Outcome:
     return Writes([_setting(work, key, word, nx=True)])
 
 
-async def mset(work: Work, key: bytes, word: bytes, *more: bytes) -> Outcome:
+async def mset(work: Work, key: bytes, word: bytes, *more: bytes) -> Writes:
     """Set several keys."""
     pairs = dict(pairs_of("mset", (key, word, *more)))
     return Writes([_setting(work, name, given) for name, given in pairs.items()], lambda _: OK, is_divisible=True)
+
+
+async def msetnx(work: Work, key: bytes, word: bytes, *more: bytes) -> Outcome:
+    """Set several keys; set none and return 0 if one exists."""
+    work.isolate()
+    writes = await mset(work, key, word, *more)
+    return 0 if await exists(work, key, *more[::2]) else then(1, *writes.commands)
 
 
 async def getset(work: Work, key: bytes, word: bytes) -> Outcome:

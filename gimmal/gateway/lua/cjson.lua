@@ -1,9 +1,10 @@
--- The library `cjson` of Redis with its default settings, including the texts of its errors.
+-- The library `cjson` of Redis, including the texts of its errors. It also returns a function that resets its settings.
 
 local fail, argument = ...
 local type, concat, format, char, floor = type, table.concat, string.format, string.char, math.floor
 
 local DEPTH_MAX = 1000
+local settings = {}
 local null = newproxy() -- without a metatable, so it has neither state nor a finalizer
 
 local UNESCAPED = { b = "\b", f = "\f", n = "\n", r = "\r", t = "\t", ['"'] = '"', ["/"] = "/", ["\\"] = "\\" }
@@ -27,14 +28,15 @@ local function encoded(value, depth)
   if kind == "string" then
     return '"' .. value:gsub('[%c"/\\]', ESCAPED) .. '"'
   elseif kind == "number" then
-    return value - value == 0 and format("%.14g", value) or fail("Cannot serialise number: must not be NaN or Inf")
+    return value - value == 0 and format("%." .. (settings.encode_number_precision or 14) .. "g", value)
+      or fail("Cannot serialise number: must not be NaN or Inf")
   elseif kind == "boolean" then
     return tostring(value)
   elseif value == nil or value == null then
     return "null"
   elseif kind ~= "table" then
     fail("Cannot serialise %s: type not supported", kind)
-  elseif depth > DEPTH_MAX then
+  elseif depth > (settings.encode_max_depth or DEPTH_MAX) then
     fail("Cannot serialise, excessive nesting (%d)", depth)
   end
   local parts, length = {}, array_length(value)
@@ -116,7 +118,9 @@ local function decoded(text)
       expect(value ~= nil, "value")
       return value
     end
-    if depth > DEPTH_MAX then fail("Found too many nested data structures (%d) at character %d", depth, start) end
+    if depth > (settings.decode_max_depth or DEPTH_MAX) then
+      fail("Found too many nested data structures (%d) at character %d", depth, start)
+    end
     local items, closing = {}, is_object and "T_OBJ_END" or "T_ARR_END"
     advance()
     if kind == closing then return items end
@@ -148,8 +152,23 @@ local function only(name, ...)
   return ...
 end
 
+-- Returns a function that changes and returns a setting. Its default is also its maximum.
+local function setting(name, default)
+  return function(value)
+    value = floor(argument(name, 1, value or settings[name] or default, "number"))
+    if not (value >= 1 and value <= default) then
+      fail("bad argument #1 to '%s' (expected integer between 1 and %d)", name, default)
+    end
+    settings[name] = value
+    return value
+  end
+end
+
 return {
   null = null,
+  encode_number_precision = setting("encode_number_precision", 14),
+  encode_max_depth = setting("encode_max_depth", DEPTH_MAX),
+  decode_max_depth = setting("decode_max_depth", DEPTH_MAX),
   encode = function(...) return encoded(only("encode", ...), 1) end,
   decode = function(...) return decoded(argument("decode", 1, only("decode", ...), "string")) end,
-}
+}, function() settings = {} end

@@ -190,7 +190,7 @@ local function with_error_text(is_ok, ...)
 end
 
 local shared = { rawset = unless_read_only("rawset"), setmetatable = unless_read_only("setmetatable") }
-local HARMLESS = "_VERSION assert error gcinfo ipairs next pairs rawequal rawget select tonumber tostring type"
+local HARMLESS = "_VERSION assert error gcinfo ipairs next pairs rawequal select tonumber type"
 for name in HARMLESS:gmatch("%S+") do shared[name] = _G[name] end
 setmetatable(shared, {
   __index = function(_, name) fail("Script attempted to access nonexistent global variable '%s'", tostring(name)) end,
@@ -324,11 +324,22 @@ function redis.set_repl(targets)
 end
 
 local libraries = { redis = redis, string = string, table = table, math = math, coroutine = coroutine }
-libraries.cjson = assert(loadstring(cjson_source, "=cjson"))(fail, argument)
+local cjson, reset_cjson = assert(loadstring(cjson_source, "=cjson"))(fail, argument)
+libraries.cjson = cjson
 libraries.cmsgpack, libraries.struct, libraries.bit = assert(loadstring(binary_source, "=binary"))(fail, argument)
 for name, library in pairs(libraries) do libraries[name] = read_only(library) end
 
 local inherits_shared = { __index = shared }
+
+-- Scripts put this text into keys, so it must not have an address, which differs in each interpreter.
+function shared.tostring(...) return ... == cjson.null and "userdata: (nil)" or tostring(...) end
+
+-- Scripts test for a library with `rawget(_G, name)`, so this looks through the empty tables.
+function shared.rawget(target, name)
+  if getmetatable(argument("rawget", 1, target, "table")) ~= SEALED then return rawget(target, name) end
+  local content = debug.getmetatable(target).__index
+  return rawget(content, name) or getmetatable(content) == inherits_shared and rawget(shared, name) or nil
+end
 
 local function new_globals(keys, arguments)
   local own = setmetatable({ KEYS = keys, ARGV = arguments }, inherits_shared)
@@ -383,10 +394,37 @@ local function reviewed(bytecode)
   return not problem and concat(parts) .. bytecode:sub(copied + 1), problem
 end
 
-local function compile(code)
+-- Returns the position after the comment, string, word or other character at a position of valid code.
+local function after_token(code, at)
+  local level, quote = code:match("^%-%-%[(=*)%[", at) or code:match("^%[(=*)%[", at), code:match("^['\"]", at)
+  if level then return select(2, code:find("]" .. level .. "]", at, true)) + 1 end
+  if not quote then return code:match("^%-%-[^\r\n]*()", at) or code:match("^[%w_]+()", at) or at + 1 end
+  repeat at = at + (code:sub(at, at) == "\\" and 2 or 1) until code:sub(at, at) == quote or at > #code
+  return at + 1
+end
+
+-- Returns valid code in which each function with `...` passes its further parameters on to an inner function.
+local function with_few_parameters(code)
+  local parts, inner_counts, at = {}, {}, 1 -- a count for each open block
+  while at <= #code do
+    local text = code:match("^function%f[^%w_][%s%w_.:]*%([%s%w_,]*%.%.%.", at)
+    local after, inner_count = text and at + #text or after_token(code, at), 0
+    local token = text and "function" or code:sub(at, after - 1)
+    if text then text, inner_count = text:gsub(("[^,]*,"):rep(PARAMETERS_MAX - 1), "%0...) return (function(") end
+    if token == "function" or token == "if" or token == "do" then inner_counts[#inner_counts + 1] = inner_count end
+    if token == "end" then text = ("end)(...) "):rep(table.remove(inner_counts) or 0) .. token end
+    parts[#parts + 1], at = text or token, after
+  end
+  return concat(parts)
+end
+
+local function compile(code, is_rewritten)
   -- After a space, the mark of bytecode is a syntax error.
   local script, problem = loadstring(" " .. code, SOURCE)
-  if script then script, problem = reviewed(dump(script)) end
+  if script then
+    script, problem = reviewed(dump(script))
+    if problem and not is_rewritten then return compile(with_few_parameters(code), true) end
+  end
   if script then script, problem = loadstring(script, SOURCE) end
   if problem == NO_MEMORY then abort(OUT_OF_MEMORY) end
   return script, problem
@@ -400,6 +438,7 @@ local function run(script, sha, keys, arguments, seed)
   local line
   protocol, log_lines = 2, 0
   math.randomseed(seed)
+  reset_cjson()
   local is_ok, result = xpcall(setfenv(script, new_globals(keys, arguments)), function(problem)
     line = script_line()
     return problem
@@ -407,7 +446,7 @@ local function run(script, sha, keys, arguments, seed)
   setfenv(script, NO_GLOBALS)
   if is_stopped or caught(is_ok, result) then return result end
   local text = field(result, "err", "string")
-    or "ERR " .. (type(result) == "table" and "unknown error" or tostring(result))
+    or "ERR " .. (type(result) == "table" and "unknown error" or shared.tostring(result))
   return { err = text .. (line and format(" script: %s, on %s:%d.", sha, SOURCE, line) or "") }
 end
 

@@ -534,6 +534,7 @@ class DataPlane:
             "restore_percent": self.serving.components.memory.restore_percent,
             "max_memory_bytes": self._memory_limits.max_memory_bytes or 0,
             "max_entries": self._memory_limits.max_entries or 0,
+            "policy": self._memory_limits.policy,
             **{name: self.counters[name] for name in ("requests", "operations", "moved")},
             **{name: self.counters[name] for name in ("reads_confirmed", "protocol_errors")},
             "hits": self._replies.hits,

@@ -17,7 +17,6 @@ IN_SCOPE = re.compile(rf"test_({'|'.join(NAMES)})(_|$)")
 SKIPPED = {
     "needs sharded channels": r"(?i:shard)|ssubscribe|test_ignore_(all|individual)_subscribe",
     "needs bitmaps": r"test_(get_set_bit|pipeline_with_bitfield)$",
-    "needs BYLEX": r"test_zrange_params$",
     "needs CONFIG, ACL or CLIENT KILL": r"test_auth$|errorstat|ConnectionKilled|redacts_credentials",
     "needs statistics in INFO": r"info_multi_sections",
     "needs 100 commands, or subcommands of COMMAND": r"test_command(_count|_docs|_list|_getkeys\w*)?$",

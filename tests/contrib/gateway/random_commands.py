@@ -18,6 +18,7 @@ TYPE_BY_KEY = {
     "labels": "set",
     "board": "zset",
     "due": "zset",
+    "words": "zset",
     **dict.fromkeys(("jobs", "{jobs}:beside", "done"), "list"),
     **dict.fromkeys(("events", "log"), "stream"),
 }
@@ -37,6 +38,14 @@ _COMMON = (
     *["sadd SET NAME NAME NAME", "srem SET NAME NAME NAME"] * 2,
     *("sismember SET NAME", "smismember SET NAME NAME", "smembers SET", "scard SET"),
     *("sunion SET SET", "sinter SET SET", "sdiff SET SET", "sinter SET", "sdiff SET SET KEY"),
+    *("sunionstore SET SET SET", "sinterstore SET SET SET", "sdiffstore SET SET SET", "sintercard 2 SET SET AT_MOST"),
+    *("smove SET SET NAME", "spop SET 2000", "srandmember SET 2000", "zrandmember ZSET 2000"),
+    *("zunion 2 ZSET SET WEIGHTS SCORES", "zinter 2 ZSET ZSET WEIGHTS SCORES", "zdiff 2 ZSET ZSET SCORES"),
+    *("zunionstore ZSET 2 ZSET ZSET WEIGHTS", "zinterstore ZSET 2 ZSET SET WEIGHTS", "zdiffstore ZSET 2 ZSET SET"),
+    *("zintercard 2 ZSET ZSET AT_MOST", "zrangestore ZSET ZSET INDEX INDEX", "msetnx STR VALUE STR VALUE"),
+    *("zmpop 2 ZSET ZSET min COUNT", "bzmpop WAIT 1 ZSET max COUNT", "zadd words 3 NAME 3 NAME 3 NAME 3 NAME"),
+    *("zrangebylex words LEX LEX LIMIT", "zrevrangebylex words LEX LEX", "zrange words LEX LEX bylex SCORES"),
+    *("zlexcount words LEX LEX", "zremrangebylex words LEX LEX"),
     *["zadd ZSET ZADD SCORE NAME SCORE NAME SCORE NAME SCORE NAME"] * 8,
     *("zadd ZSET ZADD incr SCORE NAME", "zincrby ZSET SCORE NAME", "zrem ZSET NAME NAME", "zcard ZSET"),
     *("zscore ZSET NAME", "zmscore ZSET NAME NAME", "zrank ZSET NAME", "zrevrank ZSET NAME", "zcount ZSET BOUND BOUND"),
@@ -63,7 +72,8 @@ _RARE = (*["del KEY KEY", "unlink KEY", "rename KEY KEY", "set KEY VALUE", "expi
 _BLOCKING = re.compile(r"b.*|xread BLOCK.*")
 NAMES = {form.split()[0] for form in (*_COMMON, *_RARE)}
 
-_KEYS = [key for key in TYPE_BY_KEY if key != "price"]  # INCRBYFLOAT rounds very long numbers differently
+# INCRBYFLOAT rounds very long numbers differently, and ranges of names need equal scores.
+_KEYS = [key for key in TYPE_BY_KEY if key not in ("price", "words")]
 _SCORES = ("-inf", "+inf", "0", "1", "-1", "2.5", "0.1", "-3e10", "7", "1e300")
 _TYPES = {"STR": "string", "HASH": "hash", "SET": "set", "ZSET": "zset", "LIST": "list", "STREAM": "stream"}
 
@@ -79,6 +89,9 @@ _CHOICES: dict[str, tuple[str, ...]] = {
     "NUMBER": ("", "", "", "0", "1", "3", "2000", "-1"),
     "SCORE": (*_SCORES * 8, "nan"),
     "BOUND": (*_SCORES, "(SCORE", "(SCORE", "(SCORE", "(SCORE", "(SCORE"),
+    "LEX": ("-", "+", "[NAME", "[NAME", "(NAME", "(NAME", "m1"),
+    "WEIGHTS": ("", "weights 2 0.5", "aggregate min", "weights 1 3 aggregate Max", "weights 1"),
+    "AT_MOST": ("", "limit 0", "limit 2"),
     "ZADD": ("", "", "", "nx", "xx", "gt", "lt ch", "xx gt ch", "ch", "nx gt"),
     "SCORES": ("", "withscores"),
     "LIMIT": ("", "", "limit 1 3", "limit 2 -1", "limit 0 0", "limit -1 5"),

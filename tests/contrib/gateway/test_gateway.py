@@ -17,9 +17,10 @@ from redis.exceptions import LockNotOwnedError
 
 import gimmal
 from gimmal.cli import main
-from gimmal.gateway.databases import PAGE_KEYS_MAX, SCANS_MAX, Database, Layout
+from gimmal.gateway.databases import CURSORS_BYTES_MAX, PAGE_KEYS_MAX, Cursors, Database, Layout
 from gimmal.gateway.handlers import channels
 from gimmal.gateway.outcomes import error_text
+from gimmal.gateway.resp import Unsupported
 from gimmal.gateway.settings import Settings
 from gimmal.hashing import key_slot
 from gimmal.security.key_files import cluster_key_text
@@ -105,7 +106,10 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
         ),
         ("SADD a x; EXPIRE a 500 NX; EXPIRE a 200 GT; SCARD a; SET a 1 EXAT 1; TYPE a", ":1|:1|:0|:1|+OK|+none"),
         ("SADD a x; HSET b x 1; SET c 1; SCAN 0 TYPE HASH COUNT 99; TYPE a", ":1|:1|+OK|*2|$1|0|*1|$1|b|+set"),
-        ("ZADD a 1 x 2 y; ZCOUNT a (1 2; ZRANGE a - + BYLEX", ":2|:1|-ERR ... no option 'BYLEX'..."),
+        ("ZADD a 1 x 2 y; ZCOUNT a (1 2; ZRANGE a - + BYLEX", ":2|:1|*2|$1|x|$1|y"),
+        ("SADD a x; SRANDMEMBER a -2; SRANDMEMBER a; SPOP a; SPOP a", ":1|*2|$1|x|$1|x|$1|x|$1|x|$-1"),
+        ("ZADD a 1 x; ZRANDMEMBER a; ZRANDMEMBER a -9999999999", ":1|$1|x|-ERR cannot send..."),
+        ("CONFIG GET maxmemory* other", "*4|$9|maxmemory|$1|0|$16|maxmemory-policy|$10|noeviction"),
         (
             "ZADD a nan x; ZADD a 1e999 x; ZADD a NX CH; HSET a x 1 y",
             "-ERR value...|-ERR value...|-ERR syntax...|-ERR wrong...",
@@ -235,16 +239,49 @@ def test_each_increment_of_django_redis_counts(port: int) -> None:
         assert cache.incr("large") == 2**63
 
 
-def test_a_scan_continues_on_another_connection_until_it_is_dropped(port: int, client: Any) -> None:
-    client.mset({f"k{number}": 1 for number in range(30)})
-    cursor, first = client.scan(0, match="k[^2]?", count=5)
-    with connect(port) as other:
-        cursor, rest = other.scan(cursor, count=100)
-    assert (cursor, sorted(first + rest)) == (0, [b"k%d" % number for number in range(10, 20)])
-    cursors = [client.scan(0, count=1)[0] for _ in range(SCANS_MAX + 1)]
-    with pytest.raises(redis.ResponseError, match="invalid cursor"):
-        client.scan(cursors[0])
-    assert client.scan(cursors[1])[1]
+def test_a_cursor_can_be_retried_on_any_connection_beside_abandoned_scans(port: int, client: Any) -> None:
+    names = {b"k%d" % number for number in range(5_000)}
+    with connect(port, db=2) as one, connect(port, db=2) as other:
+        one.mset(dict.fromkeys(names, 1))
+        cursor, first = one.scan(0)
+        assert all(one.scan(0, match="none*")[0] for _ in range(130))
+        end, rest = other.scan(cursor)
+        assert (end, {*first, *rest}, one.scan(cursor)) == (0, names, (0, rest))
+        with pytest.raises(redis.ResponseError, match="another database"):
+            client.scan(cursor)
+
+
+def test_the_oldest_cursors_make_room() -> None:
+    cursors = Cursors()
+    oldest, second, _ = (cursors.keep(b"key", position, CURSORS_BYTES_MAX // 3) for position in range(3))
+    assert cursors.position_of(second, b"key") == 1
+    with pytest.raises(Unsupported, match="expired"):
+        cursors.position_of(oldest, b"key")
+
+
+def test_a_script_scans_in_pages(client: Any) -> None:
+    script = "local page = redis.call('scan', ARGV[1]) return {page[1], redis.call('del', unpack(page[2]))}"
+    client.mset(dict.fromkeys(range(15), 1))
+    cursor, count = client.eval(script, 0, 0)
+    assert (count, client.eval(script, 0, cursor)) == (10, [b"0", 5])
+    client.sadd("set", *range(1_001))
+    cursor, first = client.eval("return redis.call('sscan', 'set', 0)", 0)
+    assert (len(first), client.eval("return redis.call('sscan', 'set', ARGV[1])", 0, cursor)) == (
+        1_000,
+        [b"0", [b"999"]],
+    )
+
+
+def test_random_members_come_from_the_whole_set(client: Any) -> None:
+    client.sadd("a", *range(1_000, 3_500))
+    popped = set(client.spop("a", 200))
+    assert (len(popped), client.scard("a"), {name[:1] for name in popped}) == (200, 2_300, {b"1", b"2", b"3"})
+
+
+def test_info_has_the_fields_that_packages_read(client: Any) -> None:
+    info = client.info()
+    assert (info["maxmemory_policy"], info["maxmemory"], info["redis_mode"]) == ("noeviction", 0, "standalone")
+    assert min(info["used_memory"], info["uptime_in_seconds"]) >= 0
 
 
 def test_each_database_has_its_own_keys(cluster: LocalCluster, port: int, client: Any) -> None:
@@ -257,8 +294,6 @@ def test_each_database_has_its_own_keys(cluster: LocalCluster, port: int, client
             assert sorted(each.keys()) == [b"a", b"b%d" % number]
             assert set(each.scan_iter("b*")) == set(each.scan_iter("?[0-9]*")) == {b"b%d" % number}
             assert (each.dbsize(), each.exists("b0", "b1", "b11"), each.keys("redis-db:*")) == (2, 1, [])
-        with pytest.raises(redis.ResponseError, match="another database"):
-            eleven.scan(one.scan(0, count=1)[0])
         one.flushdb()
         assert [each.dbsize() for each in (client, one, eleven)] == [2, 0, 2]
         db.set_many({f"{{tag}}{number}": 1 for number in range(2 * PAGE_KEYS_MAX + 1)})

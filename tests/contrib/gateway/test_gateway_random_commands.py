@@ -82,7 +82,18 @@ def comparable(name: str, reply: Reply) -> Any:
     match name:
         case "hgetall":
             return marker, Counter(zip(value[::2], value[1::2], strict=True))
-        case "hkeys" | "hvals" | "smembers" | "sunion" | "sinter" | "sdiff" | "keys":
+        case (
+            "hkeys"
+            | "hvals"
+            | "smembers"
+            | "sunion"
+            | "sinter"
+            | "sdiff"
+            | "keys"
+            | "spop"
+            | "srandmember"
+            | "zrandmember"
+        ):
             return marker, Counter(value)
         case "scan" | "sscan" | "hscan" | "zscan":
             return value[0], comparable("keys" if name in ("scan", "sscan") else "hgetall", value[1])

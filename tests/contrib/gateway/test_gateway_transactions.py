@@ -230,7 +230,7 @@ def test_a_script_gets_no_error_reply_for_a_failure_of_the_cluster(error: Except
 
 def test_each_refusal_is_logged_once(cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
     with gateway(cluster.seeds) as port:
-        exchange(port, requests("GEOADD a; EVAL redis.pcall('pfadd') 0; ZRANGE a - + BYLEX; GET") * 3)
+        exchange(port, requests("GEOADD a; EVAL redis.pcall('pfadd') 0; ZRANGE a - + BYAGE; GET") * 3)
     assert [line.split(": ")[2] for line in capsys.readouterr().out.splitlines() if line] == [
         "GEOADD",
         "PFADD",

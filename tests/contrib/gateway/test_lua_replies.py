@@ -37,6 +37,10 @@ REPLIES: dict[bytes, Reply] = {
 
 # One script on each line.
 CONVERSIONS = r"""
+return {tostring(cjson.null), cjson.encode_number_precision(14)}
+return {type(rawget(_G, 'cjson')), type(rawget(_G, 'type')), type(rawget(_G, 'io')), type(rawget(redis, 'type'))}
+local function f(a, b, c, d, e, ...) if a then return {e, "\" end", [=[do]=], ...} end end return f(1, 2, 3, 4, 5, 6)
+local t = {7} function t:f(a, b, c, d, e, f, ...) --[[end]] return {self[1], a, select('#', ...)} end return t:f(1)
 return
 return {1, 2.9, -2.9, 'a', '', true, false, {}, {{1}}, 2^53, nil, 5}
 return {KEYS, ARGV, #ARGV[1]}

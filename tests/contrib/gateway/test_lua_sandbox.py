@@ -113,6 +113,11 @@ def test_a_script_leaves_nothing_to_the_next(run: Run, lua: Interpreters) -> Non
     assert pids(lua) == before
 
 
+def test_a_setting_of_cjson_ends_with_its_script(run: Run) -> None:
+    assert run("cjson.encode_number_precision(2) return cjson.encode(1.234)") == b"1.2"
+    assert run("return cjson.encode(1.234)") == b"1.234"
+
+
 def test_the_seed_of_a_script_does_not_decide_the_numbers_of_the_next(run: Run) -> None:
     numbers = set()
     for _ in range(5):
@@ -137,7 +142,8 @@ MANY_PARAMETERS = ", ".join(f"p{number}" for number in range(150))
         pytest.param("return #cmsgpack.pack(unpack({}, 1, 7000))", "7000", id="CVE-2018-11218"),
         pytest.param("return cmsgpack.unpack('\\219\\255\\255\\255\\255')", "Missing bytes", id="CVE-2022-24834"),
         pytest.param(f"return [{'=' * 2**19}[a]{'=' * 2**19}]", "b'a'", id="CVE-2025-46819"),
-        pytest.param(f"local function f({MANY_PARAMETERS}, ...) return ... end f()", "at most 4", id="CVE-2014-5461"),
+        pytest.param(f"local function f({MANY_PARAMETERS}, --\n...) end f()", "at most 4", id="CVE-2014-5461"),
+        pytest.param(f"local function f({MANY_PARAMETERS}, ...) return 77 end return f()", "77", id="rewritten"),
         pytest.param("return " + "(" * 1000, "too many syntax levels", id="deep syntax"),
         pytest.param("return cmsgpack.unpack(('\\145'):rep(1e5))", "stack overflow", id="deep cmsgpack"),
         pytest.param("local function f() pcall(f) end f() return 1", "1", id="deep pcall"),

@@ -326,6 +326,7 @@ def test_the_status_has_all_facts(core: DataPlane) -> None:
         **dict.fromkeys(("writes_slowed", "catch_ups_restarted"), 0),
         "replicas_max": limits.PARTITIONS_MAX,
         "restore_percent": 105,
+        "policy": "refuse",
         **dict.fromkeys(("cache_bytes", "queue_bytes", "kept_percent", "evicted_marked"), 0),
         "hits": 1,
         **dict.fromkeys(("misses", "consumes_waiting", "watches_waiting"), 0),
