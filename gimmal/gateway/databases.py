@@ -21,7 +21,8 @@ from typing import Any, Final, NamedTuple
 
 from gimmal.client.aio.client import AsyncClient
 from gimmal.client.prefixes import Sweep
-from gimmal.gateway.resp import WORD_OVERHEAD_BYTES, Unsupported, shown
+from gimmal.gateway.resp import WORD_OVERHEAD_BYTES, ReplyError, Unsupported, shown
+from gimmal.gateway.words import integer
 from gimmal.node.pubsub.patterns import Patterns
 from gimmal.store.keys import SCAN
 from gimmal.wire import limits
@@ -103,6 +104,13 @@ class Database:
             await self.db.delete_prefix(self.prefix)
         else:  # the prefix also covers the key of the layout
             await _delete_where(self.db, self.prefix, lambda key: self.name_of(key) is not None)
+
+
+def database_number(word: bytes) -> int:
+    """Return an argument as the number of a database."""
+    if not 0 <= (number := integer(word)) < DATABASES:
+        raise ReplyError(f"ERR DB index is out of range: use 0 to {DATABASES - 1}")
+    return number
 
 
 def is_shared(key: bytes) -> bool:

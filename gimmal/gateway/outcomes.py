@@ -9,7 +9,7 @@ from operator import itemgetter
 from typing import Any, TypeAlias
 
 from gimmal import errors
-from gimmal.gateway.resp import Reply, ReplyError
+from gimmal.gateway.resp import Reply, ReplyError, Unsupported
 from gimmal.gateway.words import NOT_AN_INTEGER, WRONG_TYPE
 from gimmal.types import Command
 
@@ -35,7 +35,7 @@ class Writes:
         """Return the reply. Each result may be the error of its write."""
         for result in results:
             if isinstance(result, errors.GimmalError):
-                return ReplyError(self.texts.get(type(result)) or error_text(result))
+                return ReplyError(self.texts[type(result)]) if type(result) in self.texts else error_reply(result)
         return self.reply(results)
 
 
@@ -67,19 +67,20 @@ def then(reply: Reply, *commands: Command) -> Writes:
     return Writes(commands, lambda _: reply)
 
 
-def error_text(error: errors.GimmalError) -> str:
+def error_reply(error: errors.GimmalError, *, may_retry: bool = True) -> ReplyError:
     """Return the reply for an error. Clients retry after TRYAGAIN, so a write that may be applied has another code."""
+    kind = type(error).__name__
     match error:
         case errors.NotAnInteger():
-            return NOT_AN_INTEGER
+            return ReplyError(NOT_AN_INTEGER)
         case errors.WrongType():
-            return WRONG_TYPE
+            return ReplyError(WRONG_TYPE)
         case errors.IntegerOverflow():
-            return "ERR increment or decrement would overflow"
+            return ReplyError("ERR increment or decrement would overflow")
         case errors.PermissionDenied():
-            return f"NOPERM {error}"
+            return Unsupported(f"NOPERM {error}", kind=kind)
         case errors.OutOfMemory():
-            return f"OOM {error}"
-        case errors.Unavailable() | errors.OperationTimeout(maybe_applied=False):
-            return f"TRYAGAIN {error}"
-    return f"ERR {type(error).__name__}: {error}"
+            return Unsupported(f"OOM {error}", kind=kind)
+        case errors.Unavailable() | errors.OperationTimeout(maybe_applied=False) if may_retry:
+            return Unsupported(f"TRYAGAIN {error}", kind=kind)
+    return Unsupported(f"ERR {kind}: {error}", kind=kind)

@@ -89,11 +89,7 @@ class Parsed:
 
     async def __call__(self, work: Work) -> Outcome:
         """Run the handler."""
-        try:
-            return await COMMANDS[self.name].run(work, self.arguments)
-        except Unsupported as error:
-            work.connection.log_refusal(self.name, error)
-            raise
+        return await COMMANDS[self.name].run(work, self.arguments)
 
 
 def _of_script(words: list[bytes]) -> Request:
@@ -103,14 +99,13 @@ def _of_script(words: list[bytes]) -> Request:
         try:
             request = parse(words)
         except Unsupported as error:
-            work.connection.log_refusal(words[0], error)
-            raise ReplyError(
+            raise Unsupported(
                 f"ERR Unknown Redis command called from script: {str(error).removeprefix('ERR ')}"
             ) from None
         except ReplyError:
             raise ReplyError("ERR Wrong number of args calling Redis command from script") from None
-        if request.use is not Use.ANYWHERE:
-            raise ReplyError("ERR This Redis command is not allowed from script")
+        if request.use is not Use.ANYWHERE:  # Redis allows a few of these, such as FLUSHALL
+            raise Unsupported("ERR This Redis command is not allowed from script")
         return await request(work)
 
     return run
@@ -258,6 +253,7 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"TOUCH": Command(keys.exists, _ALL),
     b"RENAME": Command(keys.rename, _FIRST_TWO),
     b"RENAMENX": Command(partial(keys.rename, nx=True), _FIRST_TWO),
+    b"COPY": Command(keys.copy, _FIRST),
     b"TYPE": Command(keys.type_, _FIRST),
     b"SCAN": Command(scans.scan),
     b"KEYS": Command(scans.keys),

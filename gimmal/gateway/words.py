@@ -45,7 +45,9 @@ def word_of(value: Any) -> bytes | None:
     if value is None or isinstance(value, bytes):
         return value
     if not has_word(value):
-        raise ReplyError(f"WRONGTYPE cannot read a value of type {type(value).__name__}: store text, bytes or a number")
+        raise Unsupported(
+            f"WRONGTYPE cannot read a value of type {type(value).__name__}: store text, bytes or a number"
+        )
     return str(value).encode()
 
 

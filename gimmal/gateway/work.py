@@ -25,8 +25,8 @@ from gimmal.client.transactions.view import View
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import Database, is_shared, number_of
 from gimmal.gateway.lua import ScriptAborted
-from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_text
-from gimmal.gateway.resp import REQUEST_BYTES_MAX, WORD_OVERHEAD_BYTES, NoArray, Reply, ReplyError
+from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
+from gimmal.gateway.resp import REQUEST_BYTES_MAX, WORD_OVERHEAD_BYTES, NoArray, Reply, ReplyError, Unsupported
 from gimmal.gateway.words import at_least
 from gimmal.security.escaping import escaped
 from gimmal.store.cache import as_cache
@@ -159,7 +159,7 @@ class Work:
         except ReplyError as error:
             return error
         except _OF_ONE_COMMAND as error:
-            return ReplyError(error_text(error))
+            return error_reply(error)
         return outcome
 
     def defer(self, outcome: Outcome) -> Callable[[], Any]:
@@ -274,7 +274,7 @@ class Work:
             except errors.GimmalError as error:
                 if not self._results and len(commands) == 1:
                     raise
-                raise ReplyError(f"ERR a part of the command may be applied: {error}") from None
+                raise Unsupported(f"ERR a part of the command may be applied: {error}", kind="in part") from None
 
     async def _publish(self, publication: Publication) -> Reply:
         """Send a message once. As with a failover of Redis, it may be lost without an error for the publisher."""
@@ -286,8 +286,7 @@ class Work:
                 logger.warning("message may be lost: %s", escaped(str(error)))
             if is_lost:
                 return 0
-            text = error_text(error)
-            return ReplyError(text if self.is_plain else text.replace("TRYAGAIN", "ERR", 1))  # the rest is applied
+            return error_reply(error, may_retry=self.is_plain)  # the rest of a block is applied
 
 
 def _independent(commands: Iterable[Command]) -> Iterator[list[Command]]:

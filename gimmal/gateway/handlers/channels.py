@@ -12,7 +12,7 @@ from gimmal.client.pubsub.inbox import Gap, channel_bytes
 from gimmal.errors import GimmalError
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.outcomes import Outcome, Publication
-from gimmal.gateway.resp import ReplyError
+from gimmal.gateway.resp import Unsupported, shown
 from gimmal.gateway.words import has_word, word_of
 from gimmal.gateway.work import Work
 
@@ -37,7 +37,10 @@ async def subscribe(kind: bytes, work: Work, first: bytes, *more: bytes) -> None
     for name in (first, *more):
         if (kind, name) not in subscriptions:
             if len(subscriptions) == _SUBSCRIPTIONS_MAX:
-                raise ReplyError(f"ERR cannot subscribe: the connection has {_SUBSCRIPTIONS_MAX:,} subscriptions")
+                raise Unsupported(f"ERR cannot subscribe: the connection has {_SUBSCRIPTIONS_MAX:,} subscriptions")
+            if name.startswith((b"__keyspace@", b"__keyevent@", b"__key*")):  # accepted, as by Redis with its defaults
+                silent = Unsupported(f"{shown(name)} stays silent: there are no keyspace events", kind="events")
+                work.connection.log_refusal(kind + b"subscribe", silent)
             subscription = await work.connection.db.subscribe(name, pattern=kind == PATTERN)
             start = (b"pmessage", name) if kind == PATTERN else (b"message",)
             subscriptions[kind, name] = (

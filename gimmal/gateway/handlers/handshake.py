@@ -7,9 +7,9 @@ from typing import Final
 
 import gimmal
 from gimmal.gateway.connection import Connection
-from gimmal.gateway.databases import DATABASES, Layout, Pattern
-from gimmal.gateway.resp import OK, Reply, ReplyError
-from gimmal.gateway.words import integer, options_of
+from gimmal.gateway.databases import DATABASES, Layout, Pattern, database_number
+from gimmal.gateway.resp import OK, Reply, ReplyError, Unsupported
+from gimmal.gateway.words import options_of
 from gimmal.gateway.work import Work
 
 NOT_AUTHENTICATED: Final = "NOAUTH Authentication required."
@@ -98,9 +98,7 @@ async def config_get(work: Work, pattern: bytes, *more: bytes) -> Reply:
 
 async def select(work: Work, database: bytes) -> Reply:
     """Choose the database for the keys of further commands."""
-    if not 0 <= (number := integer(database)) < DATABASES:
-        raise ReplyError(f"ERR DB index is out of range: use 0 to {DATABASES - 1}")
-    work.database_number = number
+    work.database_number = database_number(database)
     return OK
 
 
@@ -160,7 +158,7 @@ async def get_name(work: Work) -> Reply:
 async def set_name(work: Work, name: bytes) -> Reply:
     """Set the name of the connection."""
     if not re.fullmatch(rb"[!-~]{0,256}", name):
-        raise ReplyError("ERR cannot set the name: use up to 256 ASCII characters without spaces")
+        raise Unsupported("ERR cannot set the name: use up to 256 ASCII characters without spaces")
     work.connection.name = name or None
     return OK
 

@@ -9,9 +9,10 @@ from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key, ttl_to_ms
 from gimmal.client.transactions.commit import check_size
 from gimmal.client.transactions.stamps import stamped
+from gimmal.gateway.databases import database_number
 from gimmal.gateway.handlers.members import putting
 from gimmal.gateway.outcomes import Outcome, Writes, then
-from gimmal.gateway.resp import OK, Reply, ReplyError
+from gimmal.gateway.resp import OK, Reply, ReplyError, Unsupported
 from gimmal.gateway.words import one_of, options_of, portions, seconds_until
 from gimmal.gateway.work import Work
 from gimmal.store import keys as kv
@@ -60,13 +61,30 @@ async def rename(work: Work, source: bytes, destination: bytes, *, nx: bool = Fa
         raise ReplyError("ERR no such key")
     if source == destination or (nx and await exists(work, destination)):
         return 0 if nx else OK
+    return then(1 if nx else OK, *await _copy_of(work, source, found, destination), deletion(source))
+
+
+async def copy(work: Work, source: bytes, name: bytes, *rest: bytes) -> Outcome:
+    """Copy a key; return 0 if it is missing, or if the other one exists and there is no REPLACE."""
+    options = options_of(rest, (b"REPLACE",), (b"DB",))
+    database = await work.database(database_number(options[b"DB"]) if b"DB" in options else None)
+    if (destination := database.key_of(name)) == source:
+        raise ReplyError("ERR source and destination objects are the same")
+    work.isolate()
+    found = await work.read(reads.header(work.commands, source))
+    if found is None or (b"REPLACE" not in options and await exists(work, destination)):
+        return 0
+    return then(1, *await _copy_of(work, source, found, destination))
+
+
+async def _copy_of(work: Work, source: bytes, found: reads.Contents, destination: bytes) -> list[Command]:
     if found.kind:
         commands = [deletion(destination), *await _copy_of_members(work, source, found.kind, destination)]
     else:
         commands = [command for _, command in work.commands.set(destination, found.value).parts]
     if (seconds := await work.read(work.commands.ttl(source, "linearizable"))) >= 0:
         commands.append(expiry(destination, seconds))
-    return then(1 if nx else OK, *commands, deletion(source))
+    return commands
 
 
 async def _copy_of_members(work: Work, source: bytes, kind: int, destination: bytes) -> Sequence[Command]:
@@ -122,7 +140,9 @@ async def watch(work: Work, key: bytes, *more: bytes) -> Reply:
     watched = work.connection.watched
     new = [name for name in dict.fromkeys((key, *more)) if name not in watched]
     if len(watched) + len(new) >= limits.TRANSACTION_STEPS_MAX:
-        raise ReplyError(f"ERR cannot watch the keys: a transaction has at most {limits.TRANSACTION_STEPS_MAX:,} steps")
+        raise Unsupported(
+            f"ERR cannot watch the keys: a transaction has at most {limits.TRANSACTION_STEPS_MAX:,} steps"
+        )
     for name in new:
         (watched[name],) = (await work.read(stamped(work.commands.exists(name, "linearizable")))).checks
     return OK

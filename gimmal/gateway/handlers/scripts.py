@@ -27,7 +27,9 @@ async def eval_(parse: Parse, work: Work, text: bytes, key_count: bytes, *rest: 
         outcome = await work.outcome_of(parse(words))
         if not may_write and isinstance(outcome, Writes | Publication):
             return ReplyError("ERR Write commands are not allowed from read-only scripts.")
-        return await work.settle(outcome)
+        reply = await work.settle(outcome)
+        work.connection.log_refusal(words[0], reply)
+        return reply
 
     outside = work.protocol, work.database_number
     try:

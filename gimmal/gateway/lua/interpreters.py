@@ -33,6 +33,7 @@ from gimmal.gateway.resp import (
     Reply,
     ReplyError,
     Unordered,
+    Unsupported,
     Verbatim,
     encode,
     read_request,
@@ -53,7 +54,7 @@ _INHERITED: Final = ("LD_LIBRARY_PATH",)  # some builds of Python do not start w
 log: Final = logging.getLogger(__name__)
 
 
-class ScriptAborted(ReplyError):
+class ScriptAborted(Unsupported):
     """A script has exceeded a limit, or its worker has died. The caller applies none of its writes."""
 
 

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from gimmal.gateway.resp import ReplyError, shown
+from gimmal.gateway.resp import ReplyError, Unsupported, shown
 
 # All but the first two concern only the replicas of Redis and its cluster mode. A gateway is neither.
 _FLAGS: Final = frozenset((b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"))
@@ -39,7 +39,7 @@ def split_shebang(text: bytes) -> tuple[set[bytes], bytes]:
     if unknown := flags - _FLAGS:
         raise ReplyError(f"ERR Unexpected flag in script shebang: {shown(min(unknown))}")
     if b"allow-oom" in flags and b"no-writes" not in flags:
-        raise ReplyError(
+        raise Unsupported(
             "ERR the flag allow-oom needs no-writes, because a full node refuses the writes of all scripts"
         )
     return flags, text[end:]

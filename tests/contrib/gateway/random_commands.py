@@ -45,7 +45,7 @@ _COMMON = (
     *("zintercard 2 ZSET ZSET AT_MOST", "zrangestore ZSET ZSET INDEX INDEX", "msetnx STR VALUE STR VALUE"),
     *("zmpop 2 ZSET ZSET min COUNT", "bzmpop WAIT 1 ZSET max COUNT", "zadd words 3 NAME 3 NAME 3 NAME 3 NAME"),
     *("zrangebylex words LEX LEX LIMIT", "zrevrangebylex words LEX LEX", "zrange words LEX LEX bylex SCORES"),
-    *("zlexcount words LEX LEX", "zremrangebylex words LEX LEX"),
+    *("zlexcount words LEX LEX", "zremrangebylex words LEX LEX", "copy KEY KEY", "copy ZSET ZSET replace"),
     *["zadd ZSET ZADD SCORE NAME SCORE NAME SCORE NAME SCORE NAME"] * 8,
     *("zadd ZSET ZADD incr SCORE NAME", "zincrby ZSET SCORE NAME", "zrem ZSET NAME NAME", "zcard ZSET"),
     *("zscore ZSET NAME", "zmscore ZSET NAME NAME", "zrank ZSET NAME", "zrevrank ZSET NAME", "zcount ZSET BOUND BOUND"),

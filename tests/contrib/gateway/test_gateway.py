@@ -19,7 +19,7 @@ import gimmal
 from gimmal.cli import main
 from gimmal.gateway.databases import CURSORS_BYTES_MAX, PAGE_KEYS_MAX, Cursors, Database, Layout
 from gimmal.gateway.handlers import channels
-from gimmal.gateway.outcomes import error_text
+from gimmal.gateway.outcomes import error_reply
 from gimmal.gateway.resp import Unsupported
 from gimmal.gateway.settings import Settings
 from gimmal.hashing import key_slot
@@ -109,6 +109,7 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
         ("ZADD a 1 x 2 y; ZCOUNT a (1 2; ZRANGE a - + BYLEX", ":2|:1|*2|$1|x|$1|y"),
         ("SADD a x; SRANDMEMBER a -2; SRANDMEMBER a; SPOP a; SPOP a", ":1|*2|$1|x|$1|x|$1|x|$1|x|$-1"),
         ("ZADD a 1 x; ZRANDMEMBER a; ZRANDMEMBER a -9999999999", ":1|$1|x|-ERR cannot send..."),
+        ("SET a 1; COPY a a DB 2; COPY a a DB 2; SELECT 2; GET a", "+OK|:1|:0|+OK|$1|1"),
         ("CONFIG GET maxmemory* other", "*4|$9|maxmemory|$1|0|$16|maxmemory-policy|$10|noeviction"),
         (
             "ZADD a nan x; ZADD a 1e999 x; ZADD a NX CH; HSET a x 1 y",
@@ -329,8 +330,8 @@ def test_a_subscriber_that_does_not_read_is_disconnected(port: int, client: Any)
 
 
 def test_a_write_that_may_be_applied_is_not_retried() -> None:
-    assert error_text(gimmal.OperationTimeout("late", maybe_applied=True)) == "ERR OperationTimeout: late"
-    assert error_text(gimmal.OperationTimeout("late", maybe_applied=False)) == "TRYAGAIN late"
+    assert str(error_reply(gimmal.OperationTimeout("late", maybe_applied=True))) == "ERR OperationTimeout: late"
+    assert str(error_reply(gimmal.OperationTimeout("late", maybe_applied=False))) == "TRYAGAIN late"
 
 
 @pytest.mark.parametrize(

@@ -228,14 +228,19 @@ def test_a_script_gets_no_error_reply_for_a_failure_of_the_cluster(error: Except
     assert connection.disconnect.called == is_disconnected
 
 
-def test_each_refusal_is_logged_once(cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
-    with gateway(cluster.seeds) as port:
-        exchange(port, requests("GEOADD a; EVAL redis.pcall('pfadd') 0; ZRANGE a - + BYAGE; GET") * 3)
-    assert [line.split(": ")[2] for line in capsys.readouterr().out.splitlines() if line] == [
-        "GEOADD",
-        "PFADD",
-        "ZRANGE",
-    ]
+def test_each_refusal_is_counted_and_logged_once(cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
+    refused = ["GEOADD", "PFADD", "ZRANGE", "SET", "INCR", "SADD", "SCAN", "SUBSCRIBE"]
+    with gateway(cluster.seeds) as port, connect(port) as client:
+        for key in (letter * 2_000 for letter in "abc"):
+            for script in (
+                "GEOADD a; EVAL redis.pcall('pfadd') 0; ZRANGE a - + BYAGE",
+                "GET; SET a x; INCR a; LPOP a",  # Redis gives these errors too
+                f"SET {key} 1; MULTI; INCR {key}; EXEC; EVAL redis.pcall('sadd',KEYS[1],1) 1 {key}",
+                "SCAN 7; SUBSCRIBE __keyevent@0__:expired",
+            ):
+                exchange(port, requests(script))
+        assert client.info()["gimmal_refusals"] == 3 * len(refused)
+    assert [line.split(": ")[2] for line in capsys.readouterr().out.splitlines() if line] == refused
 
 
 # -- layouts ----------------------------------------------------------------------------------------------------
