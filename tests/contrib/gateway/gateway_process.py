@@ -10,10 +10,11 @@ from gimmal.system.ports import free_ports
 
 
 @contextlib.contextmanager
-def gateway(url: str, *options: str, port: int = 0, is_killed: bool = False) -> Iterator[int]:
+def gateway(url: str, *options: str, port: int = 0, is_killed: bool = False, is_patient: bool = True) -> Iterator[int]:
     """Yield the port of a gateway. It must log no traceback. Unless `is_killed`, it must exit with 0 after SIGTERM."""
     port = port or free_ports(1)[0]
-    command = [sys.executable, "-m", "gimmal", "redis", f"--seeds={url}", f"--listen=127.0.0.1:{port}", "--timeout=30"]
+    command = [sys.executable, "-m", "gimmal", "redis", f"--seeds={url}", f"--listen=127.0.0.1:{port}"]
+    command += ["--timeout=30"] if is_patient else []
     with (
         tempfile.TemporaryFile("w+") as log,
         subprocess.Popen([*command, *options], stdout=subprocess.PIPE, stderr=log, text=True) as process,

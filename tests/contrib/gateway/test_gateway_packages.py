@@ -1,7 +1,6 @@
 """The uses in `docs/how-to/integrations/redis-packages.md` work through the gateway while a node is killed.
 
-Starting a cluster and waiting for a failover cost more than most uses. So one fixture runs all selected uses around one
-kill, and each test only looks at the outcome of its use. `framework_suites/redis_packages` has the uses.
+Each use has database 0 to itself, so they run one after the other. `framework_suites/redis_packages` has the uses.
 """
 
 import fcntl
@@ -11,7 +10,7 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -23,28 +22,20 @@ import redis
 from gimmal.testing import LocalCluster
 from tests.contrib.framework_runner import SUITES, environment_with, packages_directory
 from tests.contrib.gateway.gateway_process import gateway
+from tests.contrib.gateway.talking import connect
 from tests.doc_pages import ROOT
 from tests.integration.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 _PAGE = (ROOT / "docs/how-to/integrations/redis-packages.md").read_text(encoding="utf-8")
-_ROWS = re.findall(r"^\| `(\w+)` \| (.+?) \| (.+?) \|", _PAGE, re.MULTILINE)
+_ROWS = re.findall(r"^\| `(\w+)` \| (.+?) \|", _PAGE, re.MULTILINE)
 _REDIS_PY = re.findall(r"the packages use redis-py ([\d.]+\d)", _PAGE)[0]
 # Its limiter imports these. Its extra `proxy` has them too, but is large and excludes RQ 3.
 _OF_LITELLMS_PROXY = ("backoff", "expression", "fastapi-sso")
 _PATIENCE_S = 700.0
-_STARTING_MAX = 8
-"""Uses that import their packages at the same time. More would only wait for the CPU."""
-
-# For each word in the column "database": whether the database is in one partition, and the error that the use must get.
-_CASES = {
-    "spread": [(False, "")],
-    "one partition": [(True, "")],
-    "both": [(False, ""), (True, "")],
-    "needs one partition": [(True, ""), (False, "--one-partition")],
-    "none": [(True, "consumer groups")],
-}
+_FROM_DEBIAN = "sidekiq"
+_ERROR_BY_USE = {"docket": "consumer groups"}
 
 PHP_REQUEST = """
     session_id("ada");
@@ -60,17 +51,14 @@ PHP_REQUEST = """
 class Use(NamedTuple):
     name: str
     requirements: tuple[str, ...]
-    is_in_one_partition: bool
-    error: str
 
     def __str__(self) -> str:
-        return f"{self.name}-{self.requirements[0]}-{'one_partition' if self.is_in_one_partition else 'spread'}"
+        return "-".join([self.name, *self.requirements[:1]])
 
 
 USES = [
-    Use(name, tuple(packages.replace(", ", ",").replace(" ", "==").split(",")), *case)
-    for name, packages, database in _ROWS
-    for case in _CASES[database]
+    Use(name, () if name == _FROM_DEBIAN else tuple(one.replace(" ", "==") for one in packages.split(", ")))
+    for name, packages in _ROWS
 ]
 
 
@@ -96,10 +84,8 @@ class Run:
             "PYTHONDONTWRITEBYTECODE": "",
             "LITELLM_LOCAL_MODEL_COST_MAP": "True",  # or importing LiteLLM downloads its list of prices
         }
-        # With the priority of the nodes, so many processes would starve them until they lose their majority.
-        command = ["nice", "-n", "15", str(environment_with(shared) / "python"), "-m", "redis_packages", use.name, url]
+        command = [str(environment_with(shared) / "python"), "-m", "redis_packages", use.name, url]
         self._directory = directory
-        directory.mkdir()
         with (directory / "log").open("w") as log:
             self.process = subprocess.Popen(
                 command, cwd=directory, env=environment, stdout=log, stderr=log, process_group=0
@@ -122,61 +108,54 @@ class Run:
         self.process.wait()
 
 
-def create_databases(uses: Sequence[Use], numbers: Sequence[int], port: int) -> None:
-    def create(use: Use, number: int) -> None:
-        with redis.Redis("127.0.0.1", port, db=number, socket_timeout=60) as client:
-            client.execute_command("GIMMAL", "LAYOUT", "ONE-PARTITION" if use.is_in_one_partition else "SPREAD")
-
-    with ThreadPoolExecutor(len(uses)) as pool:  # each change takes a second
-        list(pool.map(create, uses, numbers))
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    environment_with(shared_requirements())
+    with LocalCluster(nodes=3, network_faults=False) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")
-def runs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[Use, Run]:
-    """The ended runs of the selected uses. The killed node leads all databases that are in one partition."""
-    parameters = [item.callspec.params for item in request.session.items if hasattr(item, "callspec")]
-    uses = [each["use"] for each in parameters if isinstance(each.get("use"), Use)]
-    directory, runs = tmp_path_factory.mktemp("uses"), dict[Use, Run]()
-    environment_with(shared_requirements())
-    with LocalCluster(nodes=3) as cluster, gateway(cluster.seeds) as port, ExitStack() as stack:
-        cluster.wait_balanced()
-        victim = cluster.leader_of("{redis-db:1}")
-        numbers = [number for number in range(1, 256) if cluster.leader_of(f"{{redis-db:{number}}}") == victim]
-        assert len(numbers) >= len(uses)
-        create_databases(uses, numbers, port)
+def port(cluster: LocalCluster) -> Iterator[int]:
+    with gateway(cluster.seeds, is_patient=False) as port:
+        yield port
+
+
+def run_with_a_kill(use: Use, cluster: LocalCluster, port: int, directory: Path) -> Run:
+    """Return the ended run of a use. The leader of its database is killed in the middle, and started afterwards."""
+    cluster.wait_healthy(_PATIENCE_S)
+    with ExitStack() as stack:
+        client = stack.enter_context(connect(port))
         gates = {name: stack.enter_context((directory / name).open("w")) for name in ("continue", "killed")}
         for gate in gates.values():
             fcntl.flock(gate, fcntl.LOCK_EX)
-
-        def starting() -> list[Use]:
-            return [use for use, run in runs.items() if run.is_starting()]
-
-        for use, number in zip(uses, numbers, strict=False):
-            wait_until(lambda: len(starting()) < _STARTING_MAX, "another use may start", _PATIENCE_S)
-            url = f"redis://127.0.0.1:{port}/{number}?socket_timeout={_PATIENCE_S}"
-            runs[use] = Run(use, url, directory / f"{number}-{use.name}")
-            stack.callback(runs[use].kill)
-        wait_until(lambda: not starting(), "all uses have done a third of their work", _PATIENCE_S)
-        gates["continue"].close()
-        time.sleep(0.05 + 0.01 * len(uses))  # so that the kill meets commands that are under way
-        cluster.kill(victim)
-        gates["killed"].close()
-        with suppress(AssertionError):  # a use that hangs is killed, and fails only its own test
-            wait_until(lambda: sum(run.has_ended() for run in runs.values()) == len(runs), "all end", _PATIENCE_S)
-    return runs
+        client.flushdb()
+        run = Run(use, f"redis://127.0.0.1:{port}", directory)
+        stack.callback(run.kill)
+        wait_until(lambda: not run.is_starting(), "the use has done a third of its work", _PATIENCE_S)
+        if not run.has_ended():
+            victim = cluster.leader_of("{redis-db:0}")
+            gates["continue"].close()
+            time.sleep(0.005)  # so that the kill meets commands that are under way
+            cluster.kill(victim)
+            stack.callback(cluster.start, victim)
+            gates["killed"].close()
+            wait_until(run.has_ended, "the use ends", _PATIENCE_S)
+    return run
 
 
-@pytest.mark.parametrize("use", [use for use in USES if not use.error], ids=str)
-def test_a_package_works_while_a_node_is_killed(use: Use, runs: dict[Use, Run], report: Callable[[str], None]) -> None:
-    assert runs[use].process.returncode == 0, runs[use].output()
-    for line in re.findall(r"\d+ of \d+ messages arrived", runs[use].output()):
+@pytest.mark.parametrize("use", USES, ids=str)
+def test_a_package_works_through_a_kill_or_is_told_why_not(
+    use: Use, cluster: LocalCluster, port: int, tmp_path: Path, report: Callable[[str], None]
+) -> None:
+    if use.name == _FROM_DEBIAN and not shutil.which("sidekiq"):
+        pytest.skip("needs: apt-get install ruby-sidekiq")
+    run = run_with_a_kill(use, cluster, port, tmp_path)
+    assert run.process.returncode == (1 if use.name in _ERROR_BY_USE else 0), run.output()[-5_000:]
+    if use.name in _ERROR_BY_USE:
+        assert re.search(f"ResponseError: .*{_ERROR_BY_USE[use.name]}", run.output()), run.output()
+    for line in re.findall(r"\d+ of \d+ messages arrived", run.output()):
         report(f"{use.name}: {line}")
-
-
-@pytest.mark.parametrize("use", [use for use in USES if use.error], ids=str)
-def test_a_package_that_cannot_work_is_told_why(use: Use, runs: dict[Use, Run]) -> None:
-    assert runs[use].process.returncode == 1, runs[use].output()
-    assert re.search(f"ResponseError: .*{use.error}", runs[use].output()), runs[use].output()
 
 
 def test_the_page_lists_every_use() -> None:

@@ -4,7 +4,15 @@ import io
 import operator
 from typing import Annotated, TypedDict
 
-from redis_packages.pacing import PATIENCE_S, STEPS, async_steps, steps
+from redis_packages.pacing import PAYLOAD, SIZE, STEPS, async_steps, steps
+
+_PAGES = [f"page:{number}" for number in range(SIZE)]
+
+
+def _fill(cache):
+    """Store all pages, in two calls because together they exceed the bytes of a block."""
+    for half in _PAGES[::2], _PAGES[1::2]:
+        cache.set_many(dict.fromkeys(half, PAYLOAD))
 
 
 def configure_django(**options):
@@ -25,11 +33,15 @@ def _django_cache(url, backend="django.core.cache.backends.redis.RedisCache"):
 def _use_django_cache(cache):
     cache.set("visits", 0, timeout=None)
     for step in steps():
-        cache.set_many({"a": [step], "b": step}, timeout=None)
+        cache.set_many({"a": [step], "b": PAYLOAD}, timeout=None)
         assert not cache.add("a", 2)
         assert cache.incr("visits") == step + 1
-        assert cache.get_many(["a", "b", "c"]) == {"a": [step], "b": step}
+        assert cache.get_many(["a", "b", "c"]) == {"a": [step], "b": PAYLOAD}
     assert (cache.decr("visits"), cache.touch("a", 600)) == (STEPS - 1, True)
+    _fill(cache)
+    assert cache.get_many(_PAGES) == dict.fromkeys(_PAGES, PAYLOAD)
+    cache.delete_many(_PAGES)
+    assert not cache.get_many(_PAGES)
     cache.clear()
     assert not cache.has_key("a")
 
@@ -38,21 +50,14 @@ def django(url):
     _use_django_cache(_django_cache(url))
 
 
-def django_set_many(url):
-    cache = _django_cache(url)
-    for step in steps(6):
-        values = {f"page:{number}": step for number in range(200)}
-        cache.set_many(values, timeout=3_600)
-        assert cache.get_many(values) == values
-
-
 def django_redis(url):
     _use_django_cache(cache := _django_cache(url, "django_redis.cache.RedisCache"))
-    cache.set_many({"page:1": 1, "page:2": 2, "other": 3})
+    _fill(cache)
+    cache.set("other", 3)
     assert cache.persist("other")
     assert cache.ttl("other") is None
     assert cache.expire("other", 600)
-    assert sorted(cache.keys("page:*")) == sorted(set(cache.iter_keys("page:*"))) == ["page:1", "page:2"]
+    assert sorted(cache.keys("page:*")) == sorted(set(cache.iter_keys("page:*"))) == sorted(_PAGES)
     cache.delete_pattern("page:*")
     with cache.lock("import", timeout=600):
         assert not cache.lock("import").acquire(blocking=False)
@@ -63,14 +68,15 @@ def django_constance(url):
     configure_django(
         CONSTANCE_BACKEND="constance.backends.redisd.RedisBackend",
         CONSTANCE_REDIS_CONNECTION=url,
-        CONSTANCE_CONFIG={"ANSWER": (0, "")},
+        CONSTANCE_CONFIG={"ANSWER": (0, ""), "TEXT": ("", "")},
     )
     from constance import config
     from constance.utils import get_values
 
     for _ in steps():
         config.ANSWER += 1
-    assert get_values() == {"ANSWER": STEPS}
+        config.TEXT = PAYLOAD
+    assert get_values() == {"ANSWER": STEPS, "TEXT": PAYLOAD}
 
 
 def cacheops(url):
@@ -92,6 +98,15 @@ def cacheops(url):
             assert [Group.objects.count(), Group.objects.count()] == [step + 1] * 2
         assert len(queries) == 1
 
+    def last_names(bounds):
+        return {Group.objects.filter(id__gt=-bound).last().name for bound in bounds}
+
+    group = Group.objects.create(name=PAYLOAD)
+    assert last_names(range(SIZE)) == {PAYLOAD}
+    group.name = "changed"
+    group.save()
+    assert last_names(range(0, SIZE, 10)) == {"changed"}
+
 
 def flask_caching(url):
     from flask import Flask
@@ -102,8 +117,10 @@ def flask_caching(url):
         cache.set_many({"a": [step], "b": 2})
         assert not cache.add("a", 2)
         assert cache.get_many("a", "b") == [[step], 2]
+    _fill(cache)
+    assert cache.get_many(*_PAGES) == [PAYLOAD] * SIZE
     cache.clear()
-    assert not cache.has("a")
+    assert not any(cache.get_many(*_PAGES))
 
 
 def flask_session(url):
@@ -118,6 +135,7 @@ def flask_session(url):
     @app.get("/")
     def count():
         session["visits"] = session.get("visits", 0) + 1
+        assert session.setdefault("cart", PAYLOAD) == PAYLOAD
         return str(session["visits"])
 
     browser = app.test_client()
@@ -136,14 +154,14 @@ async def fastapi_cache(url):
     @cache(expire=3_600)
     async def view(page):
         calls.append(page)
-        return page
+        return PAYLOAD
 
     FastAPICache.init(RedisBackend(redis.asyncio.from_url(url)), prefix="site")
-    async for step in async_steps():
-        assert [await view(step), await view(step)] == [step, step]
+    async for step in async_steps(SIZE):
+        assert [await view(step), await view(step)] == [PAYLOAD] * 2
     await FastAPICache.clear()
     await view(0)
-    assert calls == [*range(STEPS), 0]
+    assert calls == [*range(SIZE), 0]
 
 
 def requests_cache(url):
@@ -154,19 +172,22 @@ def requests_cache(url):
 
     class Site(HTTPAdapter):
         def send(self, request, **_):
-            body = io.BytesIO(request.url.encode())
+            body = io.BytesIO((request.url + PAYLOAD).encode())
             return self.build_response(
                 request, HTTPResponse(body, status=200, preload_content=False, request_url=request.url)
             )
 
     session = CachedSession(backend=RedisCache(connection=redis.from_url(url)), expire_after=3_600)
     session.mount("http://", Site())
-    for step in steps():
+    for step in steps(SIZE):
         page = f"http://site.invalid/{step}"
         replies = [session.get(page), session.get(page)]
-        assert [(reply.text, reply.from_cache) for reply in replies] == [(page, False), (page, True)]
+        assert [(reply.text, reply.from_cache) for reply in replies] == [
+            (page + PAYLOAD, False),
+            (page + PAYLOAD, True),
+        ]
     session.cache.delete(urls=[page])
-    assert len(session.cache.urls()) == STEPS - 1
+    assert len(session.cache.urls()) == SIZE - 1
     session.cache.clear()
     assert session.cache.urls() == []
 
@@ -175,19 +196,21 @@ async def py_key_value(url):
     from key_value.aio.stores.redis import RedisStore
 
     store = RedisStore(url=url)
-    async for step in async_steps():
-        await store.put(str(step), {"step": step}, ttl=3_600)
-    keys = [str(step) for step in range(STEPS)]
-    assert await store.get_many(keys) == [{"step": step} for step in range(STEPS)]
+    async for step in async_steps(SIZE):
+        await store.put(_PAGES[step], {"step": step, "text": PAYLOAD}, ttl=3_600)
+    assert await store.get_many(_PAGES) == [{"step": step, "text": PAYLOAD} for step in range(SIZE)]
+    assert await store.delete_many(_PAGES) == SIZE
 
 
 async def litellm_cache(url):
     from litellm.caching.redis_cache import RedisCache
 
-    writer, reader = (RedisCache(url=url, socket_timeout=PATIENCE_S) for _ in range(2))
-    async for step in async_steps():
-        await writer.async_set_cache(f"prompt:{step}", {"reply": step}, ttl=3_600)
-        assert await reader.async_get_cache(f"prompt:{step}") == {"reply": step}
+    writer, reader = (RedisCache(url=url) for _ in range(2))
+    async for step in async_steps(SIZE):
+        await writer.async_set_cache(f"prompt:{step}", {"reply": [step, PAYLOAD]}, ttl=3_600)
+        assert await reader.async_get_cache(f"prompt:{step}") == {"reply": [step, PAYLOAD]}
+    writer.flush_cache()
+    assert await reader.async_get_cache("prompt:0") is None
 
 
 def langgraph_cache(url):
@@ -204,13 +227,15 @@ def langgraph_cache(url):
 
     def square(state):
         calls.append(state["number"])
-        return {"squares": [state["number"] ** 2]}
+        return {"squares": [state["number"] ** 2, PAYLOAD]}
 
     builder = StateGraph(State).add_node(square, cache_policy=CachePolicy(ttl=3_600)).add_edge(START, "square")
     graph = builder.compile(cache=RedisCache(redis.from_url(url)))
-    for step in steps():
-        assert [graph.invoke({"number": step})["squares"] for _ in range(2)] == [[step**2]] * 2
-    assert calls == list(range(STEPS))
+    for step in steps(SIZE):
+        assert [graph.invoke({"number": step})["squares"] for _ in range(2)] == [[step**2, PAYLOAD]] * 2
+    graph.clear_cache()
+    graph.invoke({"number": 0})
+    assert calls == [*range(SIZE), 0]
 
 
 def langchain_cache(url):
@@ -218,10 +243,12 @@ def langchain_cache(url):
     from langchain_community.cache import RedisCache
     from langchain_core.language_models import FakeListLLM
 
-    replies = [str(step) for step in range(2 * STEPS)]  # each call that misses the cache takes the next one
+    replies = [f"{step} {PAYLOAD}" for step in range(SIZE + 1)]  # each call that misses the cache takes the next one
     model = FakeListLLM(responses=replies, cache=RedisCache(redis.from_url(url), ttl=3_600))
-    for step in steps():
-        assert [model.invoke(f"prompt {step}") for _ in range(2)] == [str(step)] * 2
+    for step in steps(SIZE):
+        assert [model.invoke(f"prompt {step}") for _ in range(2)] == [replies[step]] * 2
+    model.cache.clear()
+    assert model.invoke("prompt 0") == replies[SIZE]
 
 
 def langchain_history(url):
@@ -229,8 +256,8 @@ def langchain_history(url):
 
     history = RedisChatMessageHistory("ada", url=url, ttl=3_600)
     for step in steps():
-        history.add_user_message(str(step))
-    assert [int(message.content) for message in history.messages] == list(range(STEPS))
+        history.add_user_message(f"{step}{PAYLOAD}")
+    assert [int(message.content.removesuffix(PAYLOAD)) for message in history.messages] == list(range(STEPS))
 
 
 async def openai_agents(url):
@@ -238,6 +265,6 @@ async def openai_agents(url):
 
     session = RedisSession.from_url("ada", url=url, ttl=3_600)
     async for step in async_steps():
-        await session.add_items([{"role": "user", "content": str(step)}])
-    assert (await session.pop_item())["content"] == str(STEPS - 1)
-    assert [int(item["content"]) for item in await session.get_items()] == list(range(STEPS - 1))
+        await session.add_items([{"role": "user", "content": f"{step}{PAYLOAD}"}])
+    assert (await session.pop_item())["content"] == f"{STEPS - 1}{PAYLOAD}"
+    assert [int(item["content"].removesuffix(PAYLOAD)) for item in await session.get_items()] == list(range(STEPS - 1))

@@ -1,16 +1,23 @@
-"""Job queues and schedulers. A worker runs while the jobs are sent, and each job must run exactly once."""
+"""Job queues and schedulers. Each job must succeed exactly once.
+
+A backlog is due when the worker starts, and its first job fails once. More jobs are sent while the node is killed.
+"""
 
 import asyncio
 import json
 import logging
 import multiprocessing
 import os
+import subprocess
 import time
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 from redis_packages.caches import configure_django
 from redis_packages.pacing import (
     PATIENCE_S,
+    PAYLOAD,
+    SIZE,
     STEPS,
     assert_each_ran_once,
     async_steps,
@@ -23,6 +30,31 @@ from redis_packages.pacing import (
 _tasks = []  # asyncio does not keep its tasks alive
 
 
+JOBS = SIZE + STEPS
+
+
+def job(number, payload):
+    if number == 0 and not Path("failed").exists():
+        Path("failed").touch()
+        raise OSError("the first attempt fails")
+    return record(number, payload)
+
+
+def _wait_for_workers():
+    wait_until(lambda: len(recorded()) >= SIZE // 3)
+
+
+def _later_jobs():
+    _wait_for_workers()
+    return (SIZE + step for step in steps())
+
+
+async def _async_later_jobs():
+    await asyncio.to_thread(_wait_for_workers)
+    async for step in async_steps():
+        yield SIZE + step
+
+
 def _in_process(function, *arguments):
     """Run a worker that needs a main thread for its signal handlers."""
     multiprocessing.get_context("fork").Process(target=function, args=arguments).start()
@@ -32,33 +64,35 @@ def _in_task(coroutine):
     _tasks.append(asyncio.create_task(coroutine))
 
 
-def _total(numbers):
-    return sum(numbers)
+def _echo(value):
+    return value
 
 
 def _celery_app(url, **settings):
     from celery import Celery
 
-    app = Celery(broker=url.partition("?")[0])  # kombu takes no options in the URL, and has no timeout
-    app.conf.update(worker_proc_alive_timeout=PATIENCE_S, **settings)
-    app.task(record, name="record")
-    app.task(_total, name="total")
+    app = Celery(broker=url)
+    app.conf.update(**settings)
+    app.task(job, name="job", autoretry_for=[OSError], default_retry_delay=1)
+    app.task(_echo, name="echo")
     return app
 
 
 def _start_celery_worker(app, *options):
-    _in_process(app.worker_main, ["worker", "--concurrency=1", "--loglevel=WARNING", "--without-mingle", *options])
+    _in_process(app.worker_main, ["worker", *options])
 
 
 def celery(url):
     from celery import chord
 
     app = _celery_app(url, result_backend=url)
+    task, echo = app.tasks["job"], app.tasks["echo"]
+    for number in range(SIZE):
+        task.apply_async([number, PAYLOAD], eta=datetime.now(UTC), ignore_result=True)
     _start_celery_worker(app)
-    task, total = app.tasks["record"], app.tasks["total"]
-    results = [chord(task.s(3 * step + part) for part in range(3))(total.s()) for step in steps(STEPS // 3)]
-    assert sum(result.get(PATIENCE_S) for result in results) == sum(range(STEPS))
-    assert_each_ran_once()
+    results = [chord([task.s(number, PAYLOAD), echo.s(PAYLOAD)])(echo.s()) for number in _later_jobs()]
+    assert_each_ran_once(JOBS)
+    assert [result.get(PATIENCE_S) for result in results] == [[number, PAYLOAD] for number in range(SIZE, JOBS)]
 
 
 def flower(url):
@@ -72,7 +106,7 @@ def flower(url):
 
     def shows_a_new_task():
         """Events are published, so Flower misses those before it subscribes, and may miss those at the kill."""
-        task_id = app.send_task("total", [[]]).id
+        task_id = app.send_task("echo", [PAYLOAD]).id
         time.sleep(1.0)
         sent.add(task_id)
         return sent & (get("tasks?state=SUCCESS") or {}).keys()
@@ -84,7 +118,7 @@ def flower(url):
     browser = httpx.Client(transport=httpx.HTTPTransport(uds="flower.socket"), timeout=PATIENCE_S)
     wait_until(shows_a_new_task)
     for step in steps():
-        app.send_task("record", [step])
+        app.send_task("job", [step, PAYLOAD])
     assert_each_ran_once()
     sent.clear()
     wait_until(shows_a_new_task)
@@ -110,7 +144,8 @@ def django_celery(url):
     count = 9
     for step in steps(count):
         now = ClockedSchedule.objects.create(clocked_time=datetime.now(UTC))
-        PeriodicTask.objects.create(name=str(step), task="record", args=f"[{step}]", clocked=now, one_off=True)
+        arguments = json.dumps([step, PAYLOAD])
+        PeriodicTask.objects.create(name=str(step), task="job", args=arguments, clocked=now, one_off=True)
         wait_until(lambda step=step: TaskResult.objects.filter(status="SUCCESS", result=str(step)).exists())
     assert_each_ran_once(count)
 
@@ -118,51 +153,61 @@ def django_celery(url):
 def redbeat(url):
     from redbeat import RedBeatSchedulerEntry
 
-    app = _celery_app(url, redbeat_redis_url=url, redbeat_lock_timeout=PATIENCE_S)
+    def add(number):
+        last = datetime.now(UTC) - timedelta(days=2)
+        RedBeatSchedulerEntry(
+            str(number), "job", timedelta(days=1), [number, PAYLOAD], app=app, last_run_at=last
+        ).save()
+
+    app = _celery_app(url, redbeat_redis_url=url)
+    for number in range(SIZE):
+        add(number)
     _start_celery_worker(app)
     _in_process(app.start, ["beat", "--scheduler=redbeat.RedBeatScheduler", "--max-interval=1"])
-    for step in steps():
-        last_run_at = datetime.now(UTC) - timedelta(days=2)
-        RedBeatSchedulerEntry(str(step), "record", timedelta(days=1), [step], app=app, last_run_at=last_run_at).save()
-    assert_each_ran_once()
-
-
-def _rq_queue(url):
-    import redis
-    from rq import Queue, Worker
-
-    _in_process(lambda: Worker(["default"], connection=redis.from_url(url)).work(logging_level="WARNING"))
-    return Queue(connection=redis.from_url(url))
-
-
-def _assert_rq_has_finished(queue, jobs):
-    assert_each_ran_once(len(jobs))
-    wait_until(lambda: queue.finished_job_registry.count == len(jobs))
-    assert [job.return_value() for job in jobs] == list(range(len(jobs)))
+    for number in _later_jobs():
+        add(number)
+    assert_each_ran_once(JOBS)
 
 
 def rq(url):
-    queue = _rq_queue(url)
-    _assert_rq_has_finished(queue, [queue.enqueue(record, step, result_ttl=3_600) for step in steps()])
+    import redis
+    from rq import Queue, Retry, Worker
+
+    def work():
+        Worker(["default"], connection=redis.from_url(url)).work(logging_level="WARNING", with_scheduler=True)
+
+    queue = Queue(connection=redis.from_url(url))
+    for number in range(SIZE):
+        queue.enqueue_at(datetime.now(UTC), job, number, PAYLOAD, retry=Retry(1, interval=1))
+    for _ in range(3):
+        _in_process(work)
+    jobs = [queue.enqueue(job, number, PAYLOAD) for number in _later_jobs()]
+    assert_each_ran_once(JOBS)
+    wait_until(lambda: [each.return_value() for each in jobs] == list(range(SIZE, JOBS)))
+    assert all(each in queue.finished_job_registry for each in jobs)
 
 
 def rq_enqueue_many(url):
-    queue, jobs, size = _rq_queue(url), [], 45
-    for step in steps(3):
-        numbers = range(step * size, (step + 1) * size)
-        jobs += queue.enqueue_many([queue.prepare_data(record, [number], result_ttl=3_600) for number in numbers])
-    _assert_rq_has_finished(queue, jobs)
+    import redis
+    from rq import Queue
+
+    queue = Queue(connection=redis.from_url(url))
+    for _ in steps(4):
+        queue.enqueue_many([queue.prepare_data(job, [number, PAYLOAD]) for number in range(SIZE // 4)])
+    assert (queue.count, queue.empty(), queue.count) == (SIZE, SIZE, 0)
 
 
 def huey(url):
     from huey import RedisHuey
 
     app = RedisHuey(url=url)
-    task = app.task()(record)
-    _in_process(lambda: app.create_consumer(workers=2, periodic=False).run())
-    results = [task.schedule([step], delay=1) if step % 5 == 0 else task(step) for step in steps()]
-    assert [result.get(blocking=True, timeout=PATIENCE_S) for result in results] == list(range(STEPS))
-    assert_each_ran_once()
+    task = app.task(retries=1, retry_delay=1)(job)
+    for number in range(SIZE):
+        app.add_schedule(task.s(number, PAYLOAD))  # as a consumer does with a delayed task
+    _in_process(lambda: app.create_consumer().run())
+    results = [task.schedule([number, PAYLOAD], delay=1) for number in _later_jobs()]
+    assert_each_ran_once(JOBS)
+    assert [result.get(blocking=True, timeout=PATIENCE_S) for result in results] == list(range(SIZE, JOBS))
 
 
 def dramatiq(url):
@@ -172,82 +217,114 @@ def dramatiq(url):
     from dramatiq.results.backends import RedisBackend
 
     broker = RedisBroker(url=url)
-    broker.add_middleware(Results(backend=RedisBackend(url=url), result_ttl=3_600_000))
-    actor = dramatiq.actor(record, broker=broker, store_results=True)
+    broker.add_middleware(Results(backend=RedisBackend(url=url)))
+    actor = dramatiq.actor(job, broker=broker, store_results=True, min_backoff=1_000)
     dramatiq.set_broker(broker)
-    dramatiq.Worker(broker, worker_threads=2).start()
-    messages = [actor.send(step) for step in steps()]
-    assert_each_ran_once()
+    for number in range(SIZE):
+        actor.send_with_options(args=(number, PAYLOAD), delay=1)
+    dramatiq.Worker(broker).start()
+    messages = [actor.send(number, PAYLOAD) for number in _later_jobs()]
+    assert_each_ran_once(JOBS)
     broker.join("default")
-    assert [message.get_result(block=True, timeout=4_000) for message in messages] == list(range(STEPS))
+    assert [message.get_result(block=True) for message in messages] == list(range(SIZE, JOBS))
 
 
 async def taskiq(url):
+    from taskiq import SimpleRetryMiddleware
     from taskiq.api import run_receiver_task
     from taskiq_redis import ListQueueBroker, RedisAsyncResultBackend
 
     broker = ListQueueBroker(url).with_result_backend(RedisAsyncResultBackend(url))
-    task = broker.register_task(record, "record")
+    broker.add_middlewares(SimpleRetryMiddleware())
+    task = broker.register_task(job, "job", retry_on_error=True)
     await broker.startup()
+    for number in range(SIZE):
+        await task.kiq(number, PAYLOAD)
     _in_task(run_receiver_task(broker))
-    sent = [await task.kiq(step) async for step in async_steps()]
-    assert [(await each.wait_result(timeout=PATIENCE_S)).return_value for each in sent] == list(range(STEPS))
-    assert_each_ran_once()
+    sent = [await task.kiq(number, PAYLOAD) async for number in _async_later_jobs()]
+    await asyncio.to_thread(assert_each_ran_once, JOBS)
+    assert [(await each.wait_result(timeout=PATIENCE_S)).return_value for each in sent] == list(range(SIZE, JOBS))
 
 
 async def arq(url):
-    from arq import Worker, create_pool
+    from arq import Retry, Worker, create_pool
     from arq.connections import RedisSettings
     from arq.worker import func
 
-    async def job(_context, number):
-        return record(number)
+    async def process(_context, number, payload):
+        try:
+            return job(number, payload)
+        except OSError:
+            raise Retry(defer=1) from None
 
     settings = RedisSettings.from_dsn(url)
-    _in_task(Worker([func(job, name="job")], redis_settings=settings, handle_signals=False).async_run())
     pool = await create_pool(settings)
-    jobs = [await pool.enqueue_job("job", step) async for step in async_steps()]
-    assert [await each.result(PATIENCE_S) for each in jobs] == list(range(STEPS))
-    assert_each_ran_once()
+    for number in range(SIZE):
+        await pool.enqueue_job("job", number, PAYLOAD)
+    _in_task(Worker([func(process, name="job")], redis_settings=settings, handle_signals=False).async_run())
+    jobs = [await pool.enqueue_job("job", number, PAYLOAD) async for number in _async_later_jobs()]
+    await asyncio.to_thread(assert_each_ran_once, JOBS)
+    assert [await each.result(PATIENCE_S) for each in jobs] == list(range(SIZE, JOBS))
 
 
 async def saq(url):
     from saq import Queue, Status, Worker
 
-    async def job(_context, *, number):
-        return record(number)
+    async def process(_context, *, number, payload):
+        return job(number, payload)
 
     queue = Queue.from_url(url)
-    _in_task(Worker(queue, [("job", job)], concurrency=2, dequeue_timeout=1).start())
-    jobs = [await queue.enqueue("job", number=step, timeout=600, ttl=3_600) async for step in async_steps()]
-    await asyncio.to_thread(assert_each_ran_once)
+    for number in range(SIZE):
+        await queue.enqueue("job", number=number, payload=PAYLOAD, scheduled=int(time.time()), retries=2)
+    _in_task(Worker(queue, [("job", process)]).start())
+    jobs = [await queue.enqueue("job", number=number, payload=PAYLOAD) async for number in _async_later_jobs()]
+    await asyncio.to_thread(assert_each_ran_once, JOBS)
     for each in jobs:
         while each.status != Status.COMPLETE:
             await each.refresh()
-    assert [each.result for each in jobs] == list(range(STEPS))
+    assert [each.result for each in jobs] == list(range(SIZE, JOBS))
 
 
 async def bullmq(url):
     from bullmq import Queue, Worker
 
-    async def process(job, _token):
-        return record(job.data["number"])
+    async def process(taken, _token):
+        return job(**taken.data)
 
     queue = Queue("numbers", {"connection": url})
+    for number in range(SIZE):
+        await queue.add("job", {"number": number, "payload": PAYLOAD}, {"delay": 1, "attempts": 2})
     _tasks.append(Worker("numbers", process, {"connection": url}))
-    async for step in async_steps():
-        await queue.add("job", {"number": step})
-    await asyncio.to_thread(assert_each_ran_once)
-    while await queue.getCompletedCount() < STEPS:
+    async for number in _async_later_jobs():
+        await queue.add("job", {"number": number, "payload": PAYLOAD})
+    await asyncio.to_thread(assert_each_ran_once, JOBS)
+    while await queue.getCompletedCount() < JOBS:
         await asyncio.sleep(0.2)
-    assert sorted(job.returnvalue for job in await queue.getCompleted()) == list(range(STEPS))
+    latest = await queue.getCompleted(0, STEPS - 1)
+    assert [each.returnvalue == each.data["number"] for each in latest] == [True] * STEPS
+
+
+def sidekiq(url):
+    def send(number):
+        print(number, file=producer.stdin, flush=True)
+        assert producer.stdout.readline() == "sent\n"
+
+    os.environ.update(REDIS_URL=url, PAYLOAD=PAYLOAD)
+    application = Path(__file__).with_name("sidekiq_jobs.rb")
+    producer = subprocess.Popen(["ruby", application], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    for number in range(SIZE):
+        send(number)
+    _tasks.append(subprocess.Popen(["sidekiq", "--require", application]))
+    for number in _later_jobs():
+        send(number)
+    assert_each_ran_once(JOBS)
 
 
 async def docket(url):
     from docket import Docket, Worker
 
-    async def job(number):
-        record(number)
+    async def process(number):
+        record(number, PAYLOAD)
 
     class Exit(logging.StreamHandler):
         """The worker logs an error of its server, and then tries again for ever."""
@@ -260,7 +337,7 @@ async def docket(url):
     logging.getLogger("docket").addHandler(Exit())
     async with Docket(url=url) as docket, Worker(docket) as worker:
         async for step in async_steps():
-            await docket.add(job)(step)
+            await docket.add(process)(step)
             await worker.run_until_finished()
     assert_each_ran_once()
 
@@ -272,10 +349,13 @@ def apscheduler(url):
 
     store = RedisJobStore(connection_pool=redis.ConnectionPool.from_url(url))
     scheduler = BackgroundScheduler(jobstores={"default": store})
-    scheduler.start()
-    for step in steps():
-        scheduler.add_job(record, args=[step], misfire_grace_time=None)
-    assert_each_ran_once()
+    scheduler.start(paused=True)
+    for number in range(SIZE):
+        scheduler.add_job(record, args=[number, PAYLOAD], misfire_grace_time=None)
+    scheduler.resume()
+    for number in _later_jobs():
+        scheduler.add_job(record, args=[number, PAYLOAD], misfire_grace_time=None)
+    assert_each_ran_once(JOBS)
     wait_until(lambda: not scheduler.get_jobs())
 
 
@@ -290,10 +370,10 @@ def scrapy_redis(url):
         name = "site"
         start_urls = ("data:,0",)
 
-        def parse(self, response):
-            yield {"page": record(next(pages))}
+        def parse(self, response, payload=PAYLOAD):
+            yield {"page": record(next(pages), payload), "text": payload}
             for page in {1, min(int(response.text) + 1, STEPS - 1)}:  # the filter of duplicates drops the first link
-                yield scrapy.Request(f"data:,{page}")
+                yield scrapy.Request(f"data:,{page}", cb_kwargs={"payload": payload})
 
     settings = {
         "REDIS_URL": url,

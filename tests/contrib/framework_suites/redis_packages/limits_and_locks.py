@@ -5,7 +5,7 @@ import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from redis_packages.pacing import PATIENCE_S, STEPS, async_steps, steps
+from redis_packages.pacing import STEPS, async_steps, steps
 
 LIMIT = 10
 _INSTANCES = 4
@@ -55,7 +55,7 @@ async def litellm_limit(url):
     from litellm.proxy.hooks.parallel_request_limiter_v3 import ParallelRequestLimiterHook, should_rate_limit
     from litellm.proxy.utils import InternalUsageCache
 
-    caches = [DualCache(redis_cache=RedisCache(url=url, socket_timeout=PATIENCE_S)) for _ in range(_INSTANCES)]
+    caches = [DualCache(redis_cache=RedisCache(url=url)) for _ in range(_INSTANCES)]
     limiters = [ParallelRequestLimiterHook(InternalUsageCache(cache)) for cache in caches]
     key = {"key": "api_key", "value": "ada", "rate_limit": {"requests_per_unit": LIMIT}}
     codes = [

@@ -2,12 +2,36 @@
 
 import asyncio
 import threading
+from collections import defaultdict
 
 from redis_packages.caches import configure_django
-from redis_packages.pacing import STEPS, assert_each_ran_once, async_steps, record, recorded, wait_until
+from redis_packages.pacing import (
+    PAYLOAD,
+    RECEIVERS,
+    STEPS,
+    assert_each_ran_once,
+    async_steps,
+    record,
+    recorded,
+    wait_until,
+)
 
 _PROBE = -1
 _LAST = range(STEPS, STEPS + 10)
+
+
+_receivers_by_number = defaultdict(set)
+_lock = threading.Lock()
+
+
+def _on_message(receiver, number, payload):
+    """Record a message when all receivers have it. One that a receiver gets again is recorded twice."""
+    with _lock:
+        receivers = _receivers_by_number[number]
+        is_repeated = receiver in receivers and number >= 0  # probes are sent repeatedly
+        receivers.add(receiver)
+        for _ in range(2 if is_repeated else len(receivers) == RECEIVERS):
+            record(number, payload)
 
 
 async def _assert_subscriber_recovers(publish):
@@ -33,18 +57,19 @@ async def _assert_subscriber_recovers(publish):
 
 
 async def _channel_layers(layer_class, url):
-    """Start a member of a group, and return a function that sends to the group from another layer."""
+    """Start the members of a group, and return a function that sends to the group from another layer."""
     configure_django()
     layer, other = layer_class(hosts=[url]), layer_class(hosts=[url])
-    channel = await layer.new_channel()
-    await layer.group_add("chat", channel)
 
-    async def receive():
+    async def receive(channel):
         while True:
-            record((await layer.receive(channel))["number"])
+            _on_message(channel, *(await layer.receive(channel))["content"])
 
-    other.receiver = asyncio.create_task(receive())
-    return lambda number: other.group_send("chat", {"type": "chat", "number": number})
+    other.receivers = []
+    for _ in range(RECEIVERS):
+        await layer.group_add("chat", channel := await layer.new_channel())
+        other.receivers.append(asyncio.create_task(receive(channel)))
+    return lambda number: other.group_send("chat", {"type": "chat", "content": [number, PAYLOAD]})
 
 
 async def channels(url):
@@ -68,25 +93,35 @@ async def socketio(url):
     class Manager(socketio.RedisManager):
         def _handle_emit(self, message):
             data = message["data"]
-            record(data[0] if isinstance(data, list) else data)
+            _on_message(self, **(data[0] if isinstance(data, list) else data))
 
-    socketio.Server(client_manager=(manager := Manager(url)), async_mode="threading")
-    threading.Thread(target=manager.initialize).start()
+    for _ in range(RECEIVERS):
+        socketio.Server(client_manager=(manager := Manager(url)), async_mode="threading")
+        threading.Thread(target=manager.initialize).start()
     other = socketio.RedisManager(url, write_only=True)
-    await _assert_subscriber_recovers(lambda number: asyncio.to_thread(other.emit, "chat", number))
+    await _assert_subscriber_recovers(
+        lambda number: asyncio.to_thread(other.emit, "chat", {"number": number, "payload": PAYLOAD})
+    )
 
 
 async def _faststream(url, subscription, **destination):
     from faststream.redis import RedisBroker
 
-    broker = RedisBroker(url)
+    async def started():
+        broker = RedisBroker(url)
 
-    @broker.subscriber(**subscription)
-    async def receive(number: int):
-        record(number)
+        @broker.subscriber(**subscription)
+        async def receive(number: int, payload: str):
+            if "list" in destination:  # its receivers compete
+                record(number, payload)
+            else:
+                _on_message(broker, number, payload)
 
-    await broker.start()
-    return lambda number: broker.publish(number, **destination)
+        await broker.start()
+        return broker
+
+    brokers = [await started() for _ in range(RECEIVERS)]
+    return lambda number: brokers[0].publish({"number": number, "payload": PAYLOAD}, **destination)
 
 
 async def faststream_channel(url):
