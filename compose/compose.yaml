@@ -135,7 +135,6 @@ services:
       GIMMAL_KEY_FILE: /etc/gimmal/redis.key
     ports: ["127.0.0.1:${REDIS_PORT:-6379}:6379"]
     volumes: ["${CLUSTER_SECRETS_DIR:-./secrets}/gateway:/etc/gimmal:ro"]
-    # It exits if the cluster is not ready in time, and is then started again.
     restart: unless-stopped
     healthcheck:
       test: [CMD, python3, -c, "import socket; socket.create_connection(('127.0.0.1', 6379), 5)"]

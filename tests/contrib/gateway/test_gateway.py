@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import re
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from pathlib import Path
@@ -30,6 +32,7 @@ from gimmal.testing import LocalCluster
 from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.talking import assert_replies, connect, exchange, raw, requests
 from tests.doc_pages import ROOT
+from tests.integration.node.test_node_process import free_addresses, node
 from tests.integration.waiting import wait_until
 
 PASSWORD = "0123456789abcdef"
@@ -430,3 +433,21 @@ def test_a_cluster_client_routes_to_leaders_and_continues_after_a_failure() -> N
         cluster.kill(cluster.leader_of("k0"))
         assert {client.incr(key) for key in keys} == {2}
         assert subscriber.recv(100) == b"", "it may have missed messages"
+
+
+@pytest.mark.slow
+def test_a_gateway_that_starts_during_an_outage_waits(tmp_path: Path) -> None:
+    seed, listen = free_addresses(2)
+    command = [sys.executable, "-m", "gimmal", "redis", f"--seeds={seed}", f"--listen={listen}", "--timeout=1"]
+    for is_stopped_early in (True, False):
+        with contextlib.ExitStack() as stack:
+            process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            assert process.stdout is not None
+            assert "waiting for the cluster: no cluster table" in process.stdout.readline()
+            if not is_stopped_early:
+                stack.enter_context(node(tmp_path, f"--client={seed}", "--partitions=4"))
+                assert f"serving Redis clients on {listen}\n" in process.stdout
+            process.terminate()
+            assert (process.wait(30), process.stdout.read()) == (0, "")

@@ -327,5 +327,6 @@ def test_all_keys_of_a_cache_database_are_marked_and_no_others(
 
 def test_a_cache_database_is_refused_if_it_cannot_be_marked() -> None:
     db = mock.AsyncMock(is_cache=mock.AsyncMock(side_effect=gimmal.FeatureNotEnabled("level 2")))
+    type(db).__await__ = lambda _: iter(())
     with pytest.raises(gimmal.ConfigError, match="cannot use --cache: level 2"):
         asyncio.run(run_gateway(db, Settings(listen="127.0.0.1:6379", cache_databases=[1]), pytest.fail))
