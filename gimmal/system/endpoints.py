@@ -9,6 +9,9 @@ from typing import Any, Final, NamedTuple
 NO_ADDRESS: Final = (OSError, ValueError, OverflowError)
 """Raised by Python for unknown names, invalid ports and labels that are too long."""
 
+_LOOKUP_PAUSE_MIN_S: Final = 1.0
+_LOOKUP_PAUSE_MAX_S: Final = 30.0
+
 
 class Endpoint(NamedTuple):
     """A numeric address in the form of the `socket` module."""
@@ -44,6 +47,15 @@ def look_up(address: str) -> list[Endpoint]:
         OSError, ValueError, OverflowError: the name is unknown or invalid.
     """
     return _endpoints(address, 0)
+
+
+def lookup_pause_s(age_s: float) -> float:
+    """Return the pause between lookups that check whether a connection of this age still matches its name.
+
+    A connection never changes its process. So it is wrong from the start or not at all, and a lookup shows that as soon
+    as the DNS caches have expired. The pause adds a tenth to that time, and old connections cost name servers little.
+    """
+    return min(max(_LOOKUP_PAUSE_MIN_S, age_s / 10), _LOOKUP_PAUSE_MAX_S)
 
 
 def _endpoints(address: str, flags: int) -> list[Endpoint]:

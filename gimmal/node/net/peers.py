@@ -5,6 +5,7 @@
 - When a connection fails, its frames are dropped, also new ones for up to 0.2 s. Then the next frame opens a new link.
 - When a connection breaks, the node tests the address once, and reports a refusal or no
   answer. This detects a failed process before gossip does.
+- A link closes when its name has moved to another IP address, because the old one may belong to another node now.
 
 Reasons: `docs/explanation/decisions/0009-one-connection-per-link.md`.
 
@@ -34,7 +35,7 @@ import zmq
 from gimmal.node.net.sockets import send_frame
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
-from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up, numeric
+from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up, lookup_pause_s, numeric
 from gimmal.timing.backoff import backoff_s
 from gimmal.wire import limits
 from gimmal.wire.codec import UnsupportedVersion, is_error_of_other_version
@@ -90,7 +91,7 @@ async def probe_address(address: str, broken: Endpoint | None = None) -> ProbeRe
     return ProbeResult.ACCEPTED if ProbeResult.ACCEPTED in results else ProbeResult.NONE
 
 
-async def _connect(endpoint: Endpoint) -> ProbeResult:
+async def _connect(endpoint: Endpoint, timeout: float = _ANSWERED_WITHIN_S) -> ProbeResult:
     try:
         one = socket.socket(endpoint.family, socket.SOCK_STREAM)
         one.settimeout(0.0)
@@ -99,17 +100,17 @@ async def _connect(endpoint: Endpoint) -> ProbeResult:
     with one:
         error = one.connect_ex(endpoint.address)
         if error == EINPROGRESS:
-            await _settled(one)
+            await _settled(one, timeout)
             error = one.connect_ex(endpoint.address)  # returns the result of the first call, also if this node was busy
     return _RESULT_BY_ERROR.get(error, ProbeResult.NONE)
 
 
-async def _settled(one: socket.socket) -> None:
-    """Return when a connection is established or has failed, or after `_ANSWERED_WITHIN_S`."""
+async def _settled(one: socket.socket, timeout: float) -> None:
+    """Return when a connection is established or has failed, or after `timeout` seconds."""
     loop, settled = asyncio.get_running_loop(), asyncio.Event()
     loop.add_writer(one, settled.set)
     try:
-        async with asyncio.timeout(_ANSWERED_WITHIN_S):
+        async with asyncio.timeout(timeout):
             await settled.wait()
     except TimeoutError:
         pass
@@ -406,6 +407,8 @@ class PeerLinks:
             if event == _HANDSHAKE_SUCCEEDED:
                 peer.failures = peer.refusals = 0
                 peer.waiting_bytes, peer.is_connected = 0, True
+                if peer.link is not None and numeric(peer.address) is None:
+                    self._start(self._follow_name(peer, peer.link))
             elif event in _KEY_REFUSED:
                 peer.refusals += 1
                 if peer.refusals == _LOGGED_REFUSALS:
@@ -416,6 +419,23 @@ class PeerLinks:
                 self._begin_outage(peer)
                 self._start_probe(peer, broken)
                 return
+
+    async def _follow_name(self, peer: Peer, link: Link) -> None:
+        """Close a link once its name leads to another process. A link has no replies that could show a wrong node.
+
+        It stays if the name is unknown or leads nowhere, so that a failed name server does not divide the cluster.
+        """
+        loop = asyncio.get_running_loop()
+        connected_at_s = loop.time()
+        while peer.link is link:
+            await asyncio.sleep(lookup_pause_s(loop.time() - connected_at_s))
+            endpoints = await resolve(peer.address)
+            if link.endpoint in endpoints:
+                continue
+            results = [await _connect(endpoint, _CONNECT_TIMEOUT_MS / 1000) for endpoint in endpoints]
+            if ProbeResult.ACCEPTED in results and peer.link is link:
+                logger.info("reconnecting to %s: the name no longer leads to %s", peer.address, link.endpoint)
+                self._begin_outage(peer)
 
     def _on_answer(self, peer: Peer) -> None:
         if peer.link is None or not peer.link.is_answered():

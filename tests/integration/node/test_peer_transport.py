@@ -484,3 +484,34 @@ def test_no_room_for_another_socket_is_an_outage_and_not_the_end(context: Contex
 
     run_with_links(small, scenario)
     small.term()
+
+
+def test_a_link_follows_its_name_but_only_to_a_process(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+    before, after = free_address(), free_address()
+    named, lookups = [before], []
+
+    async def resolve(address: str) -> list[Endpoint | None]:
+        lookups.append(address)
+        return list(map(numeric, named))
+
+    monkeypatch.setattr(peers, "resolve", resolve)
+    monkeypatch.setattr(peers, "lookup_pause_s", lambda _: 0.01)
+
+    async def scenario(links: PeerLinks, refused: list[str]) -> None:
+        def reaches(receiver: Receiver) -> bool:
+            links.send("name.invalid:1", b"frame")
+            return bool(receiver.received())
+
+        with Receiver(context, before) as wrong, Receiver(context, after) as right:
+            await until(lambda: reaches(wrong))
+            link = links._peer_by_address["name.invalid:1"].link
+            for addresses in ([], [free_address()], [after, before]):
+                named[:] = addresses
+                lookups.clear()
+                await until(lambda: len(lookups) > 1)
+                assert links._peer_by_address["name.invalid:1"].link is link
+            named[:] = [after]
+            await until(lambda: reaches(right))
+            assert refused == []
+
+    run_with_links(context, scenario)
