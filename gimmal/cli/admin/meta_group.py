@@ -1,18 +1,21 @@
 """Reads the cluster table, sends commands to the meta group and prints the result, for the commands of operators."""
 
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cli.app import DONE, FAILED, print_json, print_problem, print_text
-from gimmal.errors import WAY_OUT, GimmalError, NoRoute, OperationTimeout, with_way_out
+from gimmal.errors import GimmalError, NoRoute, OperationTimeout
 
 if TYPE_CHECKING:
-    from gimmal.client.cluster_info import Cluster
+    from gimmal.client.cluster_info import Cluster, NodeInfo
     from gimmal.wire.messages import AdminReply
 
 TIMEOUT_S: Final = 5.0
 _SEED_TIMEOUT_S: Final = 0.5
 
+_SEARCH_TIMEOUT_S: Final = 3.0
 _UNKNOWN: Final = (
     "the result is unknown: the command may still take effect, also when a lost majority returns. "
     "Check with gimmal status; it is safe to repeat the command"
@@ -25,6 +28,29 @@ def fetch_cluster(seeds: str, timeout: float) -> "Cluster":
 
     with connect(seeds, timeout=timeout) as client:
         return client.cluster()
+
+
+def nodes_behind(seeds: tuple[str, ...], timeout: float) -> Iterator[str]:
+    """Yield the other addresses in the cluster table, if a client gets one from the seeds.
+
+    A request reaches one process behind a seed, which may hang or have no cluster. A client tries the others too.
+    """
+    try:
+        cluster = fetch_cluster(",".join(seeds), min(timeout, _SEARCH_TIMEOUT_S))
+    except GimmalError:
+        return
+    for node in cluster.nodes:
+        if (address := address_for(node, seeds, cluster)) not in seeds:
+            yield address
+
+
+def address_for(row: "NodeInfo", seeds: tuple[str, ...], cluster: "Cluster") -> str:
+    """Return a node's client address in the network of the seeds, which is the one that a client uses."""
+    for other in cluster.nodes:
+        for network, addresses in other.addresses.items():
+            if addresses.client in seeds and network in row.addresses:
+                return row.addresses[network].client
+    return next(iter(row.addresses.values())).client
 
 
 def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "AdminReply":
@@ -42,7 +68,7 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
     addresses = parse_seeds(seeds)
     _check_one_cluster(addresses, min(check_timeout(timeout), _SEED_TIMEOUT_S))
     problems, is_sent = [], False
-    for address in addresses:
+    for address in chain(addresses, nodes_behind(addresses, timeout)):
         try:
             reply = send_admin_command(address, command, timeout)
         except (NoRoute, OperationTimeout) as error:
@@ -57,8 +83,8 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
             break
     text = "; ".join(problems)
     if is_sent:
-        raise OperationTimeout(with_way_out(f"{text}; {_UNKNOWN}"), maybe_applied=True)
-    raise NoRoute(with_way_out(text) if WAY_OUT in text else text)
+        raise OperationTimeout(f"{text}; {_UNKNOWN}", maybe_applied=True)
+    raise NoRoute(text)
 
 
 def _check_one_cluster(seeds: tuple[str, ...], timeout: float) -> None:

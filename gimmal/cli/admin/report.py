@@ -8,7 +8,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cli.admin.meta_group import fetch_cluster
+from gimmal.cli.admin.meta_group import address_for, fetch_cluster, nodes_behind
 from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute, RemoteProtocolError
 from gimmal.monitoring.readiness import DOWN, outage, shown_state
 
@@ -239,6 +239,10 @@ def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:
 
     key = find_key(None)
     asked, status_by_address = set(seeds), _fetch_status(seeds, timeout)
+    if not _newest(status_by_address):
+        others = list(nodes_behind(seeds, timeout))
+        asked.update(others)
+        status_by_address |= _fetch_status(others, timeout)
     if not status_by_address:
         raise NoRoute(
             f"no cluster table from {', '.join(seeds)} within {timeout:g} s: no node replied. "
@@ -248,7 +252,7 @@ def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:
         return ClusterReport(None, tuple(NodeReport(one, None, status_by_address.get(one, {})) for one in seeds))
     for _ in range(_ROUNDS_MAX):  # the table of a partitioned node is old: another node may have a newer one
         cluster = fetch_cluster(_newest(status_by_address), timeout)
-        address_by_name = {row.name: _address_for(row, seeds, cluster) for row in cluster.nodes}
+        address_by_name = {row.name: address_for(row, seeds, cluster) for row in cluster.nodes}
         others = [address for address in address_by_name.values() if address not in asked]
         asked.update(others)
         status_by_address |= _fetch_status(others, timeout)
@@ -327,12 +331,3 @@ def _newest(status_by_address: dict[str, NodeStatus]) -> str:
 def _version(node_status: NodeStatus) -> int:
     version = node_status.get("table_version", 0)
     return version if isinstance(version, int) else 0
-
-
-def _address_for(row: "NodeInfo", seeds: tuple[str, ...], cluster: "Cluster") -> str:
-    """Return a node's client address in the network of the seeds, which is the one that a client uses."""
-    for other in cluster.nodes:
-        for network, addresses in other.addresses.items():
-            if addresses.client in seeds and network in row.addresses:
-                return row.addresses[network].client
-    return next(iter(row.addresses.values())).client

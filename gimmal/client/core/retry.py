@@ -22,7 +22,6 @@ from gimmal.client.core.routing import NOWHERE, Link, Routes
 from gimmal.client.core.write_sessions import WriteSession
 from gimmal.cluster.table import NodeRow
 from gimmal.errors import (
-    WAY_OUT,
     Conflict,
     DataLost,
     FeatureNotEnabled,
@@ -46,7 +45,6 @@ from gimmal.errors import (
     TooLarge,
     Unavailable,
     WrongType,
-    with_way_out,
 )
 from gimmal.timing.backoff import backoff_s
 from gimmal.wire import commands, limits
@@ -261,11 +259,10 @@ class ErrorBuilder:
         return OperationTimeout(text, maybe_applied=True)
 
     def explain_outage(self, error: GimmalError) -> None:
-        """End the text of an error with the way out, if a lost majority of the voters may be its cause."""
-        if isinstance(error, Unavailable | OperationTimeout):
-            text, missing = str(error), self._routes.describe_missing_majority()
-            if missing or WAY_OUT in text:
-                error.args = (with_way_out(f"{text}; {missing}" if missing else text),)
+        """Add to the text of an error that this client misses most voters. It cannot know whether they are down."""
+        if isinstance(error, Unavailable | OperationTimeout) and (missing := self._routes.describe_missing_majority()):
+            advice = "the others are down, or not reachable from here: run `gimmal status` on the machine of a node"
+            error.args = (f"{error}; {missing} at the addresses that they advertise, so {advice}",)
 
     # -- when time is up ----------------------------------------------------------------------------------------
 

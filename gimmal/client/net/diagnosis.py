@@ -17,7 +17,7 @@ from gimmal.client.net.resolver import SIGNATURE, SILENT, find_endpoint, start_t
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.errors import AuthenticationFailed, NoRoute
 from gimmal.security.key_pairs import ClientKey, encode, shown
-from gimmal.system.endpoints import Endpoint
+from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up
 
 _TIMEOUT_S: Final = 0.3
 _RECEIVED_MAX: Final = 4_096
@@ -30,8 +30,10 @@ _MECHANISM: Final = re.compile(rb"NULL|PLAIN|CURVE|GSSAPI")
 _SOCKET_TYPE: Final = re.compile(rb"Socket-Type")
 _ANYTHING: Final = re.compile(b"")
 _CURVE: Final = b"CURVE"
+_NULL: Final = b"NULL"
 _NEEDS_KEY: Final = 'it requires credentials: gimmal.connect(..., key_file="NAME.key"), or GIMMAL_KEY_FILE'
 _ATTEMPTS: Final = 2
+_ATTEMPTS_IF_CLOSED: Final = 8
 _VISIBLE_S: Final = 0.05
 _NO_REPLY: Final = "it accepts connections, but did not reply"
 _SERVERS: Final = (("an HTTP server", rb"HTTP/|\s*<(!doctype|html)"), ("a Redis server", rb"-[A-Z]+ "))
@@ -82,17 +84,52 @@ def explain(address: str, key: ClientKey | None = None) -> str:
     """Return why there is no reply from an address to a client with this key; a `WrongKey` if that is the reason."""
     endpoint, reasons = find_endpoint(address, timeout=_TIMEOUT_S)
     if endpoint is not None:
-        with suppress(OSError):
-            if _CURVE in _exchange(endpoint, _VERSION, until=_MECHANISM):
-                return _refusal_of(endpoint, key) if key is not None else _refusal_without_key(endpoint)
-            if b"XPUB" in _exchange(endpoint, _GREETING, until=_SOCKET_TYPE):
-                return "this is the pub/sub address of a node, not its client address"
-            if key is not None:
-                return WrongKey(
-                    f"it uses no authentication, but the key file of client {key.name!r} was given: connect without it"
-                )
-        return _NO_REPLY
+        reason = _explain_node(endpoint, key)
+        if isinstance(reason, WrongKey) and key is not None and _has_other_node_for(key, address, endpoint):
+            return _NO_REPLY
+        return reason
     return summary({str(end): _server_at(end) if end and why == SILENT else why for end, why in reasons.items()})
+
+
+def _explain_node(endpoint: Endpoint, key: ClientKey | None) -> str:
+    """Return what a ZeroMQ socket shows of itself. Silence shows nothing: each connection may reach another process."""
+    with suppress(OSError):
+        greeting = _exchange(endpoint, _VERSION, until=_MECHANISM)
+        if _CURVE in greeting:
+            return _refusal_of(endpoint, key) if key is not None else _refusal_without_key(endpoint)
+        if b"XPUB" in _exchange(endpoint, _GREETING, until=_SOCKET_TYPE):
+            return "this is the pub/sub address of a node, not its client address"
+        if key is not None and _NULL in greeting:
+            return WrongKey(
+                f"it uses no authentication, but the key file of client {key.name!r} was given: connect without it"
+            )
+    return _NO_REPLY
+
+
+def _has_other_node_for(key: ClientKey, address: str, refusing: Endpoint) -> bool:
+    """Return whether another endpoint of a name accepts a key. Nodes get a new access file at different times."""
+    with suppress(*NO_ADDRESS, NoRoute):
+        others = (find_endpoint(str(one), timeout=_TIMEOUT_S).endpoint for one in look_up(address) if one != refusing)
+        return any(zmq.EVENT_HANDSHAKE_SUCCEEDED in _handshakes(one, key) for one in others if one is not None)
+    return False
+
+
+def _handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
+    """Return the events with which some handshakes end. Raises NoRoute if no descriptor is left.
+
+    A node with another key just closes the connection. So does a load balancer that has chosen a failed process, but
+    not every time.
+    """
+    sockets = NodeSockets(zmq.DEALER, {}, lambda: None, key)
+    events: set[int] = set()
+    try:
+        for number in range(_ATTEMPTS_IF_CLOSED):
+            if number >= max(_ATTEMPTS, len(key.cluster)) and events != {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL}:
+                break
+            events.add(sockets.try_handshake(endpoint, number, int(_TIMEOUT_S * 1000)))
+    finally:
+        sockets.close_all()
+    return events
 
 
 def _refusal_without_key(endpoint: Endpoint) -> str:
@@ -104,17 +141,11 @@ def _refusal_without_key(endpoint: Endpoint) -> str:
 
 def _refusal_of(endpoint: Endpoint, key: ClientKey) -> str:
     """Return why a node that uses keys refuses this one."""
-    sockets = NodeSockets(zmq.DEALER, {}, lambda: None, key)
     try:
-        events = {
-            sockets.try_handshake(endpoint, number, int(_TIMEOUT_S * 1000))
-            for number in range(max(_ATTEMPTS, len(key.cluster)))
-        }
+        events = _handshakes(endpoint, key)
     except NoRoute as error:
         return str(error)
-    finally:
-        sockets.close_all()
-    if zmq.EVENT_HANDSHAKE_FAILED_AUTH in events:
+    if zmq.EVENT_HANDSHAKE_FAILED_AUTH in events and zmq.EVENT_HANDSHAKE_SUCCEEDED not in events:
         public = shown(encode(key.pair.public))
         return WrongKey(
             f"it does not accept the credentials of client {key.name!r} ({public}): add them to the access file"

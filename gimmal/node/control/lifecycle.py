@@ -37,7 +37,7 @@ from gimmal.cluster.meta.commands import Outcome, Registration, Restored, read_r
 from gimmal.cluster.meta.group import genesis, read_genesis
 from gimmal.cluster.raft import Snapshot
 from gimmal.cluster.table import FENCED, Addresses, Table
-from gimmal.errors import WAY_OUT, ConfigError, RemoteProtocolError, with_way_out
+from gimmal.errors import SEE_STATUS, WAY_OUT, ConfigError, RemoteProtocolError
 from gimmal.node.config import NodeConfig
 from gimmal.node.control.meta_member import MetaMember, node_name
 from gimmal.node.control.voter_search import VoterSearch
@@ -202,9 +202,9 @@ class NodeLifecycle:
         return names == [self.me.name] and len(self.voters()) == 1
 
     def reason_for_clients(self) -> str:
-        """Return `status_reason`, with the way out if this node waits for a leader of the meta group."""
+        """Return `status_reason`, with advice if this node waits for a leader of the meta group."""
         is_waiting = self.state() == "joining" and self.cluster and not self.incarnation and not self._refusal
-        return with_way_out(self.status_reason()) if is_waiting else self.status_reason()
+        return f"{self.status_reason()}; {SEE_STATUS}" if is_waiting else self.status_reason()
 
     @property
     def has_forgotten_table(self) -> bool:

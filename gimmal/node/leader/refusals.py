@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from gimmal.cluster.table import Table
-from gimmal.errors import with_way_out
+from gimmal.errors import SEE_STATUS
 from gimmal.node.clients import Caller, Replies
 from gimmal.node.leader.purgatory import DelayedOperation
 from gimmal.replication.replica import Replica
@@ -68,5 +68,5 @@ class Refusals:
             else f"{self._name} cannot confirm that it leads partition {partition}: it does not reach the other nodes"
         )
         self._replies.refuse(
-            caller.peer, number, Refusal.NOT_ENOUGH_REPLICAS, text if is_leased else with_way_out(text)
+            caller.peer, number, Refusal.NOT_ENOUGH_REPLICAS, text if is_leased else f"{text}; {SEE_STATUS}"
         )

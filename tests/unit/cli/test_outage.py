@@ -179,4 +179,5 @@ def test_a_command_that_was_sent_and_not_decided_has_an_unknown_result(
     monkeypatch.setattr(requests, "ask_status", lambda *_: {})
     status, error = gimmal.json("rebalance", "--pause", "--seeds", "n1:7700")
     assert (status, error["error"]) == (1, kind)
-    assert ("the result is unknown" in error["message"]) == error["message"].endswith(WAY_OUT) == (kind != "NoRoute")
+    assert ("the result is unknown" in error["message"]) == (kind != "NoRoute")
+    assert WAY_OUT not in error["message"], "a missing reply does not show that the cluster is down"
