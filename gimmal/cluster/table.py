@@ -33,6 +33,9 @@ class Addresses(NamedTuple):
 ALIVE: Final = "alive"
 FENCED: Final = "fenced"
 
+SHARED_INCARNATION: Final = 1
+"""The incarnation of all nodes that have bootstrapped a cluster. Each later one belongs to one node only."""
+
 REBALANCE_ALL: Final = "all"
 REBALANCE_REPAIRS: Final = "repairs"
 REBALANCE_NONE: Final = "none"

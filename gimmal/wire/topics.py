@@ -10,6 +10,7 @@ After a reconnect ZeroMQ repeats all subscriptions in sorted order, which is why
 """
 
 import re
+import zlib
 from typing import Final
 
 from gimmal.wire import limits
@@ -22,6 +23,8 @@ RECEIVER: Final = b"r"
 TOKEN_BYTES: Final = 8
 TOPIC_BYTES_MAX: Final = 1 + TOKEN_BYTES + 3 + limits.CHANNEL_BYTES_MAX
 
+_SERIES_COUNTER_BITS: Final = 32
+_NODE_NUMBER_MAX: Final = 2**30
 _EFFORT_PER_BYTE: Final = 10
 _LITERAL: Final = re.compile(rb"(?:[^*?\[\\]|\\.)*", re.DOTALL)
 _ESCAPED: Final = re.compile(rb"\\(.)", re.DOTALL)
@@ -66,3 +69,13 @@ def token_of(receiver: bytes) -> bytes:
 def topic_received(receiver: bytes) -> bytes:
     """Return the channel or pattern topic inside a receiver topic. It is not checked."""
     return receiver[1 + TOKEN_BYTES :]
+
+
+def first_series(node_name: str) -> int:
+    """Return the number of a node's first series of messages. Its upper bits tell subscribers which node sends."""
+    return (1 + zlib.crc32(node_name.encode()) % _NODE_NUMBER_MAX) << _SERIES_COUNTER_BITS
+
+
+def node_of_series(series: int) -> int:
+    """Return the number that all series of a node have in common; 0 for a node of 0.2.0, which counts from 1."""
+    return series >> _SERIES_COUNTER_BITS

@@ -5,6 +5,9 @@ heartbeats keep it open, also if no thread of the program can run. A thread with
 all nodes with replicas of the partitions concerned, because each may be the next leader. Details:
 `docs/explanation/client.md`.
 
+A keepalive names the incarnation for which it is meant, and only another one replies. The thread then looks the name up
+again, because the right node would report this client as lost.
+
 An idle client keeps these connections, because a node cannot tell the end of one from a crash.
 
 When the client or the program ends, the thread sends a `Disconnect` instead. Then nodes redeliver the messages of the
@@ -19,7 +22,7 @@ import threading
 import time
 import weakref
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 import zmq
@@ -27,11 +30,12 @@ import zmq
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.client.per_process import PerProcess
-from gimmal.errors import NoRoute
+from gimmal.cluster.table import SHARED_INCARNATION, Table
+from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits
-from gimmal.wire.codec import encode
-from gimmal.wire.messages import Disconnect, KeepAlive
+from gimmal.wire.codec import decode, encode
+from gimmal.wire.messages import TO_CLIENTS, Disconnect, KeepAlive
 
 if TYPE_CHECKING:
     from gimmal.client.core.machine import ClientCore
@@ -41,7 +45,7 @@ _FRAMES_KEPT: Final = 2
 _REPLACE_AFTER_S: Final = 5.0
 _OPTIONS: Final = {
     zmq.SNDHWM: _FRAMES_KEPT,
-    zmq.RCVHWM: _FRAMES_KEPT,
+    zmq.RCVHWM: 0,  # replies are bounded by the keepalives; a full queue would stop the heartbeats
     zmq.MAXMSGSIZE: limits.PLAIN_FRAME_BYTES_MAX + limits.ENCRYPTION_BYTES,
     zmq.HEARTBEAT_IVL: 250,  # the first one tells the node its timeout
     zmq.HEARTBEAT_TIMEOUT: 3_000,
@@ -115,7 +119,8 @@ def _run(
     has_two_keys = key is not None and len(key.cluster) > 1
     every_s = EVERY_S / 5 if has_two_keys else EVERY_S
     sockets = NodeSockets(zmq.DEALER, {**_OPTIONS, zmq.IMMEDIATE: int(has_two_keys)}, lambda: None, key)
-    keepalive = disconnect = b""
+    keepalive_by_address: dict[str, KeepAlive] = {}
+    disconnect = b""
     failures: Counter[str] = Counter()
     try:
         while True:
@@ -125,10 +130,12 @@ def _run(
                 partitions = deliveries.partitions()
                 kept = [address for address in sockets.by_address if address in core.links]
                 _connect(sockets, kept + (core.addresses_of_replicas(partitions) if partitions else []))
-                fields = core.table.cluster, 0, 0, core.table.version, deliveries.client
-                keepalive, disconnect = encode(KeepAlive(*fields)), encode(Disconnect(*fields))
+                keepalive_by_address = _keepalives(sockets.by_address, core.table, core.network, deliveries.client)
+                disconnect = encode(Disconnect(core.table.cluster, 0, 0, core.table.version, deliveries.client))
             for address in list(sockets.by_address):
-                is_sent = _send(sockets, address, disconnect if has_ended else keepalive)
+                keepalive = keepalive_by_address[address]
+                _check_node(sockets, address, keepalive)
+                is_sent = _send(sockets, address, disconnect if has_ended else encode(keepalive))
                 failures[address] = 0 if is_sent else failures[address] + 1
                 if key is not None and failures[address] * every_s >= _REPLACE_AFTER_S:
                     failures[address] = 0
@@ -142,6 +149,19 @@ def _run(
         sockets.close_all()
 
 
+def _keepalives(addresses: Iterable[str], table: Table, network: str, client: bytes) -> dict[str, KeepAlive]:
+    """Return the keepalive for each address."""
+    incarnations = {
+        found.client: row.incarnation
+        for row in sorted(table.nodes, key=lambda row: row.incarnation)  # the latest node at an address counts
+        if (found := row.addresses(network)) is not None
+    }
+    return {
+        address: KeepAlive(table.cluster, 0, incarnations.get(address, 0), table.version, client)
+        for address in addresses
+    }
+
+
 def _connect(sockets: NodeSockets, addresses: list[str]) -> None:
     """Open and close sockets so that there is one for each of these addresses."""
     for address in [address for address in sockets.by_address if address not in addresses]:
@@ -153,14 +173,22 @@ def _connect(sockets: NodeSockets, addresses: list[str]) -> None:
     sockets.connect_found()
 
 
+def _check_node(sockets: NodeSockets, address: str, keepalive: KeepAlive) -> None:
+    """Check a name if its node has replied, or could not tell that the keepalives are meant for another one."""
+    reply = None
+    with contextlib.suppress(zmq.Again, RemoteProtocolError):
+        while True:
+            reply = decode(sockets.by_address[address].recv(zmq.NOBLOCK), TO_CLIENTS)
+    if reply is not None:
+        sockets.check_name(address, reply.cluster, reply.source, time.monotonic())
+    elif keepalive.destination == SHARED_INCARNATION:
+        sockets.check_name(address, keepalive.cluster, keepalive.destination, time.monotonic())
+
+
 def _send(sockets: NodeSockets, address: str, frame: bytes) -> bool:
     """Send a frame; return False if there is no connection."""
-    socket = sockets.by_address[address]
-    with contextlib.suppress(zmq.Again):
-        while True:
-            socket.recv(zmq.NOBLOCK)  # keepalives have no reply; drop error messages
     try:
-        socket.send(frame, zmq.NOBLOCK)
+        sockets.by_address[address].send(frame, zmq.NOBLOCK)
     except zmq.Again:  # not connected
         if address in sockets.found_by_address:
             sockets.search(address)

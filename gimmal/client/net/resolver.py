@@ -52,6 +52,14 @@ def find_endpoint(address: str, preferred: Endpoint | None = None, timeout: floa
     return _try_endpoints(endpoints, timeout)
 
 
+def has_moved(address: str, endpoint: Endpoint) -> bool:
+    """Return whether a name has other endpoints now, instead of this one. A failed lookup does not show that."""
+    try:
+        return endpoint not in look_up(address)
+    except NO_ADDRESS:
+        return False
+
+
 def _try_endpoints(endpoints: Iterable[Endpoint], timeout: float) -> SearchResult:
     """Connect to all endpoints at once; return the first that sends the signature."""
     give_up_at = time.monotonic() + timeout

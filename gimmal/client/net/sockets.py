@@ -4,7 +4,9 @@ All clients of a process share one ZeroMQ context, because a context takes sever
 
 libzmq gets numeric addresses only. For a name, a thread searches an endpoint that accepts connections, and the owner of
 the sockets connects it in its next turn. So a slow name server delays no other connection. If a connection is lost, the
-owner calls `search` again: the name may have another address now. Reasons: `docs/explanation/client.md`.
+owner calls `search` again: the name may have another address now. But libzmq may already have reconnected to another
+node, which has got the old address. So the owner also calls `check_name` when a message may be from the wrong node.
+Reasons: `docs/explanation/client.md`.
 
 A key file may name two keys of the cluster. Then every address is searched, to find the one that its node uses.
 """
@@ -16,8 +18,8 @@ import resource
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 from random import SystemRandom
@@ -26,12 +28,12 @@ from weakref import ReferenceType, WeakSet, ref
 
 import zmq
 
-from gimmal.client.net.resolver import find_endpoint, start_thread
+from gimmal.client.net.resolver import find_endpoint, has_moved, start_thread
 from gimmal.client.per_process import PerProcess
 from gimmal.errors import NoRoute
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
-from gimmal.system.endpoints import Endpoint, numeric
+from gimmal.system.endpoints import Endpoint, lookup_pause_s, numeric
 
 Socket: TypeAlias = "zmq.Socket[bytes]"
 
@@ -133,6 +135,15 @@ class Found(NamedTuple):
     key_number: int = 0
 
 
+class _NameCheck(NamedTuple):
+    """The process that replies at a name, since when, and when to look the name up again."""
+
+    cluster: bytes
+    incarnation: int
+    since: float
+    next_at: float
+
+
 class NodeSockets:
     """The sockets of one owner, `by_address`. They are not thread-safe.
 
@@ -159,6 +170,7 @@ class NodeSockets:
         self._on_found = on_found
         self._searched: set[str] = set()
         self._found: SimpleQueue[tuple[str, Found]] = SimpleQueue()
+        self._name_checks: dict[str, _NameCheck] = {}
 
     def open(self, address: str) -> Socket:
         """Return a socket that connects to `host:port` and stays connected until it is closed.
@@ -192,6 +204,14 @@ class NodeSockets:
             for option, content in connecting_options(self._key, key_number).items():
                 socket.setsockopt(option, content)
 
+    @contextmanager
+    def connect_once(self, endpoint: Endpoint, key_number: int) -> Iterator[Socket]:
+        """Provide a socket to an endpoint for one `with` block. Raises NoRoute if no descriptor is left."""
+        with self._create(str(endpoint)) as socket:
+            self._expect(socket, key_number)
+            socket.connect(endpoint.url)
+            yield socket
+
     def try_handshake(self, endpoint: Endpoint, key_number: int, timeout_ms: int) -> int:
         """Connect once; return the ZeroMQ event with which the handshake ends, or 0 if there is none in time."""
         with self._create(str(endpoint)) as socket, socket.get_monitor_socket(_HANDSHAKE_EVENTS) as monitor:
@@ -204,6 +224,7 @@ class NodeSockets:
     def close(self, address: str) -> None:
         """Close a socket, if there is one for this address."""
         self.name_errors.pop(address, None)
+        self._name_checks.pop(address, None)
         self.found_by_address.pop(address, None)
         socket = self.by_address.pop(address, None)
         if socket is not None:
@@ -240,12 +261,29 @@ class NodeSockets:
 
     def search(self, address: str) -> None:
         """Search an endpoint for an address until one accepts connections, unless a search is running."""
+        self._start_search(address, is_connected=False)
+
+    def check_name(self, address: str, cluster: bytes, incarnation: int, now: float) -> None:
+        """Search again if a name has moved, because its connection leads to a process that may be the wrong one.
+
+        Otherwise the connection stays: the right node may have restarted. The lookups for one process become rarer, so
+        the owner may call this for each message. `now` is `time.monotonic`.
+        """
+        if self.found_by_address.get(address) is None:
+            return  # only a newer table can correct a numeric address
+        check = self._name_checks.get(address)
+        if check is None or (check.cluster, check.incarnation) != (cluster, incarnation):
+            check = _NameCheck(cluster, incarnation, since=now, next_at=now)
+        if now >= check.next_at:
+            self._name_checks[address] = check._replace(next_at=now + lookup_pause_s(now - check.since))
+            self._start_search(address, is_connected=True)
+
+    def _start_search(self, address: str, *, is_connected: bool) -> None:
         if address not in self._searched:
             self._searched.add(address)
-            preferred = self.found_by_address.get(address)
-            if not start_thread(
-                partial(_search, ref(self), address, preferred, self._kind, self._key), "gimmal-search"
-            ):
+            before = self.found_by_address.get(address)
+            search = partial(_search, ref(self), address, before, self._kind, self._key, is_connected=is_connected)
+            if not start_thread(search, "gimmal-search"):
                 self._searched.discard(address)
 
     @property
@@ -272,6 +310,10 @@ class NodeSockets:
                 self.found_by_address[address] = found
         return replaced
 
+    def cancel_search(self, address: str) -> None:
+        """Note in the thread of a search that it ends without a result."""
+        self._searched.discard(address)
+
     def end_search(self, address: str, found: Found | None, name_error: str) -> bool:
         """Handle the result of an attempt in the thread of a search; return whether the search ends with it."""
         if address in self.by_address and name_error != self.name_errors.get(address, ""):
@@ -283,13 +325,23 @@ class NodeSockets:
         elif address in self.by_address:
             return False
         else:
-            self._searched.discard(address)
+            self.cancel_search(address)
         return True
 
 
 def _search(
-    find_sockets: "ReferenceType[NodeSockets]", address: str, preferred: Found | None, kind: int, key: ClientKey | None
+    find_sockets: "ReferenceType[NodeSockets]",
+    address: str,
+    preferred: Found | None,
+    kind: int,
+    key: ClientKey | None,
+    *,
+    is_connected: bool,
 ) -> None:
+    if is_connected and preferred is not None and not has_moved(address, preferred.endpoint):
+        if (sockets := find_sockets()) is not None:
+            sockets.cancel_search(address)
+        return
     while True:
         endpoint, reasons = find_endpoint(address, preferred.endpoint if preferred is not None else None)
         found = _find_key(endpoint, kind, key) if endpoint is not None else None

@@ -15,6 +15,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from random import SystemRandom
 from typing import Any, Final
 
@@ -25,16 +26,18 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.client.core.routing import Link
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.net.diagnosis import RefusedLinks
+from gimmal.client.net.seeds import SeedSearch
 from gimmal.client.net.send_window import SendWindow
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.client.numbers import seconds
+from gimmal.cluster.table import SHARED_INCARNATION
 from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.store.queues.commands import CLIENT_BYTES
 from gimmal.system.allocator import reuse_large_buffers
 from gimmal.wire import limits
 from gimmal.wire.codec import UnsupportedVersion, decode, encode, frames
-from gimmal.wire.messages import TO_CLIENTS, Mark, Request
+from gimmal.wire.messages import TO_CLIENTS, Mark, Message, Reply, Request
 
 logger = logging.getLogger("gimmal.client")
 
@@ -62,7 +65,7 @@ _OPTIONS: Final = {
 class Transport:
     """The sockets to all nodes that a `ClientCore` has links to. `now` is `time.monotonic`.
 
-    `on_found` is called from another thread when `update_sockets` has something to do.
+    `on_found` is called from another thread when `update_sockets` or `receive` has something to do.
     """
 
     def __init__(
@@ -89,6 +92,8 @@ class Transport:
         self.address_by_descriptor: dict[int, str] = {}  # replaced when sockets change, never modified
         self._warned_at_s = -math.inf
         self._searched_at_s: dict[str, float] = {}
+        self._key = key
+        self._seed_search: SeedSearch | None = None
 
     def _on_new_cluster(self) -> None:
         logger.warning("the cluster no longer exists: this client continues in a new one, without the previous data")
@@ -110,6 +115,7 @@ class Transport:
         links = self.core.links
         if self._sockets.found_by_address:
             self._connect_found(links)
+        self._search_seeds(links)
         if self._refused_links is not None:
             for address in self._refused_links.check(self.core, time.monotonic()):
                 self._links = None
@@ -154,6 +160,25 @@ class Transport:
                 self._searched_at_s[address] = now
                 self._sockets.search(address)
 
+    def _search_seeds(self, links: dict[str, Link]) -> None:
+        """Try other processes behind the seeds, unless the client is connected to a node of its cluster."""
+        if self.core.table is not None:
+            for link in links.values():
+                if link.is_ready and link.address not in self.core.cluster_check.foreign:
+                    self._stop_seed_search()
+                    return
+        now = time.monotonic()
+        if self._seed_search is None:
+            on_table = partial(_add_received, self._received_by_address, self._on_found)
+            self._seed_search = SeedSearch(self._key, on_table, self._on_found, now)
+        # A link with an incarnation has the address of one node in the table. The others are seeds.
+        self._seed_search.advance([address for address, link in links.items() if not link.incarnation], now)
+
+    def _stop_seed_search(self) -> None:
+        if self._seed_search is not None:
+            self._seed_search.stop()
+            self._seed_search = None
+
     def abort(self, why: str) -> list[Call[Any]]:
         """End all calls with `ClientClosed`; tell the nodes where this client waits, or has messages or sessions."""
         partitions = self.deliveries.partitions() if self.deliveries is not None else ()
@@ -171,6 +196,7 @@ class Transport:
 
     def close(self) -> None:
         """Close all sockets. Unsent messages are dropped, except those of `abort`."""
+        self._stop_seed_search()
         self._sockets.close_all()
 
     # -- out --------------------------------------------------------------------------------------------------
@@ -297,6 +323,8 @@ class Transport:
                     self._window_by_address[address].on_mark_returned(message.position)
                 else:
                     finished += self.core.receive(address, message, now)
+                    if _may_be_wrong_node(self.core.links.get(address), message):
+                        self._sockets.check_name(address, message.cluster, message.source, now)
             except RemoteProtocolError as error:
                 self.core.counters["protocol_errors"] += 1
                 self._warn(f"invalid message from node at {address}: {error}")
@@ -316,6 +344,21 @@ class Transport:
         if not link.is_ready:
             return bool(events & _POLLOUT)
         return (link.is_watched or self._sockets.searches_keys) and not events & _POLLOUT
+
+
+def _may_be_wrong_node(link: Link | None, message: Message) -> bool:
+    """Return whether a message may be from another node than the table has at its address."""
+    if link is None or not link.incarnation:
+        return False
+    if message.source != link.incarnation:
+        return True
+    return link.incarnation == SHARED_INCARNATION and isinstance(message, Reply) and bool(message.refusals)
+
+
+def _add_received(received: dict[str, deque[bytes]], wake: Callable[[], None], address: str, frame: bytes) -> None:
+    """Let the owner handle a frame as if the socket of this address had received it. Any thread may call this."""
+    received.setdefault(address, deque()).append(frame)
+    wake()
 
 
 def _send(socket: zmq.Socket[bytes], window: SendWindow, frame: bytes, operation_count: int = 0) -> bool:

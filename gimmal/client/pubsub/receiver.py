@@ -33,7 +33,7 @@ from gimmal.errors import ClientClosed, NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.messages import FROM_RELAYS, TO_SUBSCRIBERS, Relayed, Subscribe, SubscribeReply
+from gimmal.wire.messages import FROM_RELAYS, TO_SUBSCRIBERS, Message, Relayed, Subscribe, SubscribeReply
 
 
 @dataclass(slots=True)
@@ -328,13 +328,23 @@ class Receiver:
 
     def _take(self, address: str, topic: bytes, frame: bytes, now: float) -> None:
         try:
-            subscription = self._subscriber.receive(address, topic, decode(frame, TO_SUBSCRIBERS), now)
+            message = decode(frame, TO_SUBSCRIBERS)
+            subscription = self._subscriber.receive(address, topic, message, now)
         except RemoteProtocolError as error:
             self._on_invalid(address, error, now)
             return
         if subscription is not None:
             self._settle(subscription)
-        if topic == topics.HEARTBEAT and self._subscriber.needs_table_refresh:
+        if topic == topics.HEARTBEAT:
+            self._on_heartbeat(address, message, now)
+
+    def _on_heartbeat(self, address: str, heartbeat: Message, now: float) -> None:
+        if not self._subscriber.is_right_node(address, heartbeat.source):
+            if (link := self._relays.by_address.get(address)) is not None:
+                self._relays.sockets.check_name(link.client_address, heartbeat.cluster, heartbeat.source, now)
+            else:
+                self._sockets.check_name(address, heartbeat.cluster, heartbeat.source, now)
+        if self._subscriber.needs_table_refresh:
             self._finish_turn()
 
     def _settle(self, subscription: SubscriptionState) -> None:

@@ -8,10 +8,13 @@ leader wait for them. Otherwise the last number is unknown, and so is the size o
 Protocol: `docs/explanation/channels.md`.
 """
 
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 from gimmal.wire import limits
 from gimmal.wire.messages import Publication
+
+NodeId: TypeAlias = int | str
+"""The number by which a node marks its series; for a node of 0.2.0, its address."""
 
 _EARLY_MAX: Final = 1_000
 """Publications of a new leader that wait for messages of the previous one."""
@@ -51,27 +54,27 @@ class SequenceCheck:
 
     def __init__(self) -> None:
         self.inboxes: dict[MessageSink, None] = {}
-        self._trackers: dict[str, SequenceTracker] = {}  # by the address of the node
-        # By partition: the highest epoch that was seen, and the address of its leader. Both have the same keys, and
-        # every address has a tracker.
+        self._trackers: dict[NodeId, SequenceTracker] = {}  # by node
+        # By partition: the highest epoch that was seen, and its leader. Both have the same keys, and
+        # every node has a tracker.
         self._epochs: dict[int, int] = {}
-        self._leaders: dict[int, str] = {}
-        self._early: dict[str, list[Publication]] = {}  # of new leaders, by address
+        self._leaders: dict[int, NodeId] = {}
+        self._early: dict[NodeId, list[Publication]] = {}  # of new leaders, by node
 
     @property
     def is_waiting(self) -> bool:
         """Whether messages of a new leader wait for those of the previous one."""
         return bool(self._early)
 
-    def receive(self, address: str, publication: Publication) -> None:
+    def receive(self, node: NodeId, publication: Publication) -> None:
         """Check a publication of a node, and put its messages and gaps into the inboxes."""
-        if address in self._early or self._is_early(address, publication):
-            early = self._early.setdefault(address, [])
+        if node in self._early or self._is_early(node, publication):
+            early = self._early.setdefault(node, [])
             early.append(publication)
             if len(early) >= _EARLY_MAX:
                 self.stop_waiting()
             return
-        self._accept(address, publication)
+        self._accept(node, publication)
         for waiting in list(self._early):
             if waiting in self._early and not self._is_early(waiting, self._early[waiting][0]):
                 for early_publication in self._early.pop(waiting):
@@ -80,25 +83,25 @@ class SequenceCheck:
     def stop_waiting(self) -> None:
         """Continue with the new leaders. Messages of previous ones that have not arrived become gaps."""
         early, self._early = self._early, {}
-        for address, publications in early.items():
+        for node, publications in early.items():
             for publication in publications:
-                self._accept(address, publication)
+                self._accept(node, publication)
 
     def on_new_cluster(self) -> None:
         """Start again in another cluster, whose nodes count from the beginning."""
         self._trackers, self._epochs, self._leaders, self._early = {}, {}, {}, {}
         self._put_gap(None)
 
-    def _accept(self, address: str, publication: Publication) -> None:
+    def _accept(self, node: NodeId, publication: Publication) -> None:
         series, first, groups = (publication.source, publication.series), publication.first, publication.groups
-        tracker = self._trackers.get(address)
+        tracker = self._trackers.get(node)
         if tracker is None:
             is_rest = publication.part > 0  # of a message from before this subscription
-            tracker = self._trackers[address] = SequenceTracker(series, first + is_rest)
+            tracker = self._trackers[node] = SequenceTracker(series, first + is_rest)
         elif tracker.series != series or first > tracker.next:
-            if address in self._leaders.values():  # else the gap was reported when this leader was replaced
+            if node in self._leaders.values():  # else the gap was reported when this leader was replaced
                 self._put_gap(first - tracker.next if tracker.series == series else None)
-            tracker = self._trackers[address] = SequenceTracker(series, first)
+            tracker = self._trackers[node] = SequenceTracker(series, first)
         elif first < tracker.next:
             return
         if publication.parts > 1:
@@ -113,17 +116,17 @@ class SequenceCheck:
             if epoch > known:
                 if known:
                     is_next = epoch == known + 1
-                    self._put_gap(self._missed_before(publication, partition, address) if is_next else None)
-                self._epochs[partition], self._leaders[partition] = epoch, address
+                    self._put_gap(self._missed_before(publication, partition, node) if is_next else None)
+                self._epochs[partition], self._leaders[partition] = epoch, node
             if epoch >= known and payloads:
                 for inbox in self.inboxes:
                     inbox.put(channel, payloads)
 
-    def _is_early(self, address: str, publication: Publication) -> bool:
+    def _is_early(self, node: NodeId, publication: Publication) -> bool:
         """Return whether the previous leader of a partition has sent messages that have not arrived."""
         return bool(publication.last_sent) and any(
             epoch == self._epochs.get(partition, epoch) + 1
-            and self._leaders[partition] != address
+            and self._leaders[partition] != node
             and self._outstanding(publication, partition)
             for partition, epoch, _, _ in publication.groups
         )
@@ -136,9 +139,9 @@ class SequenceCheck:
                 return max(0, last + 1 - tracker.next)
         return None
 
-    def _missed_before(self, publication: Publication, partition: int, address: str) -> int | None:
+    def _missed_before(self, publication: Publication, partition: int, node: NodeId) -> int | None:
         """Return how many messages are missing before the first announcement of an epoch; None if unknown."""
-        if self._leaders[partition] == address:
+        if self._leaders[partition] == node:
             return 0  # its numbers continue, or `_accept` has reported the gap before its new series
         outstanding = self._outstanding(publication, partition)
         if outstanding is not None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from gimmal.client.arguments import name_text
 from gimmal.client.pubsub.sequence_check import MessageSink, SequenceCheck
-from gimmal.cluster.table import ALIVE, Table
+from gimmal.cluster.table import ALIVE, SHARED_INCARNATION, Table
 from gimmal.errors import GimmalError, NoRoute, Overloaded, PermissionDenied
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.timing.backoff import backoff_s
@@ -204,6 +204,11 @@ class Subscriber:
         found = (row.addresses(self._network) for row in rows)
         return next((one.client for one in found if one is not None and one.pubsub == address), None)
 
+    def is_right_node(self, address: str, incarnation: int) -> bool:
+        """Return whether an incarnation identifies the node that the table has at a pub/sub address."""
+        found = (row.addresses(self._network) for row in self.table.nodes if row.incarnation == incarnation)
+        return incarnation != SHARED_INCARNATION and any(one is not None and one.pubsub == address for one in found)
+
     def _partition_of(self, topic: bytes) -> int | None:
         """Return the partition of a channel; None for a pattern."""
         if topic[:1] == topics.PATTERN:
@@ -295,7 +300,8 @@ class Subscriber:
         return subscriptions
 
     def _pass(self, check: SequenceCheck, address: str, publication: Publication) -> None:
-        check.receive(address, publication)
+        # While addresses change hands, the messages of one node may arrive over another connection, or over two.
+        check.receive(topics.node_of_series(publication.series) or address, publication)
         if check.is_waiting:
             self._waiting.setdefault(check, self._now)
         elif self._waiting:

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cluster.table import Table
+from gimmal.cluster.table import SHARED_INCARNATION, Table
 from gimmal.errors import DIVERGED_ADVICE, RemoteProtocolError
 from gimmal.node.clients import Caller, Clients, Replies
 from gimmal.node.cluster_clock import HybridClock
@@ -36,7 +36,7 @@ from gimmal.store.cache import EVICT_CACHE
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.types import Incarnation, Instant
 from gimmal.version import PROGRAM_VERSION
-from gimmal.wire import commands, limits
+from gimmal.wire import commands, limits, topics
 from gimmal.wire.messages import (
     Digests,
     Disconnect,
@@ -89,7 +89,7 @@ class DataPlane:
         self.table: Table | None = None
         self._filling_count = 0  # of `table`
         self.counters: Counter[str] = Counter()
-        self.broadcaster = Broadcaster()
+        self.broadcaster = Broadcaster(topics.first_series(name))
         self.disk: DiskStream | None = None
         self.closed_store = ClosedStore()
         self.has_work = True
@@ -234,6 +234,16 @@ class DataPlane:
         if self._replies.can_reach(peer):  # else it was sent before the connection ended
             connection = peer if self._knows_connections else b""
             self.serving.components.queue_dispatcher.on_keepalive(message.client, connection)
+            if message.destination not in (0, self.incarnation):
+                text = self._describe_mismatch(message.destination)
+                self.send(peer, ErrorReply(*self.header(), int(ErrorCode.UNEXPECTED), text))
+
+    def _describe_mismatch(self, destination: int) -> str:
+        """Return why this node is not the incarnation that a client wanted to reach."""
+        for row in self.table.nodes if self.table is not None else ():
+            if row.incarnation == destination != SHARED_INCARNATION and row.name != self.name:
+                return f"this is {self.name}, not {row.name}: check that the address of {row.name} leads to it"
+        return f"this is incarnation {self.incarnation} of {self.name}, not incarnation {destination}"
 
     def _on_disconnect(self, peer: bytes, message: Disconnect, now: Instant) -> None:
         self.serving.components.queue_dispatcher.on_disconnect(message.client)
@@ -420,7 +430,7 @@ class DataPlane:
         self.counters["requests"] += 1
         self.counters["operations"] += len(request.operations)
         if request.destination not in (0, self.incarnation):
-            self._refuse_all(peer, request, Refusal.MOVED, f"{self.name} is now incarnation {self.incarnation}")
+            self._refuse_all(peer, request, Refusal.MOVED, self._describe_mismatch(request.destination))
             return
         serving = self.serving
         deadline_s = now.seconds + min(request.milliseconds_left / 1000, limits.TIMEOUT_MAX_S)

@@ -145,7 +145,7 @@ _SUBSCRIBED_OR_NOT: Final = (b"\1", b"\0")
 class Broadcaster:
     """All topics of one node. Times are `Instant.seconds`. Set `slots_per_partition` before the first `lead`."""
 
-    def __init__(self) -> None:
+    def __init__(self, first_series: int = 1) -> None:
         self.now_s = 0.0
         self.slots_per_partition = SLOTS
         self.receivers = 0
@@ -158,7 +158,7 @@ class Broadcaster:
         self._channels: dict[int, dict[bytes, Stream]] = {}  # by slot, then by name
         self._patterns: Patterns[Stream] = Patterns()
         self._streams_by_channel: dict[bytes, tuple[Stream, ...]] = {}  # a cache of `_look_up`
-        self._series = count(1).__next__
+        self._series = count(first_series).__next__
         self._unconfirmed: dict[bytes, Stream] = {}  # receivers without a confirmation
         self._refused: list[bytes] = []
         self._busy: list[Stream] = []  # exactly the streams with `groups`

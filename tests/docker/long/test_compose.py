@@ -10,6 +10,7 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -44,7 +45,7 @@ class Project:
         names = [f"{node.upper()}_{what}_PORT" for node in NODES for what in ("CLIENT", "PUBSUB")]
         ports = dict(zip(names, map(str, self.ports), strict=True)) | {"REDIS_PORT": str(self.redis_port)}
         build = {"BASE_IMAGE": images.base, "COMPILED": "1" if images.is_compiled else ""}
-        self._environment = {**os.environ, **ports, **build, "CLUSTER_SECRETS_DIR": str(secrets)}
+        self.environment = {**os.environ, **ports, **build, "CLUSTER_SECRETS_DIR": str(secrets)}
         has_plugin = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False).returncode == 0
         if not has_plugin and shutil.which("docker-compose") is None:
             pytest.skip("neither `docker compose` nor `docker-compose` is installed")
@@ -56,7 +57,7 @@ class Project:
 
     def run(self, *words: str) -> str:
         command = [*self._tool, "--project-name", self.name, "--file", "compose/compose.yaml", *words]
-        done = subprocess.run(command, cwd=ROOT, env=self._environment, capture_output=True, text=True, check=False)
+        done = subprocess.run(command, cwd=ROOT, env=self.environment, capture_output=True, text=True, check=False)
         assert done.returncode == 0, f"{' '.join(command)}\n{done.stdout[-2_000:]}\n{done.stderr[-2_000:]}"
         return done.stdout
 
@@ -123,6 +124,39 @@ def test_a_client_in_a_container_needs_no_redirects(project: Project) -> None:
         "    print(db.get('inside:499'), db.counters().get('redirects', 0))\n"
     )
     assert project.run("exec", "-T", "node1", "/opt/gimmal/bin/python3", "-c", program).split() == ["499", "0"]
+
+
+def docker(*words: str) -> str:
+    return subprocess.run(["docker", *words], capture_output=True, text=True, check=True).stdout
+
+
+def test_clients_continue_when_a_new_setting_replaces_all_nodes(
+    project: Project, images: Images, report: Callable[[str], None]
+) -> None:
+    """Docker gives the addresses of the old containers to the new ones, in any order."""
+    name, program = f"{project.name}-application", (ROOT / "tests/docker/application.py").read_text()
+    command = ["docker", "run", "--interactive", f"--name={name}", f"--network={project.name}_default"]
+    command += ["--no-healthcheck", "--env=GIMMAL_KEY", "--entrypoint=python3", images.node, "-c", program]
+    environment = {**os.environ, "GIMMAL_KEY": (project.secrets / "admin.key").read_text()}
+    addresses = []
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, text=True) as client:
+        assert client.stdin is not None
+        assert client.stdout is not None
+        try:
+            for number in range(6):
+                if number:
+                    project.environment["GIMMAL_MAX_MEMORY"] = f"{900 + number}mb"
+                    project.run("up", "-d")
+                    project.wait()
+                print(number, file=client.stdin, flush=True)
+                assert client.stdout.readline() == f"{number}\n"
+                addresses.append(docker("exec", name, "getent", "hosts", *NODES))
+        finally:
+            docker("rm", "--force", name)
+    changes = sum(before != after for before, after in pairwise(addresses))
+    report(f"the addresses changed in {changes} of 5 replacements")
+    if not changes:
+        pytest.skip("this container engine has given each node its old address")
 
 
 def test_a_stranger_is_refused(project: Project) -> None:

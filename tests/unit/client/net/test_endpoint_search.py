@@ -11,7 +11,7 @@ import zmq
 
 from gimmal.client.net.diagnosis import Diagnosis, explain, summary
 from gimmal.client.net.resolver import find_endpoint
-from gimmal.client.net.sockets import NodeSockets
+from gimmal.client.net.sockets import Found, NodeSockets
 from gimmal.system.endpoints import look_up
 from tests.unit.client.net.name_service import Names
 
@@ -165,3 +165,15 @@ def test_equal_reasons_are_reported_once() -> None:
     assert summary({"a:1": "refused", "b:1": "refused"}) == "refused"
     assert summary({"a:1": "refused", "b:1": "no reply"}) == "a:1: refused; b:1: no reply"
     assert Diagnosis([]).reason("a:1") == "no reply"
+
+
+def test_a_node_that_has_only_restarted_costs_few_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An idle client does not fetch the table, so its keepalives may get replies for days."""
+    sockets, looked_up_at = NodeSockets(zmq.DEALER, {}, lambda: None), []
+    sockets.found_by_address["node:1"] = Found(look_up("127.0.0.1:1")[0])
+    monkeypatch.setattr(sockets, "_start_search", lambda *_, **__: looked_up_at.append(now))
+    for now in range(3_600):
+        sockets.check_name("node:1", b"cluster", 7 if now < 3_599 else 8, now)
+    assert len(looked_up_at) < 200
+    assert any(30 <= at <= 34 for at in looked_up_at), "soon after a usual DNS cache has expired"
+    assert looked_up_at[-1] == 3_599, "at once for yet another node"

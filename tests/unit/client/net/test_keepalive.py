@@ -3,7 +3,9 @@
 import errno
 import gc
 import threading
+import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,8 +14,12 @@ import zmq
 
 from gimmal.client.deliveries import Deliveries, Receipt
 from gimmal.client.net.keepalive import EVERY_S, Keepalive
-from gimmal.wire.codec import decode
-from gimmal.wire.messages import FROM_CLIENTS, KeepAlive
+from gimmal.cluster.table import SHARED_INCARNATION
+from gimmal.wire.codec import decode, encode
+from gimmal.wire.messages import FROM_CLIENTS, ErrorCode, ErrorReply, KeepAlive
+from tests.harness.cluster.tables import DEFAULT_NETWORK, StaticNode, static_table
+from tests.unit.client.net.name_service import Names
+from tests.unit.client.net.test_endpoint_search import WAIT_S, listening
 
 CLIENT = b"c" * 16
 CLUSTER = b"k" * 16
@@ -23,7 +29,8 @@ class FakeSession:
     """A session that has the addresses of replicas."""
 
     def __init__(self, addresses: list[str]) -> None:
-        self.table: Any = SimpleNamespace(cluster=CLUSTER, version=9)
+        self.table: Any = SimpleNamespace(cluster=CLUSTER, version=9, nodes=())
+        self.network = DEFAULT_NETWORK
         self.addresses = addresses
         self.requested: list[frozenset[int]] = []
 
@@ -176,3 +183,30 @@ def test_a_client_that_never_consumes_has_no_thread() -> None:
     keepalive.start()
     keepalive.stop()
     assert threads() == []
+
+
+@pytest.mark.parametrize("incarnation", [SHARED_INCARNATION, 7])
+def test_keepalives_leave_the_wrong_node(incarnation: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = Names()
+    monkeypatch.setattr("socket.getaddrinfo", names.look_up)
+    monkeypatch.setattr("gimmal.client.net.keepalive.EVERY_S", 0.02)
+    monkeypatch.setattr("gimmal.client.net.sockets.lookup_pause_s", lambda _: 0.0)
+    with ExitStack() as stack:
+        (wrong_port, wrong), (right_port, right) = listening(stack), listening(stack)
+        names.ends["node"] = [("127.0.0.1", wrong_port)]
+        keepalive, session = Keepalive(), FakeSession(["node:1"])
+        table = static_table(CLUSTER, [StaticNode("node", "node:1", "node:1", "node:1")], partitions=4)
+        session.table.nodes = [row._replace(incarnation=incarnation) for row in table.nodes]
+        deliveries = Deliveries(64, CLIENT, keepalive.start)
+        keepalive.watch(deliveries, session)  # type: ignore[arg-type]
+        stack.callback(keepalive.join, WAIT_S)
+        stack.callback(keepalive.stop)
+        deliveries.consume_started([3])
+        peer, frame = wrong.recv_multipart()
+        assert decode(frame, FROM_CLIENTS).destination == incarnation
+        names.ends["node"] = [("127.0.0.1", right_port)]
+        give_up_at = time.monotonic() + WAIT_S
+        while not right.poll(20):
+            assert time.monotonic() < give_up_at
+            if incarnation != SHARED_INCARNATION:  # else the wrong node has the same one
+                wrong.send_multipart([peer, encode(ErrorReply(CLUSTER, 99, 0, 1, int(ErrorCode.UNEXPECTED), ""))])

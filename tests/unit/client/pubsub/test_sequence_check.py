@@ -5,6 +5,7 @@ from gimmal.client.pubsub.sequence_check import SequenceCheck
 from gimmal.wire import topics
 from gimmal.wire.messages import Group, Publication
 from tests.harness.cluster.channel_wire import Wire, partition_of, table_of
+from tests.harness.cluster.data_planes import new_core
 
 
 def publication(first: int, *groups: Group, source: int = 1) -> Publication:
@@ -53,3 +54,17 @@ def test_a_message_for_an_earlier_subscription_is_ignored() -> None:
     node.turn(wire.now)
     wire.settle()
     assert inbox.take() is None
+
+
+def test_the_messages_of_a_node_count_once_whichever_connections_lead_to_it() -> None:
+    wire = Wire(table_of("a", "b"))
+    node = wire.node("a")
+    node.broadcaster = new_core(table=node.table, name="a").broadcaster
+    node.broadcaster.lead(partition_of(b"news"), 1)
+    _, inbox = wire.listen(b"news")
+    for payload, addresses in ((b"twice", ["a:3", "b:3"]), (b"lost", []), (b"elsewhere", ["b:3"])):
+        node.publish(b"news", payload)
+        for topic, message in node.turn(wire.now):
+            for address in addresses:
+                wire.subscriber.receive(address, topic, message, wire.now)
+    assert list(iter(inbox.take, None)) == [("news", b"twice"), Gap("news", 1), ("news", b"elsewhere")]

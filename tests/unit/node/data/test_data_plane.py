@@ -18,6 +18,7 @@ from gimmal.wire.messages import (
     ErrorCode,
     ErrorReply,
     FetchTable,
+    KeepAlive,
     Message,
     Refusal,
     Reply,
@@ -98,6 +99,17 @@ def test_a_request_to_another_incarnation_is_moved(core: DataPlane) -> None:
     assert execute(core, get(b"k")) == [None]
     assert execute(core, incr(b"k"), destination=core.incarnation) == [1]
     assert status_of(core)["moved"] == 2
+
+
+def test_only_a_keepalive_for_another_incarnation_gets_a_reply() -> None:
+    core = new_core(table=TWO_NODES)
+    for destination in (0, core.incarnation):
+        core.receive(b"peer", KeepAlive(CLUSTER, 0, destination, 1, bytes(16)), START)
+    assert core.drain() == []
+    reply = reply_to(core, KeepAlive(CLUSTER, 0, 2, 1, bytes(16)))
+    assert isinstance(reply, ErrorReply)
+    assert reply.text.startswith("this is n1, not n2")
+    assert not core.counters["protocol_errors"]
 
 
 def test_a_request_with_another_epoch_is_moved(core: DataPlane) -> None:
