@@ -21,6 +21,7 @@ from gimmal.node.data.plane import DataPlane
 from gimmal.replication.snapshot_transfer import CHUNK_BYTES, CHUNK_ITEMS
 from gimmal.store import keys as kv
 from gimmal.store import members
+from gimmal.store.cache import as_cache
 from gimmal.store.collection import SORTED_SET, pack_score
 from gimmal.store.engine import Digest, Engine
 from gimmal.store.footprint import Footprint
@@ -28,10 +29,13 @@ from gimmal.store.queues import commands
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.snapshot import SnapshotReader, chunks
+from gimmal.store.transactions.commands import COMMIT
+from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command, Incarnation, Instant
-from gimmal.wire.codec import pack_tree, unpack_tree
+from gimmal.version import FEATURE_LEVEL
+from gimmal.wire.codec import decode, encode, pack_tree, unpack_tree
 from gimmal.wire.commands import keys_of
-from gimmal.wire.limits import SESSION_IDLE_MS_MAX, SESSIONS_MAX
+from gimmal.wire.limits import SESSION_IDLE_MS_MAX, SESSIONS_MAX, TRANSACTION_STEPS_MAX
 from gimmal.wire.messages import Reply, Request
 from gimmal.wire.queue_settings import given_of
 
@@ -161,7 +165,12 @@ class Leader:
         node = NodeRow("n1", 1, bytes(16), "n1/1", "", 1, ALIVE, "n1:1", (), 1)
         row = PartitionRow("n1", 1, 1, ("n1",), (Incarnation("n1", 1),))
         self._table = Table(
-            cluster=bytes(16), version=1, voters=("n1/1",), nodes=(node,), partitions=(row,) * partitions
+            cluster=bytes(16),
+            version=1,
+            voters=("n1/1",),
+            nodes=(node,),
+            partitions=(row,) * partitions,
+            level=FEATURE_LEVEL,
         )
         self.plane = DataPlane("n1", limits or MemoryLimits(), Random(1), self._now)
         self.plane.on_lease(math.inf)
@@ -191,6 +200,12 @@ class Leader:
         self._advance(0.0001)
         request = Request(bytes(16), 0, 0, 1, self._receipt, 5_000, operations)
         self._turn(partial(self.plane.receive, b"peer", request, self._now))
+
+    def call_encoded(self, command: Command) -> None:
+        """Run a turn that also decodes the frame of an operation, for the first partition."""
+        self._number += 1
+        frame = encode(Request(bytes(16), 0, 0, 1, self._receipt, 5_000, ((self._number, 0, 0, 0, 0, command),)))
+        self._turn(lambda: self.plane.receive(b"peer", decode(frame), self._now))
 
     def _advance(self, seconds: float) -> None:
         at_s = self._now.seconds + seconds
@@ -290,6 +305,28 @@ def close_sessions(count: int, step: Steps, *, batch: int = BATCH) -> None:
         leader.wait(0.1)
 
 
+def commit_block(count: int, step: Steps, *, write: Callable[[int], Command], steps_max: int) -> None:
+    """Decode and commit one transaction. A single node does both in one turn, for which all other clients wait."""
+    leader = Leader(step, 1, MemoryLimits(max_memory_bytes=2**30))
+    writes = tuple(map(write, range(min(count, steps_max))))
+    leader.phase = "bystander"
+    leader.call_encoded((COMMIT, bytes(16), 0, (), (*writes, (REPORT, b"0"))))
+    assert leader.plane.status()["entries"] == len(writes)
+
+
+def _setting(number: int) -> Command:
+    return kv.SET, b"%d" % number, bytes(100), 0, 0, None
+
+
+def _creating_sorted_set(number: int) -> Command:
+    return as_cache((members.PUT_MEMBERS, b"%d" % number, SORTED_SET, (bytes(100), pack_score(1)), _LIFE_MS, 0, None))
+
+
+OF_BLOCKS: dict[str, Callable[..., None]] = {
+    "block-25000-sets": partial(commit_block, write=_setting, steps_max=25_000),
+    "block-slowest": partial(commit_block, write=_creating_sorted_set, steps_max=TRANSACTION_STEPS_MAX - 1),
+}
+
 OF_LEADERS: dict[str, Callable[..., None]] = {
     "leader-ttl": partial(refresh_keys, partitions=PARTITIONS_DEFAULT),
     "leader-ttl-one-partition": partial(refresh_keys, partitions=1),
@@ -307,7 +344,7 @@ OF_LEADERS: dict[str, Callable[..., None]] = {
 def main() -> None:
     """Print a line for each kind."""
     count = int(sys.argv[1]) if sys.argv[1:] else 1_000_000
-    runs = {kind: partial(copy_state, kind) for kind in KINDS} | OF_LEADERS
+    runs = {kind: partial(copy_state, kind) for kind in KINDS} | OF_LEADERS | OF_BLOCKS
     gc.disable()  # as in a node
     for kind in sys.argv[2:] or runs:
         steps = Steps()

@@ -32,6 +32,8 @@ from gimmal.security.escaping import escaped
 from gimmal.store.cache import as_cache
 from gimmal.store.channels import PUBLISH
 from gimmal.store.keys import CHECK
+from gimmal.store.lists import TRIM
+from gimmal.store.transactions.bulk import TRIM_AT_ONCE
 from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command
 from gimmal.version import FIRST_LEVEL
@@ -265,6 +267,9 @@ class Work:
 
     def _as_sent(self, command: Command) -> Command:
         """Return what the cluster gets for a command of a handler. Its variant for cache has the same result."""
+        code, *arguments = command
+        if code == TRIM and not self.is_at_level_1:  # no handler uses the result of a trim
+            return TRIM_AT_ONCE, *arguments
         return as_cache(command) if self.is_cache(command[1]) else command
 
     async def _write_in_parts(self) -> None:

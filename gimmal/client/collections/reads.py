@@ -14,10 +14,11 @@ from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow
 from gimmal.client.numbers import integer, score
 from gimmal.client.values import Values, unreadable
-from gimmal.errors import Conflict, GimmalError, InvalidArgument
+from gimmal.errors import Conflict, GimmalError, InvalidArgument, TooLarge
 from gimmal.store import keys as kv
 from gimmal.store import members
 from gimmal.store.collection import HASH, LIST, SCORE_BYTES, SET, SORTED_SET, STREAM, kind_in, pack_score, score_of
+from gimmal.store.transactions.bulk import REMOVE_WINDOW
 from gimmal.wire import limits
 
 T = TypeVar("T")
@@ -249,10 +250,15 @@ def remove_range(commands: Commands, key: object, window: Window, kind: int = SO
     """Remove the members in an ascending window, and return their number."""
     data, total = encode_key(key), 0
     while True:
-        removed: int = yield commands.one((members.REMOVE_RANGE, data, kind, tuple(window)))
+        try:
+            limit = limits.MEMBERS_MAX
+            removed: int = yield commands.one((members.REMOVE_RANGE, data, kind, tuple(window)))
+        except TooLarge:
+            limit = members.LARGEST_REMOVED_MAX
+            removed = yield commands.one((REMOVE_WINDOW, data, kind, tuple(window), limit))
         total += removed
         start, stop = window.start, window.stop
-        if removed < limits.MEMBERS_MAX or -removed <= start < 0:
+        if removed < limit or -removed <= start < 0:
             return total
         # The removed members were after a start that counts from the end, and before a stop that counts from the front.
         window = window._replace(

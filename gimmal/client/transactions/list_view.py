@@ -56,7 +56,11 @@ class ListView:
         length = self.length
         if code == lists.PUSH:
             items, _, is_right, _ = arguments
-            self._runs = [*self._runs, items] if is_right else [items[::-1], *self._runs]
+            end = -1 if is_right else 0
+            if self._runs and isinstance(run := self._runs[end], tuple):  # each further run would slow all later steps
+                self._runs[end] = run + items if is_right else items[::-1] + run
+            else:
+                self._runs = [*self._runs, items] if is_right else [items[::-1], *self._runs]
             return self.length
         if code == lists.TRIM:
             first, stop = lists.kept_by_trim(length, *arguments)

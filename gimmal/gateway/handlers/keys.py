@@ -18,6 +18,7 @@ from gimmal.gateway.work import Work
 from gimmal.store import keys as kv
 from gimmal.store.collection import LIST, SCORE_BYTES, SORTED_SET
 from gimmal.store.lists import PUSH
+from gimmal.store.transactions.bulk import RENAME
 from gimmal.types import Command
 from gimmal.wire import limits
 
@@ -54,13 +55,17 @@ async def type_(work: Work, key: bytes) -> str:
 
 
 async def rename(work: Work, source: bytes, destination: bytes, *, nx: bool = False) -> Outcome:
-    """Give a key another name. That name may be in another partition, so a transaction copies the contents."""
+    """Give a key another name. If that is in another partition, a transaction copies the contents."""
     work.isolate()
     found = await work.read(reads.header(work.commands, source))
     if found is None:
         raise ReplyError("ERR no such key")
     if source == destination or (nx and await exists(work, destination)):
         return 0 if nx else OK
+    partitions = {work.commands.part(deletion(key))[0] for key in (source, destination)}
+    if len(partitions) == 1 and not work.is_at_level_1:
+        # With the deletion, each written key is the first key of a write, which is where `Work` looks for them.
+        return then(1 if nx else OK, deletion(destination), (RENAME, source, destination))
     return then(1 if nx else OK, *await _copy_of(work, source, found, destination), deletion(source))
 
 

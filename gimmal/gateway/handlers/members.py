@@ -7,11 +7,13 @@ from random import SystemRandom
 
 from gimmal.client.collections import reads, writes
 from gimmal.client.collections.reads import Window
+from gimmal.client.commands import encode_key
 from gimmal.gateway.outcomes import Outcome, Writes
 from gimmal.gateway.resp import REPLY_BYTES_MAX, WORD_OVERHEAD_BYTES, Reply, too_large
 from gimmal.gateway.words import portions
 from gimmal.gateway.work import Work
 from gimmal.store.collection import SCORE_BYTES, SORTED_SET
+from gimmal.store.transactions.bulk import REMOVE_WINDOW
 from gimmal.wire import limits
 
 
@@ -56,5 +58,7 @@ async def remove_window(work: Work, key: bytes, kind: int, window: Window) -> Ou
     """Remove the members in an ascending window and return their number."""
     if work.is_plain:
         return await work.connection.run(reads.remove_range(work.commands, key, window, kind))
+    if not work.is_at_level_1:
+        return Writes([(REMOVE_WINDOW, encode_key(key), kind, tuple(window), limits.INTEGER_MAX)])
     sort_keys, _ = await work.read(reads.stored_items(work.commands, key, kind, window))
     return removing(key, kind, [sort_key[SCORE_BYTES if kind == SORTED_SET else 0 :] for sort_key in sort_keys])

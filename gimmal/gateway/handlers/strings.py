@@ -26,6 +26,7 @@ from gimmal.gateway.words import (
 from gimmal.gateway.work import Work
 from gimmal.store import keys as kv
 from gimmal.types import Command
+from gimmal.wire import limits
 
 
 def _command(call: Call[Any]) -> Command:
@@ -43,16 +44,18 @@ async def get(work: Work, key: bytes) -> bytes | None:
 
 async def mget(work: Work, key: bytes, *more: bytes) -> Reply:
     """Return several values. As in Redis, a value of another type is nil."""
-    keys = dict.fromkeys((key, *more))
-    call = work.commands.get_many(keys, "linearizable")
-    if len(call.parts) > 1:
+    keys, size = list(dict.fromkeys((key, *more))), limits.OPERATIONS_MAX
+    calls = [work.commands.get_many(keys[start : start + size], "linearizable") for start in range(0, len(keys), size)]
+    if sum(len(call.parts) for call in calls) > 1:
         work.isolate_reads(keys)
-    try:
-        found = await work.read(call)
-    except WrongType as error:
-        if other := next((one for one in error.failed.values() if not isinstance(one, WrongType)), None):
-            raise other from None
-        found = dict(error.done)
+    found: dict[Any, Any] = {}
+    for call in calls:
+        try:
+            found |= await work.read(call)
+        except WrongType as error:
+            if other := next((one for one in error.failed.values() if not isinstance(one, WrongType)), None):
+                raise other from None
+            found.update(error.done)
     word_by_key = {name: word_of(value) for name, value in found.items() if has_word(value)}
     return [word_by_key.get(name) for name in (key, *more)]
 

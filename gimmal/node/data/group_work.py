@@ -17,6 +17,7 @@ from gimmal.store.cache import with_variants
 from gimmal.store.lists import COSTLY, PUSH, PUT_BACK, costly_work
 from gimmal.store.members import PUT_MEMBERS, REMOVE_MEMBERS, change_work, trial_work
 from gimmal.store.queues.commands import PRODUCE
+from gimmal.store.transactions import bulk
 from gimmal.store.transactions.commands import COMMIT, PREPARE
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -24,7 +25,7 @@ from gimmal.wire.commands import COMMANDS, keys_of, steps_of
 
 _NAMING_MEMBERS: Final = with_variants(PUT_MEMBERS, REMOVE_MEMBERS, PUSH, PUT_BACK)
 
-BATCHED: Final = frozenset([PRODUCE, *_NAMING_MEMBERS, *COSTLY, PREPARE, COMMIT])
+BATCHED: Final = frozenset([PRODUCE, *_NAMING_MEMBERS, *COSTLY, *bulk.REMOVALS, PREPARE, COMMIT])
 """The commands for `GroupWork.batch_of`."""
 
 
@@ -56,19 +57,26 @@ class GroupWork:
             return command, change_work(COMMANDS[command[0]].step_count(command))
         if command[0] in COSTLY:
             return command, costly_work(replica.engine.keys, command)
+        if command[0] in bulk.REMOVALS:
+            return command, change_work(bulk.removal_bytes(replica.engine.keys, command) // limits.MEMBER_BYTES_MIN)
         if command[0] != PRODUCE:
-            steps = steps_of(command)
-            works = [self.batch_of(replica, step)[1] for step in steps if step[0] == PRODUCE or step[0] in COSTLY]
-            works.append(change_work(sum([COMMANDS[step[0]].step_count(step) for step in steps])))
-            if replica.engine.keys.collections:
-                works.append(trial_work(replica.engine.keys, keys_of(command)))
-            return command, sum(works)
+            return command, self._work_of_transaction(replica, command)
         code, key, options, messages = command
         group_count = self.group_count(replica, key)
         if group_count == 1:
             return command, 0
         messages = messages[: limits.GROUP_WORK_MAX // group_count]
         return (code, key, options, messages), len(messages) * group_count
+
+    def _work_of_transaction(self, replica: Replica, command: Command) -> int:
+        steps = steps_of(command)
+        work = change_work(sum([COMMANDS[step[0]].step_count(step) for step in steps]))
+        for step in steps:
+            if work >= limits.GROUP_WORK_MAX:
+                return work  # it fills a turn anyway, and the estimates take time too
+            if step[0] in BATCHED and step[0] not in _NAMING_MEMBERS:
+                work += self.batch_of(replica, step)[1]
+        return work + (trial_work(replica.engine.keys, keys_of(command)) if replica.engine.keys.collections else 0)
 
     def add_creation(self, replica: Replica, command: Command) -> None:
         """Count the CREATE_GROUP that is proposed to a replica next: its group receives all later messages."""

@@ -12,7 +12,7 @@ from gimmal.store.queues.commands import CREATE_GROUP, DECLARE, DECLARE_FOR_ACK
 from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.types import Command
-from gimmal.wire.commands import COMMANDS, steps_of
+from gimmal.wire.commands import COMMANDS, keys_of, steps_of
 
 _DECLARING: Final = frozenset([CHOOSE, DECLARE_SIBLING, DECLARE, DECLARE_FOR_ACK, CREATE_GROUP, CREATE_GROUP_SINCE])
 """What each new worker sends before it consumes."""
@@ -56,7 +56,7 @@ def growth_of_steps(keys: Keys, queues: Queues, steps: tuple[Command, ...]) -> t
         if spec.growth is not None and key in written:  # its estimate is for the key as it is before all steps
             size_bytes = max(size_bytes, spec.size(step))
         if spec.is_write:
-            written.add(key)
+            written.update(spec.keys(step))
         if entries > 0 and key not in new:
             new.add(key)
             total_entries += entries
@@ -69,8 +69,8 @@ def adds_nothing(keys: Keys, queues: Queues, now_ms: int, steps: tuple[Command, 
     if any(max(growth(keys, queues, step)) > 0 for step in steps):
         return False
     writes = [step for step in steps if COMMANDS[step[0]].is_write and COMMANDS[step[0]].part is kv.PART]
-    written = {step[1] for step in writes}
-    return len(written) == len(writes) or _keep_their_size(keys.excerpt(written), now_ms, writes)
+    written = [key for step in writes for key in keys_of(step)]
+    return len(set(written)) == len(written) or _keep_their_size(keys.excerpt(written), now_ms, writes)
 
 
 def _keep_their_size(scratch: Keys, now_ms: int, writes: list[Command]) -> bool:

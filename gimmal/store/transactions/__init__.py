@@ -7,6 +7,7 @@
 `gimmal.client.transactions` sends PREPARE and COMMIT, and `gimmal.node.transactions` the rest. Decision 0028 has the
 reasons. `backups` has the rows with which a backup gets all of each transaction or nothing. `stamps` has the
 reads of transactions, and the step that checks them. `reservations` lets a transaction finish on a busy key.
+`bulk` has the steps that rename a key or remove a range.
 """
 
 from gimmal.store.transactions import backups, reservations, stamps

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import ACK
 from gimmal.store.transactions.state import PAUSED, Prepared, Transactions, decision_bytes, prepared_bytes
-from gimmal.store.transactions.steps import apply_steps, try_steps
+from gimmal.store.transactions.steps import apply_steps, commit_steps, try_steps
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import STEPS, Name, Part, TransactionList, steps_of
@@ -96,10 +96,9 @@ def _commit(state: Transactions, seq: int, now_ms: int, command: Command) -> Vot
         return vote_against(0, _TOO_LATE)
     if participants and state.is_paused(now_ms):
         return vote_against(0, PAUSED)
-    failure, results = try_steps(state.keys, state.queues, now_ms, steps)
+    failure, results = commit_steps(state.keys, state.queues, seq, now_ms, steps)
     if failure is not None:
         return vote_against(*failure)
-    apply_steps(state.keys, state.queues, seq, steps, tried_ms=now_ms, now_ms=now_ms)
     if participants:
         state.set_decision(transaction, participants)
         state.decided_last = seq

@@ -18,6 +18,7 @@ from gimmal.client.queues import admin, peek, produce, settle
 from gimmal.client.queues.consume import Consume, ConsumeRequest
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.values import Values
+from gimmal.errors import FeatureNotEnabled
 from gimmal.store.queues import commands as wire
 from gimmal.types import Operation
 from gimmal.wire.commands import COMMANDS
@@ -95,7 +96,10 @@ class RunningFlow:
             else:
                 self.client.running_flows[found] = self
                 if not found.first:
-                    self.client.core.start(found, timeout, self.client.world.now)
+                    try:
+                        self.client.core.start(found, timeout, self.client.world.now)
+                    except FeatureNotEnabled as error:
+                        self.interrupt(error)
 
 
 class Handle:

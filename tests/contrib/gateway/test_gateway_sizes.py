@@ -1,0 +1,61 @@
+"""Blocks and members at the sizes that packages for Redis reach."""
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gimmal.testing import LocalCluster
+from gimmal.wire import limits
+from tests.contrib.gateway.gateway_process import gateway
+from tests.contrib.gateway.talking import connect
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_block_of_25000_sets_commits_and_no_node_is_fenced(request: pytest.FixtureRequest) -> None:
+    """With `--full`, so do the slowest block that is accepted, and both blocks in a spread database."""
+    is_full = request.config.getoption("--full")
+    with LocalCluster(nodes=3) as cluster, gateway(cluster.seeds, "--spread=1") as port:
+        for database in [0, 1] if is_full else [0]:
+            with connect(port, db=database) as client:
+                block = client.pipeline()
+                for number in range(25_000):
+                    block.set(f"key:{number}", bytes(100))
+                assert block.execute() == [True] * 25_000
+                assert client.mget([f"key:{number}" for number in range(10_000)]) == [bytes(100)] * 10_000
+                for number in range(limits.TRANSACTION_STEPS_MAX - 2 if is_full else 0):
+                    block.zadd(f"board:{number}", {"member": 1})
+                assert all(block.execute())
+        assert not [name for name in cluster.addresses if "was fenced" in cluster.logs(name)]
+
+
+def test_a_rename_and_the_removal_of_a_range_do_not_send_their_members(client: Any) -> None:
+    names = [b"%d" % number + bytes(10_000) for number in range(2_000)]
+    for part in names[:1_000], names[1_000:]:
+        client.zadd("{a}new", dict.fromkeys(part, 1))
+    client.rpush("list", *range(5_000))
+    block = client.pipeline().rename("{a}new", "{a}due").zremrangebyrank("{a}due", 0, -2).ltrim("list", 2_500, -1)
+    assert block.zrange("{a}due", 0, -1).execute() == [True, 1_999, True, [max(names)]]
+    assert (client.zcard("{a}due"), client.exists("{a}new"), client.llen("list")) == (1, 0, 2_500)
+
+
+def test_members_as_large_as_values_are_read_scanned_and_restored(
+    cluster: LocalCluster, client: Any, tmp_path: Path
+) -> None:
+    names = [letter * limits.VALUE_BYTES_MAX for letter in (b"a", b"b")]
+    value = bytes(limits.FIELD_AND_VALUE_BYTES_MAX - limits.VALUE_BYTES_MAX - 5)
+    for name in names:
+        client.zadd("board", {name: 1})
+    client.hset("hash", names[0], value)
+    with LocalCluster(nodes=1, partitions=4) as other, other.connect(timeout=60) as restored:
+        for command, seeds in ("backup", cluster.seeds), ("restore", other.seeds):
+            subprocess.run(
+                [sys.executable, "-m", "gimmal", command, tmp_path / "saved", f"--seeds={seeds}"], check=True
+            )
+        found = restored.zrange("board", 0, -1), restored.hmget("hash", names)
+    scanned = [name for name, _ in client.zscan_iter("board")]
+    are_right = found == ([name.decode() for name in names], [value, None]), scanned == names  # too long for a diff
+    assert are_right == (True, True)

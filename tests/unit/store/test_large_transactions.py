@@ -1,0 +1,109 @@
+"""What bounds the work and the memory of large transactions and of large members, in the state of one partition."""
+
+import sys
+from itertools import product
+
+import pytest
+
+from gimmal.store import keys as kv
+from gimmal.store import lists, members
+from gimmal.store.collection import HASH, SORTED_SET, pack_score
+from gimmal.store.footprint import Footprint
+from gimmal.store.sessions import Window
+from gimmal.store.sorted_map import SortedMap
+from gimmal.store.transactions.bulk import REMOVE_WINDOW, RENAME, TRIM_AT_ONCE
+from gimmal.store.transactions.commands import COMMIT
+from gimmal.store.transactions.state import LOCKED
+from gimmal.store.transactions.steps import REPORT
+from gimmal.types import Command
+from gimmal.wire import limits
+from gimmal.wire.codec import unpack_tree
+from gimmal.wire.commands import is_entry, is_request, keys_of
+from gimmal.wire.messages import Refusal
+from tests.unit.store.test_transactions import ID, INCR, Partition
+
+
+def filled(count: int) -> Partition:
+    """Return a partition with a sorted set `z` and a list `l`."""
+    partition, names = Partition(), tuple(b"%03d" % number for number in range(count))
+    pairs = tuple(part for name in names for part in (name, pack_score(int(name))))
+    partition.apply(members.PUT_MEMBERS, b"z", SORTED_SET, pairs, 9_000, 0, None)
+    partition.apply(lists.PUSH, b"l", names, 9_000, True, False)
+    return partition
+
+
+def removal(start: int, stop: int | None, key: bytes = b"z") -> Command:
+    return REMOVE_WINDOW, key, SORTED_SET, (b"", None, start, stop, False), limits.INTEGER_MAX
+
+
+def test_a_removal_in_one_step_has_the_effect_of_the_plain_command() -> None:
+    for start, stop in product(range(-6, 7, 2), range(-5, 7, 2)):
+        one, other = filled(5), filled(5)
+        one.apply(*removal(start, stop))
+        one.apply(TRIM_AT_ONCE, b"l", start, stop)
+        other.apply(members.REMOVE_RANGE, b"z", SORTED_SET, (b"", None, start, stop, False))
+        other.apply(lists.TRIM, b"l", start, stop)
+        assert (one.engine.digest(), one.engine.keys.footprint) == (other.engine.digest(), other.engine.keys.footprint)
+
+
+@pytest.mark.parametrize("level_1_steps", [1, 1_000])
+def test_removals_count_for_the_size_unless_few_members_stay(
+    monkeypatch: pytest.MonkeyPatch, level_1_steps: int
+) -> None:
+    partition = filled(200)
+    monkeypatch.setattr(limits, "LEVEL_1_STEPS_MAX", level_1_steps)
+    monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", 50 * limits.MEMBER_BYTES_MIN)
+    before, renaming = partition.engine.digest(), [(REPORT, b"k"), INCR, (RENAME, b"z", b"y")]
+    refusal, _, _ = partition.commit(*renaming, removal(0, 30, b"y"), (TRIM_AT_ONCE, b"l", 30, -1))
+    assert refusal == partition.apply(*removal(0, 100)).refusal == Refusal.TOO_LARGE
+    assert partition.engine.digest() == before
+    _, _, results = partition.commit(*renaming, removal(0, 190, b"y"), removal(0, 1, b"l"))
+    assert unpack_tree(results) == ((0, 1), (0, True), (0, 190), (Refusal.WRONG_TYPE, None))
+
+
+def test_many_small_removals_from_a_list_fit_but_none_is_cut_short(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "LEVEL_1_STEPS_MAX", 2)
+    monkeypatch.setattr(limits, "REMOVAL_WORK_MAX", 4)
+    pops = [(lists.TRIM, b"l", 1, -1)] * 9
+    assert filled(20).commit(*pops)[0] == 0
+    assert filled(20).commit(*pops, (lists.TRIM, b"l", 5, -1))[0] == Refusal.TOO_LARGE
+
+
+def test_a_rename_needs_both_keys_and_moves_their_memory() -> None:
+    partition, rename = filled(5), (RENAME, b"z", b"k")
+    assert keys_of((COMMIT, ID, 0, (), (rename,))) == (b"z", b"k"), "the leader checks the partition of each"
+    partition.commit(rename)
+    assert set(partition.engine.keys.expires_at_ms) == {b"k", b"l"}
+    partition.apply(kv.DELETE_MANY, (b"k", b"l"))
+    assert partition.engine.keys.footprint == Footprint()
+    partition.prepare(rename)
+    assert partition.apply(*INCR) == LOCKED
+
+
+def test_the_results_in_a_write_session_fit_into_a_message() -> None:
+    window, vote = Window(0), (0, 0, bytes(12 * limits.TRANSACTION_STEPS_MAX))
+    while window.sweep():
+        window.replies[len(window.replies)] = vote
+        window.count_bytes(vote)
+    assert len(window.replies) > 1
+    assert window.kept_bytes + limits.SESSION_REPLIES_MAX * limits.POPPED_BYTES_MAX < limits.REPLY_BYTES_MAX
+
+
+def test_a_transaction_that_an_earlier_release_has_logged_stays_valid() -> None:
+    assert is_entry((COMMIT, ID, 0, (), ((kv.SET, b"k", bytes(7_700_000), 0, 0, None),) * 2 + (INCR,) * 998))
+
+
+def test_no_write_of_large_members_exceeds_a_message() -> None:
+    large = bytes(limits.REPLY_BYTES_MAX // 2)
+    assert not is_request((members.PUT_MEMBERS, b"k", HASH, (large, large), 0, 0, None))
+    assert not is_request((members.REMOVE_MEMBERS, b"k", HASH, (large, large, b"x")))
+    assert not is_request((members.REMOVE_RANGE, b"k", HASH, (large, large + b"x", 0, None, False)))
+
+
+def test_a_removed_member_keeps_no_memory() -> None:
+    order, member = SortedMap(), bytes(100)
+    references = sys.getrefcount(member)
+    order.put(member, b"")
+    order.put(b"other", b"")
+    order.remove(member)
+    assert sys.getrefcount(member) == references
