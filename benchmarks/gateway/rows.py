@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from benchmarks.gateway.jobs import Backlog, connect_huey, connect_rq
+from benchmarks.gateway.pipelines import PipelinedSets, connect_streams
 from benchmarks.harness.rows import Row, Suite, System, Target
 from benchmarks.servers import Deployment, Gateway, RedisServer
 from benchmarks.workers.tasks import Sender
@@ -37,5 +38,16 @@ def _systems(connect: Callable[..., Awaitable[Sender]]) -> list[System]:
 ROWS = (
     Row("rq", "RQ with a backlog", Backlog(), _systems(connect_rq), [_MORE_ARE_NOT_SLOWER]),
     Row("huey", "huey with a backlog", Backlog(), _systems(connect_huey), [_MORE_ARE_NOT_SLOWER]),
+    Row(
+        "pipeline",
+        "1,000 pipelined SETs",
+        PipelinedSets(),
+        [
+            System(name, deployment, partial(connect_streams, connections=connections), variant)
+            for variant, connections in (("1 connection", 1), ("50 connections", 50))
+            for name, deployment in _DEPLOYMENTS.items()
+        ],
+        [Target(0.5, other="gimmal (50 connections)", subject="gimmal (1 connection)")],
+    ),
 )
 SUITE = Suite("gateway", ROWS, NOTES)

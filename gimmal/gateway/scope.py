@@ -58,6 +58,8 @@ class Command:
     ) -> None:
         self._handler = handler
         self.key_positions = key_positions
+        first, last, step = key_positions
+        self.key_slice = slice(first - 1, (last + 1 or None) if last < 0 else last, step) if first else slice(0)
         self.use = use
         _, *parameters = inspect.signature(handler).parameters.values()
         parameters = [parameter for parameter in parameters if parameter.kind is not parameter.KEYWORD_ONLY]
@@ -67,11 +69,9 @@ class Command:
 
     async def run(self, work: Work, arguments: list[bytes]) -> Outcome:
         """Call the handler. It receives keys as the cluster has them, with the prefix of the database."""
-        first, last, step = self.key_positions
-        if first:
-            positions = slice(first - 1, (last + 1 or None) if last < 0 else last, step)
+        if names := arguments[self.key_slice]:
             arguments = arguments.copy()
-            arguments[positions] = map((await work.database()).key_of, arguments[positions])
+            arguments[self.key_slice] = map((await work.database()).key_of, names)
         return await self._handler(work, *arguments)
 
 
@@ -86,6 +86,11 @@ class Parsed:
     def use(self) -> Use:
         """Where the command may be used."""
         return COMMANDS[self.name].use if self.name in COMMANDS else Use.PLAIN
+
+    @property
+    def keys(self) -> list[bytes]:
+        """The names of those of its keys that have fixed positions."""
+        return self.arguments[COMMANDS[self.name].key_slice]
 
     async def __call__(self, work: Work) -> Outcome:
         """Run the handler."""

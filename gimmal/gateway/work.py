@@ -151,6 +151,8 @@ class Work:
 
     async def outcome_of(self, request: Request) -> Outcome:
         """Run a handler. An error that concerns only its command is returned as the reply."""
+        if not self.is_plain and self.connection.has_given_up:  # it may retry, and waiting blocks would pile up
+            raise ConnectionAbortedError
         try:
             outcome = await request(self)
             if isinstance(outcome, Blocked) and not self.is_plain:

@@ -179,6 +179,31 @@ def test_each_item_is_moved_once_while_nodes_are_killed(
     )
 
 
+def test_pipelines_keep_their_order_while_a_node_is_killed(cluster: LocalCluster, ports: tuple[int, int]) -> None:
+    """Half of the clients use each layout. One that reads `second` and then `first` never finds `first` behind."""
+    rounds = [0] * CLIENTS
+
+    def work(number: int, is_done: Event) -> None:
+        with connect(ports[0], db=1 + number % 2) as client:
+            own, other = number, (number + 2) % CLIENTS
+            while not is_done.wait(0.05):
+                pipeline = client.pipeline(transaction=False).get(f"second{other}").get(f"first{other}")
+                for _ in range(3):
+                    pipeline.incr(f"first{own}").incr(f"second{own}").get(f"first{own}")
+                second, first, *counts = (int(reply or 0) for reply in pipeline.execute())
+                assert second <= first
+                assert counts == [3 * rounds[own] + step for step in (1, 1, 1, 2, 2, 2, 3, 3, 3)]
+                rounds[own] += 1
+
+    with running(work) as wait:
+        wait(lambda: min(rounds) > 1, "the clients have begun")
+        cluster.kill(victim := cluster.leader_of(PREFIX_BY_DATABASE[2]))
+        before = rounds.copy()
+        wait(lambda: all(now > then + 2 for now, then in zip(rounds, before, strict=True)), "the clients continue")
+    cluster.start(victim)
+    cluster.wait_healthy(PATIENCE_S)
+
+
 # -- pushes while a gateway is killed ---------------------------------------------------------------------------
 
 

@@ -60,3 +60,9 @@ def test_a_connection_may_write_a_little_after_a_pop(client: Any) -> None:
 def test_a_new_database_can_be_read_although_its_layout_cannot_be_stored(port: int) -> None:
     with connect(port, db=2) as client:
         assert client.get("a") is None
+
+
+def test_each_command_of_a_pipeline_is_accepted_or_refused_as_if_alone(client: Any) -> None:
+    pipeline = client.pipeline(transaction=False).zrem("due", 11).set(uuid4().hex, RESULT).exists("due").get("none")
+    removed, refused, *read = pipeline.execute(raise_on_error=False)
+    assert (removed, type(refused), read) == (1, redis.OutOfMemoryError, [1, None])

@@ -1,6 +1,6 @@
 """Random commands get the same replies from the gateway as from redis-server, and leave the same data.
 
-They are sent alone, in MULTI, in scripts, and in scripts inside MULTI.
+They are sent alone, in a pipeline, in MULTI, in scripts, and in scripts inside MULTI.
 """
 
 import json
@@ -116,6 +116,9 @@ class Server:
         return [read_reply(self._replies) for _ in commands]
 
     def alone(self, commands: list[list[str]]) -> list[Any]:
+        return [comparable(words[0], *self.send(words)) for words in commands]
+
+    def in_pipeline(self, commands: list[list[str]]) -> list[Any]:
         return [comparable(words[0], reply) for words, reply in zip(commands, self.send(*commands), strict=True)]
 
     def in_multi(self, commands: list[list[str]]) -> list[Any]:
@@ -162,7 +165,7 @@ def _of_script(commands: list[list[str]], reply: Reply) -> list[Any]:
 
 
 WAYS: list[Callable[[Server, list[list[str]]], list[Any]]] = [
-    *[Server.alone, Server.in_multi] * 3,
+    *[Server.alone, Server.in_pipeline, Server.in_multi] * 3,
     *(Server.in_script, Server.in_script, Server.in_script_with_resp3, Server.in_script_in_multi),
 ]
 

@@ -1,0 +1,114 @@
+"""Pipelined commands share their round trips, and have the same effects as one at a time."""
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from gimmal import errors
+from gimmal.gateway import pipelines
+from gimmal.gateway.connection import Connection, EndOfInput, Shared
+from gimmal.gateway.dispatch import Dispatcher
+from gimmal.gateway.execution import execute_block
+from gimmal.gateway.lua import Interpreters
+from gimmal.gateway.resp import ReplyError, starts_with_request
+from gimmal.gateway.settings import Settings
+from gimmal.testing import LocalCluster
+from gimmal.wire.messages import Request
+from tests.contrib.gateway.talking import assert_replies, raw, requests
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("client")]
+
+
+def in_process(cluster: LocalCluster, use: Callable[[Connection], Awaitable[None]]) -> None:
+    async def run() -> None:
+        async with Interpreters() as interpreters, cluster.connect_async(timeout=60) as db:
+            await use(Connection(Shared(db, Settings(listen="127.0.0.1:6379"), interpreters), 1, Mock(), EndOfInput()))
+
+    asyncio.run(run())
+
+
+async def replies_to(connection: Connection, *commands: str) -> list[str]:
+    dispatcher, arrived, replies = Dispatcher(connection), deque(one.encode().split() for one in commands), b""
+    while arrived:
+        replies += await dispatcher.reply_to_next(arrived)
+    return replies.decode().splitlines()
+
+
+@pytest.mark.source_only
+@pytest.mark.parametrize("commands", ["set k{0} 1", "incr n", "get k{0}", "hget h {0}", "get a{0}; set b{0} 1"])
+def test_commands_share_round_trips(cluster: LocalCluster, commands: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def use(connection: Connection) -> None:
+        monkeypatch.setattr("gimmal.client.core.machine.Request", sent := Mock(wraps=Request))
+        await replies_to(connection, *"; ".join(map(commands.format, range(100))).split("; "))
+        assert 0 < sent.call_count < 30
+
+    in_process(cluster, use)
+
+
+def test_each_command_sees_the_earlier_ones_and_has_its_own_error(port: int) -> None:
+    assert_replies(
+        port,
+        "get a; set a x; incr a; append a y; get a; rename a b; exists a; nonsense; select 3; get b; quit; ping",
+        "$-1|+OK|-ERR value is not...|:2|$2|xy|+OK|:0|-ERR unknown...|+OK|$-1|+OK",
+    )
+    assert_replies(port, "zadd y 1 m; zunionstore z 1 y; copy z c; zcard c", ":1|:1|:1|:1")
+
+
+def test_replies_wait_neither_for_a_blocked_command_nor_for_an_incomplete_one(port: int, client: Any) -> None:
+    with raw(port) as connection, connection.makefile("rb") as replies:
+        connection.sendall(requests("incr n; incr n; incr n; incr n; brpoplpush from to 0; incr n")[:-1])
+        assert replies.read(16).split() == [b":1", b":2", b":3", b":4"]
+        client.rpush("from", "x")
+        assert replies.read(7).split() == [b"$1", b"x"]
+
+
+def test_only_a_whole_request_is_read_ahead() -> None:
+    whole = bytearray(requests("set a \r\n"))
+    assert [size for size in range(len(whole) + 1) if starts_with_request(whole[:size])] == [len(whole)]
+    assert not starts_with_request(bytearray(b"*1\r\n$1\r\nlong\r\n"))
+
+
+@pytest.mark.parametrize("error", [errors.NoRoute("no leader"), errors.PermissionDenied("no"), ReplyError("ERR limit")])
+def test_commands_run_one_at_a_time_if_their_transaction_is_refused(
+    cluster: LocalCluster, error: Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def use(connection: Connection) -> None:
+        assert await replies_to(connection, *["incr n"] * 6) == [":1", ":2", ":3", ":4", ":5", ":6"]
+
+    monkeypatch.setattr(pipelines, "execute_block", refusing := Mock(side_effect=error))
+    in_process(cluster, use)
+    assert refusing.call_count == 1
+
+
+def test_commands_that_may_be_applied_are_not_repeated(
+    cluster: LocalCluster, client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lose_reply(*arguments: Any) -> None:
+        await execute_block(*arguments)
+        raise errors.OperationTimeout("no reply", maybe_applied=True)
+
+    async def use(connection: Connection) -> None:
+        assert await replies_to(connection, *["incr n"] * 6) == ["-ERR OperationTimeout: no reply"] * 6
+
+    monkeypatch.setattr(pipelines, "execute_block", lose_reply)
+    in_process(cluster, use)
+    assert client.get("n") == b"6"
+
+
+@pytest.mark.parametrize(("waited_s", "value"), [(0.0, b"1"), (5.0, None)])
+def test_a_waiting_script_is_dropped_if_its_client_gives_up(
+    cluster: LocalCluster, client: Any, waited_s: float, value: bytes | None
+) -> None:
+    async def use(connection: Connection) -> None:
+        script = asyncio.create_task(replies_to(connection, "eval redis.call('incr','n') 0"))
+        await asyncio.sleep(0)  # it now waits for an interpreter
+        connection.input_ended.set()
+        connection.request_began_at = connection.input_ended.at - waited_s
+        await asyncio.gather(script, return_exceptions=True)
+
+    in_process(cluster, use)
+    assert client.get("n") == value
