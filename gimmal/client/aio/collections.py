@@ -29,7 +29,7 @@ class AsyncCollections(AsyncKeys):
     As in Redis, each collection is stored under one key. A missing key counts as an empty collection, and removing the
     last member deletes the key. A call on a key that holds another kind of data raises `WrongType`.
 
-    Set members and hash fields are str or bytes, up to 1,024 bytes long. They are returned as str, or as bytes if they
+    Set members and hash fields are str or bytes, up to 8 MiB long. They are returned as str, or as bytes if they
     are not UTF-8. Hash values and list items can be anything that `set` accepts, and the calls that return them take a
     `type`, as `get` does. Two list items are equal if they are stored as the same bytes. So 1 is not equal to 1.0, and
     the order of a dict matters.
@@ -183,7 +183,7 @@ class AsyncCollections(AsyncKeys):
     async def sadd(self, key: Key, *members: Key, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
         """Add up to 1,000 members to a set, and return how many were new. `ttl` works as in `hset`.
 
-        A member is a str or bytes, up to 1,024 bytes long.
+        A member is a str or bytes, up to 8 MiB long.
 
         Raises:
             WrongType: the key holds something other than a set.
@@ -358,7 +358,7 @@ class AsyncCollections(AsyncKeys):
     async def zremrangebyscore(self, key: Key, min: float, max: float, *, timeout: Duration | None = None) -> int:
         """Remove the members with scores from `min` to `max`, inclusive, and return their number.
 
-        The call is atomic for up to 1,000 members. With more, an error can leave some of them removed.
+        The call is atomic for up to 1,000 members and 32 MiB. With more, an error can leave some of them removed.
         """
         return await self._run_pages(reads.remove_range(self._commands, key, reads.by_score(min, max)), timeout)
 

@@ -21,6 +21,7 @@ from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP
+from gimmal.store.transactions.commands import COMMIT
 from gimmal.types import Incarnation
 from gimmal.wire.peer_messages import BLANK, Append, AppendAck
 
@@ -71,6 +72,19 @@ def begun(partitions: int = 1) -> Line:
 def spans(appends: list[Append]) -> list[tuple[int, int]]:
     """Return (previous index, number of entries) of each section."""
     return [(section[2], len(section[5])) for append in appends for section in append.sections]
+
+
+def test_a_follower_that_needs_seconds_for_a_large_transaction_gets_it_once() -> None:
+    line = begun()
+    line.replicas[0].propose(None, (0, 0, 0), (COMMIT, bytes(16), 0, (), ((kv.DELETE, b"k", None),) * 25_000), 0)
+    line.write(times=0)
+    (append,) = line.send()
+    line.stream.tick(3.0)
+    assert not line.send(3.0)
+    assert line.ack(append, 3.0) == [(0, 2)]
+    line.write()
+    line.send(10.0)
+    assert line.stream.next_deadline() < 12.0, "later Appends have the usual time"
 
 
 # -- sending

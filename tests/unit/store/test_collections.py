@@ -360,7 +360,7 @@ def test_a_snapshot_with_a_damaged_collection_is_refused(db: Direct, damage: Cal
         (lambda db: db.hset("k", mapping=[("a", 1)]), TypeError),
         (lambda db: db.hset("k", mapping=dict.fromkeys("ab", bytes(8_000_000))), TooLarge),
         (lambda db: db.hincrby("k", "a", 1.5), TypeError),
-        (lambda db: db.sadd("k", "x" * 1_025), InvalidArgument),
+        (lambda db: db.sadd("k", bytes(limits.VALUE_BYTES_MAX + 1)), InvalidArgument),
         (lambda db: db.sadd("k", 7), TypeError),
         (lambda db: db.sadd("k", "a", ttl=0), InvalidArgument),
         (lambda db: db.srem("k", *map(str, range(1_001))), InvalidArgument),

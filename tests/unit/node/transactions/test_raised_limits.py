@@ -6,14 +6,15 @@ from dataclasses import replace
 import pytest
 
 from gimmal.errors import FeatureNotEnabled
-from gimmal.wire import limits
+from gimmal.store.transactions.commands import COMMIT
+from gimmal.wire import commands, limits
 from gimmal.wire.codec import encode
 from gimmal.wire.commands import excess_at_level_1
 from gimmal.wire.messages import Message, Reply, Request
 from tests.harness.cluster.awaited import SimulatedClient, run
 from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import QueueWorld
-from tests.harness.cluster.transactions import engines, is_settled, keys_in
+from tests.harness.cluster.transactions import engines, has, is_settled, keys_in
 
 
 def cluster(*, level: int = 2, max_level: int = 2, partitions: int = 4) -> tuple[QueueWorld, list[Message]]:
@@ -95,3 +96,16 @@ def test_a_loop_of_pops_does_not_fetch_the_popped_members_each_time() -> None:
 
     run(world, pop_all())
     assert 1 < sum(len(encode(one)) for one in messages if isinstance(one, Reply)) / sum(map(len, names)) < 5
+
+
+def test_a_client_does_not_repeat_a_large_commit_while_the_node_is_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commands, "_SLOW_STEP_S", 25 * commands._SLOW_STEP_S)  # as for 25,000 steps
+    world, commits = cluster()[0], list[Message]()
+
+    def delay(address: str, message: Message) -> float:
+        commits.extend(filter(has(COMMIT), [message]))
+        return 3.0 if has(COMMIT)(message) else 0.001
+
+    world.fate = delay
+    run(world, many_steps(SimulatedClient(world.client())))
+    assert len(commits) == 1
